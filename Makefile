@@ -105,13 +105,13 @@ bench-git: $(STAMP) ## Measure pushes, merges and builds beside Gitea, pushes to
 bench-mysql: $(STAMP) ## Measure MySQL beside MariaDB with a semi-synchronous replica, crashes, restores and clients (20 minutes; docs/benchmarks.md)
 	$(BIN)/python -m bench.mysql
 
-bench-dashboard: $(STAMP) ## Measure the dashboard's first view and its processor time, with 500 functions (2 minutes; needs Chromium)
+bench-dashboard: $(STAMP) ## Measure the dashboard's first view and its CPU time, with 500 functions (2 minutes; needs Chromium)
 	$(BIN)/python -m bench.dashboard
 
 screenshots: $(STAMP) ## Renew the pictures of the dashboard in docs/images, by running its tests in Chromium
 	SCREENSHOTS=docs/images $(BIN)/python -m pytest tests/dashboard/test_browser.py
 
-size: $(STAMP) ## Measure memory and processor time of an idle system, its start, and the command line (3 minutes)
+size: $(STAMP) ## Measure memory and CPU time of an idle system, its start, and the command line (3 minutes)
 	$(BIN)/python -m bench.size $(ONLY)
 
 compare: $(STAMP) ## Measure this checkout beside another revision (REV=main BENCH=bench-kms TURNS=5 ONLY=KEY,… COMPARE=cpu|rate)

@@ -3,7 +3,7 @@
 # Start it with `docker compose up --build` (or podman's), and look at http://127.0.0.1:6480/health.
 # Images are named by variables, so that locally built ones serve where nothing is pulled:
 #   SIXFOLD_KAFKA_IMAGE   an image that takes KAFKA_* variables as Apache's own does
-#   SIXFOLD_IMAGE         an image with `sixfold` on its path; built from this folder unless it exists
+#   SIXFOLD_IMAGE         an image with `sixfold` on its path; built from this directory unless it exists
 #   SIXFOLD_PYTHON_IMAGE  what that is built from: Debian with Python 3.11 or newer and pip
 # SIXFOLD_PORT, SIXFOLD_PORT_B and SIXFOLD_PORT_C are the gateways' ports on this host: 6480, 6481 and 6482 unless set.
 
@@ -48,7 +48,7 @@ x-sixfold: &sixfold
 x-zones: &zones
   # What the other containers call the gateways: they answer to their own names only.
   SIXFOLD_GATEWAY_NAMES: functions-a,functions-b,functions-c
-  # Zone a creates it. It never changes, so on separate machines each zone has a copy.
+  # Zone a creates it. It never changes, so on separate machines each zone has a node.
   SIXFOLD_ZONE_SECRET_FILE: /data/zones/secret
 
 services:
@@ -121,42 +121,42 @@ services:
     <<: *sixfold
     labels: {sixfold.zone: a}
     environment: {SIXFOLD_ZONE: a}
-    command: [--bus, *brokers, run, volume.storage, --copy, a1]
+    command: [--bus, *brokers, run, volume.storage, --node, a1]
     volumes: ["storage-a1:/data"]
     healthcheck: {<<: *soon, test: [CMD, test, -e, /data/run/volume.storage.a1.ready]}
   storage-a2:
     <<: *sixfold
     labels: {sixfold.zone: a}
     environment: {SIXFOLD_ZONE: a}
-    command: [--bus, *brokers, run, volume.storage, --copy, a2]
+    command: [--bus, *brokers, run, volume.storage, --node, a2]
     volumes: ["storage-a2:/data"]
     healthcheck: {<<: *soon, test: [CMD, test, -e, /data/run/volume.storage.a2.ready]}
   storage-b1:
     <<: *sixfold
     labels: {sixfold.zone: b}
     environment: {SIXFOLD_ZONE: b}
-    command: [--bus, *brokers, run, volume.storage, --copy, b1]
+    command: [--bus, *brokers, run, volume.storage, --node, b1]
     volumes: ["storage-b1:/data"]
     healthcheck: {<<: *soon, test: [CMD, test, -e, /data/run/volume.storage.b1.ready]}
   storage-b2:
     <<: *sixfold
     labels: {sixfold.zone: b}
     environment: {SIXFOLD_ZONE: b}
-    command: [--bus, *brokers, run, volume.storage, --copy, b2]
+    command: [--bus, *brokers, run, volume.storage, --node, b2]
     volumes: ["storage-b2:/data"]
     healthcheck: {<<: *soon, test: [CMD, test, -e, /data/run/volume.storage.b2.ready]}
   storage-c1:
     <<: *sixfold
     labels: {sixfold.zone: c}
     environment: {SIXFOLD_ZONE: c}
-    command: [--bus, *brokers, run, volume.storage, --copy, c1]
+    command: [--bus, *brokers, run, volume.storage, --node, c1]
     volumes: ["storage-c1:/data"]
     healthcheck: {<<: *soon, test: [CMD, test, -e, /data/run/volume.storage.c1.ready]}
   storage-c2:
     <<: *sixfold
     labels: {sixfold.zone: c}
     environment: {SIXFOLD_ZONE: c}
-    command: [--bus, *brokers, run, volume.storage, --copy, c2]
+    command: [--bus, *brokers, run, volume.storage, --node, c2]
     volumes: ["storage-c2:/data"]
     healthcheck: {<<: *soon, test: [CMD, test, -e, /data/run/volume.storage.c2.ready]}
 

@@ -33,7 +33,7 @@ EMBEDDED = {"awaited": 16_000, "batch": 200_000}
 KAFKA = {"awaited": 32_000, "batch": 200_000}
 
 
-def note(results: dict[str, Any]) -> dict[str, Any]:
+def print_results(results: dict[str, Any]) -> dict[str, Any]:
     """Print what was just measured."""
     for name, value in results.items():
         print(f"{name:34} {value:>12,.2f}" if isinstance(value, float) else f"{name:34} {value}", flush=True)
@@ -41,30 +41,30 @@ def note(results: dict[str, Any]) -> dict[str, Any]:
 
 
 async def measure(url: str, counts: dict[str, int], prefix: str) -> dict[str, Any]:
-    """All measurements on one bus, its folder beside the project so that fsync is real."""
+    """All measurements on one bus, its directory beside the project so that fsync is real."""
     results: dict[str, Any] = {}
-    folder = Path(tempfile.mkdtemp(prefix=".bench-", dir=ROOT))
+    directory = Path(tempfile.mkdtemp(prefix=".bench-", dir=ROOT))
     try:
-        async with open_bus(url, data_dir=folder) as bus:
+        async with open_bus(url, data_dir=directory) as bus:
             for part in (
-                buses.throughput(bus, folder, counts),
-                buses.latency(bus, folder, 1000),
-                appends.appends(bus, folder),
+                buses.throughput(bus, directory, counts),
+                buses.latency(bus, directory, 1000),
+                appends.appends(bus, directory),
             ):
-                results |= note({f"{prefix}{name}": value for name, value in (await part).items()})
+                results |= print_results({f"{prefix}{name}": value for name, value in (await part).items()})
     finally:
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
     return results
 
 
-async def local_kafka(folder: Path, settings: str = "") -> str:
+async def local_kafka(directory: Path, settings: str = "") -> str:
     """Bootstrap servers of a broker: SIXFOLD_TEST_KAFKA, else one started from its jars. Raises OSError without one.
 
     `settings` are further lines of its server.properties.
     """
     if os.environ.get("SIXFOLD_TEST_KAFKA"):
         return os.environ["SIXFOLD_TEST_KAFKA"]
-    command = [str(ROOT / "tests" / "kafka" / "local"), "start", str(folder), "--parent", str(os.getpid())]
+    command = [str(ROOT / "tests" / "kafka" / "local"), "start", str(directory), "--parent", str(os.getpid())]
     # Not uvloop's subprocess: the brokers would inherit its ends of the pipes, which then never close.
     environment = {"KAFKA_SETTINGS": settings, **os.environ}
     started = await asyncio.to_thread(
@@ -76,11 +76,11 @@ async def local_kafka(folder: Path, settings: str = "") -> str:
 
 
 async def main() -> None:
-    results = note(await builds.sandbox_ms())
+    results = print_results(await builds.sandbox_ms())
     results |= await measure("embedded:", EMBEDDED, "")
-    folder = Path(tempfile.mkdtemp(prefix="sixfold-kafka-"))
+    directory = Path(tempfile.mkdtemp(prefix="sixfold-kafka-"))
     try:
-        bootstrap = await local_kafka(folder)
+        bootstrap = await local_kafka(directory)
     except OSError as error:
         results |= dict.fromkeys(KAFKA_KEYS, None) | {"kafka_missing": str(error)}
     else:

@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 
 from bench import load
-from bench.compare.work import gives, noted
+from bench.compare.work import log_work, measures
 from sixfold import capability
 from sixfold.bus import Bus
 from sixfold_functions.volume.capability import capability as volume
@@ -17,12 +17,12 @@ from sixfold_functions.volume.writer.writer import VolumeWriter
 RECORD = b"r" * 300
 
 
-@gives("append_p50_ms_1", "append_p99_ms_1", "append_per_s_64")
-async def appends(bus: Bus, folder: Path, *, seconds: float = 4.0) -> dict[str, float]:
+@measures("append_p50_ms_1", "append_p99_ms_1", "append_per_s_64")
+async def appends(bus: Bus, directory: Path, *, seconds: float = 4.0) -> dict[str, float]:
     """Median latency of one task, and the rate of 64 tasks, each awaiting its own append."""
     await bus.create_topics(capability.Catalog([volume]).topics)
-    registry = capability.installed().registry
-    async with LocalCluster(folder, bus_url=bus.url), VolumeWriter(bus, registry=registry, name="bench") as writer:
+    registry = capability.load_catalog().registry
+    async with LocalCluster(directory, bus_url=bus.url), VolumeWriter(bus, registry=registry, name="bench") as writer:
         await run(writer, tasks=64, seconds=1.0)  # every node is up and warm
         alone = await run(writer, tasks=1, seconds=seconds)
         together = await run(writer, tasks=64, seconds=seconds)
@@ -33,16 +33,16 @@ async def appends(bus: Bus, folder: Path, *, seconds: float = 4.0) -> dict[str, 
     }
 
 
-@noted("append")
+@log_work("append")
 async def run(writer: VolumeWriter, *, tasks: int, seconds: float) -> list[float]:
     """Milliseconds of each append."""
-    took: list[float] = []
+    latencies_ms: list[float] = []
     end = time.perf_counter() + seconds
 
     async def task() -> None:
-        while (begun := time.perf_counter()) < end:
+        while (start_s := time.perf_counter()) < end:
             await writer.append([RECORD])
-            took.append((time.perf_counter() - begun) * 1000)
+            latencies_ms.append((time.perf_counter() - start_s) * 1000)
 
     await asyncio.gather(*(task() for _ in range(tasks)))
-    return took
+    return latencies_ms

@@ -13,12 +13,12 @@ from dataclasses import replace
 from pathlib import Path
 
 from sixfold_functions.deploy.agent import hook_script
-from sixfold_functions.deploy.agent.state_folder import Folder
+from sixfold_functions.deploy.agent.state_directory import StateDirectory
 from sixfold_functions.pipeline.build import isolation
 from sixfold_functions.pipeline.build.logs import BuildLog
 from sixfold_functions.pipeline.build.shell import Shell
 from sixfold_functions.pipeline.model import BuildOptions
-from sixfold_functions.sandbox import missing
+from sixfold_functions.sandbox import unavailable_reason
 
 COMMANDS = 40
 Command = Callable[[tuple[str, ...]], Awaitable[object]]
@@ -26,7 +26,7 @@ Command = Callable[[tuple[str, ...]], Awaitable[object]]
 
 async def sandbox_ms() -> dict[str, float | None]:
     """Milliseconds that a sandbox adds to a command that does nothing, medians compared; None where there is none."""
-    if reason := missing():
+    if reason := unavailable_reason():
         print(f"no sandbox: {reason}")
         return {"sandbox_ms": None, "hook_sandbox_ms": None}
     with tempfile.TemporaryDirectory(prefix="sixfold-bench-") as name:
@@ -42,8 +42,8 @@ async def _build(data_dir: Path) -> float:
         return isolation.plan(data_dir, "bench", files, BuildOptions(), None, [])
 
     async def run(command: tuple[str, ...]) -> None:
-        chosen = replace(planned, command=command or (isolation.SHELL,), confined=bool(command))
-        shell = Shell(chosen, log)
+        variant = replace(planned, command=command or (isolation.SHELL,), confined=bool(command))
+        shell = Shell(variant, log)
         try:
             await shell.start(file_bytes_max=1 << 20)
             shell.configure(isolation.SHELL, {})
@@ -57,15 +57,15 @@ async def _build(data_dir: Path) -> float:
 
 
 async def _hook(data_dir: Path) -> float:
-    folder = Folder(data_dir / "i-1")
-    folder.make()
-    archive = folder.revision("group", "deployment") / "archive"
+    directory = StateDirectory(data_dir / "i-1")
+    directory.create()
+    archive = directory.revision("group", "deployment") / "archive"
     archive.mkdir(parents=True)
     (archive / "hook.sh").write_text("#!/bin/sh\n:\n")
     (archive / "hook.sh").chmod(0o755)
-    with contextlib.closing(hook_script.Log(data_dir / "scripts.log")) as log:
+    with contextlib.closing(hook_script.ScriptLog(data_dir / "scripts.log")) as log:
         return await _added_ms(
-            lambda: hook_script.sandbox_of(data_dir, folder, archive, {}),
+            lambda: hook_script.build_sandbox(data_dir, directory, archive, {}),
             lambda sandbox: hook_script.run(
                 *(archive, "hook.sh"),
                 timeout_s=60,
@@ -77,12 +77,12 @@ async def _hook(data_dir: Path) -> float:
         )
 
 
-async def _added_ms(make: Callable[[], tuple[str, ...]], run: Command) -> float:
-    async def took_ms(*, sandboxed: bool) -> float:
-        began = time.perf_counter()
-        await run(await asyncio.to_thread(make) if sandboxed else ())
-        return (time.perf_counter() - began) * 1000
+async def _added_ms(build_wrapper: Callable[[], tuple[str, ...]], run: Command) -> float:
+    async def time_ms(*, sandboxed: bool) -> float:
+        start_s = time.perf_counter()
+        await run(await asyncio.to_thread(build_wrapper) if sandboxed else ())
+        return (time.perf_counter() - start_s) * 1000
 
-    pairs = [(await took_ms(sandboxed=True), await took_ms(sandboxed=False)) for _ in range(COMMANDS)]
-    inside, outside = (statistics.median(each) for each in zip(*pairs, strict=True))
+    pairs = [(await time_ms(sandboxed=True), await time_ms(sandboxed=False)) for _ in range(COMMANDS)]
+    inside, outside = (statistics.median(durations_ms) for durations_ms in zip(*pairs, strict=True))
     return float(inside - outside)

@@ -30,7 +30,7 @@ def reading(index: int) -> Reading:
 def records(count: int, start: int = 0) -> Sequence[NewRecord]:
     """`count` readings as records with all headers, built as a publisher builds them."""
     system = clock.SystemClock()
-    return [publisher.record_of(reading(start + index), source="/bench", clock=system) for index in range(count)]
+    return [publisher.create_record(reading(start + index), source="/bench", clock=system) for index in range(count)]
 
 
 @function(on=Reading, name="bench.noop")

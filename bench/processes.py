@@ -30,9 +30,9 @@ async def finish(process: asyncio.subprocess.Process, timeout_s: float = 60) -> 
     return result
 
 
-async def role(name: str, url: str, folder: Path, number: int) -> dict[str, float]:
+async def role(name: str, url: str, directory: Path, number: int) -> dict[str, float]:
     """Run one role of `bench.roles` to its end."""
-    return await finish(await start("bench.roles", name, url, str(folder), str(number)))
+    return await finish(await start("bench.roles", name, url, str(directory), str(number)))
 
 
 @contextlib.asynccontextmanager

@@ -1,6 +1,6 @@
-"""How long it takes to restore a volume of a gigabyte: from its backup in a folder to a new volume that serves a read.
+"""How long it takes to restore a volume of a gigabyte: from its backup in a directory to a new volume that serves a read.
 
-`restore_1gb_s` is what `make bench-volume` reports. The backup is made first and not counted.
+`restore_1gb_s` is what `make_epoch bench-volume` reports. The backup is made first and not counted.
 """
 
 from __future__ import annotations
@@ -12,71 +12,71 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from bench.compare.work import noted
+from bench.compare.work import log_work
 from sixfold import capability
 from sixfold import clock as clocks
 from sixfold.bus import open_bus
 from sixfold.files import object_store
 from sixfold_functions.volume.backup import archive, restore
-from sixfold_functions.volume.backup.chain import OBJECT_BYTES_MAX, Batch
+from sixfold_functions.volume.backup.chain import OBJECT_BYTES_MAX, BackupBatch
 from sixfold_functions.volume.client import VolumeClient
 from sixfold_functions.volume.local_cluster import LocalCluster
 from sixfold_functions.volume.node_client import NodeUnavailableError
-from sixfold_functions.volume.protocol.epoch import make
+from sixfold_functions.volume.protocol.epoch import make_epoch
 
 GIGABYTE = 1_000_000_000
 RECORD_BYTES = 300
 """As `sixfold volume append --count` makes them; larger records cost less."""
 BATCH_RECORDS = 800
-BEGAN_MS = 1_764_000_000_000
+START_MS = 1_764_000_000_000
 
 
-def batches(payload_bytes: int, record_bytes: int) -> Iterator[Batch]:
+def batches(payload_bytes: int, record_bytes: int) -> Iterator[BackupBatch]:
     """Records as a busy writer batches them, a batch every 10 ms."""
     rng = random.Random(7)
-    epoch, lsn = make(1, 7), 1
+    epoch, lsn = make_epoch(1, 7), 1
     filler = rng.randbytes(record_bytes)
-    for number in range(payload_bytes // (record_bytes * BATCH_RECORDS)):
+    for batch_index in range(payload_bytes // (record_bytes * BATCH_RECORDS)):
         records = [(lsn + index).to_bytes(8, "big") + filler[8:] for index in range(BATCH_RECORDS)]
         last_lsn = lsn + BATCH_RECORDS - 1
-        yield Batch(lsn, epoch, epoch if lsn > 1 else 0, BEGAN_MS + 10 * number, [last_lsn], records)
+        yield BackupBatch(lsn, epoch, epoch if lsn > 1 else 0, START_MS + 10 * batch_index, [last_lsn], records)
         lsn = last_lsn + 1
 
 
-@noted("restore")
+@log_work("restore")
 async def restore_1gb_s(
-    folder: Path, *, payload_bytes: int = GIGABYTE, record_bytes: int = RECORD_BYTES
+    directory: Path, *, payload_bytes: int = GIGABYTE, record_bytes: int = RECORD_BYTES
 ) -> dict[str, float]:
     """Seconds until the six copies' logs are made (`restore_1gb_s`) and until the last record is read (`to_read_s`).
 
-    `folder` must be empty and have room for eight times the payload; what is in it afterwards is the caller's.
+    `directory` must be empty and have room for eight times the payload; what is in it afterwards is the caller's.
     """
-    clock, registry = clocks.SystemClock(), capability.installed().registry
-    backups = object_store.open_store(str(folder / "backups"))
-    kept = archive.Archive(backups, "big")
-    kept.refresh()
-    kept.add(batches(payload_bytes, record_bytes), bytes_max=OBJECT_BYTES_MAX)
-    data_dir = folder / "data"
+    clock, registry = clocks.SystemClock(), capability.load_catalog().registry
+    backups = object_store.open_store(str(directory / "backups"))
+    source_archive = archive.Archive(backups, "big")
+    source_archive.refresh()
+    source_archive.add(batches(payload_bytes, record_bytes), bytes_max=OBJECT_BYTES_MAX)
+    data_dir = directory / "data"
     data_dir.mkdir()
     async with open_bus("embedded:", data_dir=data_dir) as bus:
-        begun = clock.monotonic()
+        start_s = clock.monotonic()
         fresh = archive.Archive(backups, "big")
-        restored = await restore.new_volume(
+        restored = await restore.create_volume(
             bus, fresh, None, volume="again", data_dir=data_dir, registry=registry, clock=clock
         )
-        restored_s = clock.monotonic() - begun
+        restored_s = clock.monotonic() - start_s
         async with (
             LocalCluster(data_dir, volume="again"),
             VolumeClient(bus, registry=registry, volume="again") as client,
         ):
             while True:
                 try:
-                    found = await client.read(restored.origin.last_lsn, 1, timeout_s=10.0)
+                    reply = await client.read(restored.origin.last_lsn, 1, timeout_s=10.0)
                 except NodeUnavailableError:
                     continue  # they start
-                if found.payloads:
+                if reply.payloads:
                     break
-        to_read_s = clock.monotonic() - begun
+        to_read_s = clock.monotonic() - start_s
     return {
         "restore_1gb_s": restored_s,
         "to_read_s": to_read_s,
@@ -86,5 +86,5 @@ async def restore_1gb_s(
 
 
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory(dir=".") as place:
-        print(json.dumps(asyncio.run(restore_1gb_s(Path(place)))))
+    with tempfile.TemporaryDirectory(dir=".") as scratch:
+        print(json.dumps(asyncio.run(restore_1gb_s(Path(scratch)))))

@@ -1,4 +1,4 @@
-"""The processes of a measurement: `python -m bench.roles ROLE URL FOLDER [NUMBER]` prints one JSON line when done."""
+"""The processes of a measurement: `python -m bench.roles ROLE URL DIRECTORY [NUMBER]` prints one JSON line when done."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import Any
 import uvloop
 
 from bench import load
-from bench.compare.work import noted
+from bench.compare.work import log_work
 from sixfold import Context, function
 from sixfold.bus import Bus, open_bus
 from sixfold.process import Process
@@ -24,20 +24,20 @@ BATCH = 500
 TASKS = 32
 
 
-@noted("publish_batch")
+@log_work("publish_batch")
 async def publish_batches(bus: Bus, count: int) -> dict[str, float]:
     """Publish `count` readings in batches of 500, two on the way at a time; encoding is part of the time."""
-    begun = time.perf_counter()
+    start_s = time.perf_counter()
     waiting: set[asyncio.Task[Any]] = set()
     for start in range(0, count, BATCH):
         waiting.add(asyncio.create_task(bus.publish(load.records(BATCH, start))))
         if len(waiting) > 1:
             _, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
     await asyncio.gather(*waiting)
-    return {"per_s": count / (time.perf_counter() - begun)}
+    return {"per_s": count / (time.perf_counter() - start_s)}
 
 
-@noted("publish_awaited")
+@log_work("publish_awaited")
 async def publish_awaited(bus: Bus, count: int) -> dict[str, float]:
     """32 tasks publish one reading at a time and wait for each."""
 
@@ -45,31 +45,31 @@ async def publish_awaited(bus: Bus, count: int) -> dict[str, float]:
         for number in range(count // TASKS):
             await bus.publish(load.records(1, index * count + number))
 
-    begun = time.perf_counter()
+    start_s = time.perf_counter()
     await asyncio.gather(*(task(index) for index in range(TASKS)))
-    return {"per_s": count / (time.perf_counter() - begun)}
+    return {"per_s": count / (time.perf_counter() - start_s)}
 
 
-async def settled(bus: Bus) -> int:
+async def count_committed(bus: Bus) -> int:
     """How many readings the no-op function has committed."""
     return sum((await bus.committed(load.noop.name)).values())
 
 
-@noted("consume")
-async def consume(bus: Bus, folder: Path, count: int) -> dict[str, float]:
+@log_work("consume")
+async def consume(bus: Bus, directory: Path, count: int) -> dict[str, float]:
     """A worker runs a no-op function over `count` readings that lie there; done when all offsets are committed."""
-    process = Process(name="bench", data_dir=folder, registry=TypeRegistry([load.Reading]), bus=bus)
-    begun = time.perf_counter()
+    process = Process(name="bench", data_dir=directory, registry=TypeRegistry([load.Reading]), bus=bus)
+    start_s = time.perf_counter()
     worker = asyncio.create_task(runner.run_functions(process, [load.noop], stopping=process.stopping))
-    while await settled(bus) < count:  # noqa: ASYNC110 (the judge looks from outside; nothing signals it)
+    while await count_committed(bus) < count:  # noqa: ASYNC110 (the judge looks from outside; nothing signals it)
         await asyncio.sleep(0.02)
-    elapsed = time.perf_counter() - begun
+    elapsed = time.perf_counter() - start_s
     process.stopping.set()
     await worker
     return {"per_s": count / elapsed}
 
 
-async def handle(bus: Bus, folder: Path, count: int) -> dict[str, float]:
+async def handle(bus: Bus, directory: Path, count: int) -> dict[str, float]:
     """A function that notes how long each reading took from its publisher to here."""
     latencies: list[float] = []
     done = asyncio.Event()
@@ -82,23 +82,27 @@ async def handle(bus: Bus, folder: Path, count: int) -> dict[str, float]:
             if len(latencies) >= count:
                 done.set()
 
-    process = Process(name="bench", data_dir=folder, registry=TypeRegistry([load.Reading]), bus=bus)
+    process = Process(name="bench", data_dir=directory, registry=TypeRegistry([load.Reading]), bus=bus)
     worker = asyncio.create_task(runner.run_functions(process, [note], stopping=process.stopping))
     await done.wait()
     process.stopping.set()
     await worker
-    kept = latencies[count // 10 :]  # the first tenth warms up
-    return {"p50_ms": load.percentile(kept, 0.5), "p99_ms": load.percentile(kept, 0.99), "max_ms": max(kept)}
+    measured = latencies[count // 10 :]  # the first tenth warms up
+    return {
+        "p50_ms": load.percentile(measured, 0.5),
+        "p99_ms": load.percentile(measured, 0.99),
+        "max_ms": max(measured),
+    }
 
 
-@noted("latency")
+@log_work("latency")
 async def pace(bus: Bus, count: int) -> dict[str, float]:
     """Publish 100 readings a second, each on its own tick."""
-    begun = time.perf_counter()
+    start_s = time.perf_counter()
     for number in range(count):
-        await asyncio.sleep(max(0.0, begun + number / 100 - time.perf_counter()))
+        await asyncio.sleep(max(0.0, start_s + number / 100 - time.perf_counter()))
         await bus.publish(load.records(1, number))
-    return {"seconds": time.perf_counter() - begun}
+    return {"seconds": time.perf_counter() - start_s}
 
 
 async def disturb(bus: Bus, seed: int) -> None:
@@ -110,14 +114,18 @@ async def disturb(bus: Bus, seed: int) -> None:
         await bus.publish([type(record)(topic="bench.noise", value=record.value, headers=record.headers)])
 
 
-async def main(role: str, url: str, folder: Path, number: int) -> None:
+async def main(role: str, url: str, directory: Path, number: int) -> None:
     """Run one role to its end."""
-    async with open_bus(url, data_dir=folder) as bus:
+    async with open_bus(url, data_dir=directory) as bus:
         if role == "disturb":
             await disturb(bus, number)
-        plain = {"publish_batches": publish_batches, "publish_awaited": publish_awaited, "pace": pace}
-        with_folder = {"consume": consume, "handle": handle}
-        result = await plain[role](bus, number) if role in plain else await with_folder[role](bus, folder, number)
+        without_directory = {"publish_batches": publish_batches, "publish_awaited": publish_awaited, "pace": pace}
+        with_directory = {"consume": consume, "handle": handle}
+        result = (
+            await without_directory[role](bus, number)
+            if role in without_directory
+            else await with_directory[role](bus, directory, number)
+        )
         print(json.dumps(result), flush=True)
 
 

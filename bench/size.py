@@ -24,7 +24,7 @@ COMMANDS = (("topics", "list"), ("functions",), ("deploy", "list"), ("kms", "sta
 COMMAND_RUNS = 9
 ONLY = "git,pipeline"
 STARTS = 5
-SETTLE_S = 15.0
+WARM_UP_S = 15.0
 """After a start, before the system counts as idle."""
 IDLE_S = 60.0
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
@@ -32,18 +32,18 @@ _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 @contextlib.contextmanager
 def system(*options: str) -> Iterator[tuple[Path, float]]:
-    """Runs `sixfold up` with `options` in a new folder. Yields the folder, and the seconds until it was ready."""
+    """Runs `sixfold up` with `options` in a new directory. Yields the directory, and the seconds until it was ready."""
     with tempfile.TemporaryDirectory(prefix="sixfold-size-") as name:
-        begun = time.perf_counter()
+        start_s = time.perf_counter()
         try:
             run("--data-dir", name, "up", "--detach", "--port", "0", *options)
-            yield Path(name), time.perf_counter() - begun
+            yield Path(name), time.perf_counter() - start_s
         finally:
             subprocess.run([SIXFOLD, "--data-dir", name, "down"], capture_output=True, check=False)
 
 
 def run(*arguments: str) -> float:
-    """Run `sixfold` with `arguments`; returns the seconds of processor time that the command itself took."""
+    """Run `sixfold` with `arguments`; returns the seconds of CPU time that the command itself took."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("SIXFOLD_")}
     with tempfile.TemporaryFile() as errors:
         process = subprocess.Popen([SIXFOLD, *arguments], stdout=subprocess.DEVNULL, stderr=errors, env=environment)
@@ -61,19 +61,19 @@ def ready_s() -> float:
     for _ in range(STARTS + 1):
         with system() as (data_dir, took_s):
             times.append(took_s)
-            print(f"ready in {took_s:.2f} s; processor time of the system: {cpu_s(data_dir):.2f} s", flush=True)
+            print(f"ready in {took_s:.2f} s; CPU time of the system: {cpu_s(data_dir):.2f} s", flush=True)
     return statistics.median(times[1:])
 
 
 def cli_cpu_s(data_dir: Path) -> float:
-    """Processor time of the command of `COMMANDS` that takes most, each the median of its runs."""
-    found = {}
-    for words in COMMANDS:
-        found[" ".join(words)] = statistics.median(
-            run("--data-dir", str(data_dir), *words) for _ in range(COMMAND_RUNS)
+    """CPU time of the command of `COMMANDS` that takes most, each the median of its runs."""
+    cpu_s_by_command = {}
+    for args in COMMANDS:
+        cpu_s_by_command[" ".join(args)] = statistics.median(
+            run("--data-dir", str(data_dir), *args) for _ in range(COMMAND_RUNS)
         )
-    print("  ".join(f"{name}: {value:.2f} s" for name, value in found.items()), flush=True)
-    return max(found.values())
+    print("  ".join(f"{name}: {value:.2f} s" for name, value in cpu_s_by_command.items()), flush=True)
+    return max(cpu_s_by_command.values())
 
 
 def tree(data_dir: Path) -> dict[int, list[str]]:
@@ -84,16 +84,16 @@ def tree(data_dir: Path) -> dict[int, list[str]]:
     for path in Path("/proc").glob("[0-9]*/stat"):
         with contextlib.suppress(OSError):  # it has ended meanwhile
             stats[int(path.parent.name)] = path.read_text().rpartition(")")[2].split()
-    found, waiting = {}, [recorded.pid]
+    processes, waiting = {}, [recorded.pid]
     while waiting:
         pid = waiting.pop()
-        found[pid] = stats[pid]
+        processes[pid] = stats[pid]
         waiting += [child for child, fields in stats.items() if int(fields[1]) == pid]
-    return found
+    return processes
 
 
 def cpu_s(data_dir: Path) -> float:
-    """Processor time of the system since its start, with that of processes that have ended."""
+    """CPU time of the system since its start, with that of processes that have ended."""
     return sum(int(ticks) for fields in tree(data_dir).values() for ticks in fields[11:15]) / _TICKS_PER_S
 
 
@@ -103,8 +103,8 @@ def pss_mb(data_dir: Path) -> float:
     for pid in tree(data_dir):
         rollup = Path(f"/proc/{pid}/smaps_rollup").read_text()
         megabytes = int(next(line for line in rollup.splitlines() if line.startswith("Pss:")).split()[1]) / 1024
-        words = Path(f"/proc/{pid}/cmdline").read_text().replace("\0", " ").split()
-        print(f"{megabytes:8.1f} MB  {' '.join(words[-4:])}", flush=True)
+        argv = Path(f"/proc/{pid}/cmdline").read_text().replace("\0", " ").split()
+        print(f"{megabytes:8.1f} MB  {' '.join(argv[-4:])}", flush=True)
         total += megabytes
     return total
 
@@ -112,15 +112,15 @@ def pss_mb(data_dir: Path) -> float:
 def pss_only_mb() -> float:
     """Memory of an idle system that runs only the capabilities `ONLY`."""
     with system("--only", ONLY) as (data_dir, _):
-        time.sleep(SETTLE_S)
+        time.sleep(WARM_UP_S)
         return pss_mb(data_dir)
 
 
 def idle_cpu_percent(data_dir: Path) -> float:
-    """Processor time over a minute without a request, in percent of one core."""
-    before, begun = cpu_s(data_dir), time.perf_counter()
+    """CPU time over a minute without a request, in percent of one core."""
+    before, start_s = cpu_s(data_dir), time.perf_counter()
     time.sleep(IDLE_S)
-    return (cpu_s(data_dir) - before) / (time.perf_counter() - begun) * 100
+    return (cpu_s(data_dir) - before) / (time.perf_counter() - start_s) * 100
 
 
 RUNNING: dict[str, Callable[[Path], float]] = {
@@ -133,20 +133,20 @@ OWN_SYSTEM: dict[str, Callable[[], float]] = {"pss_only_mb": pss_only_mb, "ready
 
 def main(keys: list[str]) -> None:
     """Measure `keys`, all unless some are given."""
-    known = [*RUNNING, *OWN_SYSTEM]
-    if unknown := set(keys) - set(known):
-        sys.exit(f"unknown: {', '.join(sorted(unknown))}; expected some of {', '.join(known)}")
-    chosen = keys or known
+    all_keys = [*RUNNING, *OWN_SYSTEM]
+    if unknown := set(keys) - set(all_keys):
+        sys.exit(f"unknown: {', '.join(sorted(unknown))}; expected some of {', '.join(all_keys)}")
+    selected = keys or all_keys
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # which stops the system that runs
     for root in ROOTS:  # as pip does when it installs a package; Python may be told not to (PYTHONDONTWRITEBYTECODE)
         compileall.compile_dir(ROOT / root, quiet=1)
     results: dict[str, float] = {}
-    if any(name in chosen for name in RUNNING):
+    if any(name in selected for name in RUNNING):
         with system() as (data_dir, _):
-            if {"idle_cpu_percent", "pss_mb"} & set(chosen):
-                time.sleep(SETTLE_S)
-            results |= {name: measure(data_dir) for name, measure in RUNNING.items() if name in chosen}
-    results |= {name: measure() for name, measure in OWN_SYSTEM.items() if name in chosen}
+            if {"idle_cpu_percent", "pss_mb"} & set(selected):
+                time.sleep(WARM_UP_S)
+            results |= {name: measure(data_dir) for name, measure in RUNNING.items() if name in selected}
+    results |= {name: measure() for name, measure in OWN_SYSTEM.items() if name in selected}
     for name, value in results.items():
         print(f"{name:20} {value:>10,.2f}", flush=True)
     print(json.dumps({name: round(value, 2) for name, value in results.items()}))

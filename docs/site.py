@@ -1,7 +1,7 @@
 """Builds the documentation site into `build/site` with Zensical: `python -m docs.site`, or `make site`.
 
 The pages are written to be read in the repository. So they are first copied with the repository's layout, together with
-the files that they link. The navigation comes from the folders; `docs/README.md` only gives labels and the order.
+the files that they link. The navigation comes from the directories; `docs/README.md` only gives labels and the order.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ SECTIONS = {
     "docs/internals": "Change Sixfold",
     ".": "Project",
 }
-"""Titles of folders. Other folders follow under their own names."""
+"""Titles of directories. Other directories follow under their own names."""
 POLICY = "default-src 'self' 'unsafe-inline' data: blob:"
 """Content security policy of each page: the browser sends no request to another host."""
 _CODE_OR_LINK = re.compile(r"^```.*?^```$|`[^`\n]*`|(!?)\[([^\]]*)\]\((?!\w+:|#)([^)#\s]+)(#[^)\s]*)?\)", re.M | re.S)
@@ -42,58 +42,60 @@ class SiteError(Exception):
     """The site cannot be built. The message has the generator's output."""
 
 
-def pages_of(root: Path) -> list[Path]:
+def list_pages(root: Path) -> list[Path]:
     """All pages, as paths from `root`."""
-    found = (*root.glob("*.md"), *root.glob("docs/**/*.md"), *root.glob("examples/*/README.md"))
-    return sorted(path.relative_to(root) for path in found)
+    paths = (*root.glob("*.md"), *root.glob("docs/**/*.md"), *root.glob("examples/*/README.md"))
+    return sorted(path.relative_to(root) for path in paths)
 
 
 def navigation(root: Path) -> list[dict[str, Any]]:
-    """Every page in the section of its folder."""
+    """Every page in the section of its directory."""
     links = re.findall(r"\[([^\]]+)\]\(([^)#]+)", (root / "docs" / "README.md").read_text())
     labels = {Path("docs/README.md"): "All pages"}
     for label, link in links:
         labels.setdefault(Path(os.path.normpath(f"docs/{link}")), label[0].upper() + label[1:])
-    places = {page: place for place, page in enumerate(labels)}
-    sections: dict[str, list[dict[str, str]]] = {folder: [] for folder in SECTIONS}
+    positions = {page: position for position, page in enumerate(labels)}
+    sections: dict[str, list[dict[str, str]]] = {directory: [] for directory in SECTIONS}
     for page in sorted(
-        set(pages_of(root)) - {Path("README.md")}, key=lambda page: (places.get(page, len(places)), page)
+        set(list_pages(root)) - {Path("README.md")}, key=lambda page: (positions.get(page, len(positions)), page)
     ):
         heading = re.search(r"^# (.+)$", (root / page).read_text(), re.MULTILINE)
         label = labels.get(page) or (heading[1].replace("`", "") if heading else page.stem)
-        folder = "examples" if page.parts[0] == "examples" else str(page.parent)
-        sections.setdefault(folder, []).append({label: str(page)})
-    titled = [{SECTIONS.get(name, Path(name).name.capitalize()): each} for name, each in sections.items() if each]
+        directory = "examples" if page.parts[0] == "examples" else str(page.parent)
+        sections.setdefault(directory, []).append({label: str(page)})
+    titled = [
+        {SECTIONS.get(name, Path(name).name.capitalize()): entries} for name, entries in sections.items() if entries
+    ]
     return [{"Home": "README.md"}, *titled]
 
 
 def _copy_page(root: Path, page: Path, target: Path, pages: list[Path]) -> None:
     """Copies a page and the files that it links. Source files get the suffix `.txt`, so that browsers show them."""
 
-    def linked(found: re.Match[str]) -> str:
-        _, text, link, anchor = found.groups()
+    def rewrite_link(match: re.Match[str]) -> str:
+        _, text, link, anchor = match.groups()
         if link is None:
-            return found[0]
+            return match[0]
         path = Path(os.path.normpath(page.parent / link))
         if path in pages:
-            return found[0]
+            return match[0]
         if path.parts[:1] == ("..",) or not (root / path).exists():
             raise SiteError(f"{page} links {link}, which is not in the repository")
-        if (root / path).is_dir():  # a site has no listings of folders
-            first = next((each for each in pages if each.is_relative_to(path)), None)
+        if (root / path).is_dir():  # a site has no listings of directories
+            first = next((candidate for candidate in pages if candidate.is_relative_to(path)), None)
             return f"[{text}]({os.path.relpath(first, page.parent)}{anchor or ''})" if first else text
         (target / path).parent.mkdir(parents=True, exist_ok=True)
         if path.suffix in _IMAGES:
             shutil.copyfile(root / path, target / path)
-            return found[0]
+            return match[0]
         # The byte order mark tells browsers the encoding. The generator leaves out names that start with a dot.
-        shown = Path(*(part.lstrip(".") for part in f"{path}.txt".split("/")))
-        (target / shown).parent.mkdir(parents=True, exist_ok=True)
-        (target / shown).write_text((root / path).read_text(), encoding="utf-8-sig")
-        return f"[{text}]({os.path.relpath(shown, page.parent)})"
+        text_path = Path(*(part.lstrip(".") for part in f"{path}.txt".split("/")))
+        (target / text_path).parent.mkdir(parents=True, exist_ok=True)
+        (target / text_path).write_text((root / path).read_text(), encoding="utf-8-sig")
+        return f"[{text}]({os.path.relpath(text_path, page.parent)})"
 
     (target / page).parent.mkdir(parents=True, exist_ok=True)
-    (target / page).write_text(_CODE_OR_LINK.sub(linked, (root / page).read_text()))
+    (target / page).write_text(_CODE_OR_LINK.sub(rewrite_link, (root / page).read_text()))
 
 
 def _settings(root: Path) -> dict[str, Any]:
@@ -114,18 +116,18 @@ def _settings(root: Path) -> dict[str, Any]:
 
 
 def build(root: Path, site: Path) -> None:
-    """Builds the site of the repository `root`, and replaces the folder `site` with it. Raises SiteError."""
+    """Builds the site of the repository `root`, and replaces the directory `site` with it. Raises SiteError."""
     with tempfile.TemporaryDirectory() as name:
-        work, pages = Path(name), pages_of(root)
+        work, pages = Path(name), list_pages(root)
         for page in pages:
             _copy_page(root, page, work / "pages", pages)
         (work / "theme").mkdir()
         (work / "theme" / "main.html").write_text(_HEAD)
         (work / "mkdocs.yml").write_text(json.dumps(_settings(root), ensure_ascii=False))  # JSON is YAML
         command = [sys.executable, "-m", "zensical", "build", "--strict"]
-        done = subprocess.run(command, cwd=work, capture_output=True, text=True, check=False)
-        if done.returncode:
-            raise SiteError(done.stdout + done.stderr)
+        result = subprocess.run(command, cwd=work, capture_output=True, text=True, check=False)
+        if result.returncode:
+            raise SiteError(result.stdout + result.stderr)
         shutil.rmtree(site, ignore_errors=True)
         shutil.copytree(work / "site", site)
 

@@ -60,13 +60,13 @@ items:
             runAsUser: 1000
             runAsGroup: 1000
             fsGroup: 1000
-            # Otherwise each start would let the group read the root key, which Sixfold refuses.
+            # Otherwise each start would let the group read the root key, which Sixfold rejects.
             fsGroupChangePolicy: OnRootMismatch
             seccompProfile: {type: RuntimeDefault}
           volumes: &secret [{name: zones, secret: {secretName: sixfold-zones, defaultMode: 288}}] # 0440
           initContainers:
-            # Kubernetes would create the folders that builds share as root's.
-            - name: folders
+            # Kubernetes would create the directories that builds share as root's.
+            - name: directories
               image: &image sixfold:local
               envFrom: &settings [{configMapRef: {name: sixfold}}]
               securityContext: &container {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
@@ -188,7 +188,7 @@ items:
               image: *image
               envFrom: *settings
               securityContext: *container
-              args: &storage [run, volume.storage, --copy, "$(SIXFOLD_ZONE)$(NUMBER)"]
+              args: &storage [run, volume.storage, --node, "$(SIXFOLD_ZONE)$(NUMBER)"]
               env:
                 - {name: SIXFOLD_ZONE, value: a}
                 - &number {name: NUMBER, valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}}

@@ -1,4 +1,4 @@
-"""`make release`: builds the sdist, the wheel and the SBOM of the last commit into a folder, with their checksums.
+"""`make release`: builds the sdist, the wheel and the SBOM of the last commit into a directory, with their checksums.
 
 The same commit gives the same bytes, wherever and whenever it is built. Files that are not committed are not used.
 """
@@ -27,7 +27,7 @@ VENDORED = re.compile(r"^\S+\.js +(\S+) (\d+\.\d+\.\d+)", re.MULTILINE)
 def sbom(source: Path, wheel_sha256: str) -> dict[str, Any]:
     """The bill of materials in CycloneDX 1.6: Sixfold, the JavaScript in its wheel, and its image's Python packages."""
     project = tomllib.loads((source / "pyproject.toml").read_text())["project"]
-    ours = {
+    own_component = {
         **_component(project["name"], project["version"]),
         "type": "application",
         "description": project["description"],
@@ -35,22 +35,22 @@ def sbom(source: Path, wheel_sha256: str) -> dict[str, Any]:
         "hashes": [{"alg": "SHA-256", "content": wheel_sha256}],
     }
     locked = LOCKED.findall((source / "requirements.lock").read_text())
-    components = [_component(*each) for each in locked]
+    components = [_component(*fields) for fields in locked]
     extras = project["optional-dependencies"]
     requirements = [*project["dependencies"], *extras["gateway"], *extras["services"]]
     direct = {re.sub(r"[_.]", "-", re.split(r"[^\w.-]", text)[0].lower()) for text in requirements}
-    needed = [each["bom-ref"] for each in components if each["name"] in direct]
-    vendored = [_vendored(*each) for each in VENDORED.findall((source / VENDOR_LIST).read_text())]
+    needed = [component["bom-ref"] for component in components if component["name"] in direct]
+    vendored = [_vendored(*fields) for fields in VENDORED.findall((source / VENDOR_LIST).read_text())]
     components += vendored
-    needed += [each["bom-ref"] for each in vendored]
+    needed += [component["bom-ref"] for component in vendored]
     return {
         "bomFormat": "CycloneDX",
         "specVersion": "1.6",
         "serialNumber": uuid.uuid5(uuid.NAMESPACE_OID, f"{wheel_sha256}{locked}").urn,
         "version": 1,
-        "metadata": {"component": ours},
+        "metadata": {"component": own_component},
         "components": components,
-        "dependencies": [{"ref": ours["bom-ref"], "dependsOn": needed}],
+        "dependencies": [{"ref": own_component["bom-ref"], "dependsOn": needed}],
     }
 
 
@@ -65,9 +65,9 @@ def _vendored(name: str, version: str) -> dict[str, Any]:
     return {**_component(name, version), "bom-ref": url, "purl": url, "licenses": [{"license": {"id": "MIT"}}]}
 
 
-def build(folder: Path) -> list[Path]:
-    """Builds the release into `folder`. Returns its files. Raises CalledProcessError."""
-    folder.mkdir(parents=True, exist_ok=True)
+def build(directory: Path) -> list[Path]:
+    """Builds the release into `directory`. Returns its files. Raises CalledProcessError."""
+    directory.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory() as scratch:
         source, built = Path(scratch) / "source", Path(scratch) / "built"
         source.mkdir()
@@ -85,14 +85,14 @@ def build(folder: Path) -> list[Path]:
     sums = [f"{hashlib.sha256(content).hexdigest()}  {name}\n" for name, content in sorted(files.items())]
     files["SHA256SUMS"] = "".join(sums).encode()
     for name, content in files.items():
-        (folder / name).write_bytes(content)
-    return [folder / name for name in sorted(files)]
+        (directory / name).write_bytes(content)
+    return [directory / name for name in sorted(files)]
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("folder", type=Path)
+    parser.add_argument("directory", type=Path)
     try:
-        sys.stdout.writelines(f"{path}\n" for path in build(parser.parse_args().folder))
+        sys.stdout.writelines(f"{path}\n" for path in build(parser.parse_args().directory))
     except subprocess.CalledProcessError as error:
         sys.exit(f"{error} Expected a clone of Sixfold in {ROOT}, after `make setup`.")

@@ -15,7 +15,7 @@ from typing import NoReturn
 
 import pytest
 import structlog
-from tests.support import brokers, buses, naming, patience, programs, users
+from tests.support import brokers, buses, naming, programs, timeouts, users
 
 from sixfold.bus.base import Bus
 
@@ -38,8 +38,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         timeout_s = timeout.args[0] if timeout else TIMEOUT_S
         if item.get_closest_marker("slow"):
             may_take_s[item.path] += timeout_s
-        if patience.PATIENCE != 1:
-            item.add_marker(pytest.mark.timeout(timeout_s * patience.PATIENCE), append=False)
+        if timeouts.TIMEOUT_FACTOR != 1:
+            item.add_marker(pytest.mark.timeout(timeout_s * timeouts.TIMEOUT_FACTOR), append=False)
     items.sort(key=lambda item: -may_take_s[item.path])  # stable: the tests of a file stay in their order
 
 
@@ -49,7 +49,7 @@ def pytest_collection_finish() -> None:
 
 
 def missing(reason: str) -> NoReturn:
-    """A service is not here: a skip at a desk, a failure where CI=true."""
+    """A service is not here: a skip locally, a failure where CI=true."""
     if os.environ.get("CI") == "true":
         pytest.fail(reason)
     pytest.skip(reason)
@@ -113,21 +113,21 @@ def default_logging() -> Iterator[None]:
 
 
 @pytest.fixture(scope="session")
-def kafka_found() -> Iterator[str | brokers.NoBrokerError]:
+def kafka_or_error() -> Iterator[str | brokers.NoBrokerError]:
     """A broker for the session, or why there is none."""
     try:
-        with brokers.found() as bootstrap:
+        with brokers.find_or_start() as bootstrap:
             yield bootstrap
     except brokers.NoBrokerError as error:
         yield error
 
 
 @pytest.fixture
-def kafka_bootstrap(kafka_found: str | brokers.NoBrokerError) -> str:
+def kafka_bootstrap(kafka_or_error: str | brokers.NoBrokerError) -> str:
     """Bootstrap servers of a real Kafka."""
-    if isinstance(kafka_found, brokers.NoBrokerError):
-        missing(f"no Kafka: {kafka_found}")
-    return str(kafka_found)
+    if isinstance(kafka_or_error, brokers.NoBrokerError):
+        missing(f"no Kafka: {kafka_or_error}")
+    return str(kafka_or_error)
 
 
 @pytest.fixture(scope="session")
@@ -142,26 +142,26 @@ def java() -> None:
 def container_engine() -> None:
     """A container engine that has the Kafka image."""
     try:
-        brokers.engine()
+        brokers.check_engine()
     except brokers.NoEngineError as error:
         missing(str(error))
 
 
 @pytest.fixture(params=["embedded", pytest.param("kafka", marks=pytest.mark.kafka)])
-def place(request: pytest.FixtureRequest, tmp_path: Path) -> buses.Place:
+def sandbox(request: pytest.FixtureRequest, tmp_path: Path) -> buses.BusLocation:
     """Each back end in turn."""
     if request.param == "kafka":
-        return buses.Place(f"kafka://{request.getfixturevalue('kafka_bootstrap')}", tmp_path)
-    return buses.Place("embedded:", tmp_path)
+        return buses.BusLocation(f"kafka://{request.getfixturevalue('kafka_bootstrap')}", tmp_path)
+    return buses.BusLocation("embedded:", tmp_path)
 
 
 @pytest.fixture
-async def bus(place: buses.Place, names: naming.Names) -> AsyncIterator[Bus]:
+async def bus(sandbox: buses.BusLocation, names: naming.Names) -> AsyncIterator[Bus]:
     """An open bus; what the test made on a cluster is deleted after it."""
-    async with buses.open_bus(place) as opened:
-        yield opened
-        if place.is_kafka:
-            await names.delete_all(place)
+    async with buses.open_bus(sandbox) as event_bus:
+        yield event_bus
+        if sandbox.is_kafka:
+            await names.delete_all(sandbox)
 
 
 @pytest.fixture

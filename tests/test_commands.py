@@ -19,16 +19,20 @@ WITHOUT_JSON = {
 
 
 def test_every_command_that_prints_data_has_json_for_machines() -> None:
-    assert {each.name for each in COMMANDS if "--json" not in each.options} == set(WITHOUT_JSON)
+    assert {command.name for command in COMMANDS if "--json" not in command.options} == set(WITHOUT_JSON)
 
 
-@pytest.mark.parametrize("each", COMMANDS, ids=lambda each: str(each.name))
-def test_a_commands_help_shows_an_example_of_itself_that_works(each: commandline.Command) -> None:
+@pytest.mark.parametrize("command", COMMANDS, ids=lambda command: str(command.name))
+def test_a_commands_help_shows_an_example_of_itself_that_works(command: commandline.Command) -> None:
     """It is a line that the command line takes, with options that there are."""
-    _, found, example = (each.command.help or "").partition("Example:")
-    assert found, f"sixfold {each.name} --help shows no Example:"
-    plain = re.sub(r"\[/?bold\]", "", example)
-    lines = [line for text in re.split(r"\s{2,}|, or[^:]*: ", plain) for line in commandline.lines_in(text)]
-    assert any(each.name in line for line in lines), f"sixfold {each.name} --help shows no example of it: {example}"
+    _, marker, example = (command.command.help or "").partition("Example:")
+    assert marker, f"sixfold {command.name} --help shows no Example:"
+    example_text = re.sub(r"\[/?bold\]", "", example)
+    lines = [
+        line for text in re.split(r"\s{2,}|, or[^:]*: ", example_text) for line in commandline.extract_commands(text)
+    ]
+    assert any(command.name in line for line in lines), (
+        f"sixfold {command.name} --help shows no example of it: {example}"
+    )
     for line in lines:
         commandline.check_line(line)

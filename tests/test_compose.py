@@ -19,51 +19,51 @@ from sixfold_functions.volume.protocol import placement
 
 TEXT = (Path(__file__).parents[1] / "compose.yaml").read_text()
 SERVICES: dict[str, Any] = yaml.safe_load(TEXT)["services"]
-BROKERS = {name: each for name, each in SERVICES.items() if "KAFKA_NODE_ID" in each.get("environment", {})}
-OURS = {name: each for name, each in SERVICES.items() if name not in BROKERS}
-GATEWAYS = {name: each for name, each in OURS.items() if "up" in each["command"]}
+BROKERS = {name: service for name, service in SERVICES.items() if "KAFKA_NODE_ID" in service.get("environment", {})}
+SIXFOLD_SERVICES = {name: service for name, service in SERVICES.items() if name not in BROKERS}
+GATEWAYS = {name: service for name, service in SIXFOLD_SERVICES.items() if "up" in service["command"]}
 ZONE = "sixfold.zone"
 
 
-STORAGE = {name: each["command"][-1] for name, each in OURS.items() if "--copy" in each["command"]}
-"""The copy of each storage node."""
+STORAGE = {name: service["command"][-1] for name, service in SIXFOLD_SERVICES.items() if "--node" in service["command"]}
+"""The node of each storage node."""
 
 
 def test_a_broker_stands_in_each_zone() -> None:
     """Its rack, which Kafka places replicas by, is its zone; all three vote."""
-    assert {each["environment"]["KAFKA_BROKER_RACK"] for each in BROKERS.values()} == set(placement.ZONES)
+    assert {service["environment"]["KAFKA_BROKER_RACK"] for service in BROKERS.values()} == set(placement.ZONES)
     assert len(BROKERS) == 3
-    voters = [f"{each['environment']['KAFKA_NODE_ID']}@{name}:9093" for name, each in BROKERS.items()]
-    for each in BROKERS.values():
-        assert each["labels"][ZONE] == each["environment"]["KAFKA_BROKER_RACK"]
-        assert each["environment"]["KAFKA_CONTROLLER_QUORUM_VOTERS"] == ",".join(voters)
+    voters = [f"{service['environment']['KAFKA_NODE_ID']}@{name}:9093" for name, service in BROKERS.items()]
+    for service in BROKERS.values():
+        assert service["labels"][ZONE] == service["environment"]["KAFKA_BROKER_RACK"]
+        assert service["environment"]["KAFKA_CONTROLLER_QUORUM_VOTERS"] == ",".join(voters)
         # What a broker keeps outlives its container.
-        assert f":{each['environment']['KAFKA_LOG_DIRS']}" in each["volumes"][0]
+        assert f":{service['environment']['KAFKA_LOG_DIRS']}" in service["volumes"][0]
 
 
-def test_every_copy_has_a_node_in_its_zone_with_a_disk_of_its_own() -> None:
+def test_every_storage_node_is_in_its_zone_with_its_own_disk() -> None:
     """Six nodes, two a zone; what one wrote is on no other's disk."""
-    assert sorted(STORAGE.values()) == sorted(placement.COPIES)
-    zones = {place.copy: place.zone for place in placement.PLACES}
-    for name, copy in STORAGE.items():
-        assert SERVICES[name]["labels"][ZONE] == zones[copy], name
+    assert sorted(STORAGE.values()) == sorted(placement.NODES)
+    zones = {node_placement.node: node_placement.zone for node_placement in placement.INITIAL_PLACEMENTS}
+    for name, node in STORAGE.items():
+        assert SERVICES[name]["labels"][ZONE] == zones[node], name
     disks = [disk.partition(":")[0] for name in (*STORAGE, *BROKERS) for disk in SERVICES[name]["volumes"]]
     assert len(set(disks)) == len(disks) == len(STORAGE) + len(BROKERS)
 
 
 def test_each_zone_has_a_gateway_and_shares_no_disk_but_the_secrets() -> None:
     """That file never changes, so a copy of it does the same on separate machines."""
-    assert [each["environment"]["SIXFOLD_ZONE"] for each in GATEWAYS.values()] == list(placement.ZONES)
+    assert [service["environment"]["SIXFOLD_ZONE"] for service in GATEWAYS.values()] == list(placement.ZONES)
     users = collections.defaultdict(set)
-    for each in SERVICES.values():
-        assert each.get("environment", {}).get("SIXFOLD_ZONE", each["labels"][ZONE]) == each["labels"][ZONE]
-        for disk in each["volumes"]:
-            users[disk.partition(":")[0]].add(each["labels"][ZONE])
+    for service in SERVICES.values():
+        assert service.get("environment", {}).get("SIXFOLD_ZONE", service["labels"][ZONE]) == service["labels"][ZONE]
+        for disk in service["volumes"]:
+            users[disk.partition(":")[0]].add(service["labels"][ZONE])
     assert [disk for disk, zones in users.items() if len(zones) > 1] == ["zone-secret"]
 
 
 def test_builds_run_where_no_secret_is_mounted() -> None:
-    """Of the system's folders: repositories, which they cannot write, and what builds make. They run nowhere else."""
+    """Of the system's directories: repositories, which they cannot write, and what builds make. They run nowhere else."""
     builds, functions = SERVICES["builds"], SERVICES["functions-a"]
     assert builds["command"][-2:] == ["run", "pipeline.build"]
     assert functions["command"][functions["command"].index("pipeline.build") - 1] == "--without"
@@ -77,10 +77,10 @@ def test_builds_run_where_no_secret_is_mounted() -> None:
     assert "environment" not in builds
 
 
-@pytest.mark.parametrize("name", OURS)
+@pytest.mark.parametrize("name", SIXFOLD_SERVICES)
 def test_a_services_command_is_one_of_the_command_line(name: str) -> None:
     """It parses, and knows every broker: a zone may be lost."""
-    command = OURS[name]["command"]
+    command = SIXFOLD_SERVICES[name]["command"]
     commandline.check(command)
     assert command[command.index("--bus") + 1] == "kafka://" + ",".join(f"{broker}:9092" for broker in BROKERS)
 
@@ -89,20 +89,22 @@ def test_what_one_service_leaves_out_others_run() -> None:
     """The process tree without the storage nodes, and the storage nodes, are the whole system."""
     up = SERVICES["functions-a"]["command"]
     left_out = [up[index + 1] for index, word in enumerate(up) if word == "--without"]
-    known = capability.installed().capabilities
-    everything = {spec.name for spec in plan.plan(known, plan.Settings(data_dir=Path()))}
-    tree = {spec.name for spec in plan.plan(known, plan.Settings(data_dir=Path(), without=tuple(left_out)))}
-    assert everything - tree == {f"volume.storage.{copy}" for copy in STORAGE.values()}
+    capabilities = capability.load_catalog().capabilities
+    everything = {spec.name for spec in plan.plan(capabilities, plan.Settings(data_dir=Path()))}
+    tree = {spec.name for spec in plan.plan(capabilities, plan.Settings(data_dir=Path(), without=tuple(left_out)))}
+    assert everything - tree == {f"volume.storage.{node}" for node in STORAGE.values()}
 
 
 def test_the_kafka_that_is_pulled_is_named_by_its_digest() -> None:
-    """Whoever moves the tag changes nothing here; the tests pull the same image."""
+    """Moving the tag changes nothing here; the tests pull the same image."""
     assert re.fullmatch(r"apache/kafka:[\d.]+@sha256:[0-9a-f]{64}", KAFKA_IMAGE)
-    assert {each["image"] for each in BROKERS.values()} == {f"${{SIXFOLD_KAFKA_IMAGE:-{KAFKA_IMAGE}}}"}
+    assert {service["image"] for service in BROKERS.values()} == {f"${{SIXFOLD_KAFKA_IMAGE:-{KAFKA_IMAGE}}}"}
 
 
 def test_no_port_is_open_to_others() -> None:
-    assert {port.partition(":")[0] for each in SERVICES.values() for port in each.get("ports", ())} == {"127.0.0.1"}
+    assert {port.partition(":")[0] for service in SERVICES.values() for port in service.get("ports", ())} == {
+        "127.0.0.1"
+    }
 
 
 def test_other_containers_reach_the_gateway_by_its_services_name() -> None:

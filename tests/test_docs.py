@@ -17,16 +17,16 @@ from sixfold.cli import publish
 from sixfold_events import Event, avro, compatibility, json_format
 from sixfold_functions.deploy.revision import appspec
 
-CLASSES = sorted(capability.installed().registry.classes.values(), key=lambda cls: cls.__event__.type)
+CLASSES = sorted(capability.load_catalog().registry.classes.values(), key=lambda cls: cls.__event__.type)
 PAGES = pages.pages()
 README = Page(ROOT / "README.md")
 FRAMEWORK = Page(ROOT / "docs" / "internals" / "framework.md")
 LINES_MAX = 130
-NAMED = re.compile(r"(SIXFOLD_[A-Z0-9_]*[A-Z0-9])(?![A-Z0-9_])")
+VARIABLE_NAME = re.compile(r"(SIXFOLD_[A-Z0-9_]*[A-Z0-9])(?![A-Z0-9_])")
 
 
 @pytest.mark.parametrize(
-    "page", [page for page in PAGES if any(each.kind == "python" for each in page.blocks)], ids=str
+    "page", [page for page in PAGES if any(block.kind == "python" for block in page.blocks)], ids=str
 )
 async def test_the_python_of_a_page_works(page: Page, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """As a reader saves it: blocks that name a file in that file, all others in one. It is imported, and its tests pass."""
@@ -55,8 +55,8 @@ async def test_the_python_of_a_page_works(page: Page, tmp_path: Path, monkeypatc
 def test_the_commands_of_a_page_exist_with_their_options(page: Page) -> None:
     """The command line accepts each line that is shown, every part of a pipe."""
     for line in (line for block in page.blocks if block.kind in ("bash", "sh") for line in block.lines):
-        for each in commandline.lines_in(line):
-            commandline.check_line(each)
+        for command in commandline.extract_commands(line):
+            commandline.check_line(command)
 
 
 @pytest.mark.parametrize("page", PAGES, ids=str)
@@ -72,16 +72,16 @@ def test_a_pages_links_lead_somewhere(page: Page) -> None:
 
 
 @pytest.mark.parametrize("name", reference.PAGES)
-def test_a_reference_page_is_what_the_code_says(name: str) -> None:
+def test_a_reference_page_matches_the_code(name: str) -> None:
     """`make docs` writes them."""
-    written = (reference.FOLDER / name).read_text()
+    written = (reference.DIRECTORY / name).read_text()
     assert written == reference.PAGES[name]() + "\n", "run make docs"
 
 
 def test_every_variable_that_the_code_names_is_on_the_page_of_variables() -> None:
     """Those that it reads, and those that a message or a docstring mentions."""
-    named = {name for path in reference.sources() for name in NAMED.findall(path.read_text())}
-    assert named - set(reference.variables()) == set()
+    variable_names = {name for path in reference.sources() for name in VARIABLE_NAME.findall(path.read_text())}
+    assert variable_names - set(reference.variables()) == set()
 
 
 def test_the_readme_is_short_and_has_the_two_commands_on_its_first_screen() -> None:
@@ -94,9 +94,9 @@ def test_the_readme_is_short_and_has_the_two_commands_on_its_first_screen() -> N
 
 def test_every_page_is_listed_in_the_index() -> None:
     """A page that no list names is found by nobody."""
-    folder = ROOT / "docs"
-    listed = {(folder / link).resolve() for link in Page(folder / "README.md").links}
-    assert [str(page) for page in PAGES if page.path.is_relative_to(folder) and page.path not in listed] == [
+    directory = ROOT / "docs"
+    listed = {(directory / link).resolve() for link in Page(directory / "README.md").links}
+    assert [str(page) for page in PAGES if page.path.is_relative_to(directory) and page.path not in listed] == [
         "docs/README.md"
     ]
 
@@ -113,29 +113,40 @@ def test_the_map_of_the_framework_names_code_that_exists() -> None:
 
 def test_the_appspecs_in_the_documentation_are_valid_and_those_of_the_example() -> None:
     """An agent would accept them."""
-    shown = Page(ROOT / "docs/services/deployments.md").blocks
-    for block in shown:
+    blocks = Page(ROOT / "docs/services/deployments.md").blocks
+    for block in blocks:
         assert block.kind != "yaml" or appspec.parse(block.text.encode()).hooks
     example = ROOT / "examples" / "09-deployed-function"
-    assert {(example / name).read_text() for name in ("appspec.yml", "start.sh")} <= {block.text for block in shown}
+    assert {(example / name).read_text() for name in ("appspec.yml", "start.sh")} <= {block.text for block in blocks}
 
 
 @pytest.mark.parametrize("cls", CLASSES, ids=lambda cls: str(cls.__event__.type))
 def test_every_event_type_has_a_sample_that_fits_its_schema(cls: type[Event]) -> None:
     """Kept or generated, it decodes into the class, and goes through Avro unchanged."""
-    event = json_format.convert(cls, publish.sample(cls))
+    event = json_format.convert(cls, publish.build_sample(cls))
     assert avro.codec(cls).decode(avro.codec(cls).encode(event)) == event
 
 
 def test_every_event_type_is_frozen_and_compatible() -> None:
     """What `sixfold schema check` finds, CI finds."""
     problems = compatibility.check(capability.SCHEMAS, CLASSES)
-    assert not problems, "\n".join(f"{each.path.relative_to(ROOT)}: {each.message}" for each in problems)
+    assert not problems, "\n".join(f"{problem.path.relative_to(ROOT)}: {problem.message}" for problem in problems)
 
 
-@pytest.mark.parametrize("each", capability.discover(), ids=lambda each: str(each.name))
-def test_everything_that_a_capability_names_exists(each: capability.Capability) -> None:
+@pytest.mark.parametrize(
+    "installed_capability", capability.discover(), ids=lambda installed_capability: str(installed_capability.name)
+)
+def test_everything_that_a_capability_names_exists(installed_capability: capability.Capability) -> None:
     """Nothing is imported before it is used, so a wrong name would show late."""
-    for name in filter(None, (each.routes, each.commands, each.topics, *(s.run for s in each.services), *each.panels)):
+    for name in filter(
+        None,
+        (
+            installed_capability.routes,
+            installed_capability.commands,
+            installed_capability.topics,
+            *(s.run for s in installed_capability.services),
+            *installed_capability.panels,
+        ),
+    ):
         assert capability.resolve(name) is not None
-    capability.events_of(each)
+    capability.load_events(installed_capability)

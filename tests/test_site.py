@@ -22,11 +22,11 @@ class Html(html.parser.HTMLParser):
         self.feed(path.read_text())
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        given = {name: value or "" for name, value in attrs}
+        attributes = {name: value or "" for name, value in attrs}
         if tag != "a":
-            self.loads.update(given[name] for name in ("href", "src") if name in given)
-        if given.get("http-equiv") == "Content-Security-Policy" and not self.loads:
-            self.policy = given["content"]
+            self.loads.update(attributes[name] for name in ("href", "src") if name in attributes)
+        if attributes.get("http-equiv") == "Content-Security-Policy" and not self.loads:
+            self.policy = attributes["content"]
 
 
 @pytest.mark.slow

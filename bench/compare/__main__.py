@@ -25,16 +25,16 @@ from bench.runtime import environments
 
 ROOT = Path(__file__).parents[2]
 SAMPLE_S = 0.2
-ENDED_S = 180.0
+EXIT_TIMEOUT_S = 180.0
 """Time for a broker to stop after a run, on a busy machine."""
 PR_SET_CHILD_SUBREAPER = 36
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
-def git(folder: Path, *arguments: str) -> str:
+def git(directory: Path, *arguments: str) -> str:
     """What git prints. Raises CalledProcessError."""
     return subprocess.run(
-        ["git", "-C", folder, *arguments], check=True, stdout=subprocess.PIPE, text=True
+        ["git", "-C", directory, *arguments], check=True, stdout=subprocess.PIPE, text=True
     ).stdout.strip()
 
 
@@ -45,7 +45,7 @@ def checkout(revision: str) -> Path:
     """
     commit = git(ROOT, "rev-parse", "--verify", f"{revision}^{{commit}}")
     home = (
-        environments.folder().parent
+        environments.directory().parent
         / "compare"
         / f"{commit[:12]}-{hashlib.sha256(sys.version.encode()).hexdigest()[:8]}"
     )
@@ -62,8 +62,8 @@ def checkout(revision: str) -> Path:
     return home
 
 
-def usage() -> ratios.Usage:
-    """Processor time of all descendants of this process, and of the machine. This process itself is not counted.
+def read_usage() -> ratios.Usage:
+    """CPU time of all descendants of this process, and of the machine. This process itself is not counted.
 
     A parent's figure includes the children that it has waited for. Children are read first, so a process that ends during
     the reading may count twice, but is never missed.
@@ -73,9 +73,9 @@ def usage() -> ratios.Usage:
         with contextlib.suppress(OSError):
             fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
             parents[pid], used[pid] = int(fields[1]), sum(map(int, fields[11:15]))
-    ours, found = {os.getpid()}, 0
-    while len(ours) > found:
-        found = len(ours)
+    ours, count = {os.getpid()}, 0
+    while len(ours) > count:
+        count = len(ours)
         ours |= {pid for pid, parent in parents.items() if parent in ours}
     user, nice, system, idle, waiting, interrupts, soft, stolen = map(int, Path("/proc/stat").read_text().split()[1:9])
     own = time.process_time() * TICKS_PER_S
@@ -87,11 +87,11 @@ def usage() -> ratios.Usage:
 @contextlib.contextmanager
 def metered() -> Iterator[list[ratios.Usage]]:
     """Read the usage five times a second while the block runs."""
-    readings, over = [usage()], threading.Event()
+    readings, stopping = [read_usage()], threading.Event()
 
     def read() -> None:
-        while not over.wait(SAMPLE_S):
-            readings.append(usage())
+        while not stopping.wait(SAMPLE_S):
+            readings.append(read_usage())
             reap()
 
     thread = threading.Thread(target=read)
@@ -99,16 +99,16 @@ def metered() -> Iterator[list[ratios.Usage]]:
     try:
         yield readings
     finally:
-        over.set()
+        stopping.set()
         thread.join()
-        readings.append(usage())
-        # Processor time never falls: a reading above a later one counted a process twice.
-        least = list(itertools.accumulate((each.ours_s for each in reversed(readings)), min))[::-1]
-        readings[:] = [each._replace(ours_s=ours_s) for each, ours_s in zip(readings, least, strict=True)]
+        readings.append(read_usage())
+        # CPU time never falls: a reading above a later one counted a process twice.
+        least = list(itertools.accumulate((reading.ours_s for reading in reversed(readings)), min))[::-1]
+        readings[:] = [reading._replace(ours_s=ours_s) for reading, ours_s in zip(readings, least, strict=True)]
 
 
-def run(folder: Path, bench: str, only: str) -> ratios.Run:
-    """Run the benchmark of `folder` once. Raises ValueError if its last line is no report."""
+def run(directory: Path, bench: str, only: str) -> ratios.Run:
+    """Run the benchmark of `directory` once. Raises ValueError if its last line is no report."""
     environment = {
         name: value for name, value in os.environ.items() if name not in ("MAKEFLAGS", "MFLAGS", "MAKELEVEL")
     }
@@ -116,7 +116,7 @@ def run(folder: Path, bench: str, only: str) -> ratios.Run:
         environment = {"SIXFOLD_BENCH_ROUNDS": "1", **environment, "SIXFOLD_BENCH_ONLY": only, work.LOG: log.name}
         last = ""
         with metered() as readings:
-            command = ["make", "--no-print-directory", "-C", str(folder), bench]
+            command = ["make", "--no-print-directory", "-C", str(directory), bench]
             with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as process:
                 for line in process.stdout or ():
                     print(f"  {line}", end="", flush=True)
@@ -126,7 +126,7 @@ def run(folder: Path, bench: str, only: str) -> ratios.Run:
             report = json.loads(last)
         except ValueError:
             raise ValueError(
-                f"make {bench} in {folder}: expected a JSON object on the last line, found {last!r}"
+                f"make {bench} in {directory}: expected a JSON object on the last line, found {last!r}"
             ) from None
         return ratios.Run(report, [work.Work(*json.loads(line)) for line in log], readings)
 
@@ -143,11 +143,11 @@ def reap() -> bool:
 
 def await_descendants() -> None:
     """Wait until all processes of a run have ended, so that they do not disturb the next run."""
-    deadline_s = time.monotonic() + ENDED_S
+    deadline_s = time.monotonic() + EXIT_TIMEOUT_S
     while reap():
         if time.monotonic() > deadline_s:
             raise RuntimeError(
-                f"expected all processes of the benchmark to end within {ENDED_S:g} s; see `ps --ppid {os.getpid()}`"
+                f"expected all processes of the benchmark to end within {EXIT_TIMEOUT_S:g} s; see `ps --ppid {os.getpid()}`"
             )
         time.sleep(SAMPLE_S)
 
@@ -159,37 +159,37 @@ def main() -> None:
     parser.add_argument("--turns", type=int, default=5)
     parser.add_argument("--only", default="", help="results to measure, with commas between")
     parser.add_argument(
-        "--mode", choices=["", "rate", "cpu"], default="", help="what to compare, whoever uses the machine"
+        "--mode", choices=["", "rate", "cpu"], default="", help="what to compare, regardless of the machine's load"
     )
-    asked = parser.parse_args()
+    arguments = parser.parse_args()
     try:
-        git(ROOT, "rev-parse", "--verify", "--quiet", f"{asked.revision}^{{commit}}")
+        git(ROOT, "rev-parse", "--verify", "--quiet", f"{arguments.revision}^{{commit}}")
     except subprocess.CalledProcessError:
         parser.error(
-            f"REV={asked.revision}: expected a commit, branch or tag of this repository; git log --oneline lists commits"
+            f"REV={arguments.revision}: expected a commit, branch or tag of this repository; git log --oneline lists commits"
         )
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)  # servers that detach stay below this process
-    folders, turns = {"new": ROOT, "old": checkout(asked.revision)}, []
-    for number in range(asked.turns):
+    directories, turns = {"new": ROOT, "old": checkout(arguments.revision)}, []
+    for index in range(arguments.turns):
         runs = {}
-        for side in ("new", "old") if number % 2 == 0 else ("old", "new"):
-            print(f"turn {number + 1} of {asked.turns}, {side}", flush=True)
-            runs[side] = run(folders[side], asked.bench, asked.only)
+        for side in ("new", "old") if index % 2 == 0 else ("old", "new"):
+            print(f"turn {index + 1} of {arguments.turns}, {side}", flush=True)
+            runs[side] = run(directories[side], arguments.bench, arguments.only)
         turns.append((runs["new"], runs["old"]))
-    others = statistics.median(ratios.others_share(each.usage) for turn in turns for each in turn)
-    by_cpu = asked.mode == "cpu" or (not asked.mode and others > ratios.OTHERS_MAX)
-    found = ratios.compare(turns, by_cpu=by_cpu, only=[*filter(None, asked.only.split(","))])
+    others = statistics.median(ratios.others_share(side_run.usage) for turn in turns for side_run in turn)
+    by_cpu = arguments.mode == "cpu" or (not arguments.mode and others > ratios.OTHERS_MAX)
+    comparison = ratios.compare(turns, by_cpu=by_cpu, only=[*filter(None, arguments.only.split(","))])
     print(f"\nOther programs used {others:.0%} of the processors.", end=" ")
-    print("Compared: " + ("processor time per operation; rates and times mean nothing here." if by_cpu else "results."))
-    print("\n".join(ratios.table(found)))
+    print("Compared: " + ("CPU time per operation; rates and times mean nothing here." if by_cpu else "results."))
+    print("\n".join(ratios.table(comparison)))
     report = {
-        "revision": asked.revision,
-        "bench": asked.bench,
-        "turns": asked.turns,
+        "revision": arguments.revision,
+        "bench": arguments.bench,
+        "turns": arguments.turns,
         "compared": "cpu" if by_cpu else "rate",
         "others_share": round(others, 3),
-        "ratios": {key: ratio and ratio._asdict() for key, ratio in found.items()},
-        "missed": [key for key, ratio in found.items() if ratio and ratio.missed],
+        "ratios": {key: ratio and ratio._asdict() for key, ratio in comparison.items()},
+        "missed": [key for key, ratio in comparison.items() if ratio and ratio.missed],
     }
     print(json.dumps(report))
 

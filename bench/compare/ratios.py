@@ -16,7 +16,7 @@ OTHERS_MAX = 0.05
 """Share of the processors that other programs may use. Above it, they alone could push a rate below its limit."""
 PEERS = ("bare", "etcd", "faststream", "faust", "mariadb", "moto", "quix")
 SAME_ANYWHERE = re.compile(r"^flat_(?!.*elapsed)|fsyncs|_cpu_us|_mb$|_mb_max|growth_mb|duplicates|right_seconds")
-"""Counts, memory and processor time, which other programs change little."""
+"""Counts, memory and CPU time, which other programs change little."""
 
 
 class Usage(NamedTuple):
@@ -43,14 +43,14 @@ class Ratio(NamedTuple):
     """New over old: the median of the turns, the lowest and the highest."""
 
     measure: str
-    """`value` as reported, or `cpu`: processor time per operation."""
+    """`value` as reported, or `cpu`: CPU time per operation."""
     better: str
     ratio: float
     lowest: float
     highest: float
     missed: bool
     new: float
-    """The median of the turns, in microseconds for processor time."""
+    """The median of the turns, in microseconds for CPU time."""
     old: float
 
 
@@ -78,29 +78,29 @@ def direction(key: str) -> str | None:
         return None
     if re.search(r"per_s|_vs_|right_seconds|\.(appends|flat_volume)\.[a-z]+_\d+$", key):
         return "higher"
-    words = {"ms", "us", "s", "mb", "fsyncs", "duplicates"}
-    return "lower" if key.startswith("flat_") or words & set(re.split(r"[._]", key)) else None
+    units = {"ms", "us", "s", "mb", "fsyncs", "duplicates"}
+    return "lower" if key.startswith("flat_") or units & set(re.split(r"[._]", key)) else None
 
 
 def cpu_us(run: Run, key: str) -> float | None:
-    """Return microseconds of processor time per operation of `key`; None if the run logged no operations for it."""
+    """Return microseconds of CPU time per operation of `key`; None if the run logged no operations for it."""
     if clients := re.match(r"(append|embedded)_(?:p50_ms_)?(\d+)", key):  # the volume's benchmark meters these itself
         bus = "kafka" if clients[1] == "append" else "embedded"
         metered = dict(figures(run.report)).get(f"details.appends.{bus}_cpu_us_{clients[2]}")
         if metered is not None:
             return metered
-    found = [work for work in run.work if fnmatch.fnmatch(key, work.keys)]
-    if not found:
+    matching = [work for work in run.work if fnmatch.fnmatch(key, work.keys)]
+    if not matching:
         return None
-    last = found[-1]  # what came before warmed up
-    used_s = _at(run.usage, last.end_s) - _at(run.usage, last.begin_s) - last.client_cpu_s
+    last = matching[-1]  # what came before warmed up
+    used_s = _interpolate(run.usage, last.end_s) - _interpolate(run.usage, last.begin_s) - last.client_cpu_s
     return used_s / last.operations * 1e6
 
 
-def _at(usage: Sequence[Usage], at_s: float) -> float:
-    """Return the benchmark's processor time at `at_s`, interpolated between two readings."""
-    before = max((each for each in usage if each.at_s <= at_s), default=usage[0])
-    after = min((each for each in usage if each.at_s > at_s), default=usage[-1])
+def _interpolate(usage: Sequence[Usage], at_s: float) -> float:
+    """Return the benchmark's CPU time at `at_s`, interpolated between two readings."""
+    before = max((reading for reading in usage if reading.at_s <= at_s), default=usage[0])
+    after = min((reading for reading in usage if reading.at_s > at_s), default=usage[-1])
     if after.at_s <= before.at_s:
         return before.ours_s
     return before.ours_s + (after.ours_s - before.ours_s) * (at_s - before.at_s) / (after.at_s - before.at_s)
@@ -108,7 +108,7 @@ def _at(usage: Sequence[Usage], at_s: float) -> float:
 
 def compare(turns: Sequence[tuple[Run, Run]], *, by_cpu: bool, only: Sequence[str] = ()) -> dict[str, Ratio | None]:
     """Return the ratio of each result over all turns (new, old); None if a run lacks the figure."""
-    found: dict[str, Ratio | None] = {}
+    comparison: dict[str, Ratio | None] = {}
     for key in {key: 0 for turn in turns for run in turn for key in (*run.report, *dict(figures(run.report)))}:
         better, measure = direction(key), "value"
         if better is None or (only and "." not in key and key not in only):
@@ -118,17 +118,17 @@ def compare(turns: Sequence[tuple[Run, Run]], *, by_cpu: bool, only: Sequence[st
         read = cpu_us if measure == "cpu" else _value
         pairs = [
             (new, old)
-            for one, other in turns
-            if (new := read(one, key)) is not None and (old := read(other, key)) is not None
+            for new_run, old_run in turns
+            if (new := read(new_run, key)) is not None and (old := read(old_run, key)) is not None
         ]
         if len(pairs) == len(turns):
             ratios = [_ratio(new, old) for new, old in pairs]
             ratio, medians = statistics.median(ratios), [statistics.median(side) for side in zip(*pairs, strict=True)]
             missed = ratio < LOWEST if better == "higher" else ratio > HIGHEST
-            found[key] = Ratio(measure, better, ratio, min(ratios), max(ratios), missed, *medians)
+            comparison[key] = Ratio(measure, better, ratio, min(ratios), max(ratios), missed, *medians)
         elif "." not in key:
-            found[key] = None
-    return found
+            comparison[key] = None
+    return comparison
 
 
 def _value(run: Run, key: str) -> float | None:
@@ -140,18 +140,18 @@ def _ratio(new: float, old: float) -> float:
     return 1.0 if new == old else new / (old or 1e-9)
 
 
-def table(found: Mapping[str, Ratio | None]) -> list[str]:
+def table(comparison: Mapping[str, Ratio | None]) -> list[str]:
     """Return one line per result, and a last line with the results that miss their limit."""
     lines = [f"{'new over old':44} {'better':7} {'measure':7} {'ratio':>7}   lowest to highest"]
-    for key, each in found.items():
-        if each is None:
+    for key, ratio in comparison.items():
+        if ratio is None:
             lines.append(f"{key:44} not compared: a run has no such figure")
         else:
-            spread = f"{each.lowest:.3f} to {each.highest:.3f}"
+            spread = f"{ratio.lowest:.3f} to {ratio.highest:.3f}"
             lines.append(
-                f"{key:44} {each.better:7} {each.measure:7} {each.ratio:7.3f}   {spread}{'  MISSED' * each.missed}"
+                f"{key:44} {ratio.better:7} {ratio.measure:7} {ratio.ratio:7.3f}   {spread}{'  MISSED' * ratio.missed}"
             )
-    missed = [key for key, each in found.items() if each and each.missed]
+    missed = [key for key, ratio in comparison.items() if ratio and ratio.missed]
     return [
         *lines,
         f"Below {LOWEST} (higher is better) or above {HIGHEST} (lower is better): {', '.join(missed) or 'none'}",

@@ -1,6 +1,6 @@
-"""Decorators for functions that measure. `noted` logs how many operations a function did, and when.
+"""Decorators for functions that measure. `log_work` logs how many operations a function did, and when.
 
-`make compare` divides the processor time of that period by the number of operations.
+`make compare` divides the CPU time of that period by the number of operations.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ WRAPPING_S = 3.0
 """`bench/kms/wrapping.py` counts for so long."""
 GROUP = 500
 """Events that `make bench` publishes in one batch."""
-SETTLED = 0.3
+WARM_UP_SHARE = 0.3
 """Part of the latency measurement that is left out: other processes still start."""
 
 
@@ -34,11 +34,11 @@ class Work(NamedTuple):
     begin_s: float
     end_s: float
     client_cpu_s: float = 0.0
-    """Processor time of the clients, if only the server is measured."""
+    """CPU time of the clients, if only the server is measured."""
 
 
 class Call(NamedTuple):
-    """When a measuring function ran, and the processor time of its process meanwhile."""
+    """When a measuring function ran, and the CPU time of its process meanwhile."""
 
     begin_s: float
     end_s: float
@@ -69,22 +69,28 @@ def _data_keys(call: Call, took_s: float, clients: Any) -> Work | None:
     return Work("gdk_*", len(clients._blobs), call.begin_s, call.end_s, call.cpu_s) if is_ours else None
 
 
-def _wrapped(call: Call, found: Any, *command: str, **_: Any) -> Work | None:
+def _wrapped(call: Call, measured: Any, *command: str, **_: Any) -> Work | None:
     is_wrapping = command[-1].endswith("wrapping")
-    return call.last("wrap_per_s", found["per_s"] * WRAPPING_S, WRAPPING_S) if is_wrapping else None
+    return call.last("wrap_per_s", measured["per_s"] * WRAPPING_S, WRAPPING_S) if is_wrapping else None
 
 
 MEASUREMENTS: dict[str, Callable[..., Work | None]] = {
     "publish_batch": lambda call, _, bus, count: Work(f"{_bus(bus)}publish_batch_per_s", count, *call[:2]),
     "publish_awaited": lambda call, _, bus, count: Work(f"{_bus(bus)}publish_awaited_per_s", count, *call[:2]),
-    "consume": lambda call, found, bus, folder, count: Work(
-        f"{_bus(bus)}consume_per_s", count, call.begin_s, call.begin_s + count / found["per_s"]
+    "consume": lambda call, measured, bus, directory, count: Work(
+        f"{_bus(bus)}consume_per_s", count, call.begin_s, call.begin_s + count / measured["per_s"]
     ),
     "latency": lambda call, _, bus, count: call.last(
-        f"{_bus(bus)}publish_to_handler_*", count * (1 - SETTLED), (call.end_s - call.begin_s) * (1 - SETTLED)
+        f"{_bus(bus)}publish_to_handler_*",
+        count * (1 - WARM_UP_SHARE),
+        (call.end_s - call.begin_s) * (1 - WARM_UP_SHARE),
     ),
-    "append": lambda call, took, writer, tasks, **_: Work(f"{_bus(writer.bus)}append_*_{tasks}", len(took), *call[:2]),
-    "replica_lag": lambda call, found, ours, seconds, **_: call.last("replica_lag_*", len(found.lags_ms), seconds),
+    "append": lambda call, latencies, writer, tasks, **_: Work(
+        f"{_bus(writer.bus)}append_*_{tasks}", len(latencies), *call[:2]
+    ),
+    "replica_lag": lambda call, measured, ours, seconds, **_: call.last(
+        "replica_lag_*", len(measured.lags_ms), seconds
+    ),
     "recovery": lambda call, took_s, *_, **__: call.last("recovery_s", 1, took_s),
     "restore": lambda call, *_, **__: Work("restore_1gb_s", 1, *call[:2]),
     "restart": lambda call, took_s, url, *_: call.last(f"restart_s_{url.partition(':')[0]}", 1, took_s),
@@ -102,37 +108,37 @@ def _log(path: str, work: Work | None) -> None:
             log.write(json.dumps(work) + "\n")
 
 
-def noted(measurement: str) -> Callable[[Callable[P, Coroutine[Any, Any, T]]], Callable[P, Coroutine[Any, Any, T]]]:
+def log_work(measurement: str) -> Callable[[Callable[P, Coroutine[Any, Any, T]]], Callable[P, Coroutine[Any, Any, T]]]:
     """Log the `Work` of the decorated function if `SIXFOLD_BENCH_OPERATIONS` is set."""
 
     def decorate(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
         @functools.wraps(function)
-        async def noting(*arguments: P.args, **named: P.kwargs) -> T:
+        async def wrapper(*arguments: P.args, **keywords: P.kwargs) -> T:
             begin_s, cpu_s = time.monotonic(), time.process_time()
-            result = await function(*arguments, **named)
+            result = await function(*arguments, **keywords)
             if path := os.environ.get(LOG):
                 call = Call(begin_s, time.monotonic(), time.process_time() - cpu_s)
-                _log(path, MEASUREMENTS[measurement](call, result, *arguments, **named))
+                _log(path, MEASUREMENTS[measurement](call, result, *arguments, **keywords))
             return result
 
-        return noting
+        return wrapper
 
     return decorate
 
 
-def gives(*results: str) -> Callable[[Part], Part]:
+def measures(*results: str) -> Callable[[Part], Part]:
     """Apply SIXFOLD_BENCH_ONLY and SIXFOLD_BENCH_SHARE to a part of `make bench` that measures `results`."""
 
     def decorate(part: Part) -> Part:
         @functools.wraps(part)
-        async def scaled(bus: Any, folder: Any, *counts: Any) -> dict[str, float]:
+        async def scaled(bus: Any, directory: Any, *counts: Any) -> dict[str, float]:
             only = set(filter(None, os.environ.get("SIXFOLD_BENCH_ONLY", "").split(",")))
             if only and only.isdisjoint(_bus(bus) + name for name in results):
                 return {}
             if counts and isinstance(counts[0], dict):
                 share = float(os.environ.get("SIXFOLD_BENCH_SHARE") or 1)
                 counts = ({name: max(1, round(count * share / GROUP)) * GROUP for name, count in counts[0].items()},)
-            return await part(bus, folder, *counts)
+            return await part(bus, directory, *counts)
 
         return scaled
 

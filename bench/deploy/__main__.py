@@ -30,28 +30,28 @@ BARS = {
 
 async def main() -> int:
     """Measures and prints. Returns the exit code."""
-    size, found = scale.from_environment(), dict[str, float]()
+    size, report = scale.from_environment(), dict[str, float]()
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
 
-    def scaled(usual: int) -> int:
-        return size.records(usual, multiple=1)
+    def scaled(default: int) -> int:
+        return size.records(default, multiple=1)
 
-    def note(results: dict[str, float]) -> None:
-        found.update(results)
+    def add_results(results: dict[str, float]) -> None:
+        report.update(results)
         print_beside_bars(results, BARS)
 
     if size.wants("failed_requests"):
-        note(await releases.under_load(scaled(20), scaled(200_000)))
+        add_results(await releases.under_load(scaled(20), scaled(200_000)))
     if size.wants("deployments_per_min"):
-        note(await fleets.rate(scaled(200), scaled(60)))
+        add_results(await fleets.rate(scaled(200), scaled(60)))
     if size.wants("gateway_mb"):
-        note(await fleets.large_fleet(scaled(1000)))
+        add_results(await fleets.large_fleet(scaled(1000)))
     if size.wants("agent_mb", "agent_cpu_percent"):
-        note(await fleets.idle_agent(scaled(75)))
+        add_results(await fleets.idle_agent(scaled(75)))
     if size.wants("kills"):
-        note(await releases.crashes(scaled(50), seed=1))
-    print(json.dumps({name: round(value, 3) for name, value in found.items()}))
-    return int(any(found.get(name) for name in FAULTS))
+        add_results(await releases.crashes(scaled(50), seed=1))
+    print(json.dumps({name: round(value, 3) for name, value in report.items()}))
+    return int(any(report.get(name) for name in FAULTS))
 
 
 if __name__ == "__main__":

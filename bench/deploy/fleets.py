@@ -35,7 +35,7 @@ class Agent:
     def __init__(self, system: System, name: str, fleet: str) -> None:
         self.name, self.fleet, self.downloads = name, fleet, 0
         self.connected = asyncio.Event()
-        credential = registration.credential_of(system.data_dir, name, fleet)
+        credential = registration.ensure_credential(system.data_dir, name, fleet)
         key = credentials.signing_key(credential, kind=registration.KIND, name=name)
         self._connection = Connection(system.port, key)
 
@@ -45,19 +45,19 @@ class Agent:
         with contextlib.closing(self._connection):
             while True:
                 query = f"after={after}&wait={25 if self.connected.is_set() else 0}"
-                found = json.loads(await self._ask("GET", f"/deploy/agents/{self.name}/commands?{query}"))
+                response = json.loads(await self._request("GET", f"/deploy/agents/{self.name}/commands?{query}"))
                 self.connected.set()
-                for envelope in found["commands"]:
+                for envelope in response["commands"]:
                     after = envelope["position"]
-                    await self._obey(json.loads(base64.b64decode(envelope["payload"])))
+                    await self._execute(json.loads(base64.b64decode(envelope["payload"])))
 
-    async def _obey(self, command: dict[str, Any]) -> None:
+    async def _execute(self, command: dict[str, Any]) -> None:
         for name in command.get("events", model.INSTALL):
             if name in _WITH_WORK:
                 await self._report(command, name, "InProgress")
             if name == "DownloadBundle":
                 path = f"/deploy/artifacts/{command['artifact']}"
-                while not (data := await self._ask("GET", path)):
+                while not (data := await self._request("GET", path)):
                     await self._report(command, "", "Heartbeat")
                 self.downloads += hashlib.sha256(data).hexdigest() == command["artifact"]
             await self._report(command, name, "Succeeded" if name in _WITH_WORK else "Skipped")
@@ -65,17 +65,17 @@ class Agent:
     async def _report(self, command: dict[str, Any], name: str, status: str) -> None:
         report = {"lifecycle_event": name, "status": status, "budget_ms": 600_000}
         body = [report | {key: command[key] for key in ("deployment_id", "group_id", "command_id")}]
-        await self._ask("POST", f"/deploy/agents/{self.name}/reports", json.dumps(body).encode())
+        await self._request("POST", f"/deploy/agents/{self.name}/reports", json.dumps(body).encode())
 
-    async def _ask(self, method: str, target: str, body: bytes = b"") -> bytes:
-        """Returns the answer; empty if a download must wait. Repeats a request that found its connection closed."""
+    async def _request(self, method: str, target: str, body: bytes = b"") -> bytes:
+        """Returns the response; empty if a download must wait. Repeats a request that found its connection closed."""
         try:
-            status, answer = await self._connection.ask(method, target, body)
+            status, content = await self._connection.request(method, target, body)
         except (OSError, EOFError):
-            status, answer = await self._connection.ask(method, target, body)
+            status, content = await self._connection.request(method, target, body)
         if status >= 300 and not (status == 503 and "/artifacts/" in target):
-            raise SideError(f"{self.name}: {method} {target}: {status} {answer[:300]!r}")
-        return b"" if status == 503 else answer
+            raise SideError(f"{self.name}: {method} {target}: {status} {content[:300]!r}")
+        return b"" if status == 503 else content
 
 
 @contextlib.asynccontextmanager
@@ -91,43 +91,43 @@ async def connected(agents: list[Agent]) -> AsyncIterator[None]:
             task.cancel()
 
 
-def revision_in(folder: Path, size_bytes: int) -> Path:
+def write_revision(directory: Path, size_bytes: int) -> Path:
     """Writes a revision with one file that cannot be compressed."""
-    folder.mkdir()
-    (folder / "data").write_bytes(random.Random(1).randbytes(size_bytes))
-    (folder / "appspec.yml").write_text("version: 0.0\nos: linux\nfiles:\n  - {source: data, destination: /srv}\n")
-    return folder
+    directory.mkdir()
+    (directory / "data").write_bytes(random.Random(1).randbytes(size_bytes))
+    (directory / "appspec.yml").write_text("version: 0.0\nos: linux\nfiles:\n  - {source: data, destination: /srv}\n")
+    return directory
 
 
-async def stored(system: System, folder: Path) -> str:
+async def store_revision(system: System, directory: Path) -> str:
     """Puts a revision into the system's store, and returns its digest."""
-    packed = folder.with_suffix(".tar.gz")
-    bundle.pack(folder, packed)
-    return await content_store.FolderObjects(system.data_dir / "artifacts").put(packed)
+    packed = directory.with_suffix(".tar.gz")
+    bundle.pack(directory, packed)
+    return await content_store.DirectoryObjects(system.data_dir / "artifacts").put(packed)
 
 
 async def _per_minute(
     groups: list[str], callers: int, seconds: float, deploy: Callable[[int, str], Awaitable[None]]
 ) -> float:
     """Lets `callers` deploy to their share of the groups by turns. Returns how many calls ended in a minute."""
-    begun_s, count = time.monotonic(), 0
+    start_s, count = time.monotonic(), 0
 
-    async def call(number: int) -> None:
+    async def call(index: int) -> None:
         nonlocal count
-        own, turn = groups[number::callers], 0
-        while own and time.monotonic() < begun_s + seconds:
-            await deploy(number, own[turn % len(own)])
+        own, turn = groups[index::callers], 0
+        while own and time.monotonic() < start_s + seconds:
+            await deploy(index, own[turn % len(own)])
             turn, count = turn + 1, count + 1
 
     await asyncio.gather(*map(call, range(callers)))
-    return count / (time.monotonic() - begun_s) * 60
+    return count / (time.monotonic() - start_s) * 60
 
 
 async def _create_groups(system: System, groups: list[str]) -> None:
     """Creates groups for the fleets of their names, as a user of the API does."""
     import boto3
 
-    token = credentials.token(credentials.bootstrap(system.data_dir))
+    token = credentials.read_token(credentials.bootstrap(system.data_dir))
     keys = {"aws_access_key_id": "bootstrap", "aws_secret_access_key": token, "region_name": "us-east-1"}
     iam = boto3.client("iam", endpoint_url=f"http://127.0.0.1:{system.port}", **keys)
     trust = {"Effect": "Allow", "Principal": {"Service": "codedeploy.amazonaws.com"}, "Action": "sts:AssumeRole"}
@@ -143,38 +143,38 @@ async def _create_groups(system: System, groups: list[str]) -> None:
 
 async def rate(count: int, seconds: float) -> dict[str, float]:
     """Measures deployments to one instance each, from `CreateDeployment` until `GetDeployment` says `Succeeded`."""
-    groups = [f"g-{number}" for number in range(count)]
-    async with running() as system, connected([Agent(system, f"sim-{each}", each) for each in groups]):
-        artifact = await stored(system, revision_in(system.data_dir / "revision", 10_000))
+    groups = [f"g-{index}" for index in range(count)]
+    async with running() as system, connected([Agent(system, f"sim-{group}", group) for group in groups]):
+        artifact = await store_revision(system, write_revision(system.data_dir / "revision", 10_000))
         await _create_groups(system, groups)
         apis = [system.api() for _ in range(CALLERS)]
 
-        async def deploy(number: int, group: str) -> None:
-            info = await apis[number].ended(await apis[number].create("web", group, artifact))
+        async def deploy(index: int, group: str) -> None:
+            info = await apis[index].wait_for_end(await apis[index].create("web", group, artifact))
             if info["status"] != "Succeeded":
                 raise SideError(f"a deployment did not succeed: {info}")
 
-        found = await _per_minute(groups, CALLERS, seconds, deploy)
+        per_minute = await _per_minute(groups, CALLERS, seconds, deploy)
         for api in apis:
             api.connection.close()
-        return {"deployments_per_min": found}
+        return {"deployments_per_min": per_minute}
 
 
 async def large_fleet(count: int) -> dict[str, float]:
     """Deploys a revision of 1 MB to `count` instances at once."""
     async with running() as system:
-        agents = [Agent(system, f"sim-{number}", "large") for number in range(count)]
+        agents = [Agent(system, f"sim-{index}", "large") for index in range(count)]
         async with connected(agents):
-            artifact = await stored(system, revision_in(system.data_dir / "revision", 1_000_000))
+            artifact = await store_revision(system, write_revision(system.data_dir / "revision", 1_000_000))
             await _create_groups(system, ["large"])
-            api, gateway, begun_s = system.api(), (await system.pids())["gateway"], time.monotonic()
+            api, gateway, start_s = system.api(), (await system.pids())["gateway"], time.monotonic()
             name = await api.create("web", "large", artifact, deploymentConfigName="CodeDeployDefault.AllAtOnce")
-            info = await api.ended(name, every_s=1.0)
+            info = await api.wait_for_end(name, every_s=1.0)
             api.connection.close()
             return {
-                "fleet_s": time.monotonic() - begun_s,
+                "fleet_s": time.monotonic() - start_s,
                 "fleet_not_succeeded": count - info["deploymentOverview"]["Succeeded"],
-                "fleet_downloads_each": max(each.downloads for each in agents),
+                "fleet_downloads_each": max(agent.downloads for agent in agents),
                 "gateway_mb": memory_mb(gateway, "VmHWM"),
             }
 
@@ -185,22 +185,22 @@ async def idle_agent(seconds: float) -> dict[str, float]:
         credential = (await system.run("deploy", "register", "idle", "--fleet", "idle"))["credential"]
         agent = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "sixfold_functions.deploy.agent", "--instance", "idle", "--credential", credential),
-            *("--gateway", f"http://127.0.0.1:{system.port}", "--folder", str(system.data_dir / "idle")),
-            *("--public-key", str(signed_command.ensure(system.data_dir))),
+            *("--gateway", f"http://127.0.0.1:{system.port}", "--directory", str(system.data_dir / "idle")),
+            *("--public-key", str(signed_command.ensure_key_pair(system.data_dir))),
             stdout=asyncio.subprocess.DEVNULL,
             stderr=asyncio.subprocess.DEVNULL,
         )
 
         def cpu_s() -> float:
             return (
-                sum(int(each.read_text().split()[0]) for each in Path(f"/proc/{agent.pid}/task").glob("*/schedstat"))
+                sum(int(path.read_text().split()[0]) for path in Path(f"/proc/{agent.pid}/task").glob("*/schedstat"))
                 / 1e9
             )
 
         try:
-            folder = str(revision_in(system.data_dir / "revision", 10_000))
+            directory = str(write_revision(system.data_dir / "revision", 10_000))
             await system.run(
-                "deploy", "create", "--wait", "--application", "web", "--group", "idle", "--directory", folder
+                "deploy", "create", "--wait", "--application", "web", "--group", "idle", "--directory", directory
             )
             before_s = cpu_s()
             await asyncio.sleep(seconds)

@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Coroutine
 from pathlib import Path
 from typing import Any
 
-from bench.deploy.fleets import stored
+from bench.deploy.fleets import store_revision
 from bench.deploy.system import Connection, System, running
 from bench.runtime.sides import SideError
 from bench.volume.etcd import free_ports
@@ -26,8 +26,8 @@ INSTANCES = 4
 CLIENTS = {"keep-alive": 14, "new": 6, "slow": 2}
 """Clients by kind: with one connection, with a new one for each request, and with requests of two seconds."""
 PAUSE_S = 0.025
-"""Between two requests of a client, so that the load leaves processor time for the deployments."""
-LOOK_S = 0.02
+"""Between two requests of a client, so that the load leaves CPU time for the deployments."""
+POLL_INTERVAL_S = 0.02
 COUNTERS = ("hrsp_5xx", "econ", "eresp", "wretr", "wredis")
 """HAProxy's counters of failed and repeated requests."""
 _HOOKS = {
@@ -60,7 +60,7 @@ class Site:
         self._socket = str(system.data_dir / "deploy" / "balancers" / "web" / "admin.sock")
 
     @contextlib.asynccontextmanager
-    async def opened(self) -> AsyncIterator[None]:
+    async def running(self) -> AsyncIterator[None]:
         """Starts fleet and load balancer, and deploys the first revision. The services end with the collector."""
         services: list[asyncio.StreamWriter] = []
 
@@ -83,8 +83,8 @@ class Site:
                 yield
             finally:
                 self.api.connection.close()
-                for each in services:
-                    each.close()
+                for writer in services:
+                    writer.close()
 
     async def set_style(self, style: str) -> None:
         """Makes the next releases `in-place` or `blue-green`."""
@@ -92,26 +92,24 @@ class Site:
 
     async def create(self, *, good: bool = True) -> str:
         """Creates a deployment of a new revision, and returns its id."""
-        folder = self.system.data_dir / f"revision-{next(self._revisions)}"
-        folder.mkdir()
-        shutil.copy(Path(__file__).with_name("service.py"), folder)
-        spec = (
-            f"# {folder.name}\nversion: 0.0\nos: linux\nfiles:\n  - {{source: service.py, destination: /srv}}\nhooks:\n"
-        )
+        directory = self.system.data_dir / f"revision-{next(self._revisions)}"
+        directory.mkdir()
+        shutil.copy(Path(__file__).with_name("service.py"), directory)
+        spec = f"# {directory.name}\nversion: 0.0\nos: linux\nfiles:\n  - {{source: service.py, destination: /srv}}\nhooks:\n"
         values = {"python": sys.executable, "port": self._instance_port, "collector": self._collector_port}
         for event, script in _HOOKS.items():
             spec += f"  {event}:\n    - location: {event}.sh\n"
             text = script.format(**values, validate="true" if good else "false")
-            (folder / f"{event}.sh").write_text(f'#!/bin/sh\nset -e\ncd "$INSTANCE_ROOT"\n{text}\n')
-            (folder / f"{event}.sh").chmod(0o755)
-        (folder / "appspec.yml").write_text(spec)
-        return await self.api.create("web", "web", await stored(self.system, folder))
+            (directory / f"{event}.sh").write_text(f'#!/bin/sh\nset -e\ncd "$INSTANCE_ROOT"\n{text}\n')
+            (directory / f"{event}.sh").chmod(0o755)
+        (directory / "appspec.yml").write_text(spec)
+        return await self.api.create("web", "web", await store_revision(self.system, directory))
 
     async def outcome(self, deployment: str) -> Any:
         """Returns the `DeploymentInfo` of a deployment once it and its rollback have ended."""
-        info = await self.api.ended(deployment)
+        info = await self.api.wait_for_end(deployment)
         if undo := info.get("rollbackInfo", {}).get("rollbackDeploymentId"):
-            info["rollback"] = await self.api.ended(undo)
+            info["rollback"] = await self.api.wait_for_end(undo)
         return info
 
     async def release(self, *, good: bool = True) -> None:
@@ -129,10 +127,10 @@ class Site:
             path, body = f"/{kind}/{request}", b"x" * 1000 if request % 3 == 0 else b""
             try:
                 async with asyncio.timeout(60):
-                    answer = await connection.ask("POST" if body else "GET", path, body, headers)
+                    response = await connection.request("POST" if body else "GET", path, body, headers)
             except (OSError, EOFError):
-                answer = None
-            if answer != (200, path.encode()):
+                response = None
+            if response != (200, path.encode()):
                 self.failed.add(request)
             await asyncio.sleep(PAUSE_S)
         connection.close()
@@ -152,20 +150,20 @@ class Site:
         while self.sent < count:  # noqa: ASYNC110 (a counter has no event)
             await asyncio.sleep(0.1)
 
-    async def reading(self) -> haproxy.Reading:
+    async def reading(self) -> haproxy.BackendState:
         """Returns HAProxy's process and servers; no servers while it does not answer."""
         try:
             return await haproxy.read(self._socket, "web")
         except haproxy.HAProxyError:
-            return haproxy.Reading(0, {})
+            return haproxy.BackendState(0, {})
 
     async def counted_by_haproxy(self) -> int:
         """Returns the sum of `COUNTERS`."""
-        table = await haproxy.ask(self._socket, "show stat web 2 -1")
+        table = await haproxy.send_command(self._socket, "show stat web 2 -1")
         [row] = csv.DictReader(table.removeprefix("# ").splitlines())
         return sum(int(row[name]) for name in COUNTERS)
 
-    def file_of(self, instance: str, name: str) -> str:
+    def read_file(self, instance: str, name: str) -> str:
         """Returns what the hooks of an instance have written to a file; empty if there is none."""
         with contextlib.suppress(OSError):
             return (self.system.data_dir / "deploy" / "instances" / instance / "root" / name).read_text().strip()
@@ -177,26 +175,26 @@ class Site:
         while True:
             for name, server in (await self.reading()).servers.items():
                 if server.status == "UP":
-                    serving[name] = self.file_of(name, "pid")
+                    serving[name] = self.read_file(name, "pid")
                 elif server.drained and (pid := serving.pop(name, "")):
                     with contextlib.suppress(ProcessLookupError):
                         os.kill(int(pid), signal.SIGKILL)
                         self.killed += 1
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
-    async def look_for_half_installed(self) -> None:
+    async def detect_half_installed(self) -> None:
         """Notes each instance that may get requests while its installation is not complete."""
         while True:
-            before = {name: self.file_of(name, "state") for name in (await self.reading()).servers}
+            before = {name: self.read_file(name, "state") for name in (await self.reading()).servers}
             for name, server in (await self.reading()).servers.items():
-                states = (before.get(name, "installed"), self.file_of(name, "state"))
+                states = (before.get(name, "installed"), self.read_file(name, "state"))
                 if server.status != "MAINT" and "installed" not in states:
                     self.half_installed.add(name)
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
 
 @contextlib.asynccontextmanager
-async def _beside(work: Coroutine[None, None, None]) -> AsyncIterator[None]:
+async def _in_background(work: Coroutine[None, None, None]) -> AsyncIterator[None]:
     async with asyncio.TaskGroup() as group:
         task = group.create_task(work)
         yield
@@ -205,27 +203,28 @@ async def _beside(work: Coroutine[None, None, None]) -> AsyncIterator[None]:
 
 async def under_load(releases: int, requests_min: int) -> dict[str, float]:
     """Makes `releases` rolling and as many blue/green releases, and a bad one of each. Then kills an instance."""
-    async with running() as system, (site := Site(system)).opened():
-        async with _beside(site.kill_drained()), site.under_load():
+    async with running() as system, (site := Site(system)).running():
+        async with _in_background(site.kill_drained()), site.under_load():
             for style in ("in-place", "blue-green"):
                 await site.set_style(style)
-                for number in range(releases + 1):
-                    await site.release(good=number != releases // 2)
-                    print(f"  {style} {number}: {len(site.failed)} of {site.sent:,} requests failed", flush=True)
+                for index in range(releases + 1):
+                    await site.release(good=index != releases // 2)
+                    print(f"  {style} {index}: {len(site.failed)} of {site.sent:,} requests failed", flush=True)
             await site.until_sent(requests_min)
-        found = {
+        results = {
             "requests": site.sent,
             "failed_requests": len(site.failed),
             "failed_by_haproxy": await site.counted_by_haproxy(),
-            "not_handled_once": sum(site.handled[each] != 1 for each in range(site.sent)),
+            "not_handled_once": sum(site.handled[request] != 1 for request in range(site.sent)),
             "killed_when_drained": site.killed,
         }
         site.failed.clear()
         async with site.under_load():
             await site.until_sent(site.sent + 1000)
             pid = int(
-                site.file_of(
-                    next(name for name, each in (await site.reading()).servers.items() if each.status == "UP"), "pid"
+                site.read_file(
+                    next(name for name, server in (await site.reading()).servers.items() if server.status == "UP"),
+                    "pid",
                 )
             )
             os.kill(pid, signal.SIGKILL)
@@ -234,9 +233,9 @@ async def under_load(releases: int, requests_min: int) -> dict[str, float]:
             before = site.sent
             await site.until_sent(site.sent + 3000)
         # A request that the service had received but not yet read has no handler.
-        own = sum(each < before and site.handlers.get(each, pid) == pid for each in site.failed)
+        own = sum(request < before and site.handlers.get(request, pid) == pid for request in site.failed)
         return {
-            **found,
+            **results,
             "failed_at_dead_instance": own,
             "failed_beside_dead_instance": len(site.failed) - own,
             "handled_twice": sum(count > 1 for count in site.handled.values()),
@@ -252,7 +251,7 @@ def _has_sockets(pid: int) -> bool:
 async def crashes(count: int, seed: int) -> dict[str, float]:
     """Kills the gateway, the functions, an agent or HAProxy once in each of `count` deployments."""
     rng, outcomes, wrong = random.Random(seed), Counter[str](), 0
-    async with running() as system, (site := Site(system)).opened(), _beside(site.look_for_half_installed()):
+    async with running() as system, (site := Site(system)).running(), _in_background(site.detect_half_installed()):
         await system.run("deploy", "group", "set", "web", "web", "--config", "HalfAtATime")
         while (number := outcomes.total()) < count:
             if number == count // 2:
@@ -260,7 +259,7 @@ async def crashes(count: int, seed: int) -> dict[str, float]:
             deployment, victim = await site.create(), rng.choice(("gateway", "functions", "agent", "haproxy"))
             ending = asyncio.create_task(site.outcome(deployment))
             await asyncio.wait([ending], timeout=rng.uniform(0, 5))
-            pid = 0 if ending.done() else await _pid_of(site, victim, rng)
+            pid = 0 if ending.done() else await _find_pid(site, victim, rng)
             if pid:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
@@ -278,7 +277,7 @@ async def crashes(count: int, seed: int) -> dict[str, float]:
         }
 
 
-async def _pid_of(site: Site, victim: str, rng: random.Random) -> int:
+async def _find_pid(site: Site, victim: str, rng: random.Random) -> int:
     """Returns the process to kill; 0 if it does not run."""
     if victim == "haproxy":
         return (await site.reading()).pid

@@ -17,7 +17,7 @@ async def serve(address: str, port: int, collector_port: int) -> None:
     """Answers requests until it is killed, or until the collector has ended."""
     ended, collector = await asyncio.open_connection("127.0.0.1", collector_port)
 
-    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer), contextlib.suppress(OSError, EOFError):
             while head := (await reader.readuntil(b"\r\n\r\n")).decode().lower():
                 path = head.split()[1]
@@ -28,7 +28,7 @@ async def serve(address: str, port: int, collector_port: int) -> None:
                     await asyncio.sleep(SLOW_S)
                 writer.write(f"HTTP/1.1 200 OK\r\nContent-Length: {len(path)}\r\n\r\n{path}".encode())
 
-    async with await asyncio.start_server(answer, address, port):
+    async with await asyncio.start_server(respond, address, port):
         print("ready", flush=True)
         await ended.read()
 

@@ -20,7 +20,7 @@ from sixfold import sigv4
 from sixfold.supervisor import control
 
 ENDED = ("Succeeded", "Failed", "Stopped")
-DEPLOYMENT_S = 900.0
+DEPLOYMENT_TIMEOUT_S = 900.0
 """A deployment that takes longer is an error of the measurement."""
 
 
@@ -32,10 +32,10 @@ class Connection:
         self._port, self._key, self._service = port, key, service
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
-    async def ask(
+    async def request(
         self, method: str, target: str, body: bytes = b"", headers: Mapping[str, str] | None = None
     ) -> tuple[int, bytes]:
-        """Returns status and body of the answer. Raises OSError and EOFError."""
+        """Returns status and body of the response. Raises OSError and EOFError."""
         sent = {"host": f"127.0.0.1:{self._port}", **(headers or {})}
         if self._key:
             path, _, query = target.partition("?")
@@ -49,14 +49,14 @@ class Connection:
         try:
             writer.write(f"{method} {target} HTTP/1.1\r\n{head}content-length: {len(body)}\r\n\r\n".encode() + body)
             first, *lines = (await reader.readuntil(b"\r\n\r\n")).decode().lower().split("\r\n")
-            found = dict(line.split(": ", 1) for line in lines if line)
-            answer = await reader.readexactly(int(found.get("content-length", 0)))
+            response_headers = dict(line.split(": ", 1) for line in lines if line)
+            content = await reader.readexactly(int(response_headers.get("content-length", 0)))
         except BaseException:
             self.close()
             raise
-        if "close" in (found.get("connection"), sent.get("connection")):
+        if "close" in (response_headers.get("connection"), sent.get("connection")):
             self.close()
-        return int(first.split()[1]), answer
+        return int(first.split()[1]), content
 
     def close(self) -> None:
         """Closes the connection."""
@@ -72,15 +72,15 @@ class System:
     data_dir: Path
     port: int
 
-    async def run(self, *words: str) -> Any:
+    async def run(self, *args: str) -> Any:
         """Returns what `sixfold WORDS --json` prints. Raises SideError."""
-        command = (sys.executable, "-m", "sixfold", "--data-dir", str(self.data_dir), *words, "--json")
+        command = (sys.executable, "-m", "sixfold", "--data-dir", str(self.data_dir), *args, "--json")
         child = await asyncio.create_subprocess_exec(
             *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE, cwd=self.data_dir
         )
         printed, errors = await child.communicate()
         if child.returncode:
-            raise SideError(f"sixfold {' '.join(words)}: {(errors or printed).decode(errors='replace')[-2000:]}")
+            raise SideError(f"sixfold {' '.join(args)}: {(errors or printed).decode(errors='replace')[-2000:]}")
         return json.loads(printed.splitlines()[-1])
 
     def api(self) -> Api:
@@ -90,8 +90,8 @@ class System:
 
     async def pids(self) -> dict[str, int]:
         """Returns the running processes by name."""
-        status = await control.ask(self.data_dir, "status")
-        return {each.name: each.pid for each in status.processes if each.pid and each.state == "running"}
+        status = await control.send_request(self.data_dir, "status")
+        return {process.name: process.pid for process in status.processes if process.pid and process.state == "running"}
 
 
 @dataclass(frozen=True)
@@ -103,20 +103,20 @@ class Api:
     async def call(self, operation: str, **parameters: Any) -> Any:
         """Returns the result of an operation. Raises SideError."""
         headers = {"content-type": "application/x-amz-json-1.1", "x-amz-target": f"CodeDeploy_20141006.{operation}"}
-        status, answer = await self.connection.ask("POST", "/", json.dumps(parameters).encode(), headers)
+        status, content = await self.connection.request("POST", "/", json.dumps(parameters).encode(), headers)
         if status != 200:
-            raise SideError(f"{operation}: {status} {answer[:500]!r}")
-        return json.loads(answer)
+            raise SideError(f"{operation}: {status} {content[:500]!r}")
+        return json.loads(content)
 
-    async def create(self, application: str, group: str, artifact: str, **more: Any) -> str:
+    async def create(self, application: str, group: str, artifact: str, **options: Any) -> str:
         """Creates a deployment of an artifact in the system's store, and returns its id."""
         revision = {"revisionType": "S3", "s3Location": {"bucket": "sixfold", "key": artifact, "bundleType": "tgz"}}
         names = {"applicationName": application, "deploymentGroupName": group}
-        return str((await self.call("CreateDeployment", **names, revision=revision, **more))["deploymentId"])
+        return str((await self.call("CreateDeployment", **names, revision=revision, **options))["deploymentId"])
 
-    async def ended(self, deployment: str, every_s: float = 0.2) -> Any:
+    async def wait_for_end(self, deployment: str, every_s: float = 0.2) -> Any:
         """Returns the `DeploymentInfo` of a deployment once it has ended. Waits for a gateway that is away."""
-        async with asyncio.timeout(DEPLOYMENT_S):
+        async with asyncio.timeout(DEPLOYMENT_TIMEOUT_S):
             while True:
                 await asyncio.sleep(every_s)
                 with contextlib.suppress(OSError, EOFError):

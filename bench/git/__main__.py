@@ -30,13 +30,13 @@ JOBS = 8
 
 async def main() -> int:
     """Measures and prints. Returns the exit code."""
-    size, found, signals = scale.from_environment(), dict[str, float](), sides.Signals()
+    size, report, signals = scale.from_environment(), dict[str, float](), sides.Signals()
 
-    def scaled(usual: int) -> int:
-        return size.records(usual, multiple=1)
+    def scaled(default: int) -> int:
+        return size.records(default, multiple=1)
 
-    def note(results: dict[str, float]) -> None:
-        found.update(results)
+    def add_results(results: dict[str, float]) -> None:
+        report.update(results)
         print_beside_bars(results, BARS)
 
     comparisons: dict[str, tuple[Callable[[sides.Side], ratios.Turns], int]] = {
@@ -47,24 +47,24 @@ async def main() -> int:
         "build_start": (lambda side: ratios.build_start(side, signals), size.rounds),
         "builds_30": (lambda side: ratios.many_builds(side, scaled(10)), max(1, size.rounds // 2)),
     }
-    if wanted := [name for name in comparisons if size.wants(f"{name}_vs_gitea")]:
-        jobs = JOBS if any(name.startswith("build") for name in wanted) else 0
+    if selected := [name for name in comparisons if size.wants(f"{name}_vs_gitea")]:
+        jobs = JOBS if any(name.startswith("build") for name in selected) else 0
         async with (
             running() as system,
             sides.ours(system) as own,
             gitea.running(system.data_dir / "gitea", jobs=jobs) as peer,
             signals.listening(),
         ):
-            for name in wanted:
-                note(await ratios.compare(name, (own, peer), *comparisons[name]))
+            for name in selected:
+                add_results(await ratios.compare(name, (own, peer), *comparisons[name]))
     if size.wants("end_to_end_per_min", "push_to_first_command_p99_ms"):
         async with running() as system, sides.ours(system) as own:
-            note(await delivery.measure(own, scaled(30), scaled(100)))
+            add_results(await delivery.measure(own, scaled(30), scaled(100)))
     if size.wants("kills", *crashes.FAULTS):
         async with running() as system, sides.ours(system) as own:
-            note(await crashes.measure(own, scaled(50), seed=1))
-    print(json.dumps({name: round(value, 3) for name, value in found.items()}))
-    return int(any(found.get(name) for name in crashes.FAULTS))
+            add_results(await crashes.measure(own, scaled(50), seed=1))
+    print(json.dumps({name: round(value, 3) for name, value in report.items()}))
+    return int(any(report.get(name) for name in crashes.FAULTS))
 
 
 if __name__ == "__main__":

@@ -15,7 +15,7 @@ from collections.abc import Collection, Mapping, Sequence
 import httpx
 
 from bench.deploy.system import System
-from bench.git.sides import WAIT_S, Signals, Sixfold, WorkingCopy, run, working_copy
+from bench.git.sides import WAIT_S, Signals, Sixfold, WorkingCopy, create_working_copy, run
 from bench.runtime.sides import SideError
 from sixfold import capability
 from sixfold.bus import open_bus
@@ -30,7 +30,7 @@ VICTIMS = ("gateway", "functions")
 CLIENTS = 2
 PAUSE_S = 0.5
 """Between two changes of a client, so that builds keep up."""
-SETTLE_S = 120.0
+PROGRESS_TIMEOUT_S = 120.0
 """How long the executions may make no progress after the last crash."""
 _MERGED = "run-merged"
 
@@ -47,15 +47,15 @@ class Client:
     async def work(self, first: str) -> None:
         """Makes changes until `stopping`, and one more of each kind after it, which must succeed."""
         newest = first
-        for number in itertools.count():
+        for index in itertools.count():
             is_last = self.stopping
             try:
                 await self.copy.git("checkout", "--quiet", newest)
                 newest = await self.copy.commit()
                 await self._push(newest, "main")
                 await self.copy.git("checkout", "--quiet", first)
-                await self._push(await self.copy.commit({f"{number}.txt": "new\n"}), f"feature-{number}")
-                self.accepted[await self._side.merge(self.copy.repository, f"feature-{number}", _MERGED)] = _MERGED
+                await self._push(await self.copy.commit({f"{index}.txt": "new\n"}), f"feature-{index}")
+                self.accepted[await self._side.merge(self.copy.repository, f"feature-{index}", _MERGED)] = _MERGED
             except (SideError, httpx.TransportError):
                 if is_last:
                     raise
@@ -75,14 +75,16 @@ class Client:
 
 def judge(commits: Collection[str], executions: Sequence[Execution], starts: Mapping[str, int]) -> dict[str, float]:
     """Compares the executions with the commits that must have one, and with the `starts` that each build has signalled."""
-    counts = Counter(each.origin.commit for each in executions if each.origin)
-    shown = {each.id: sum(run.starts for run in each.runs if run.stage == "build") for each in executions}
+    counts = Counter(execution.origin.commit for execution in executions if execution.origin)
+    recorded_starts = {
+        execution.id: sum(run.starts for run in execution.runs if run.stage == "build") for execution in executions
+    }
     return {
         "executions": len(executions),
-        "executions_not_continued": sum(each.status != "Succeeded" for each in executions)
-        + sum(each not in counts for each in commits),
+        "executions_not_continued": sum(execution.status != "Succeeded" for execution in executions)
+        + sum(commit not in counts for commit in commits),
         "builds_repeated": sum(count > 1 for count in starts.values()),
-        "builds_repeated_unseen": sum(count > max(1, shown.get(name, 0)) for name, count in starts.items())
+        "builds_repeated_unseen": sum(count > max(1, recorded_starts.get(name, 0)) for name, count in starts.items())
         + sum(count > 1 for count in counts.values()),
     }
 
@@ -93,37 +95,39 @@ async def _kill(system: System, name: str) -> None:
     async with asyncio.timeout(WAIT_S):
         while (await system.pids()).get(name) == pid:  # noqa: ASYNC110 (it is not our child)
             await asyncio.sleep(0.02)
-    await control.ask(system.data_dir, "start", [name], timeout_s=WAIT_S)
+    await control.send_request(system.data_dir, "start", [name], timeout_s=WAIT_S)
 
 
-async def _settled(system: System, clients: Sequence[Client]) -> list[Execution]:
+async def _wait_for_executions(system: System, clients: Sequence[Client]) -> list[Execution]:
     """Returns all executions, once each accepted commit has one and all have ended, or nothing changes any more."""
-    wanted = {commit for each in clients for commit in each.to_build}
+    expected_commits = {commit for user in clients for commit in user.to_build}
     async with open_bus(data_dir=system.data_dir) as bus, contextlib.AsyncExitStack() as stack:
-        process = Process(name="bench", data_dir=system.data_dir, registry=capability.installed().registry, bus=bus)
+        process = Process(name="bench", data_dir=system.data_dir, registry=capability.load_catalog().registry, bus=bus)
         stack.push_async_callback(process.resources.close)
         ended, deadline_s = -1, 0.0
         while True:
-            known = await client.history(process)
-            found = [one for each in clients for one in known.executions(each.copy.repository)]
-            done = [each for each in found if each.status != "InProgress"]
-            if len(done) > ended:
-                ended, deadline_s = len(done), time.monotonic() + SETTLE_S
-            complete = len(done) == len(found) and wanted <= {each.origin.commit for each in done if each.origin}
+            history = await client.history(process)
+            executions = [execution for user in clients for execution in history.executions(user.copy.repository)]
+            finished = [execution for execution in executions if execution.status != "InProgress"]
+            if len(finished) > ended:
+                ended, deadline_s = len(finished), time.monotonic() + PROGRESS_TIMEOUT_S
+            complete = len(finished) == len(executions) and expected_commits <= {
+                execution.origin.commit for execution in finished if execution.origin
+            }
             if complete or time.monotonic() > deadline_s:
-                return found
+                return executions
             await asyncio.sleep(0.5)
 
 
 async def _check_repository(system: System, user: Client) -> tuple[int, bool]:
     """Returns how many accepted commits are not on their branches, and whether `git fsck` finds a fault."""
-    folder = system.data_dir / "git" / f"{user.copy.repository}.git"
+    directory = system.data_dir / "git" / f"{user.copy.repository}.git"
     lost, broken = 0, False
     for branch in set(user.accepted.values()):
-        listed = await run("git", "rev-list", "--ignore-missing", f"refs/heads/{branch}", "--", cwd=folder)
+        listed = await run("git", "rev-list", "--ignore-missing", f"refs/heads/{branch}", "--", cwd=directory)
         lost += sum(on == branch and commit not in listed for commit, on in user.accepted.items())
     try:
-        await run("git", "fsck", "--full", "--no-dangling", cwd=folder)
+        await run("git", "fsck", "--full", "--no-dangling", cwd=directory)
     except SideError as error:
         print(f"  {error}", flush=True)
         broken = True
@@ -135,26 +139,26 @@ async def measure(side: Sixfold, kills: int, seed: int) -> dict[str, float]:
     rng, system, signals, clients = random.Random(seed), side.system, Signals(), list[Client]()
     async with signals.listening():
         async with asyncio.TaskGroup() as group:
-            for number in range(CLIENTS):
-                copy = await working_copy(side, f"crash-{number}")
+            for index in range(CLIENTS):
+                copy = await create_working_copy(side, f"crash-{index}")
                 files = side.build_files(signals.command("$SIXFOLD_EXECUTION") + "; sleep 0.2")
                 first = await copy.commit({**files, "name": copy.repository})  # `judge` needs ids that differ
                 await copy.push(_MERGED)
                 clients.append(Client(side, copy))
                 group.create_task(clients[-1].work(first))
-            for number, victim in enumerate(rng.choices(VICTIMS, k=kills)):
+            for index, victim in enumerate(rng.choices(VICTIMS, k=kills)):
                 await asyncio.sleep(rng.uniform(0.3, 2.0))
                 await _kill(system, victim)
-                changes = sum(len(each.accepted) for each in clients)
-                print(f"  {number}: {victim} killed; {changes} changes accepted so far", flush=True)
-            for each in clients:
-                each.stopping = True
-        executions = await _settled(system, clients)
+                changes = sum(len(user.accepted) for user in clients)
+                print(f"  {index}: {victim} killed; {changes} changes accepted so far", flush=True)
+            for user in clients:
+                user.stopping = True
+        executions = await _wait_for_executions(system, clients)
     for execution in executions:
         if execution.status != "Succeeded":
             print(f"  {execution.pipeline} {execution.number}: {execution.status} {execution.reason}", flush=True)
-    checked = [await _check_repository(system, each) for each in clients]
-    branches = [branch for each in clients for branch in each.accepted.values()]
+    checked = [await _check_repository(system, user) for user in clients]
+    branches = [branch for user in clients for branch in user.accepted.values()]
     starts = {name: len(times) for name, times in signals.times.items() if name}
     if not starts:
         raise SideError("no build has signalled its start, so repeated builds cannot be counted")
@@ -164,5 +168,5 @@ async def measure(side: Sixfold, kills: int, seed: int) -> dict[str, float]:
         "accepted_merges": branches.count(_MERGED),
         "lost_pushes": sum(lost for lost, _ in checked),
         "broken_repositories": sum(broken for _, broken in checked),
-        **judge({commit for each in clients for commit in each.to_build}, executions, starts),
+        **judge({commit for user in clients for commit in user.to_build}, executions, starts),
     }

@@ -9,7 +9,7 @@ import sys
 import time
 from collections.abc import AsyncIterator
 
-from bench.git.sides import WAIT_S, Sixfold, WorkingCopy, working_copy
+from bench.git.sides import WAIT_S, Sixfold, WorkingCopy, create_working_copy
 from bench.load import percentile
 from sixfold_functions.deploy import signed_command
 
@@ -21,7 +21,7 @@ stages:
   - {{name: build, actions: [{{name: build, category: Build, commands: [cp changed.txt version], artifact: {{}}}}]}}
   - {{name: deploy, actions: [{{name: deploy, category: Deploy, application: {name}, group: {name}}}]}}
 """
-_ACTIONS = (b"deploy.agent.received", b"deploy.agent.began")
+_ACTIONS = (b"deploy.agent.received", b"deploy.agent.started")
 """The agent has a command; and the process that it starts for it has checked the signature."""
 _APPSPEC = """\
 version: 0.0
@@ -45,21 +45,21 @@ class Team:
         self.moments.clear()
         await self._copy.push()
         pushed_s = time.monotonic()
-        await self._side.built(self._copy.repository, [commit])
-        return [(self.moments[each] - pushed_s) * 1000 for each in _ACTIONS]
+        await self._side.wait_for_builds(self._copy.repository, [commit])
+        return [(self.moments[action] - pushed_s) * 1000 for action in _ACTIONS]
 
 
 @contextlib.asynccontextmanager
 async def _team(side: Sixfold, name: str) -> AsyncIterator[Team]:
-    system, copy = side.system, await working_copy(side, name)
+    system, copy = side.system, await create_working_copy(side, name)
     files = {"pipeline.yaml": _PIPELINE.format(name=name), "appspec.yml": _APPSPEC, "check.sh": "#!/bin/sh\ntrue\n"}
     await copy.commit(files)
-    (copy.folder / "check.sh").chmod(0o755)
+    (copy.directory / "check.sh").chmod(0o755)
     credential = (await system.run("deploy", "register", name, "--fleet", name))["credential"]
     agent = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "sixfold_functions.deploy.agent", "--instance", name, "--credential", credential),
-        *("--gateway", f"http://127.0.0.1:{system.port}", "--folder", str(system.data_dir / f"agent-{name}")),
-        *("--public-key", str(signed_command.ensure(system.data_dir))),
+        *("--gateway", f"http://127.0.0.1:{system.port}", "--directory", str(system.data_dir / f"agent-{name}")),
+        *("--public-key", str(signed_command.ensure_key_pair(system.data_dir))),
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.STDOUT,
     )
@@ -88,20 +88,20 @@ async def _team(side: Sixfold, name: str) -> AsyncIterator[Team]:
 async def measure(side: Sixfold, seconds: float, pushes: int) -> dict[str, float]:
     """Makes `pushes` releases one after the other. Then all teams release for `seconds`."""
     async with contextlib.AsyncExitStack() as stack:
-        teams = [await stack.enter_async_context(_team(side, f"team-{number}")) for number in range(TEAMS)]
-        received_ms, began_ms = zip(*[await teams[each % TEAMS].release() for each in range(pushes)], strict=True)
-        begun_s, count = time.monotonic(), 0
+        teams = [await stack.enter_async_context(_team(side, f"team-{index}")) for index in range(TEAMS)]
+        received_ms, started_ms = zip(*[await teams[index % TEAMS].release() for index in range(pushes)], strict=True)
+        start_s, count = time.monotonic(), 0
 
         async def release(team: Team) -> None:
             nonlocal count
-            while time.monotonic() < begun_s + seconds:
+            while time.monotonic() < start_s + seconds:
                 await team.release()
                 count += 1
 
         await asyncio.gather(*map(release, teams))
         return {
-            "end_to_end_per_min": count / (time.monotonic() - begun_s) * 60,
+            "end_to_end_per_min": count / (time.monotonic() - start_s) * 60,
             "push_to_first_command_p50_ms": statistics.median(received_ms),
             "push_to_first_command_p99_ms": percentile(received_ms, 0.99),
-            "push_to_running_command_p99_ms": percentile(began_ms, 0.99),
+            "push_to_running_command_p99_ms": percentile(started_ms, 0.99),
         }

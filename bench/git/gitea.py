@@ -61,16 +61,16 @@ jobs:
 """
 
 
-def _installed(pinned: str, program: str) -> Path:
+def _install(pinned: str, program: str) -> Path:
     """Returns a program from the cache of peers. Installs it first if it is missing. Raises InstallError."""
-    kept = environments.folder() / f"gitea-{program}-{hashlib.sha256(pinned.encode()).hexdigest()[:12]}"
-    environments.folder().mkdir(parents=True, exist_ok=True)
-    with (environments.folder() / f"gitea-{program}.lock").open("w") as lock:
+    path = environments.directory() / f"gitea-{program}-{hashlib.sha256(pinned.encode()).hexdigest()[:12]}"
+    environments.directory().mkdir(parents=True, exist_ok=True)
+    with (environments.directory() / f"gitea-{program}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if kept.exists():
-            return kept
+        if path.exists():
+            return path
         print(f"installing {pinned}", flush=True)
-        with tempfile.TemporaryDirectory(dir=environments.folder()) as scratch:
+        with tempfile.TemporaryDirectory(dir=environments.directory()) as scratch:
             conda = ("--yes", "--quiet", "--no-deps", "--channel", "conda-forge", "--override-channels")
             command = (
                 ("micromamba", "create", *conda, "-r", f"{scratch}/downloads", "-p", f"{scratch}/new", pinned)
@@ -80,10 +80,10 @@ def _installed(pinned: str, program: str) -> Path:
             try:
                 subprocess.run(command, cwd=scratch, capture_output=True, timeout=INSTALL_TIMEOUT_S, check=True)
             except (OSError, subprocess.SubprocessError) as error:
-                said = (getattr(error, "stderr", None) or b"").decode(errors="replace")[-2000:]
-                raise environments.InstallError(f"{pinned} cannot be installed: {error}\n{said}") from error
-            shutil.move(Path(scratch, "new", "bin", program), kept)
-    return kept
+                stderr = (getattr(error, "stderr", None) or b"").decode(errors="replace")[-2000:]
+                raise environments.InstallError(f"{pinned} cannot be installed: {error}\n{stderr}") from error
+            shutil.move(Path(scratch, "new", "bin", program), path)
+    return path
 
 
 class Gitea:
@@ -91,27 +91,27 @@ class Gitea:
 
     name = "gitea"
 
-    def __init__(self, folder: Path, http: httpx.AsyncClient, token: str) -> None:
-        self.folder, self.token, self._http = folder / "clients", token, http
+    def __init__(self, directory: Path, http: httpx.AsyncClient, token: str) -> None:
+        self.directory, self.token, self._http = directory / "clients", token, http
         self.url = str(http.base_url).rstrip("/")
 
-    async def _ask(self, method: str, path: str, body: object = None) -> httpx.Response:
+    async def _request(self, method: str, path: str, body: object = None) -> httpx.Response:
         headers = {"authorization": f"token {self.token}"}
         return await self._http.request(method, f"/api/v1{path}", json=body, headers=headers)
 
     async def call(self, method: str, path: str, **body: Any) -> Any:
         """Returns the result of a request to its API. Raises SideError."""
-        answer = await self._ask(method, path, body or None)
-        if not answer.is_success:
-            raise SideError(f"{method} {path}: {answer.status_code} {answer.text[:500]}")
-        return answer.json() if answer.content else None
+        response = await self._request(method, path, body or None)
+        if not response.is_success:
+            raise SideError(f"{method} {path}: {response.status_code} {response.text[:500]}")
+        return response.json() if response.content else None
 
     async def create(self, repository: str) -> str:
         await self.call("POST", "/user/repos", name=repository, default_branch="main")
         return f"{self.url.replace('://', f'://{USER}:{self.token}@')}/{USER}/{repository}.git"
 
     async def use_helper(self, copy: WorkingCopy) -> None:
-        stored = copy.folder / ".git" / "credentials"
+        stored = copy.directory / ".git" / "credentials"
         stored.write_text(self.url.replace("://", f"://{USER}:{self.token}@") + "\n")
         await copy.git("config", "credential.helper", f"store --file={stored}")
         await copy.git("remote", "set-url", "origin", f"{self.url}/{USER}/{copy.repository}.git")
@@ -119,7 +119,7 @@ class Gitea:
     def build_files(self, command: str) -> dict[str, str]:
         return {".gitea/workflows/build.yaml": _WORKFLOW.format(command=command)}
 
-    async def built(self, repository: str, commits: list[str]) -> None:
+    async def wait_for_builds(self, repository: str, commits: list[str]) -> None:
         async with asyncio.timeout(WAIT_S):
             for commit in commits:
                 path = f"/repos/{USER}/{repository}/commits/{commit}/status"
@@ -133,20 +133,23 @@ class Gitea:
         number = (await self.call("POST", pulls, title=source, head=source, base=destination))["number"]
         async with asyncio.timeout(WAIT_S):
             # 405 means that it still checks the pull request for conflicts.
-            while (answer := await self._ask("POST", f"{pulls}/{number}/merge", {"Do": "merge"})).status_code == 405:  # noqa: ASYNC110
+            while True:
+                response = await self._request("POST", f"{pulls}/{number}/merge", {"Do": "merge"})
+                if response.status_code != 405:
+                    break
                 await asyncio.sleep(0.02)
-        if not answer.is_success:
-            raise SideError(f"Gitea did not merge: {answer.status_code} {answer.text[:500]}")
+        if not response.is_success:
+            raise SideError(f"Gitea did not merge: {response.status_code} {response.text[:500]}")
         return ""
 
 
 @contextlib.contextmanager
-def _started(folder: Path, *command: str) -> Iterator[subprocess.Popen[bytes]]:
+def _run_server(directory: Path, *command: str) -> Iterator[subprocess.Popen[bytes]]:
     """Runs a server. At the end, kills it with everything that it has started."""
-    environment = {"PATH": os.environ["PATH"], "HOME": str(folder)}
+    environment = {"PATH": os.environ["PATH"], "HOME": str(directory)}
     with (
-        (folder / "log").open("ab") as log,
-        subprocess.Popen(command, cwd=folder, env=environment, stdout=log, stderr=log, process_group=0) as server,
+        (directory / "log").open("ab") as log,
+        subprocess.Popen(command, cwd=directory, env=environment, stdout=log, stderr=log, process_group=0) as server,
     ):
         try:
             yield server
@@ -156,37 +159,37 @@ def _started(folder: Path, *command: str) -> Iterator[subprocess.Popen[bytes]]:
 
 
 @contextlib.asynccontextmanager
-async def running(folder: Path, *, jobs: int = 0) -> AsyncIterator[Gitea]:
-    """Runs Gitea in a new folder, and a runner for `jobs` jobs at a time unless that is 0. Raises InstallError."""
-    program, port = await asyncio.to_thread(_installed, GITEA, "gitea"), free_ports(1)[0]
-    await asyncio.to_thread(folder.mkdir)
-    (folder / "app.ini").write_text(_SETTINGS.format(port=port))
-    gitea = (str(program), "--work-path", str(folder), "--config", str(folder / "app.ini"))
-    await run(*gitea, "migrate", cwd=folder)
+async def running(directory: Path, *, jobs: int = 0) -> AsyncIterator[Gitea]:
+    """Runs Gitea in a new directory, and a runner for `jobs` jobs at a time unless that is 0. Raises InstallError."""
+    program, port = await asyncio.to_thread(_install, GITEA, "gitea"), free_ports(1)[0]
+    await asyncio.to_thread(directory.mkdir)
+    (directory / "app.ini").write_text(_SETTINGS.format(port=port))
+    gitea = (str(program), "--work-path", str(directory), "--config", str(directory / "app.ini"))
+    await run(*gitea, "migrate", cwd=directory)
     user = ("--username", USER, "--password", secrets.token_hex(16), "--email", "ada@example.org", "--admin")
-    await run(*gitea, "admin", "user", "create", *user, cwd=folder)
-    wanted = ("--username", USER, "--scopes", "all", "--raw")
-    token = (await run(*gitea, "admin", "user", "generate-access-token", *wanted, cwd=folder)).split()[-1]
+    await run(*gitea, "admin", "user", "create", *user, cwd=directory)
+    token_options = ("--username", USER, "--scopes", "all", "--raw")
+    token = (await run(*gitea, "admin", "user", "generate-access-token", *token_options, cwd=directory)).split()[-1]
     async with contextlib.AsyncExitStack() as stack:
-        server = stack.enter_context(_started(folder, *gitea, "web"))
+        server = stack.enter_context(_run_server(directory, *gitea, "web"))
         http = httpx.AsyncClient(base_url=f"http://127.0.0.1:{port}", timeout=WAIT_S, trust_env=False)
-        side = Gitea(folder, await stack.enter_async_context(http), token)
+        side = Gitea(directory, await stack.enter_async_context(http), token)
         async with asyncio.timeout(WAIT_S):
-            while not await _answers(http):
+            while not await _is_healthy(http):
                 if server.poll() is not None:
-                    raise SideError(f"Gitea has ended: {(folder / 'log').read_text()[-2000:]}")
+                    raise SideError(f"Gitea has ended: {(directory / 'log').read_text()[-2000:]}")
                 await asyncio.sleep(0.1)
         if jobs:
-            (folder / "runner.yaml").write_text(f"runner: {{capacity: {jobs}}}\ncache: {{enabled: false}}\n")
-            runner = (str(await asyncio.to_thread(_installed, RUNNER, "runner")), "--config", "runner.yaml")
+            (directory / "runner.yaml").write_text(f"runner: {{capacity: {jobs}}}\ncache: {{enabled: false}}\n")
+            runner = (str(await asyncio.to_thread(_install, RUNNER, "runner")), "--config", "runner.yaml")
             secret = (await side.call("POST", "/admin/actions/runners/registration-token"))["token"]
-            where = ("--instance", side.url, "--token", secret, "--name", "bench", "--labels", "host:host")
-            await run(*runner, "register", "--no-interactive", *where, cwd=folder)
-            stack.enter_context(_started(folder, *runner, "daemon"))
+            runner_options = ("--instance", side.url, "--token", secret, "--name", "bench", "--labels", "host:host")
+            await run(*runner, "register", "--no-interactive", *runner_options, cwd=directory)
+            stack.enter_context(_run_server(directory, *runner, "daemon"))
         yield side
 
 
-async def _answers(http: httpx.AsyncClient) -> bool:
+async def _is_healthy(http: httpx.AsyncClient) -> bool:
     try:
         return (await http.get("/api/healthz")).is_success
     except httpx.TransportError:

@@ -29,8 +29,13 @@ _IDENTITY = {
 
 async def run(*command: str, cwd: Path, stdin: bytes = b"") -> str:
     """Runs a program without the user's configuration, and returns its output. Raises SideError."""
-    plain = {"PATH": os.environ["PATH"], "HOME": str(cwd), "GIT_CONFIG_NOSYSTEM": "1", "GIT_TERMINAL_PROMPT": "0"}
-    pipe, environment = asyncio.subprocess.PIPE, {**plain, **_IDENTITY}
+    base_environment = {
+        "PATH": os.environ["PATH"],
+        "HOME": str(cwd),
+        "GIT_CONFIG_NOSYSTEM": "1",
+        "GIT_TERMINAL_PROMPT": "0",
+    }
+    pipe, environment = asyncio.subprocess.PIPE, {**base_environment, **_IDENTITY}
     child = await asyncio.create_subprocess_exec(
         *command,
         cwd=cwd,
@@ -46,20 +51,20 @@ async def run(*command: str, cwd: Path, stdin: bytes = b"") -> str:
 
 
 class WorkingCopy:
-    """A folder with the remote `origin`."""
+    """A directory with the remote `origin`."""
 
-    def __init__(self, folder: Path, repository: str) -> None:
-        self.folder, self.repository = folder, repository
+    def __init__(self, directory: Path, repository: str) -> None:
+        self.directory, self.repository = directory, repository
 
-    async def git(self, *words: str, stdin: bytes = b"") -> str:
+    async def git(self, *args: str, stdin: bytes = b"") -> str:
         """Returns what git prints. Raises SideError."""
-        return await run("git", *words, cwd=self.folder, stdin=stdin)
+        return await run("git", *args, cwd=self.directory, stdin=stdin)
 
     async def commit(self, files: Mapping[str, str] | None = None) -> str:
         """Commits `files`, or one small change. Returns the commit's id."""
         for name, text in (files or {"changed.txt": f"{time.time_ns()}\n"}).items():
-            (self.folder / name).parent.mkdir(parents=True, exist_ok=True)
-            (self.folder / name).write_text(text)
+            (self.directory / name).parent.mkdir(parents=True, exist_ok=True)
+            (self.directory / name).write_text(text)
         await self.git("add", "--all")
         await self.git("commit", "--quiet", "--message", "Change it")
         return await self.git("rev-parse", "HEAD")
@@ -73,7 +78,7 @@ class Side(Protocol):
     """A Git server with pull requests and builds."""
 
     name: str
-    folder: Path
+    directory: Path
     """Where its clients have their working copies."""
 
     async def create(self, repository: str) -> str:
@@ -85,17 +90,17 @@ class Side(Protocol):
     def build_files(self, command: str) -> dict[str, str]:
         """Returns the files with which each push runs `command`, and has a working copy."""
 
-    async def built(self, repository: str, commits: list[str]) -> None:
+    async def wait_for_builds(self, repository: str, commits: list[str]) -> None:
         """Returns when the server says that the builds of `commits` have succeeded. Raises SideError if one fails."""
 
     async def merge(self, repository: str, source: str, destination: str) -> str:
         """Creates a pull request and merges it with a merge commit. Returns its id, if the server says it."""
 
 
-async def working_copy(side: Side, repository: str) -> WorkingCopy:
+async def create_working_copy(side: Side, repository: str) -> WorkingCopy:
     """Creates a repository and an empty working copy of it."""
-    copy = WorkingCopy(side.folder / repository, repository)
-    copy.folder.mkdir(parents=True)
+    copy = WorkingCopy(side.directory / repository, repository)
+    copy.directory.mkdir(parents=True)
     await copy.git("init", "--quiet", "--initial-branch=main")
     await copy.git("config", "gc.auto", "0")
     await copy.git("remote", "add", "origin", await side.create(repository))
@@ -108,7 +113,7 @@ class Sixfold:
     name = "sixfold"
 
     def __init__(self, system: System, http: httpx.AsyncClient) -> None:
-        self.system, self.folder, self._http = system, system.data_dir / "clients", http
+        self.system, self.directory, self._http = system, system.data_dir / "clients", http
         self._token = (system.data_dir / "credentials" / "bootstrap.token").read_text().strip()
         self._host = f"127.0.0.1:{system.port}"
 
@@ -119,10 +124,10 @@ class Sixfold:
         described = sigv4.Request("POST", "/", "", [("host", self._host), *target.items()])
         key = ("bootstrap", self._token)
         request.headers.update(sigv4.signed_headers(*key, described, request.content, service, "local", time.time()))
-        answer = await self._http.send(request)
-        if answer.status_code != 200:
-            raise SideError(f"{operation}: {answer.status_code} {answer.text[:500]}")
-        return answer.json()
+        response = await self._http.send(request)
+        if response.status_code != 200:
+            raise SideError(f"{operation}: {response.status_code} {response.text[:500]}")
+        return response.json()
 
     async def create(self, repository: str) -> str:
         await self.call("codecommit", "CreateRepository", repositoryName=repository)
@@ -130,22 +135,22 @@ class Sixfold:
 
     async def use_helper(self, copy: WorkingCopy) -> None:
         await copy.git("remote", "set-url", "origin", f"http://{self._host}/git/{copy.repository}")
-        await self.system.run("git", "setup", str(copy.folder))
+        await self.system.run("git", "setup", str(copy.directory))
 
     def build_files(self, command: str) -> dict[str, str]:
         build = f"{{name: build, category: Build, network: true, commands: [{command!r}]}}"
         stages = f"stages: [{{name: build, actions: [{build}]}}]"
         return {"pipeline.yaml": f"version: 1\nmode: PARALLEL\non: {{branches: [main, 'run-*']}}\n{stages}\n"}
 
-    async def built(self, repository: str, commits: list[str]) -> None:
+    async def wait_for_builds(self, repository: str, commits: list[str]) -> None:
         async with asyncio.timeout(WAIT_S):
-            while set((found := await self._statuses(repository, commits)).values()) != {"Succeeded"}:
-                if "Failed" in found.values():
+            while set((statuses := await self._read_statuses(repository, commits)).values()) != {"Succeeded"}:
+                if "Failed" in statuses.values():
                     raise SideError(f"an execution failed: {await self.system.run('pipeline', 'show', repository)}")
                 await asyncio.sleep(0.05)
 
-    async def _statuses(self, repository: str, commits: list[str]) -> dict[str, str]:
-        found = dict.fromkeys(commits, "")
+    async def _read_statuses(self, repository: str, commits: list[str]) -> dict[str, str]:
+        statuses = dict.fromkeys(commits, "")
         try:
             listed = await self.call(
                 "codepipeline", "ListPipelineExecutions", pipelineName=repository, maxResults=len(commits)
@@ -153,10 +158,10 @@ class Sixfold:
         except SideError as error:
             if "PipelineNotFound" not in str(error):  # the first push creates it
                 raise
-            return found
-        for each in listed["pipelineExecutionSummaries"]:
-            found |= {one["revisionId"]: each["status"] for one in each.get("sourceRevisions", ())}
-        return {commit: found[commit] for commit in commits}
+            return statuses
+        for summary in listed["pipelineExecutionSummaries"]:
+            statuses |= {revision["revisionId"]: summary["status"] for revision in summary.get("sourceRevisions", ())}
+        return {commit: statuses[commit] for commit in commits}
 
     async def merge(self, repository: str, source: str, destination: str) -> str:
         target = {"repositoryName": repository, "sourceReference": source, "destinationReference": destination}
@@ -186,7 +191,7 @@ class Signals:
         """Returns the shell command that sends `line`."""
         return f'bash -c "echo {line} > /dev/tcp/127.0.0.1/{self.port}"'
 
-    async def time_of(self, line: str) -> float:
+    async def wait_for_line(self, line: str) -> float:
         """Waits for a line, and returns when it first arrived."""
         async with asyncio.timeout(WAIT_S), self._arrived:
             await self._arrived.wait_for(lambda: line in self.times)

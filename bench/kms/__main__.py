@@ -14,7 +14,7 @@ from typing import Any
 
 import uvloop
 
-from bench.compare.work import noted
+from bench.compare.work import log_work
 from bench.kms import servers
 from bench.kms.job import Job
 from bench.runtime import rounds, scale
@@ -29,12 +29,12 @@ BARS = {
     "gdk_vs_moto": Bar(">=", 10),
     "wrap_per_s": Bar(">=", 50_000),
 }
-CLIENT_S = 60.0
+CLIENT_TIMEOUT_S = 60.0
 Server = Callable[[], AbstractAsyncContextManager[Job]]
 
 
-@noted("wrapped")
-async def said(*command: str, line: str = "") -> dict[str, Any]:
+@log_work("wrapped")
+async def run_program(*command: str, line: str = "") -> dict[str, Any]:
     """The JSON line of a Python program, which gets `line` by standard input. Raises SideError."""
     process = await asyncio.create_subprocess_exec(
         sys.executable,
@@ -44,17 +44,17 @@ async def said(*command: str, line: str = "") -> dict[str, Any]:
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
     )
-    output, errors = await asyncio.wait_for(process.communicate(f"{line}\n".encode()), CLIENT_S)
+    output, errors = await asyncio.wait_for(process.communicate(f"{line}\n".encode()), CLIENT_TIMEOUT_S)
     if process.returncode:
         raise SideError(f"{' '.join(command)}: {errors.decode(errors='replace')[-2000:]}")
-    found: dict[str, Any] = json.loads(output.splitlines()[-1])
-    return found
+    report: dict[str, Any] = json.loads(output.splitlines()[-1])
+    return report
 
 
-async def asked(server: Server) -> dict[str, float]:
+async def measure_server(server: Server) -> dict[str, float]:
     """One turn: the server is started, and 16 clients ask it for data keys."""
     async with server() as job:
-        return await said("-m", "bench.kms.client", line=job.text())
+        return await run_program("-m", "bench.kms.client", line=job.text())
 
 
 async def main() -> int:
@@ -64,22 +64,22 @@ async def main() -> int:
     turns: dict[str, list[dict[str, float]]] = {"ours": [], "moto": []}
     wraps: list[float] = []
     sides: dict[str, Server] = {"ours": servers.ours, "moto": servers.moto}
-    for number in range(size.rounds):
+    for index in range(size.rounds):
         for name, server in sides.items():
             try:
-                turns[name].append(await asked(server))
+                turns[name].append(await measure_server(server))
             except InstallError as error:
                 outcome.missing["gdk_vs_moto"] = str(error)
                 continue
-            print(f"  round {number + 1} {name:5} {json.dumps(turns[name][-1])}", flush=True)
-        wraps.append((await said("-m", "bench.kms.wrapping"))["per_s"])
-        print(f"  round {number + 1} wraps {wraps[-1]:,.0f} a second", flush=True)
+            print(f"  round {index + 1} {name:5} {json.dumps(turns[name][-1])}", flush=True)
+        wraps.append((await run_program("-m", "bench.kms.wrapping"))["per_s"])
+        print(f"  round {index + 1} wraps {wraps[-1]:,.0f} a second", flush=True)
     outcome.add("gdk_per_s", rounds.figure([turn["per_s"] for turn in turns["ours"]]))
     outcome.add("gdk_p50_ms", rounds.figure([turn["p50_ms"] for turn in turns["ours"]]))
     outcome.add("gdk_p99_ms", rounds.figure([turn["p99_ms"] for turn in turns["ours"]]))
     outcome.add("wrap_per_s", rounds.figure(wraps))
     if "gdk_vs_moto" in outcome.missing:
-        outcome.lack("gdk_vs_moto", outcome.missing["gdk_vs_moto"])
+        outcome.add_missing("gdk_vs_moto", outcome.missing["gdk_vs_moto"])
     else:
         outcome.add_ratio("gdk_vs_moto", *([turn["per_s"] for turn in turns[name]] for name in ("ours", "moto")))
     outcome.details |= {
@@ -91,7 +91,7 @@ async def main() -> int:
     }
     for name, value in outcome.values.items():
         bar = BARS.get(name)
-        verdict = "" if bar is None or value is None else "holds" if bar.holds(value) else "MISSED"
+        verdict = "" if bar is None or value is None else "holds" if bar.is_met(value) else "MISSED"
         print(f"{name:14} {'null' if value is None else f'{value:,.4g}':>10}   {bar or ''!s:10} {verdict}".rstrip())
     print(json.dumps(outcome.report()))
     return 1 if outcome.missing else 0

@@ -10,11 +10,11 @@ import time
 
 import uvloop
 
-from bench.compare.work import noted
-from bench.kms.job import Job, told
+from bench.compare.work import log_work
+from bench.kms.job import Job, read_job
 from bench.kms.signed import Signer
 from bench.load import percentile
-from bench.runtime.tally import say
+from bench.runtime.tally import print_report
 
 CONTEXT = {"tenant": "acme", "topic": "payments"}
 
@@ -35,55 +35,55 @@ class Clients:
         )
         self._blobs: set[str] = set()
         self._counting = False
-        self.took_ms: list[float] = []
+        self.latencies_ms: list[float] = []
 
-    @noted("data_keys")
+    @log_work("data_keys")
     async def run(self) -> float:
-        """Warm up, then count; how many seconds were counted. Raises ValueError for an answer that is not one."""
+        """Warm up, then count; how many seconds were counted. Raises ValueError for an invalid response."""
         job = self._job
-        asking = [asyncio.create_task(self._ask()) for _ in range(job.clients)]
-        await asyncio.wait(asking, timeout=job.warm_s, return_when=asyncio.FIRST_EXCEPTION)
-        self._counting, begun = True, time.perf_counter()
-        await asyncio.wait(asking, timeout=job.seconds, return_when=asyncio.FIRST_EXCEPTION)
-        self._counting, took_s = False, time.perf_counter() - begun
-        for task in asking:
+        tasks = [asyncio.create_task(self._run_client()) for _ in range(job.clients)]
+        await asyncio.wait(tasks, timeout=job.warm_s, return_when=asyncio.FIRST_EXCEPTION)
+        self._counting, start_s = True, time.perf_counter()
+        await asyncio.wait(tasks, timeout=job.seconds, return_when=asyncio.FIRST_EXCEPTION)
+        self._counting, took_s = False, time.perf_counter() - start_s
+        for task in tasks:
             task.cancel()
-        for found in await asyncio.gather(*asking, return_exceptions=True):
-            if isinstance(found, Exception):
-                raise found
+        for outcome in await asyncio.gather(*tasks, return_exceptions=True):
+            if isinstance(outcome, Exception):
+                raise outcome
         return took_s
 
-    async def _ask(self) -> None:
+    async def _run_client(self) -> None:
         host, _, port = self._job.host.partition(":")
         while True:
             reader, writer = await asyncio.open_connection(host, int(port))
             try:
-                await self._ask_by(reader, writer)
+                await self._send_requests(reader, writer)
             finally:
                 writer.close()
 
-    async def _ask_by(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Until the server says that it closes the connection: moto's does after each answer, and boto3 connects again."""
+    async def _send_requests(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Until the server says that it closes the connection: moto's does after each response, and boto3 connects again."""
         head = b""
         while b"connection: close" not in head.lower():
-            request, begun = self._signer.request(self._body), time.perf_counter()
+            request, start_s = self._signer.request(self._body), time.perf_counter()
             writer.write(request)
             head = await reader.readuntil(b"\r\n\r\n")
             length = int(head.lower().split(b"content-length:")[1].split(b"\r\n")[0])
             body = await reader.readexactly(length)
-            took = (time.perf_counter() - begun) * 1000
+            latency_ms = (time.perf_counter() - start_s) * 1000
             self._check(head, body)
             if self._counting:
-                self.took_ms.append(took)
+                self.latencies_ms.append(latency_ms)
 
     def _check(self, head: bytes, body: bytes) -> None:
-        """An answer has a data key of 32 bytes, and a blob that no other had."""
+        """A response has a data key of 32 bytes, and a blob that no other had."""
         if not head.split(b"\r\n")[0].endswith(b" 200 OK"):
             raise ValueError(f"expected a data key, found {head[:40]!r} {body[:300]!r}")
-        found = json.loads(body)
-        if len(base64.b64decode(found["Plaintext"])) != 32 or found["CiphertextBlob"] in self._blobs:
-            raise ValueError(f"expected a new data key of 32 bytes, found {sorted(found)}")
-        self._blobs.add(found["CiphertextBlob"])
+        response = json.loads(body)
+        if len(base64.b64decode(response["Plaintext"])) != 32 or response["CiphertextBlob"] in self._blobs:
+            raise ValueError(f"expected a new data key of 32 bytes, found {sorted(response)}")
+        self._blobs.add(response["CiphertextBlob"])
 
 
 async def main(job: Job) -> None:
@@ -92,9 +92,14 @@ async def main(job: Job) -> None:
         os.sched_setaffinity(0, {job.processor})
     clients = Clients(job)
     took_s = await clients.run()
-    took = sorted(clients.took_ms)
-    say(per_s=len(took) / took_s, p50_ms=percentile(took, 0.5), p99_ms=percentile(took, 0.99), answers=len(took))
+    latencies_ms = sorted(clients.latencies_ms)
+    print_report(
+        per_s=len(latencies_ms) / took_s,
+        p50_ms=percentile(latencies_ms, 0.5),
+        p99_ms=percentile(latencies_ms, 0.99),
+        answers=len(latencies_ms),
+    )
 
 
 if __name__ == "__main__":
-    uvloop.run(main(told()))
+    uvloop.run(main(read_job()))

@@ -29,6 +29,6 @@ class Job:
         return json.dumps(asdict(self))
 
 
-def told() -> Job:
+def read_job() -> Job:
     """The job that came by standard input."""
     return Job(**json.loads(sys.stdin.readline()))

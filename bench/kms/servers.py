@@ -26,11 +26,11 @@ from bench.volume.etcd import free_ports
 MOTO = {"moto": ("moto[server]==5.2.5",)}
 REGION = "eu-north-1"
 """One that moto knows, too."""
-STARTED_S = 60.0
+START_TIMEOUT_S = 60.0
 PROCESSORS = sorted(os.sched_getaffinity(0))
 
 
-def kept(*command: str) -> list[str]:
+def pin_to_cpu(*command: str) -> list[str]:
     """`command`, all its processes on the first processor where there are several."""
     return ["taskset", "-c", str(PROCESSORS[0]), *command] if len(PROCESSORS) > 1 else [*command]
 
@@ -39,15 +39,15 @@ def kept(*command: str) -> list[str]:
 async def ours() -> AsyncIterator[Job]:
     """`sixfold up` with nothing set, its data beside the project so that fsync is real; clients with a role's session."""
     port = free_ports(1)[0]
-    folder = Path(tempfile.mkdtemp(prefix=".bench-", dir=ROOT))
-    sixfold = [sys.executable, "-m", "sixfold", "--data-dir", str(folder)]
+    directory = Path(tempfile.mkdtemp(prefix=".bench-", dir=ROOT))
+    sixfold = [sys.executable, "-m", "sixfold", "--data-dir", str(directory)]
     try:
-        await _done(*kept(*sixfold, "up", "--detach", "--port", str(port)))
-        token = (folder / "credentials" / "bootstrap.token").read_text().strip()
+        await _run_checked(*pin_to_cpu(*sixfold, "up", "--detach", "--port", str(port)))
+        token = (directory / "credentials" / "bootstrap.token").read_text().strip()
         yield await asyncio.to_thread(_session, f"127.0.0.1:{port}", token)
     finally:
-        await _done(*sixfold, "down")
-        shutil.rmtree(folder, ignore_errors=True)
+        await _run_checked(*sixfold, "down")
+        shutil.rmtree(directory, ignore_errors=True)
 
 
 def _session(host: str, token: str) -> Job:
@@ -61,10 +61,10 @@ def _session(host: str, token: str) -> Job:
     key = kms.create_key()["KeyMetadata"]["Arn"]
     use = {"Effect": "Allow", "Action": ["kms:GenerateDataKey", "kms:Decrypt"], "Resource": key}
     iam.put_role_policy(RoleName=name, PolicyName="keys", PolicyDocument=_policy(use))
-    may = {"Effect": "Allow", "Action": "sts:AssumeRole", "Resource": role}
-    iam.put_user_policy(UserName=name, PolicyName="assume", PolicyDocument=_policy(may))
-    made = iam.create_access_key(UserName=name)["AccessKey"]
-    sts = _clients(host, made["AccessKeyId"], made["SecretAccessKey"])("sts")
+    allow_assume = {"Effect": "Allow", "Action": "sts:AssumeRole", "Resource": role}
+    iam.put_user_policy(UserName=name, PolicyName="assume", PolicyDocument=_policy(allow_assume))
+    access_key = iam.create_access_key(UserName=name)["AccessKey"]
+    sts = _clients(host, access_key["AccessKeyId"], access_key["SecretAccessKey"])("sts")
     session = sts.assume_role(RoleArn=role, RoleSessionName="bench")["Credentials"]
     return _job(host, key, session)
 
@@ -101,17 +101,17 @@ def _clients(host: str, access_key: str, secret: str) -> Any:
 @contextlib.asynccontextmanager
 async def moto() -> AsyncIterator[Job]:
     """moto's server as its documentation starts it. It keeps keys in memory, checks no signature and has no audit."""
-    python = await asyncio.to_thread(environments.python_of, "moto", MOTO)
+    python = await asyncio.to_thread(environments.ensure_python, "moto", MOTO)
     port = free_ports(1)[0]
     host = f"127.0.0.1:{port}"
     process = await asyncio.create_subprocess_exec(
-        *kept(python, "-m", "moto.server", "-H", "127.0.0.1", "-p", str(port)),
+        *pin_to_cpu(python, "-m", "moto.server", "-H", "127.0.0.1", "-p", str(port)),
         stdout=asyncio.subprocess.DEVNULL,
         stderr=asyncio.subprocess.DEVNULL,
     )
     try:
         client = _clients(host, "testing", "testing")
-        deadline = asyncio.get_running_loop().time() + STARTED_S
+        deadline = asyncio.get_running_loop().time() + START_TIMEOUT_S
         while True:
             try:
                 key = (await asyncio.to_thread(client("kms").create_key))["KeyMetadata"]["Arn"]
@@ -128,10 +128,10 @@ async def moto() -> AsyncIterator[Job]:
         await process.wait()
 
 
-async def _done(*command: str) -> None:
+async def _run_checked(*command: str) -> None:
     def run() -> subprocess.CompletedProcess[str]:
         return subprocess.run(command, capture_output=True, text=True, check=False, cwd=ROOT, timeout=120)
 
-    done = await asyncio.to_thread(run)
-    if done.returncode:
-        raise SideError(f"expected `{' '.join(command[-4:])}` to succeed, found:\n{done.stderr[-2000:]}")
+    completed = await asyncio.to_thread(run)
+    if completed.returncode:
+        raise SideError(f"expected `{' '.join(command[-4:])}` to succeed, found:\n{completed.stderr[-2000:]}")

@@ -38,7 +38,7 @@ class Signer:
 
     def request(self, body: bytes) -> bytes:
         """The whole request."""
-        self._today()
+        self._refresh_key()
         digest = hashlib.sha256(body).hexdigest()
         canonical = (
             f"POST\n/\n\ncontent-type:{TYPE}\nhost:{self.host}\nx-amz-date:{self._stamp}\n"
@@ -56,7 +56,7 @@ class Signer:
             f"Content-Length: {len(body)}\r\n\r\n"
         ).encode() + body
 
-    def _today(self) -> None:
+    def _refresh_key(self) -> None:
         second = int(time.time())
         if second == self._second:
             return

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 
-from bench.runtime.tally import say
+from bench.runtime.tally import print_report
 from sixfold_functions.kms.crypto import ciphertext
 
 CONTEXT = {"tenant": "acme", "topic": "payments"}
@@ -27,9 +27,9 @@ def main(seconds: float = 3.0) -> None:
         return count
 
     wrap(time.perf_counter() + 0.5)
-    begun = time.perf_counter()
-    count = wrap(begun + seconds)
-    say(per_s=count / (time.perf_counter() - begun))
+    start_s = time.perf_counter()
+    count = wrap(start_s + seconds)
+    print_report(per_s=count / (time.perf_counter() - start_s))
 
 
 if __name__ == "__main__":

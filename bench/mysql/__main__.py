@@ -31,13 +31,13 @@ BARS = {
 
 async def main() -> int:
     """Measures and prints. Returns the exit code."""
-    size, found = scale.from_environment(), dict[str, float]()
+    size, all_results = scale.from_environment(), dict[str, float]()
 
     def scaled(usual: int) -> int:
         return size.records(usual, multiple=1)
 
     def note(results: dict[str, float]) -> None:
-        found.update(results)
+        all_results.update(results)
         print_beside_bars(results, BARS)
 
     counts = [count for count in rates.CLIENTS if size.wants(f"commits_{count}_vs_mariadb")]
@@ -67,8 +67,8 @@ async def main() -> int:
             peers.plain(system.data_dir / "plain") as plain,
         ):
             note(await suites.measure(database, plain.login))
-    print(json.dumps({name: round(value, 3) for name, value in found.items()}))
-    return int(any(found.get(name) for name in FAULTS))
+    print(json.dumps({name: round(value, 3) for name, value in all_results.items()}))
+    return int(any(all_results.get(name) for name in FAULTS))
 
 
 if __name__ == "__main__":

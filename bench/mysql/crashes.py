@@ -64,7 +64,7 @@ class Clients:
         """Runs them while the block does."""
         work = [(self._login, self._transfer)] * CLIENTS + [(self._login.at(self._login.port + 1), self._add_up)]
         with concurrent.futures.ThreadPoolExecutor(len(work)) as pool:
-            threads = [pool.submit(self._repeat, *each) for each in work]
+            threads = [pool.submit(self._repeat, *task) for task in work]
             try:
                 yield
             finally:
@@ -76,8 +76,8 @@ class Clients:
         """Waits for a transfer that began after `after_s`. Returns when it was acknowledged. Raises SideError."""
         with contextlib.suppress(queue.Empty):
             while True:
-                begun_s, ended_s = self._commits.get(timeout=WAIT_S)
-                if begun_s > after_s:
+                started_at_s, ended_s = self._commits.get(timeout=WAIT_S)
+                if started_at_s > after_s:
                     return ended_s
         raise SideError(f"expected a commit within {WAIT_S:g} s, found none")
 
@@ -90,7 +90,7 @@ class Clients:
     def _transfer(self, cursor: Cursor) -> None:
         """Writes values that it has computed from what it read, so that an update can be lost."""
         self.hurrying.wait(PAUSE_S)
-        begun_s, cents = time.monotonic(), self._rng.randint(-99, 99)
+        started_at_s, cents = time.monotonic(), self._rng.randint(-99, 99)
         cursor.execute("BEGIN")
         cursor.execute("SELECT * FROM accounts WHERE id IN (%s, %s) FOR UPDATE", self._rng.sample(range(ACCOUNTS), 2))
         source, target = read = [Account(*row) for row in cursor.fetchall()]
@@ -103,14 +103,14 @@ class Clients:
         self.history.sent.add(transfer)
         cursor.execute("COMMIT")
         self.history.acknowledged.add(transfer)
-        self._commits.put((begun_s, time.monotonic()))
+        self._commits.put((started_at_s, time.monotonic()))
 
     def _add_up(self, cursor: Cursor) -> None:
         self._stopping.wait(0.1)
         cursor.execute("SELECT * FROM accounts")
         read = [Account(*row) for row in cursor.fetchall()]
         self.history.reads.update(read)
-        self.history.sums.append(sum(each.cents for each in read))
+        self.history.sums.append(sum(account.cents for account in read))
 
 
 async def _crash(database: Database, clients: Clients, victims: Sequence[str], rng: random.Random) -> float:
@@ -119,15 +119,19 @@ async def _crash(database: Database, clients: Clients, victims: Sequence[str], r
     If the database can commit without the killed processes, they stay away until it has.
     """
     system, (primary, replica) = database.system, await database.ready()
-    status, (zone, other_zone) = await control.ask(system.data_dir, "status"), rng.sample("abc", 2)
+    status, (zone, other_zone) = await control.send_request(system.data_dir, "status"), rng.sample("abc", 2)
     prefixes = {
         SERVER: f"mysql.server.{database.name}.{primary.server}",
         REPLICA_SERVER: f"mysql.server.{database.name}.{replica.server}",
         ZONE: f"mysql.storage.{database.name}.{zone}",
         NODE: f"mysql.storage.{database.name}.{other_zone}{rng.randint(1, 2)}",
     }
-    chosen = tuple(prefixes[victim] for victim in victims if victim in prefixes)
-    processes = {each.name: each.pid for each in status.processes if each.pid and each.name.startswith(chosen)}
+    victim_prefixes = tuple(prefixes[victim] for victim in victims if victim in prefixes)
+    processes = {
+        process.name: process.pid
+        for process in status.processes
+        if process.pid and process.name.startswith(victim_prefixes)
+    }
     others = {MARIADB: primary.pid, REPLICA_MARIADB: replica.pid, BUS_OWNER: status.pid}
     clients.hurrying.set()
     await asyncio.to_thread(clients.next_commit, time.monotonic())
@@ -137,20 +141,20 @@ async def _crash(database: Database, clients: Clients, victims: Sequence[str], r
     killed_s = time.monotonic()
     committed = asyncio.create_task(asyncio.to_thread(clients.next_commit, killed_s))
     if BUS_OWNER in victims:  # that is the supervisor, and all processes end without it
-        await _ended(status.pid)
+        await _wait_for_exit(status.pid)
         await system.run("up", "--detach", "--port", str(system.port))
     elif processes:
-        await control.ask(system.data_dir, "stop", list(processes))
+        await control.send_request(system.data_dir, "stop", list(processes))
         if not ({ZONE, NODE} <= set(victims) or {SERVER, REPLICA_SERVER} <= set(victims)):
             await committed
             clients.hurrying.clear()
-        await control.ask(system.data_dir, "start", list(processes), timeout_s=WAIT_S)
+        await control.send_request(system.data_dir, "start", list(processes), timeout_s=WAIT_S)
     await committed
     clients.hurrying.clear()
     return committed.result() - killed_s
 
 
-async def _ended(pid: int) -> None:
+async def _wait_for_exit(pid: int) -> None:
     with contextlib.suppress(ProcessLookupError), open(os.pidfd_open(pid), "rb") as process:  # noqa: ASYNC230
         await asyncio.to_thread(select.select, [process], [], [])
 
@@ -160,13 +164,13 @@ async def _tables(database: Database) -> list[Tables]:
     servers = await database.ready()
     # A commit of its own comes after all commits whose clients have gone.
     ((gtid,),) = await database.login.run("CREATE TABLE last (id INT)", "SELECT @@last_gtid")
-    found = []
-    for login in (database.login.at(each.port) for each in servers):
+    tables = []
+    for login in (database.login.at(server.port) for server in servers):
         if login.port != servers[0].port:
             await login.run(f"DO MASTER_GTID_WAIT('{gtid}', {WAIT_S / 2})")
         accounts = frozenset(Account(*row) for row in await login.run("SELECT * FROM accounts"))
-        found.append(Tables(accounts, frozenset(Transfer(*row) for row in await login.run("SELECT * FROM transfers"))))
-    return found
+        tables.append(Tables(accounts, frozenset(Transfer(*row) for row in await login.run("SELECT * FROM transfers"))))
+    return tables
 
 
 async def measure(database: Database, kills: int, seed: int) -> dict[str, float]:
@@ -180,19 +184,19 @@ async def measure(database: Database, kills: int, seed: int) -> dict[str, float]
             pauses_s[victims].append(pause_s := await _crash(database, clients, victims, rng))
             count = len(clients.history.acknowledged)
             print(f"  {number}: {', '.join(victims)}: next commit after {pause_s:.2f} s; {count:,} so far", flush=True)
-    seen, servers = clients.history, await _tables(database)
-    found = {
+    client_history, servers = clients.history, await _tables(database)
+    results = {
         "kills": kills,
-        "acknowledged": len(seen.acknowledged),
-        "in_doubt": len(seen.sent - seen.acknowledged),
-        "in_doubt_stored": len(servers[0].transfers - seen.acknowledged),
-        **history.judge(seen, servers),
+        "acknowledged": len(client_history.acknowledged),
+        "in_doubt": len(client_history.sent - client_history.acknowledged),
+        "in_doubt_stored": len(servers[0].transfers - client_history.acknowledged),
+        **history.judge(client_history, servers),
     }
     kinds = {"_mariadbd": pauses_s[MARIADB,], "_process": pauses_s[SERVER,]}
     for kind, values in {**kinds, "": [*itertools.chain(*kinds.values())]}.items():
         if values:
-            found |= {
+            results |= {
                 f"failover{kind}_p50_s": statistics.median(values),
                 f"failover{kind}_p99_s": percentile(values, 99),
             }
-    return found
+    return results

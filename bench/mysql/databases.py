@@ -77,13 +77,13 @@ class Database:
 
     async def ready(self) -> tuple[DatabaseServerReported, DatabaseServerReported]:
         """Waits until one server is the primary and the other one a replica. Returns their reports in that order."""
-        data_dir, begun_ms, reports = self.system.data_dir, time.time() * 1000, dict[str, DatabaseServerReported]()
+        data_dir, started_at_ms, reports = self.system.data_dir, time.time() * 1000, dict[str, DatabaseServerReported]()
         # The bus is open only here. Otherwise this process would become its owner when the owner is killed.
         async with open_bus(data_dir=data_dir) as bus:
-            process = Process(name="bench", data_dir=data_dir, registry=capability.installed().registry, bus=bus)
-            while time.time() * 1000 - begun_ms < WAIT_S * 1000:
-                reports = await topics.last_reports(process, self.name)
-                roles = {each.role: each for each in reports.values() if each.at_ms >= begun_ms}
+            process = Process(name="bench", data_dir=data_dir, registry=capability.load_catalog().registry, bus=bus)
+            while time.time() * 1000 - started_at_ms < WAIT_S * 1000:
+                reports = await topics.load_last_reports(process, self.name)
+                roles = {report.role: report for report in reports.values() if report.at_ms >= started_at_ms}
                 if roles.keys() == {election.PRIMARY, election.REPLICA}:
                     return roles[election.PRIMARY], roles[election.REPLICA]
                 await asyncio.sleep(POLL_S)
@@ -99,18 +99,18 @@ def free_port() -> int:
     """Returns the first of three free ports, below those that the kernel gives out."""
     while True:
         with contextlib.suppress(errors.UsageError):
-            return creation.free_port("127.0.0.1", [], random.randrange(10_000, 30_000))
+            return creation.find_free_port("127.0.0.1", [], random.randrange(10_000, 30_000))
 
 
-def login_of(access: dict[str, Any]) -> Login:
+def parse_login(access: dict[str, Any]) -> Login:
     """Returns the login in the JSON that a command which makes a database has printed."""
     return Login(access["port"], access["user"], Path(access["password_file"]).read_text(), access["schema"])
 
 
 @contextlib.asynccontextmanager
-async def running(system: System, name: str, *words: str) -> AsyncIterator[Database]:
-    """Makes a database with default settings, but for the options `words`. It ends with the system."""
+async def running(system: System, name: str, *args: str) -> AsyncIterator[Database]:
+    """Makes a database with default settings, but for the options `args`. It ends with the system."""
     if failover_ms := os.environ.get("SIXFOLD_BENCH_FAILOVER_MS"):
-        words = ("--failover-ms", failover_ms, *words)
-    access = await system.run("mysql", "up", name, "--port", str(free_port()), *words)
-    yield Database(system, name, login_of(access))
+        args = ("--failover-ms", failover_ms, *args)
+    access = await system.run("mysql", "up", name, "--port", str(free_port()), *args)
+    yield Database(system, name, parse_login(access))

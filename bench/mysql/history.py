@@ -46,7 +46,7 @@ class History:
     """What the clients did and saw."""
 
     sent: set[Transfer] = field(default_factory=set)
-    """Transfers whose COMMIT was sent. Those without an answer may or may not be stored."""
+    """Transfers whose COMMIT was sent. Those without a response may or may not be stored."""
     acknowledged: set[Transfer] = field(default_factory=set)
     reads: set[Account] = field(default_factory=set)
     sums: list[int] = field(default_factory=list)
@@ -55,23 +55,26 @@ class History:
 
 def judge(history: History, servers: Sequence[Tables]) -> dict[str, float]:
     """Returns the number of each of `FAULTS`."""
-    stored = frozenset[Transfer]().union(*(each.transfers for each in servers))
+    stored = frozenset[Transfer]().union(*(server.transfers for server in servers))
     changes = sorted(
         change
-        for each in stored | history.acknowledged
-        for change in ((each.source, each.source_version, -each.cents), (each.target, each.target_version, each.cents))
+        for transfer in stored | history.acknowledged
+        for change in (
+            (transfer.source, transfer.source_version, -transfer.cents),
+            (transfer.target, transfer.target_version, transfer.cents),
+        )
     )
     last = {number: Account(number, 0, CENTS) for number in range(ACCOUNTS)}
     states, readers = set(last.values()), Counter((number, version) for number, version, _ in changes)
     for number, _, cents in changes:
         last[number] = Account(number, last[number].version + 1, last[number].cents + cents)
         states.add(last[number])
-    sums = [*history.sums, *(sum(account.cents for account in each.accounts) for each in servers)]
+    sums = [*history.sums, *(sum(account.cents for account in server.accounts) for server in servers)]
     return {
-        "lost": sum(any(transfer not in each.transfers for each in servers) for transfer in history.acknowledged),
+        "lost": sum(any(transfer not in server.transfers for server in servers) for transfer in history.acknowledged),
         "lost_updates": sum(count - 1 for count in readers.values())
-        + sum(any(account not in each.accounts for each in servers) for account in last.values()),
-        "wrong_sums": sum(found != ACCOUNTS * CENTS for found in sums),
+        + sum(any(account not in server.accounts for server in servers) for account in last.values()),
+        "wrong_sums": sum(total != ACCOUNTS * CENTS for total in sums),
         "wrong_reads": len(history.reads - states),
         "unexplained_rows": len(stored - history.sent),
         "servers_differ": len(set(servers)) - 1,

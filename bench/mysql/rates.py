@@ -1,4 +1,4 @@
-"""Commits and reads a second on both sides in turns, the processor time of a commit, and the lag of our replica."""
+"""Commits and reads a second on both sides in turns, the CPU time of a commit, and the lag of our replica."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ class Side:
     """The processes of each part."""
 
     def cpu_s(self) -> Counter[str]:
-        """Returns the processor time of each part since its start."""
+        """Returns the CPU time of each part since its start."""
         used = {
             part: sum(meter.cpu_s(Path(f"/proc/{pid}/stat").read_text()) for pid in pids)
             for part, pids in self.pids.items()
         }
         return Counter(used)
 
-    async def level(self) -> None:
+    async def wait_until_synced(self) -> None:
         """Waits until the replica has applied all commits, so that it does not work in the other side's turn."""
         ((gtid,),) = await self.primary.run("SELECT @@gtid_binlog_pos")
         if await self.replica.run(f"SELECT MASTER_GTID_WAIT('{gtid}', {WAIT_S / 2})") != [(0,)]:
@@ -59,8 +59,8 @@ async def sides(database: Database, peer: tuple[peers.Server, peers.Server]) -> 
         "recorder": [running[f"mysql.server.{name}.{primary.server}"]],
         "feed": [running[f"mysql.server.{name}.{replica.server}"]],
         "endpoint": [running[f"mysql.endpoint.{name}"]],
-        "storage": [pid for each, pid in running.items() if each.startswith(f"mysql.storage.{name}.")],
-        "bus": [(await control.ask(system.data_dir, "status")).pid],
+        "storage": [pid for process_name, pid in running.items() if process_name.startswith(f"mysql.storage.{name}.")],
+        "bus": [(await control.send_request(system.data_dir, "status")).pid],
     }
     pids["others"] = list(set(running.values()).difference(*pids.values()))
     both = (
@@ -69,7 +69,7 @@ async def sides(database: Database, peer: tuple[peers.Server, peers.Server]) -> 
     )
     for side in both:
         await peers.sysbench(side.primary, "oltp_point_select", "prepare", table_size=ROWS)
-        await side.level()
+        await side.wait_until_synced()
     return both
 
 
@@ -84,23 +84,25 @@ async def _compare(name: str, ours: rounds.Measure, theirs: rounds.Measure, coun
 
 async def commits(ours: Side, theirs: Side, clients: int, count: int, seconds: int) -> dict[str, float]:
     """Measures single inserts of `clients` connections, in `count` rounds."""
-    name, done = f"commits_{clients}", Counter[str]()
+    name, transaction_counts = f"commits_{clients}", Counter[str]()
     both = {name: ours, f"{name}_mariadb": theirs}
     used = {label: Counter[str]() for label in both}
 
     async def turn(label: str) -> float:
         side = both[label]
         used[label].subtract(side.cpu_s())
-        found = await peers.sysbench(side.primary, "oltp_insert", "run", threads=clients, time=seconds)
-        await side.level()
+        result = await peers.sysbench(side.primary, "oltp_insert", "run", threads=clients, time=seconds)
+        await side.wait_until_synced()
         used[label].update(side.cpu_s())
-        done[label] += found.transactions
-        return found.per_s
+        transaction_counts[label] += result.transactions
+        return result.per_s
 
     own, peer = (functools.partial(turn, label) for label in both)
     results = await _compare(name, own, peer, count)
     for label, parts in used.items():
-        used_us = {f"{label}_{part}_cpu_us": round(1e6 * used_s / done[label]) for part, used_s in parts.items()}
+        used_us = {
+            f"{label}_{part}_cpu_us": round(1e6 * used_s / transaction_counts[label]) for part, used_s in parts.items()
+        }
         results |= {f"{label}_cpu_us": sum(used_us.values()), **used_us}
     return results
 
@@ -117,7 +119,7 @@ async def reads(ours: Side, theirs: Side, count: int, seconds: int) -> dict[str,
 
 
 async def lag(side: Side, seconds: int) -> dict[str, float]:
-    """Measures the time from the answer to a commit until the replica shows it, while sysbench inserts."""
+    """Measures the time from the response to a commit until the replica shows it, while sysbench inserts."""
 
     def probe() -> list[float]:
         lags_ms = []

@@ -33,17 +33,17 @@ async def _fill(login: databases.Login, megabytes: int) -> None:
         await login.run(f"INSERT INTO filler (body) SELECT RANDOM_BYTES(1000) FROM seq_1_to_{rows}")
 
 
-async def _made_s(source: databases.Database, verb: str, state: object, *words: str) -> float:
+async def _time_creation(source: databases.Database, verb: str, state: object, *args: str) -> float:
     """Returns the seconds of `sixfold mysql VERB`. Raises SideError unless the new database has `state`."""
-    port, began_s = str(databases.free_port()), time.monotonic()
-    access = await source.system.run("mysql", verb, "made", "--from", source.name, "--port", port, *words)
-    took_s = time.monotonic() - began_s
-    if (found := await databases.login_of(access).run(_STATE)) != state:
-        raise SideError(f"expected {state} after {verb}, found {found}")
+    port, started_at_s = str(databases.free_port()), time.monotonic()
+    access = await source.system.run("mysql", verb, "made", "--from", source.name, "--port", port, *args)
+    duration_s = time.monotonic() - started_at_s
+    if (actual := await databases.parse_login(access).run(_STATE)) != state:
+        raise SideError(f"expected {state} after {verb}, found {actual}")
     await source.system.run("mysql", "delete", "made", "--yes")
-    for folder in source.system.data_dir.glob("backups/mysql*-made"):
-        shutil.rmtree(folder)
-    return took_s
+    for directory in source.system.data_dir.glob("backups/mysql*-made"):
+        shutil.rmtree(directory)
+    return duration_s
 
 
 async def measure(megabytes: int = MEGABYTES, rounds: int = 5) -> dict[str, float]:
@@ -56,13 +56,13 @@ async def measure(megabytes: int = MEGABYTES, rounds: int = 5) -> dict[str, floa
         await system.run("mysql", "snapshot", source.name)
         await _fill(login, in_log)
         state, second = await login.run(_STATE), math.ceil(time.time())
-        clones_s = [await _made_s(source, "clone", state) for _ in range(rounds)]
+        clones_s = [await _time_creation(source, "clone", state) for _ in range(rounds)]
         await asyncio.sleep(second + 0.01 - time.time())
         await login.run("DROP TABLE filler")
-        for folder in system.data_dir.glob("mysql/*/snapshot-*"):  # a restore must do with the store
-            shutil.rmtree(folder)
-        to = ("--to", clock.text(second * 1000))
-        restores_s = [await _made_s(source, "restore", state, *to) for _ in range(rounds)]
+        for directory in system.data_dir.glob("mysql/*/snapshot-*"):  # a restore must do with the store
+            shutil.rmtree(directory)
+        to = ("--to", clock.format_ms(second * 1000))
+        restores_s = [await _time_creation(source, "restore", state, *to) for _ in range(rounds)]
     return {"restore_mb": megabytes, "restore_s": statistics.median(restores_s), "clone_s": statistics.median(clones_s)}
 
 

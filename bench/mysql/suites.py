@@ -38,34 +38,34 @@ SCHEMAS = ("test", "test_schema", "test_schema_2")
 GRANTS = ("ALL ON foo_bar.*", "ALL ON nonexistent_schema.*", "SELECT ON mysql.*")
 """Four tests need these, so the operator grants them."""
 OTHER_ENGINE = "NO_ENGINE_SUBSTITUTION"
-"""In the error for a table that is not InnoDB's. We refuse those, because they show changes that are not durable."""
+"""In the error for a table that is not InnoDB's. We reject those, because they show changes that are not durable."""
 
 Outcomes = Mapping[str, str]
 """By the name of each test: `passed`, `skipped`, or how it failed."""
 
 
 async def _sysbench(login: Login) -> Outcomes:
-    found = {}
+    outcomes = {}
     for workload in WORKLOADS:
         size = {"events": 200, "time": 0, "threads": 4, **({} if workload == "bulk_insert" else {"table_size": 1000})}
         try:
             for command in ("cleanup", "prepare", "run", "cleanup"):
                 await peers.sysbench(login, workload, command, **size)
-            found[workload] = "passed"
+            outcomes[workload] = "passed"
         except SideError as error:
-            found[workload] = f"failed: {error}"
-    return found
+            outcomes[workload] = f"failed: {error}"
+    return outcomes
 
 
 def _source(name: str) -> Path:
-    def fetch(folder: Path) -> None:
-        (folder / "wanted.txt").write_text(SOURCES[name])
+    def fetch(directory: Path) -> None:
+        (directory / "wanted.txt").write_text(SOURCES[name])
         options = ("--quiet", "--no-deps", "--no-binary", name, "--require-hashes", "-r", "wanted.txt")
-        python = environments.python_of("sqlalchemy", PINNED)
-        subprocess.run([python, "-m", "pip", "download", *options], cwd=folder, check=True)
-        archives.unpack(next(folder.glob("*.tar.gz")))
+        python = environments.ensure_python("sqlalchemy", PINNED)
+        subprocess.run([python, "-m", "pip", "download", *options], cwd=directory, check=True)
+        archives.unpack(next(directory.glob("*.tar.gz")))
 
-    return archives.kept(environments.folder() / f"{name}-tests-{SOURCES[name][-12:]}", fetch)
+    return archives.fetch_cached(environments.directory() / f"{name}-tests-{SOURCES[name][-12:]}", fetch)
 
 
 def _sqlalchemy(login: Login, tests: Sequence[str], report: Path) -> Outcomes:
@@ -73,63 +73,71 @@ def _sqlalchemy(login: Login, tests: Sequence[str], report: Path) -> Outcomes:
     return _pytest(_source("sqlalchemy"), report, f"--dburi={url}", "--backend-only", *tests)
 
 
-def _pymysql(login: Login, folder: Path) -> Outcomes:
-    shutil.copytree(_source("pymysql"), folder)
-    place = {"host": "127.0.0.1", "port": login.port, "user": login.user, "passwd": login.password}
-    databases = [{**place, "db": SCHEMAS[1], "use_unicode": True, "local_infile": True}, {**place, "db": SCHEMAS[2]}]
-    (folder / "pymysql/tests/databases.json").write_text(json.dumps(databases))
-    (folder / "pytest.ini").touch()  # else our own settings would count
-    return _pytest(folder, folder / "report.xml", "pymysql/tests")
+def _pymysql(login: Login, directory: Path) -> Outcomes:
+    shutil.copytree(_source("pymysql"), directory)
+    connection = {"host": "127.0.0.1", "port": login.port, "user": login.user, "passwd": login.password}
+    databases = [
+        {**connection, "db": SCHEMAS[1], "use_unicode": True, "local_infile": True},
+        {**connection, "db": SCHEMAS[2]},
+    ]
+    (directory / "pymysql/tests/databases.json").write_text(json.dumps(databases))
+    (directory / "pytest.ini").touch()  # else our own settings would count
+    return _pytest(directory, directory / "report.xml", "pymysql/tests")
 
 
-def _pytest(source: Path, report: Path, *words: str) -> Outcomes:
-    command = (environments.python_of("sqlalchemy", PINNED), "-m", "pytest", f"--junitxml={report}", "--maxfail=0")
-    done = subprocess.run([*command, "--tb=line", "-q", *words], cwd=source, capture_output=True, check=False)
-    if done.returncode not in (0, 1):
-        raise SideError(f"expected the tests in {source} to run, found: {(done.stdout + done.stderr)[-2000:]!r}")
-    found = {}
+def _pytest(source: Path, report: Path, *args: str) -> Outcomes:
+    command = (environments.ensure_python("sqlalchemy", PINNED), "-m", "pytest", f"--junitxml={report}", "--maxfail=0")
+    result = subprocess.run([*command, "--tb=line", "-q", *args], cwd=source, capture_output=True, check=False)
+    if result.returncode not in (0, 1):
+        raise SideError(f"expected the tests in {source} to run, found: {(result.stdout + result.stderr)[-2000:]!r}")
+    outcomes = {}
     for case in ElementTree.parse(report).iter("testcase"):
         # The name of a class ends with the server's version, which has another suffix if it writes a binlog.
         name = f"{case.get('classname', '').partition('+')[0]}::{case.get('name')}"
-        failures = [f"failed: {each.get('message')}" for each in case if each.tag in ("failure", "error")]
-        found[name] = failures[0] if failures else "passed" if case.find("skipped") is None else "skipped"
-    return found
+        failures = [f"failed: {element.get('message')}" for element in case if element.tag in ("failure", "error")]
+        outcomes[name] = failures[0] if failures else "passed" if case.find("skipped") is None else "skipped"
+    return outcomes
 
 
 def _compare(name: str, ours: Outcomes, plain: Outcomes) -> dict[str, float]:
-    differences = refused = 0
+    differences = rejected = 0
     for test in sorted(ours.keys() | plain.keys()):
         own, other = ours.get(test, "absent"), plain.get(test, "absent")
         if own.partition(":")[0] != other.partition(":")[0]:
-            refused += OTHER_ENGINE in own
+            rejected += OTHER_ENGINE in own
             differences += OTHER_ENGINE not in own
             print(f"  {test}\n    ours:  {own[:300]}\n    plain: {other[:300]}", flush=True)
     return {
         f"{name}_passed": list(ours.values()).count("passed"),
         f"{name}_mariadb_passed": list(plain.values()).count("passed"),
-        f"{name}_other_engines": refused,
+        f"{name}_other_engines": rejected,
         f"{name}_differences": differences,
     }
 
 
 async def measure(database: Database, plain: Login, tests: Sequence[str] = TESTS) -> dict[str, float]:
     """Runs all three on the database `test`, as its user `admin`, and on `plain`. Prints each difference."""
-    servers, folder = await database.ready(), database.system.data_dir
+    servers, directory = await database.ready(), database.system.data_dir
     logins = database.login, plain
     for login in logins:
         await login.run(*(f"CREATE DATABASE IF NOT EXISTS {schema}" for schema in SCHEMAS))
-    shell = ("--data-dir", str(folder), "mysql", "shell", database.name, "--operator", "--execute")
-    grants = ";".join(f"GRANT {each} TO admin" for each in GRANTS)
+    shell = ("--data-dir", str(directory), "mysql", "shell", database.name, "--operator", "--execute")
+    grants = ";".join(f"GRANT {grant} TO admin" for grant in GRANTS)
     await peers.run(sys.executable, "-m", "sixfold", *shell, grants, environment={})
-    found = _compare("sysbench", *await asyncio.gather(*map(_sysbench, logins)))
-    runs = (asyncio.to_thread(_pymysql, each, folder / f"pymysql-{each.port}") for each in logins)
-    found |= _compare("pymysql", *await asyncio.gather(*runs))
-    runs = (asyncio.to_thread(_sqlalchemy, each, tests, folder / f"{each.port}.xml") for each in logins)
-    found |= _compare("sqlalchemy", *await asyncio.gather(*runs))
+    results = _compare("sysbench", *await asyncio.gather(*map(_sysbench, logins)))
+    runs = (
+        asyncio.to_thread(_pymysql, suite_login, directory / f"pymysql-{suite_login.port}") for suite_login in logins
+    )
+    results |= _compare("pymysql", *await asyncio.gather(*runs))
+    runs = (
+        asyncio.to_thread(_sqlalchemy, suite_login, tests, directory / f"{suite_login.port}.xml")
+        for suite_login in logins
+    )
+    results |= _compare("sqlalchemy", *await asyncio.gather(*runs))
     ((gtid,),) = await database.login.run("SELECT @@gtid_binlog_pos")
     replica = database.login.at((after := await database.ready())[1].port)
     is_level = await replica.run(f"SELECT MASTER_GTID_WAIT('{gtid}', {WAIT_S / 2})") == [(0,)]
     return {
-        **found,
-        "replica_failures": int(not is_level or [each.pid for each in after] != [each.pid for each in servers]),
+        **results,
+        "replica_failures": int(not is_level or [server.pid for server in after] != [server.pid for server in servers]),
     }

@@ -21,8 +21,8 @@ from bench.runtime.lab import Lab
 from bench.runtime.outcome import Outcome
 from sixfold.bus import open_bus
 
-Part = Callable[[Lab], Awaitable[Outcome]]
-PARTS: tuple[tuple[tuple[str, ...], Part], ...] = (
+Measurement = Callable[[Lab], Awaitable[Outcome]]
+MEASUREMENTS: tuple[tuple[tuple[str, ...], Measurement], ...] = (
     (tuple(consuming.NOOP), consuming.noop),
     (consuming.JSON_RESULTS, consuming.json),
     (("batch_vs_bare",), consuming.batch),
@@ -42,29 +42,29 @@ SOAK = ("memory_mb_max", "memory_growth_mb")
 async def measure(lab: Lab, *, soak: bool) -> Outcome:
     """Every measurement that the scale asks for."""
     outcome = Outcome()
-    for names, part in ((SOAK, memory.soak),) if soak else PARTS:
+    for names, part in ((SOAK, memory.soak),) if soak else MEASUREMENTS:
         if lab.scale.wants(*names):
             outcome.merge(await part(lab))
     if not soak and lab.scale.wants(*SOAK):
         for name in SOAK:
-            outcome.lack(name, "run `make bench-runtime-soak`")
+            outcome.add_missing(name, "run `make bench-runtime-soak`")
     return outcome
 
 
 async def main(*, soak: bool) -> None:
-    wanted = scale.from_environment()
+    size = scale.from_environment()
     for peer in () if soak else environments.PINNED:
-        await asyncio.to_thread(environments.python_of, peer)
+        await asyncio.to_thread(environments.ensure_python, peer)
     broker = Path(tempfile.mkdtemp(prefix="sixfold-kafka-"))
-    folder = Path(tempfile.mkdtemp(prefix=".bench-", dir=ROOT))
+    directory = Path(tempfile.mkdtemp(prefix=".bench-", dir=ROOT))
     try:
         bootstrap = await local_kafka(broker)
-        async with open_bus(f"kafka://{bootstrap}", data_dir=folder) as bus:
-            outcome = await measure(Lab(bus, bootstrap, folder, wanted), soak=soak)
+        async with open_bus(f"kafka://{bootstrap}", data_dir=directory) as bus:
+            outcome = await measure(Lab(bus, bootstrap, directory, size), soak=soak)
     finally:
-        shutil.rmtree(folder, ignore_errors=True)
-    outcome.details["rounds"] = wanted.rounds
-    outcome.details["share"] = wanted.share
+        shutil.rmtree(directory, ignore_errors=True)
+    outcome.details["rounds"] = size.rounds
+    outcome.details["share"] = size.share
     outcome.details["versions"] = {
         "python": platform.python_version(),
         **{name: importlib.metadata.version(name) for name in ("aiokafka", "fastavro", "uvloop")},

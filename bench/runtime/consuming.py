@@ -38,7 +38,7 @@ KEYED = {
     "bare_by_hand": Peer("bare", "keyed", 120_000),
 }
 BY_HAND = "bare_by_hand"
-"""Lanes written by hand are no setting of a peer; its figure is shown beside the others and is not one of them."""
+"""Per-key queues written by hand are no setting of a peer; its figure is shown beside the others and is not one of them."""
 
 
 async def noop(lab: Lab) -> Outcome:
@@ -46,7 +46,7 @@ async def noop(lab: Lab) -> Outcome:
     outcome = Outcome()
     for name, peer in NOOP.items():
         if lab.scale.wants(name):
-            outcome.merge(await _against(lab, name, peer, mode="noop"))
+            outcome.merge(await _compare_with_peer(lab, name, peer, mode="noop"))
     return outcome
 
 
@@ -77,10 +77,10 @@ async def json(lab: Lab) -> Outcome:
 
 async def batch(lab: Lab) -> Outcome:
     """A no-op async handler, many events at a time."""
-    return await _against(lab, "batch_vs_bare", BATCH, mode="batch")
+    return await _compare_with_peer(lab, "batch_vs_bare", BATCH, mode="batch")
 
 
-async def _against(lab: Lab, name: str, peer: Peer, *, mode: str) -> Outcome:
+async def _compare_with_peer(lab: Lab, name: str, peer: Peer, *, mode: str) -> Outcome:
     """Ours and `peer` in turn."""
     topic, count = await lab.readings(OURS)
     their_topic, their_count = await lab.readings(peer.records)

@@ -28,24 +28,24 @@ class InstallError(RuntimeError):
     """A peer's environment could not be made; the message says what pip said."""
 
 
-def folder() -> Path:
+def directory() -> Path:
     """Where the environments are kept."""
     cache = os.environ.get("XDG_CACHE_HOME") or str(Path.home() / ".cache")
     return Path(cache) / "sixfold" / "bench-peers"
 
 
-def python_of(peer: str, pinned: Mapping[str, tuple[str, ...]] = PINNED) -> str:
+def ensure_python(peer: str, pinned: Mapping[str, tuple[str, ...]] = PINNED) -> str:
     """The interpreter of `peer`'s environment, which is made first where it is missing or its pins have changed.
 
     Raises InstallError.
     """
-    wanted = "\n".join((sys.version, *pinned[peer]))
-    home = folder() / f"{peer}-{hashlib.sha256(wanted.encode()).hexdigest()[:12]}"
+    pins = "\n".join((sys.version, *pinned[peer]))
+    home = directory() / f"{peer}-{hashlib.sha256(pins.encode()).hexdigest()[:12]}"
     python, complete = home / "bin" / "python", home / "complete"
     if complete.exists():
         return str(python)
-    folder().mkdir(parents=True, exist_ok=True)
-    with (folder() / f"{peer}.lock").open("w") as lock:
+    directory().mkdir(parents=True, exist_ok=True)
+    with (directory() / f"{peer}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not complete.exists():
             print(f"installing {', '.join(pinned[peer])}", flush=True)
@@ -57,6 +57,8 @@ def python_of(peer: str, pinned: Mapping[str, tuple[str, ...]] = PINNED) -> str:
 
 
 def _run(peer: str, *command: str) -> None:
-    done = subprocess.run(command, capture_output=True, text=True, timeout=INSTALL_TIMEOUT_S, check=False)
-    if done.returncode:
-        raise InstallError(f"{peer}: expected `{' '.join(command[:4])} …` to succeed, found:\n{done.stderr[-2000:]}")
+    completed = subprocess.run(command, capture_output=True, text=True, timeout=INSTALL_TIMEOUT_S, check=False)
+    if completed.returncode:
+        raise InstallError(
+            f"{peer}: expected `{' '.join(command[:4])} …` to succeed, found:\n{completed.stderr[-2000:]}"
+        )

@@ -42,16 +42,16 @@ async def exactly_once(lab: Lab) -> Outcome:
     return outcome
 
 
-async def _job(lab: Lab, topic: str, count: int, **more: int) -> Job:
-    work = sides.job(lab, topic, count, mode="transform", **more)
-    await lab.bus.create_topics([TopicSpec(name=load.output_of(work), partitions=load.PARTITIONS)])
+async def _job(lab: Lab, topic: str, count: int, **options: int) -> Job:
+    work = sides.job(lab, topic, count, mode="transform", **options)
+    await lab.bus.create_topics([TopicSpec(name=load.output_topic(work), partitions=load.PARTITIONS)])
     return work
 
 
 async def _rate(lab: Lab, topic: str, count: int) -> float:
     work = await _job(lab, topic, count)
     rate = await sides.rate(lab, "ours", work)
-    await _exactly(lab, work)
+    await _count_duplicates(lab, work)
     return rate
 
 
@@ -62,8 +62,8 @@ async def _p50_ms(lab: Lab) -> float:
     work = await _job(lab, topic, load.PARTITIONS + count)
     latencies: list[float] = []
     async with (
-        sides.started(sides.command("ours", work)),
-        lab.bus.subscribe(lab.name("reader"), [load.output_of(work)]) as reader,
+        sides.start_process(sides.command("ours", work)),
+        lab.bus.subscribe(lab.name("reader"), [load.output_topic(work)]) as reader,
         asyncio.timeout(sides.RUN_TIMEOUT_S),
     ):
         await _read(reader, load.PARTITIONS, [])
@@ -73,20 +73,20 @@ async def _p50_ms(lab: Lab) -> float:
 
 async def _read(reader: Consumer, count: int, latencies: list[float]) -> None:
     """Read `count` events; each says in `value` when it was published."""
-    found = 0
-    while found < count:
+    received = 0
+    while received < count:
         for records in (await reader.fetch()).values():
             now_s = time.monotonic()
-            latencies += [(now_s - load.transformed(record).value) * 1000 for record in records]
-            found += len(records)
+            latencies += [(now_s - load.decode_transformed(record).value) * 1000 for record in records]
+            received += len(records)
 
 
 async def _pace(lab: Lab, topic: str, count: int) -> None:
     publisher = Publisher(lab.bus, source="/bench")
-    load.direct(topic)
-    begun_s = time.monotonic()
+    load.set_topics(topic)
+    start_s = time.monotonic()
     for start in range(0, count, TICK):
-        await asyncio.sleep(begun_s + start / TICK * TICK_S - time.monotonic())
+        await asyncio.sleep(start_s + start / TICK * TICK_S - time.monotonic())
         now_s = time.monotonic()
         await publisher.publish(*(load.reading(number, value=now_s) for number in range(start, start + TICK)))
 
@@ -94,31 +94,31 @@ async def _pace(lab: Lab, topic: str, count: int) -> None:
 async def _duplicates(lab: Lab) -> float:
     """Ten lives end by `kill -9` in the middle of the work, an eleventh finishes it; events that came out twice."""
     topic, count = await lab.readings(KILLED_RECORDS)
-    work = await _job(lab, topic, count, say_every=100)
+    work = await _job(lab, topic, count, report_every=100)
     rng = random.Random(1)
     for _ in range(KILLS):
         after = rng.randint(*KILLED_AFTER) * min(1.0, lab.scale.share)
-        async with sides.started(sides.command("ours", work)) as running:
-            while (await running.said())["progress"] < after:
+        async with sides.start_process(sides.command("ours", work)) as running:
+            while (await running.read_report())["progress"] < after:
                 pass
             running.process.send_signal(signal.SIGKILL)
             await running.process.wait()
-    async with sides.started(sides.command("ours", work)):
-        await sides.committed(lab, work.group, topic, count, timeout_s=sides.RUN_TIMEOUT_S)
-    return float(await _exactly(lab, work, duplicates=True))
+    async with sides.start_process(sides.command("ours", work)):
+        await sides.wait_for_commit(lab, work.group, topic, count, timeout_s=sides.RUN_TIMEOUT_S)
+    return float(await _count_duplicates(lab, work, duplicates=True))
 
 
-async def _exactly(lab: Lab, work: Job, *, duplicates: bool = False) -> int:
+async def _count_duplicates(lab: Lab, work: Job, *, duplicates: bool = False) -> int:
     """How many events too many the output holds. Raises SideError where one is missing, or, unless asked, too many."""
-    found: Counter[int] = Counter()
-    async with lab.bus.subscribe(lab.name("reader"), [load.output_of(work)]) as reader:
+    counts: Counter[int] = Counter()
+    async with lab.bus.subscribe(lab.name("reader"), [load.output_topic(work)]) as reader:
         while batches := await reader.fetch(records_max=5_000, wait_s=QUIET_S):
             for records in batches.values():
-                found.update(load.transformed(record).number for record in records)
-    await lab.bus.delete_topic(load.output_of(work))
-    extra = found.total() - len(found)
-    if len(found) != work.count or (extra and not duplicates):
+                counts.update(load.decode_transformed(record).number for record in records)
+    await lab.bus.delete_topic(load.output_topic(work))
+    extra = counts.total() - len(counts)
+    if len(counts) != work.count or (extra and not duplicates):
         raise sides.SideError(
-            f"{work.group}: expected {work.count} events, each once, found {len(found)} and {extra} more"
+            f"{work.group}: expected {work.count} events, each once, found {len(counts)} and {extra} more"
         )
     return extra

@@ -1,6 +1,6 @@
 """Is the cost of an event the same whatever the number of partitions, functions and keys? Worst over best.
 
-The cost is processor time of the function's process, in the measure of a piece of work that it does in between, so that
+The cost is CPU time of the function's process, in the measure of a piece of work that it does in between, so that
 what else the machine does weighs little; what follows from the rates of the same runs stands beside it.
 """
 
@@ -43,14 +43,14 @@ async def _flat(name: str, lab: Lab, points: Mapping[str, Point]) -> Outcome:
         return measure
 
     rates = await rounds.interleaved({point: measured(point) for point in points}, lab.scale.rounds)
-    costs = {point: [run.cpu_s / run.piece_s for run in found] for point, found in runs.items()}
+    costs = {point: [run.cpu_s / run.piece_s for run in point_runs] for point, point_runs in runs.items()}
     outcome = Outcome()
     outcome.add(name, rounds.worst_over_best(list(costs.values())))
     outcome.add(f"{name}_elapsed", rounds.worst_over_best([[1 / rate for rate in values] for values in rates.values()]))
     outcome.details[f"{name}_per_s"] = {point: round(rounds.figure(values).value) for point, values in rates.items()}
     for part in ("cpu_s", "piece_s"):
         outcome.details[f"{name}_{part[:-1]}us"] = {
-            point: [round(getattr(run, part) * 1e6, 1) for run in found] for point, found in runs.items()
+            point: [round(getattr(run, part) * 1e6, 1) for run in point_runs] for point, point_runs in runs.items()
         }
     return outcome
 
@@ -59,10 +59,10 @@ async def partitions(lab: Lab) -> Outcome:
     """A no-op function over topics of 1 to 64 partitions."""
     points: dict[str, Point] = {}
     count = lab.scale.records(PARTITION_RECORDS)
-    for number in PARTITIONS:
+    for partition_count in PARTITIONS:
         topic = lab.name("partitions")
-        await load.fill(lab.bus, topic, range(count), partitions=number)
-        points[str(number)] = functools.partial(_partitions_run, lab, topic, count)
+        await load.fill(lab.bus, topic, range(count), partitions=partition_count)
+        points[str(partition_count)] = functools.partial(_partitions_run, lab, topic, count)
     return await _flat("flat_partitions", lab, points)
 
 
@@ -77,18 +77,28 @@ async def functions(lab: Lab) -> Outcome:
     )
 
 
-async def _functions_run(lab: Lab, number: int) -> sides.Run:
+async def _functions_run(lab: Lab, function_count: int) -> sides.Run:
     """All functions run and have had a record of each partition before what is measured appears."""
-    topic, each = lab.name("functions"), load.PARTITIONS + lab.scale.records(FUNCTION_RECORDS // number, 12)
+    topic, per_function = (
+        lab.name("functions"),
+        load.PARTITIONS + lab.scale.records(FUNCTION_RECORDS // function_count, 12),
+    )
     await load.fill(lab.bus, topic, range(load.PARTITIONS))
-    work = sides.job(lab, topic, each * number, mode="many", warm=load.PARTITIONS * number + 1, concurrency=number)
-    async with sides.started(sides.command("ours", work)) as running:
-        async with load.hidden(lab.bootstrap, load.records(topic, range(load.PARTITIONS, each))):
-            await running.said()
-        result = await running.said()
-        sides.check(work, result, numbers=number * sum(range(each)))
-        for index in range(number):
-            await sides.committed(lab, f"{work.group}.{index}", topic, each)
+    work = sides.job(
+        lab,
+        topic,
+        per_function * function_count,
+        mode="many",
+        warm=load.PARTITIONS * function_count + 1,
+        concurrency=function_count,
+    )
+    async with sides.start_process(sides.command("ours", work)) as running:
+        async with load.open_transaction(lab.bootstrap, load.records(topic, range(load.PARTITIONS, per_function))):
+            await running.read_report()
+        result = await running.read_report()
+        sides.check(work, result, numbers=function_count * sum(range(per_function)))
+        for index in range(function_count):
+            await sides.wait_for_commit(lab, f"{work.group}.{index}", topic, per_function)
     measured = work.count - work.warm
     return sides.Run(measured / (result["last_s"] - result["first_s"]), result["cpu_s"] / measured, result["piece_s"])
 
@@ -96,10 +106,10 @@ async def _functions_run(lab: Lab, number: int) -> sides.Run:
 async def keys(lab: Lab) -> Outcome:
     """A function with a table of 1,000 to 1,000,000 rows that reads and writes one row per event."""
     points: dict[str, Point] = {}
-    for number in TABLE_KEYS:
-        table = _Table(lab, number)
+    for key_count in TABLE_KEYS:
+        table = _Table(lab, key_count)
         await table.prepare()
-        points[f"{number:,}"] = table.run
+        points[f"{key_count:,}"] = table.run
     return await _flat("flat_keys", lab, points)
 
 
@@ -116,7 +126,7 @@ class _Table:
     async def prepare(self) -> None:
         """Make the topic, and store the rows as the function itself would."""
         await self._lab.bus.create_topics([TopicSpec(name=self._topic, partitions=load.PARTITIONS)])
-        owned = [TopicPartition(self._topic, number) for number in range(load.PARTITIONS)]
+        owned = [TopicPartition(self._topic, partition) for partition in range(load.PARTITIONS)]
         async with self._lab.bus.assign(owned, group=self._group) as consumer:
             for start in range(0, self._keys, ROWS):
                 rows: dict[tuple[str, int], dict[bytes, bytes | None]] = {}

@@ -20,7 +20,7 @@ KEYS = 1_200
 """Keys of the events, the same number in each of 12 partitions."""
 NOTE = "n" * 168
 """Fills an event up to 200 bytes."""
-SAY_EVERY = 50
+REPORT_EVERY = 50
 """Records between two lines of the function that is killed and started again."""
 GROUP = 500
 """Events that are published and awaited together; two such groups are on the way at a time."""
@@ -46,7 +46,7 @@ class Job:
     linger_ms: int = 0
     """For those that publish: our own bus's settings."""
     batch_bytes: int = 0
-    say_every: int = 0
+    report_every: int = 0
     """For those that are killed: how often they say how far they are."""
     data_dir: str = ""
 
@@ -55,7 +55,7 @@ class Job:
         return json.dumps(asdict(self))
 
 
-def told() -> Job:
+def read_job() -> Job:
     """The job that this process was started with."""
     return Job(**json.loads(sys.argv[1]))
 
@@ -76,8 +76,8 @@ def decoder(job: Job) -> Callable[[bytes], dict[str, Any]]:
     return decode
 
 
-def type_of(headers: Iterable[tuple[str, bytes]]) -> bytes:
-    """The record's `ce_type`, as whoever takes several types from a topic must look before decoding."""
+def get_event_type(headers: Iterable[tuple[str, bytes]]) -> bytes:
+    """The record's `ce_type`, as a consumer that takes several types from a topic must look before decoding."""
     for name, value in headers:
         if name == "ce_type":
             return value

@@ -19,19 +19,19 @@ class Lab:
 
     bus: Bus
     bootstrap: str
-    folder: Path
+    directory: Path
     """For files of the measured processes; on the project's own disk."""
     scale: Scale
     _numbers: Iterator[int] = field(default_factory=itertools.count)
     _filled: dict[tuple[int, bool], str] = field(default_factory=dict)
 
-    def name(self, what: str) -> str:
+    def name(self, purpose: str) -> str:
         """A name for a topic or a group that nobody used before."""
-        return f"bench.{what}.{os.getpid()}.{next(self._numbers)}"
+        return f"bench.{purpose}.{os.getpid()}.{next(self._numbers)}"
 
-    async def readings(self, usual: int, *, plain_json: bool = False) -> tuple[str, int]:
-        """A topic with `usual` records at this run's scale, and their number; groups share it."""
-        count = self.scale.records(usual)
+    async def readings(self, default_count: int, *, plain_json: bool = False) -> tuple[str, int]:
+        """A topic with `default_count` records at this run's scale, and their number; groups share it."""
+        count = self.scale.records(default_count)
         if (count, plain_json) not in self._filled:
             topic = self.name("readings")
             await load.fill(self.bus, topic, range(count), plain_json=plain_json)

@@ -44,18 +44,18 @@ CODEC = avro.codec(Reading)
 REGISTRY = TypeRegistry([Reading, Transformed])
 
 
-def direct(topic: str, output: str = Transformed.__event__.topic) -> None:
+def set_topics(topic: str, output: str = Transformed.__event__.topic) -> None:
     """From now on this process publishes and takes readings by `topic`, and emits by `output`: each run has its own."""
     Reading.__event__ = Reading.__event__._replace(topic=topic)
     Transformed.__event__ = Transformed.__event__._replace(topic=output)
 
 
-def output_of(job: Job) -> str:
+def output_topic(job: Job) -> str:
     """The topic that a transforming job fills."""
     return f"{job.group}.output"
 
 
-def transformed(record: Record) -> Transformed:
+def decode_transformed(record: Record) -> Transformed:
     """The event in a record of such a topic."""
     event = REGISTRY.decode_as(Transformed, record.value)
     assert isinstance(event, Transformed)
@@ -80,12 +80,12 @@ def records(
     A key is always in one partition, and partitions are equally full.
     """
     now_ms = time.time_ns() // 1_000_000
-    made = []
+    new_records = []
     for number in numbers:
         if plain_json:
             event, partition = reading(number, keys), number % keys % partitions
             text = msgspec.json.encode(event)
-            made.append(NewRecord(topic=topic, value=text, key=event.sensor.encode(), partition=partition))
+            new_records.append(NewRecord(topic=topic, value=text, key=event.sensor.encode(), partition=partition))
             continue
         attributes = cloudevents.Attributes(
             id=f"{number:032x}",
@@ -97,7 +97,7 @@ def records(
             traceparent=f"00-{number:032x}-{number:016x}-01",
         )
         message = cloudevents.encode(reading(number, keys), attributes)
-        made.append(
+        new_records.append(
             NewRecord(
                 topic=topic,
                 value=message.value,
@@ -106,7 +106,7 @@ def records(
                 partition=number % keys % partitions,
             )
         )
-    return made
+    return new_records
 
 
 async def fill(
@@ -129,7 +129,7 @@ async def fill(
 
 
 @asynccontextmanager
-async def hidden(bootstrap: str, made: Sequence[NewRecord]) -> AsyncIterator[None]:
+async def open_transaction(bootstrap: str, new_records: Sequence[NewRecord]) -> AsyncIterator[None]:
     """Records that lie in their topics and that our consumers see at once when the block ends.
 
     They are one open transaction: thus processes can start and join before anything is measured, and no producer
@@ -145,8 +145,8 @@ async def hidden(bootstrap: str, made: Sequence[NewRecord]) -> AsyncIterator[Non
     try:
         await producer.begin_transaction()
         sent = [
-            await producer.send(each.topic, each.value, each.key, each.partition, headers=list(each.headers))
-            for each in made
+            await producer.send(record.topic, record.value, record.key, record.partition, headers=list(record.headers))
+            for record in new_records
         ]
         await asyncio.gather(*sent)
         yield

@@ -13,7 +13,7 @@ from bench.runtime import load
 from bench.runtime.lab import Lab
 from bench.runtime.outcome import Outcome
 from bench.runtime.rounds import Figure
-from bench.runtime.sides import SideError, command, job, started
+from bench.runtime.sides import SideError, command, job, start_process
 from sixfold.bus import TopicSpec
 
 SAMPLE_S = 0.5
@@ -39,7 +39,7 @@ async def soak(lab: Lab) -> Outcome:
     await lab.bus.create_topics([TopicSpec(name=topic, partitions=load.PARTITIONS, retention_bytes=RETAINED_BYTES)])
     work = job(lab, topic, 2**62, mode="noop")
     samples: list[float] = []
-    async with started(command("ours", work)) as running:
+    async with start_process(command("ours", work)) as running:
         sampling = asyncio.create_task(_sample(running.process.pid, samples))
         await asyncio.sleep(lab.scale.idle_s)
         idle = len(samples)
@@ -62,8 +62,8 @@ async def soak(lab: Lab) -> Outcome:
 async def _work(lab: Lab, topic: str, group: str) -> int:
     """Keep the function busy for the time that the scale gives; how many records it handled."""
     batch = load.records(topic, range(FEED))
-    begun_s, published, handled = time.monotonic(), 0, 0
-    while time.monotonic() - begun_s < lab.scale.work_s:
+    start_s, published, handled = time.monotonic(), 0, 0
+    while time.monotonic() - start_s < lab.scale.work_s:
         handled = sum((await lab.bus.committed(group)).values())
         if published - handled < LAG_MAX:
             await lab.bus.publish(batch)

@@ -11,9 +11,9 @@ from typing import Any
 
 import uvloop
 
-from bench.runtime.job import GROUP, Job, told
-from bench.runtime.load import REGISTRY, Reading, Transformed, direct, output_of, reading
-from bench.runtime.tally import OrderedTally, Tally, burn, say
+from bench.runtime.job import GROUP, Job, read_job
+from bench.runtime.load import REGISTRY, Reading, Transformed, output_topic, reading, set_topics
+from bench.runtime.tally import OrderedTally, Tally, burn, print_report
 from sixfold import Batch, BatchContext, Context, Publisher, function
 from sixfold.bus import Bus, open_bus
 from sixfold.function import AnyFunction
@@ -73,7 +73,7 @@ def keyed(job: Job) -> Sequence[AnyFunction]:
 
 
 def cpu(job: Job) -> Sequence[AnyFunction]:
-    """5 ms of processor time per event; says after each record when the first and the last one were handled.
+    """5 ms of CPU time per event; says after each record when the first and the last one were handled.
 
     Several processes share the work, so none knows which record is the last; the first `warm` numbers are not measured.
     """
@@ -88,7 +88,7 @@ def cpu(job: Job) -> Sequence[AnyFunction]:
         burn(BURN_S)
         handled += 1
         numbers += event.number
-        say(handled=handled, numbers=numbers, first_s=first_s, last_s=time.monotonic())
+        print_report(handled=handled, numbers=numbers, first_s=first_s, last_s=time.monotonic())
 
     return [handler]
 
@@ -113,19 +113,19 @@ def many(job: Job) -> Sequence[AnyFunction]:
     tally = Tally(job.count, job.warm)
     waiting = set(range(job.concurrency))
 
-    def one(index: int) -> AnyFunction:
+    def build_function(index: int) -> AnyFunction:
         @function(on=Reading, name=f"{job.group}.{index}")
         async def handler(event: Reading, ctx: Context) -> None:
             """Count."""
             if index in waiting:
                 waiting.discard(index)
                 if not waiting:
-                    say(ready=True)
+                    print_report(ready=True)
             tally.add(event.number)
 
         return handler
 
-    return [one(index) for index in range(job.concurrency)]
+    return [build_function(index) for index in range(job.concurrency)]
 
 
 def transform(job: Job) -> Sequence[AnyFunction]:
@@ -137,8 +137,8 @@ def transform(job: Job) -> Sequence[AnyFunction]:
         """Emit the reading's transformation."""
         ctx.emit(Transformed(sensor=event.sensor, number=event.number, value=event.value, note=event.note))
         tally.add(event.number)
-        if job.say_every and tally.handled % job.say_every == 0:
-            say(progress=tally.handled)
+        if job.report_every and tally.handled % job.report_every == 0:
+            print_report(progress=tally.handled)
 
     return [handler]
 
@@ -151,7 +151,7 @@ KINDS: dict[str, Callable[[Job], Sequence[AnyFunction]]] = {
 async def run(bus: Bus, job: Job, functions: Sequence[AnyFunction]) -> None:
     """Run `functions` until killed."""
     process = Process(name="bench", data_dir=Path(job.data_dir), registry=REGISTRY, bus=bus)
-    process.replace = lambda why: process.stopping.set()  # as under a supervisor: attempts are written down
+    process.replace = lambda reason: process.stopping.set()  # as under a supervisor: attempts are written down
     await runner.run_functions(process, functions, stopping=process.stopping)
 
 
@@ -168,13 +168,13 @@ async def publish(bus: Bus, job: Job) -> None:
             if len(waiting) > 1:
                 _, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
         await asyncio.gather(*waiting)
-    say(handled=job.count, first_s=first_s, last_s=time.monotonic())
+    print_report(handled=job.count, first_s=first_s, last_s=time.monotonic())
 
 
 async def main(job: Job) -> None:
     """Do what `job` says."""
     logs.to_terminal(level=logging.WARNING)
-    direct(job.topic, output_of(job))
+    set_topics(job.topic, output_topic(job))
     # A client's own thread is for processes that run handlers.
     threaded = job.mode != "publish"
     async with open_bus(f"kafka://{job.bootstrap}", data_dir=Path(job.data_dir), threaded=threaded) as bus:
@@ -185,4 +185,4 @@ async def main(job: Job) -> None:
 
 
 if __name__ == "__main__":
-    uvloop.run(main(told()))
+    uvloop.run(main(read_job()))

@@ -21,18 +21,18 @@ class Outcome:
     missing: dict[str, str] = field(default_factory=dict)
     """Why a result is null."""
 
-    def add(self, name: str, found: rounds.Figure) -> None:
+    def add(self, name: str, figure: rounds.Figure) -> None:
         """A result over all rounds, said as it comes."""
-        self.values[name] = found.value
-        self.spread[name] = (found.lowest, found.highest)
-        print(f"{name:28} {found.value:>10.4g}   ({found.lowest:.4g} to {found.highest:.4g})", flush=True)
+        self.values[name] = figure.value
+        self.spread[name] = (figure.lowest, figure.highest)
+        print(f"{name:28} {figure.value:>10.4g}   ({figure.lowest:.4g} to {figure.highest:.4g})", flush=True)
 
     def add_ratio(self, name: str, ours: Sequence[float], theirs: Sequence[float]) -> None:
         """Our rate over theirs."""
         self.add(name, rounds.ratio(ours, theirs))
         self.details[f"{name}_per_s"] = [round(rounds.figure(side).value) for side in (ours, theirs)]
 
-    def lack(self, name: str, reason: str) -> None:
+    def add_missing(self, name: str, reason: str) -> None:
         """`name` could not be measured."""
         self.values[name] = None
         self.missing[name] = reason
@@ -48,13 +48,13 @@ class Outcome:
     def report(self) -> dict[str, Any]:
         """All of it as one JSON object."""
         return {
-            **{name: None if value is None else _rounded(value) for name, value in self.values.items()},
-            "spread": {name: [_rounded(value) for value in bounds] for name, bounds in self.spread.items()},
+            **{name: None if value is None else _round(value) for name, value in self.values.items()},
+            "spread": {name: [_round(value) for value in bounds] for name, bounds in self.spread.items()},
             "details": self.details,
             "missing": self.missing,
         }
 
 
-def _rounded(value: float) -> float:
+def _round(value: float) -> float:
     """Four digits that count."""
     return float(f"{value:.4g}")

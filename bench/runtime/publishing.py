@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import functools
 
-from bench.compare.work import noted
+from bench.compare.work import log_work
 from bench.runtime import load, rounds
 from bench.runtime.lab import Lab
 from bench.runtime.outcome import Outcome
-from bench.runtime.sides import SideError, command, job, started
+from bench.runtime.sides import SideError, command, job, start_process
 from sixfold.bus import TopicPartition, TopicSpec
 from sixfold.bus.kafka.settings import KafkaSettings
 
@@ -29,14 +29,14 @@ async def publishing(lab: Lab) -> Outcome:
     return outcome
 
 
-@noted("published")
+@log_work("published")
 async def _rate(lab: Lab, side: str, mode: str) -> float:
     topic, count = lab.name("published"), lab.scale.records(RECORDS)
     await lab.bus.create_topics([TopicSpec(name=topic, partitions=load.PARTITIONS)])
     settings = KafkaSettings()
     work = job(lab, topic, count, mode=mode, linger_ms=settings.linger_ms, batch_bytes=settings.batch_bytes)
-    async with started(command(side, work)) as running:
-        result = await running.said()
+    async with start_process(command(side, work)) as running:
+        result = await running.read_report()
     stored = 0
     for partition in range(load.PARTITIONS):
         stored += (await lab.bus.offsets(TopicPartition(topic, partition))).end

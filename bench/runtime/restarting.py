@@ -8,10 +8,10 @@ import os
 import time
 
 from bench.runtime import load
-from bench.runtime.job import SAY_EVERY
+from bench.runtime.job import REPORT_EVERY
 from sixfold import App, Context, function
 
-load.direct(os.environ["SIXFOLD_BENCH_TOPIC"])
+load.set_topics(os.environ["SIXFOLD_BENCH_TOPIC"])
 handled = 0
 
 
@@ -20,7 +20,7 @@ async def slow(event: load.Reading, ctx: Context) -> None:
     """Take a millisecond; say so for the first record and for each fiftieth."""
     global handled
     await asyncio.sleep(0.001)
-    if handled % SAY_EVERY == 0:
+    if handled % REPORT_EVERY == 0:
         print(json.dumps({"handled": handled, "at_s": time.monotonic()}), flush=True)
     handled += 1
 

@@ -28,17 +28,17 @@ async def interleaved(
 ) -> dict[str, list[float]]:
     """Measure each side once a round, in turn; the values of each side in the order of the rounds."""
     values: dict[str, list[float]] = {name: [] for name in sides}
-    for number in range(rounds):
+    for index in range(rounds):
         for name, measure in sides.items():
             value = await measure()
             values[name].append(value)
-            note(f"  round {number + 1} {name:24} {value:>14,.4g}")
+            note(f"  round {index + 1} {name:24} {value:>14,.4g}")
     return values
 
 
 def ratio(ours: Sequence[float], theirs: Sequence[float]) -> Figure:
     """Each round's ours over theirs."""
-    return figure([mine / other for mine, other in zip(ours, theirs, strict=True)])
+    return figure([our_value / their_value for our_value, their_value in zip(ours, theirs, strict=True)])
 
 
 def worst_over_best(costs: Sequence[Sequence[float]]) -> Figure:

@@ -22,9 +22,9 @@ class Scale:
     work_s: float = 600.0
     """SIXFOLD_BENCH_WORK_S: how long it works at full rate then; memory must not grow over the second half."""
 
-    def records(self, usual: int, multiple: int = 1_200) -> int:
-        """`usual` records at this scale, a multiple of `multiple` so that every partition and key has as many."""
-        return max(1, round(usual * self.share / multiple)) * multiple
+    def records(self, default_count: int, multiple: int = 1_200) -> int:
+        """`default_count` records at this scale, a multiple of `multiple` so that every partition and key has as many."""
+        return max(1, round(default_count * self.share / multiple)) * multiple
 
     def wants(self, *names: str) -> bool:
         """Whether one of `names` is to be measured."""
@@ -33,10 +33,10 @@ class Scale:
 
 def from_environment(environment: Mapping[str, str] | None = None, *, rounds: int = Scale.rounds) -> Scale:
     """The scale that the environment asks for, else `rounds`. Raises ValueError for a number that is none."""
-    given = os.environ if environment is None else environment
+    variables = os.environ if environment is None else environment
 
-    def number(name: str, default: float) -> float:
-        text = given.get(f"SIXFOLD_BENCH_{name}", "")
+    def parse_number(name: str, default: float) -> float:
+        text = variables.get(f"SIXFOLD_BENCH_{name}", "")
         try:
             value = float(text or default)
         except ValueError:
@@ -46,9 +46,9 @@ def from_environment(environment: Mapping[str, str] | None = None, *, rounds: in
         return value
 
     return Scale(
-        rounds=int(number("ROUNDS", rounds)),
-        share=number("SHARE", Scale.share),
-        only=tuple(filter(None, given.get("SIXFOLD_BENCH_ONLY", "").split(","))),
-        idle_s=number("IDLE_S", Scale.idle_s),
-        work_s=number("WORK_S", Scale.work_s),
+        rounds=int(parse_number("ROUNDS", rounds)),
+        share=parse_number("SHARE", Scale.share),
+        only=tuple(filter(None, variables.get("SIXFOLD_BENCH_ONLY", "").split(","))),
+        idle_s=parse_number("IDLE_S", Scale.idle_s),
+        work_s=parse_number("WORK_S", Scale.work_s),
     )

@@ -19,7 +19,7 @@ from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from bench.compare.work import noted
+from bench.compare.work import log_work
 from bench.runtime import environments, load
 from bench.runtime.job import Job
 from bench.runtime.lab import Lab
@@ -35,17 +35,17 @@ class SideError(RuntimeError):
     """A side failed, or did not do what it was asked to; its figure would mean nothing."""
 
 
-def job(lab: Lab, topic: str, count: int, *, mode: str, **more: Any) -> Job:
+def job(lab: Lab, topic: str, count: int, *, mode: str, **options: Any) -> Job:
     """The job of one process over `topic`; a tenth of its records warms up unless `warm` says otherwise."""
-    usual: dict[str, Any] = {
+    defaults: dict[str, Any] = {
         "group": lab.name("group"),
         "warm": count // 10,
-        "data_dir": str(lab.folder),
+        "data_dir": str(lab.directory),
         "event_type": load.Reading.__event__.type,
         "schema": load.CODEC.schema,
         "schema_id": load.CODEC.id,
     }
-    return Job(**{**usual, "bootstrap": lab.bootstrap, "topic": topic, "count": count, "mode": mode, **more})
+    return Job(**{**defaults, "bootstrap": lab.bootstrap, "topic": topic, "count": count, "mode": mode, **options})
 
 
 def command(side: str, work: Job) -> list[str]:
@@ -53,33 +53,35 @@ def command(side: str, work: Job) -> list[str]:
     peer, _, module = side.partition(".")
     if peer == "ours":
         return [sys.executable, "-m", "bench.runtime.ours", work.text()]
-    return [environments.python_of(peer), "-m", f"bench.runtime.peers.{module or peer}", work.text()]
+    return [environments.ensure_python(peer), "-m", f"bench.runtime.peers.{module or peer}", work.text()]
 
 
-class Running:
+class SideProcess:
     """A process that was started; `result` waits for what it says."""
 
     def __init__(self, process: asyncio.subprocess.Process, errors: Path) -> None:
         self.process = process
         self._errors = errors
 
-    async def said(self, timeout_s: float = RUN_TIMEOUT_S) -> dict[str, Any]:
+    async def read_report(self, timeout_s: float = RUN_TIMEOUT_S) -> dict[str, Any]:
         """The next JSON line that it prints. Raises SideError where it ends or says nothing in time."""
         assert self.process.stdout is not None
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 async for line in self.process.stdout:
                     with contextlib.suppress(ValueError):
-                        found = json.loads(line[max(0, line.find(b"{")) :])  # Faust's spinner writes before it
-                        if isinstance(found, dict):
-                            return found
+                        report = json.loads(line[max(0, line.find(b"{")) :])  # Faust's spinner writes before it
+                        if isinstance(report, dict):
+                            return report
         last = self._errors.read_text(errors="replace")[-2000:]
         raise SideError(f"expected a JSON line within {timeout_s:g} s, found none; its error output:\n{last}")
 
 
 @contextlib.asynccontextmanager
-async def started(arguments: list[str], environment: Mapping[str, str] | None = None) -> AsyncIterator[Running]:
-    """A process of the project's folder, killed with its children when the block ends."""
+async def start_process(
+    arguments: list[str], environment: Mapping[str, str] | None = None
+) -> AsyncIterator[SideProcess]:
+    """A process of the project's directory, killed with its children when the block ends."""
     with tempfile.NamedTemporaryFile(suffix=".log") as errors:
         process = await asyncio.create_subprocess_exec(
             *arguments,
@@ -90,23 +92,23 @@ async def started(arguments: list[str], environment: Mapping[str, str] | None = 
             env={**os.environ, **(environment or {})},
         )
         try:
-            yield Running(process, Path(errors.name))
+            yield SideProcess(process, Path(errors.name))
         finally:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
             await process.wait()
 
 
-async def committed(lab: Lab, group: str, topic: str, offsets: int, timeout_s: float = COMMIT_TIMEOUT_S) -> float:
+async def wait_for_commit(lab: Lab, group: str, topic: str, offsets: int, timeout_s: float = COMMIT_TIMEOUT_S) -> float:
     """When the group's offsets of `topic` were seen to add up to `offsets`. Raises SideError where they never do."""
     deadline = time.monotonic() + timeout_s
     while True:
-        found = await lab.bus.committed(group)
-        seen_s = time.monotonic()
-        total = sum(offset for partition, offset in found.items() if partition.topic == topic)
+        committed = await lab.bus.committed(group)
+        observed_s = time.monotonic()
+        total = sum(offset for partition, offset in committed.items() if partition.topic == topic)
         if total >= offsets:
-            return seen_s
-        if seen_s > deadline:
+            return observed_s
+        if observed_s > deadline:
             raise SideError(f"{group}: expected {offsets} committed records, found {total} after {timeout_s:g} s")
         await asyncio.sleep(POLL_S)
 
@@ -128,27 +130,27 @@ class Run(NamedTuple):
     per_s: float
     """Records a second."""
     cpu_s: float
-    """Processor time of the measured process for one record, seconds, all its threads together."""
+    """CPU time of the measured process for one record, seconds, all its threads together."""
     piece_s: float
-    """Processor time that a small piece of work took in that process meanwhile, which never changes (`tally.py`)."""
+    """CPU time that a small piece of work took in that process meanwhile, which never changes (`tally.py`)."""
 
 
 async def run(lab: Lab, side: str, work: Job, *, first: int = 0) -> Run:
     """One run of `side` until all is handled and committed; the `first` records were committed already."""
-    async with started(command(side, work)) as running:
-        result = await running.said()
+    async with start_process(command(side, work)) as running:
+        result = await running.read_report()
         check(work, result, sum(range(first, first + work.count)))
-        end_s = max(result["last_s"], await committed(lab, work.group, work.topic, first + work.count))
+        end_s = max(result["last_s"], await wait_for_commit(lab, work.group, work.topic, first + work.count))
     count = work.count - work.warm
     return Run(count / (end_s - result["first_s"]), result.get("cpu_s", 0.0) / count, result.get("piece_s", 0.0))
 
 
-@noted("handled")
+@log_work("handled")
 async def rate(lab: Lab, side: str, work: Job, *, first: int = 0) -> float:
     """Records a second of one `run`."""
     return (await run(lab, side, work, first=first)).per_s
 
 
-async def consuming_rate(lab: Lab, side: str, topic: str, count: int, *, mode: str, **more: Any) -> float:
+async def consuming_rate(lab: Lab, side: str, topic: str, count: int, *, mode: str, **options: Any) -> float:
     """As `rate`, over a topic of `count` records by a group of its own."""
-    return await rate(lab, side, job(lab, topic, count, mode=mode, **more))
+    return await rate(lab, side, job(lab, topic, count, mode=mode, **options))

@@ -3,7 +3,7 @@
 Times are of the machine's monotonic clock, which all its processes share.
 
 Where other machines share the processor, the same work takes it up to three times as long a minute later. So a small piece
-of work that never changes is done now and then between the records: processor time is told in its measure, too.
+of work that never changes is done now and then between the records: CPU time is told in its measure, too.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ PIECES = 200
 PIECE = json.dumps({f"field{number}": [number, number / 7, "text" * (number % 5)] for number in range(40)})
 
 
-def say(**fields: Any) -> None:
-    """Print one JSON line to whoever measures."""
+def print_report(**fields: Any) -> None:
+    """Print one JSON line to the measuring process."""
     print(json.dumps(fields), flush=True)
 
 
@@ -49,7 +49,7 @@ class Tally:
         elif self.handled % self._every == 0:
             self._do_piece()
         if self.handled == self._count:
-            say(
+            print_report(
                 handled=self.handled,
                 numbers=self.numbers,
                 violations=self.violations,
@@ -60,11 +60,11 @@ class Tally:
             )
 
     def _do_piece(self) -> None:
-        begun_s = time.thread_time()
+        start_s = time.thread_time()
         for _ in range(5):
             json.loads(PIECE)
         self._pieces += 1
-        self._pieces_s += time.thread_time() - begun_s
+        self._pieces_s += time.thread_time() - start_s
 
 
 class OrderedTally(Tally):

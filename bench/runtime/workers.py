@@ -1,4 +1,4 @@
-"""5 ms of processor time per event: two worker processes of one group against one."""
+"""5 ms of CPU time per event: two worker processes of one group against one."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Any
 from bench.runtime import load, rounds
 from bench.runtime.lab import Lab
 from bench.runtime.outcome import Outcome
-from bench.runtime.sides import RUN_TIMEOUT_S, Running, SideError, command, committed, job, started
+from bench.runtime.sides import RUN_TIMEOUT_S, SideError, SideProcess, command, job, start_process, wait_for_commit
 from sixfold.bus import TopicSpec
 
 WORKERS = 2
@@ -40,13 +40,13 @@ async def workers(lab: Lab) -> Outcome:
 class _Follower:
     """What a process said last."""
 
-    def __init__(self, running: Running) -> None:
+    def __init__(self, running: SideProcess) -> None:
         self.last: dict[str, Any] = {"handled": 0, "numbers": 0}
         self.task = asyncio.create_task(self._follow(running))
 
-    async def _follow(self, running: Running) -> None:
+    async def _follow(self, running: SideProcess) -> None:
         while True:
-            self.last = await running.said()
+            self.last = await running.read_report()
 
 
 async def _rate(lab: Lab, processes: int) -> float:
@@ -54,36 +54,39 @@ async def _rate(lab: Lab, processes: int) -> float:
     await lab.bus.create_topics([TopicSpec(name=topic, partitions=load.PARTITIONS)])
     work = job(lab, topic, count, mode="cpu", warm=WARM)
     async with contextlib.AsyncExitStack() as stack:
-        running = [await stack.enter_async_context(started(command("ours", work))) for _ in range(processes)]
-        followers = [_Follower(each) for each in running]
+        running = [await stack.enter_async_context(start_process(command("ours", work))) for _ in range(processes)]
+        followers = [_Follower(process) for process in running]
         try:
-            given = 0
-            while not given or not all(each.last["handled"] > 0 for each in followers):
+            warm_up_count = 0
+            while not warm_up_count or not all(follower.last["handled"] > 0 for follower in followers):
                 await load.fill(lab.bus, topic, range(WARM), create=False)
-                given += WARM
-                await _until(followers, given)
-            async with load.hidden(lab.bootstrap, load.records(topic, range(WARM, WARM + count))):
+                warm_up_count += WARM
+                await _wait_for_handled(followers, warm_up_count)
+            async with load.open_transaction(lab.bootstrap, load.records(topic, range(WARM, WARM + count))):
                 pass
-            await _until(followers, given + count)
-            await committed(lab, work.group, topic, given + count)
+            await _wait_for_handled(followers, warm_up_count + count)
+            await wait_for_commit(lab, work.group, topic, warm_up_count + count)
         finally:
-            for each in followers:
-                each.task.cancel()
-    numbers = sum(range(WARM)) * given // WARM + sum(range(WARM, WARM + count))
-    found = sum(each.last["handled"] for each in followers), sum(each.last["numbers"] for each in followers)
-    if found != (given + count, numbers):
-        raise SideError(f"{topic}: expected {given + count} records that add up to {numbers}, found {found}")
-    first_s = min(each.last["first_s"] for each in followers)
-    return float(count / (max(each.last["last_s"] for each in followers) - first_s))
+            for follower in followers:
+                follower.task.cancel()
+    numbers = sum(range(WARM)) * warm_up_count // WARM + sum(range(WARM, WARM + count))
+    totals = (
+        sum(follower.last["handled"] for follower in followers),
+        sum(follower.last["numbers"] for follower in followers),
+    )
+    if totals != (warm_up_count + count, numbers):
+        raise SideError(f"{topic}: expected {warm_up_count + count} records that add up to {numbers}, found {totals}")
+    first_s = min(follower.last["first_s"] for follower in followers)
+    return float(count / (max(follower.last["last_s"] for follower in followers) - first_s))
 
 
-async def _until(followers: Sequence[_Follower], handled: int) -> None:
+async def _wait_for_handled(followers: Sequence[_Follower], handled: int) -> None:
     """Return once all processes together have handled so many. Raises SideError where that does not come about."""
     deadline = time.monotonic() + RUN_TIMEOUT_S
-    while sum(each.last["handled"] for each in followers) < handled:
-        for each in followers:
-            if each.task.done():
-                each.task.result()
+    while sum(follower.last["handled"] for follower in followers) < handled:
+        for follower in followers:
+            if follower.task.done():
+                follower.task.result()
         if time.monotonic() > deadline:
-            raise SideError(f"expected {handled} records, found {[each.last for each in followers]}")
+            raise SideError(f"expected {handled} records, found {[follower.last for follower in followers]}")
         await asyncio.sleep(POLL_S)

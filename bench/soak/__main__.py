@@ -51,20 +51,20 @@ FINISH_S = 600.0
 class Application:
     """The functions in one version; a new version starts before the last one is told to stop."""
 
-    def __init__(self, folder: Path, url: str) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, url: str) -> None:
+        self._directory = directory
         self._url = url
         self._running: asyncio.subprocess.Process | None = None
         self._ending: list[asyncio.Task[int]] = []
 
     async def deploy(self, versions: str) -> None:
         """Start the functions in these versions, then stop those that ran until now."""
-        log = (self._folder / "application.log").open("ab")
+        log = (self._directory / "application.log").open("ab")
         with log:
-            command = ["--data-dir", str(self._folder / "data"), "--bus", self._url, "run", "bench.soak.app:app"]
+            command = ["--data-dir", str(self._directory / "data"), "--bus", self._url, "run", "bench.soak.app:app"]
             started = await asyncio.create_subprocess_exec(
                 sys.executable, "-m", "sixfold", *command, cwd=ROOT, stdout=log, stderr=log, start_new_session=True,
-                env={**os.environ, "SOAK_VERSIONS": versions, "SOAK_CALLS": str(self._folder / "calls")},
+                env={**os.environ, "SOAK_VERSIONS": versions, "SOAK_CALLS": str(self._directory / "calls")},
             )  # fmt: skip
         await asyncio.sleep(10)  # both versions run side by side
         await self.stop()
@@ -76,20 +76,20 @@ class Application:
             self._running.send_signal(signal.SIGTERM)
             self._ending.append(asyncio.create_task(self._running.wait()))
 
-    async def ended(self) -> None:
+    async def wait_for_exit(self) -> None:
         """Return when all versions have ended."""
         await asyncio.gather(*self._ending)
 
 
-def function_processes(folder: Path) -> list[int]:
+def function_processes(directory: Path) -> list[int]:
     """Those of the application, without the ones that watch over them."""
-    found = []
+    pids = []
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         with contextlib.suppress(OSError):
-            words = path.read_bytes().decode(errors="replace").replace("\0", " ")
-            if str(folder) in words and " run soak." in words:
-                found.append(int(path.parent.name))
-    return found
+            command_line = path.read_bytes().decode(errors="replace").replace("\0", " ")
+            if str(directory) in command_line and " run soak." in command_line:
+                pids.append(int(path.parent.name))
+    return pids
 
 
 @contextlib.asynccontextmanager
@@ -120,11 +120,11 @@ async def producers(bootstrap: str) -> AsyncIterator[list[asyncio.subprocess.Pro
                 process.kill()
 
 
-def line_of(event: Any) -> bytes:
+def format_line(event: Any) -> bytes:
     """An event as the producers read it."""
-    record = publisher.record_of(event, source="/soak", clock=clocks.SystemClock())
+    record = publisher.create_record(event, source="/soak", clock=clocks.SystemClock())
     headers = ",".join(f"{name}:{base64.b64encode(value or b'').decode()}" for name, value in record.headers)
-    parts = [record.topic, *(base64.b64encode(each or b"").decode() for each in (record.key, record.value)), headers]
+    parts = [record.topic, *(base64.b64encode(part or b"").decode() for part in (record.key, record.value)), headers]
     return " ".join(parts).encode() + b"\n"
 
 
@@ -136,7 +136,7 @@ async def produce(clients: Sequence[asyncio.subprocess.Process], rng: random.Ran
             for cls in (app.Order, app.Click):
                 client = rng.choice(clients)
                 assert client.stdin is not None
-                client.stdin.write(line_of(cls(customer=f"c{rng.randrange(CUSTOMERS)}", number=number)))
+                client.stdin.write(format_line(cls(customer=f"c{rng.randrange(CUSTOMERS)}", number=number)))
                 await client.stdin.drain()
             number += 1
             await asyncio.sleep(1 / EVENTS_PER_S)
@@ -144,13 +144,13 @@ async def produce(clients: Sequence[asyncio.subprocess.Process], rng: random.Ran
         return number
 
 
-async def disturb(folder: Path, rng: random.Random) -> None:
+async def disturb(directory: Path, rng: random.Random) -> None:
     """Kill a function's process every few seconds."""
     while True:
         await asyncio.sleep(rng.uniform(0, 2 * KILL_S))
-        if found := function_processes(folder):
+        if pids := function_processes(directory):
             with contextlib.suppress(ProcessLookupError):
-                os.kill(rng.choice(found), signal.SIGKILL)
+                os.kill(rng.choice(pids), signal.SIGKILL)
 
 
 async def enlarge(bus: Bus) -> None:
@@ -165,64 +165,64 @@ async def enlarge(bus: Bus) -> None:
 
 async def lag(bus: Bus) -> int:
     """Records that a function has still to handle."""
-    return sum([sum((await bus.lag(each.name, each.sources)).values()) for each in app.app.functions])
+    return sum([sum((await bus.lag(function.name, function.sources)).values()) for function in app.app.functions])
 
 
-async def letters(bus: Bus, function: AnyFunction) -> list[dead_letters.DeadLetter]:
+async def read_dead_letters(bus: Bus, function: AnyFunction) -> list[dead_letters.DeadLetter]:
     """What a function gave up."""
-    place = TopicPartition(function.dead_letter_topic, 0)
-    if place.topic not in await bus.topics():
+    partition = TopicPartition(function.dead_letter_topic, 0)
+    if partition.topic not in await bus.topics():
         return []
-    async with bus.assign([place], start=EARLIEST) as consumer:
-        batches = reader.read_to_end(consumer, await reader.end_offsets(bus, [place]))
-        return [dead_letters.read(record) async for records in batches for record in records]
+    async with bus.assign([partition], start=EARLIEST) as consumer:
+        batches = reader.read_to_end(consumer, await reader.end_offsets(bus, [partition]))
+        return [dead_letters.parse_dead_letter(record) async for records in batches for record in records]
 
 
-async def report(bus: Bus, folder: Path, count: int) -> dict[str, int]:
+async def report(bus: Bus, directory: Path, count: int) -> dict[str, int]:
     """What became of `count` events of each type."""
-    begun: collections.Counter[tuple[str, str]] = collections.Counter()
-    done: set[tuple[str, str]] = set()
-    for line in (folder / "calls").read_text().splitlines():
-        name, event, _, what = line.split()
-        if what == "begun":
-            begun[name, event] += 1
+    call_counts: collections.Counter[tuple[str, str]] = collections.Counter()
+    finished: set[tuple[str, str]] = set()
+    for line in (directory / "calls").read_text().splitlines():
+        name, event, _, phase = line.split()
+        if phase == "begun":
+            call_counts[name, event] += 1
         else:
-            done.add((name, event))
+            finished.add((name, event))
     lost = wrong = 0
     for function in app.app.functions:
-        given_up = await letters(bus, function)
-        wrong += sum("nobody can handle this" not in each.error_message for each in given_up)
+        letters = await read_dead_letters(bus, function)
+        wrong += sum("nobody can handle this" not in letter.error_message for letter in letters)
         [cls] = function.on
         paid = {f"Payment-{number}" for number in range(count) if not app.is_bad(number)}
-        wanted = paid if cls is app.Payment else {f"{cls.__name__}-{number}" for number in range(count)}
-        missing = {event for event in wanted if (function.name, event) not in done}
+        expected = paid if cls is app.Payment else {f"{cls.__name__}-{number}" for number in range(count)}
+        missing = {event for event in expected if (function.name, event) not in finished}
         bad = {event for event in missing if app.is_bad(int(event.rpartition("-")[2]))}
-        lost += len(missing - bad) + max(0, len(bad) - len({(each.partition, each.offset) for each in given_up}))
+        lost += len(missing - bad) + max(0, len(bad) - len({(letter.partition, letter.offset) for letter in letters}))
         for event in sorted(missing - bad)[:3]:
             print(
-                f"{function.name} never finished {event}, which it was called for {begun[function.name, event]} times"
+                f"{function.name} never finished {event}, which it was called for {call_counts[function.name, event]} times"
             )
     attempts_max = app.pay.retry.attempts_max
-    over = {each: calls for each, calls in begun.items() if calls > attempts_max}
+    over = {call: calls for call, calls in call_counts.items() if calls > attempts_max}
     return {"lost": lost, "wrong_dead_letters": wrong, "over_attempted": len(over), "lag": await lag(bus)}
 
 
 async def main(minutes: float, seed: int, *, keep: bool) -> None:
     """Run it."""
-    folder, rng = Path(tempfile.mkdtemp(prefix="sixfold-soak-")), random.Random(seed)
-    print(f"seed {seed}; {folder}", flush=True)
-    bootstrap = await local_kafka(folder / "kafka")
+    directory, rng = Path(tempfile.mkdtemp(prefix="sixfold-soak-")), random.Random(seed)
+    print(f"seed {seed}; {directory}", flush=True)
+    bootstrap = await local_kafka(directory / "kafka")
     url = f"kafka://{bootstrap}"
-    async with open_bus(url, data_dir=folder / "bench") as bus:
+    async with open_bus(url, data_dir=directory / "bench") as bus:
         await bus.create_topics(TOPICS)
-        application = Application(folder, url)
+        application = Application(directory, url)
         await application.deploy(VERSIONS[0])
         clock = clocks.SystemClock()
         await announcements.announce(bus, [app.Order, app.Click], clock)  # the producers know nothing of schemas
         until_s = clock.monotonic() + minutes * 60
         async with producers(bootstrap) as clients:
             producing = asyncio.create_task(produce(clients, rng))
-            others = [asyncio.create_task(disturb(folder, rng)), asyncio.create_task(enlarge(bus))]
+            others = [asyncio.create_task(disturb(directory, rng)), asyncio.create_task(enlarge(bus))]
             deployment = 0
             while clock.monotonic() < until_s:
                 await asyncio.sleep(min(minutes * 6, 60))
@@ -234,14 +234,14 @@ async def main(minutes: float, seed: int, *, keep: bool) -> None:
             count = await producing
             await asyncio.gather(*others, return_exceptions=True)
         until_s = clock.monotonic() + FINISH_S
-        while (left := await lag(bus)) and clock.monotonic() < until_s:
-            print(f"{count} events of each type; lag {left}", flush=True)
+        while (remaining := await lag(bus)) and clock.monotonic() < until_s:
+            print(f"{count} events of each type; lag {remaining}", flush=True)
             await asyncio.sleep(5)
-        results = await report(bus, folder, count)
+        results = await report(bus, directory, count)
         await application.stop()
-        await application.ended()
+        await application.wait_for_exit()
     if not keep and not any(results.values()):
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
     print(json.dumps({"minutes": minutes, "seed": seed, "events": count, **results}))
 
 
@@ -250,5 +250,5 @@ if __name__ == "__main__":
     parser.add_argument("--minutes", type=float, default=10)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--keep", action="store_true", help="keep the logs and the broker's data")
-    asked = parser.parse_args()
-    uvloop.run(main(asked.minutes, asked.seed, keep=asked.keep))
+    arguments = parser.parse_args()
+    uvloop.run(main(arguments.minutes, arguments.seed, keep=arguments.keep))

@@ -49,9 +49,9 @@ def is_bad(number: int) -> bool:
     return number % BAD == BAD // 2
 
 
-def note(name: str, event: Any, attempt: int, what: str) -> None:
+def record_call(name: str, event: Any, attempt: int, phase: str) -> None:
     """Append one line, which is never torn."""
-    line = f"{name} {type(event).__name__}-{event.number} {attempt} {what}\n"
+    line = f"{name} {type(event).__name__}-{event.number} {attempt} {phase}\n"
     descriptor = os.open(CALLS, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     os.write(descriptor, line.encode())
     os.close(descriptor)
@@ -59,14 +59,14 @@ def note(name: str, event: Any, attempt: int, what: str) -> None:
 
 def work(name: str, event: Any, attempt: int, *, blocks: bool = False) -> None:
     """What every handler does."""
-    note(name, event, attempt, "begun")
+    record_call(name, event, attempt, "begun")
     if is_bad(event.number):
         raise PermanentError("nobody can handle this")
     if event.number % FLAKY == 0 and attempt == 1:
         raise TemporaryError("once more")
     if blocks and event.number % SLOW == SLOW // 2:
         time.sleep(random.Random(event.number).uniform(1.0, BLOCK_S))
-    note(name, event, attempt, "done")
+    record_call(name, event, attempt, "done")
 
 
 def asynchronous(name: str, on: type[Event], **options: Any) -> Any:
@@ -79,7 +79,7 @@ def asynchronous(name: str, on: type[Event], **options: Any) -> Any:
     return handler
 
 
-def plain(name: str, on: type[Event], **options: Any) -> Any:
+def synchronous(name: str, on: type[Event], **options: Any) -> Any:
     """A handler that blocks a thread at times."""
 
     @function(on=on, name=name, **options)
@@ -128,13 +128,13 @@ app = App(
         pay,
         *(counting(f"soak.count.{index}") for index in range(2)),
         *(asynchronous(f"soak.orders.async.{index}", Order) for index in range(3)),
-        *(plain(f"soak.orders.plain.{index}", Order) for index in range(2)),
+        *(synchronous(f"soak.orders.plain.{index}", Order) for index in range(2)),
         *(asynchronous(f"soak.orders.keyed.{index}", Order, ordering="key", concurrency=4) for index in range(2)),
         *(asynchronous(f"soak.payments.async.{index}", Payment) for index in range(2)),
-        plain("soak.payments.plain", Payment),
+        synchronous("soak.payments.plain", Payment),
         *(batched(f"soak.payments.batched.{index}", Payment) for index in range(2)),
         *(asynchronous(f"soak.clicks.async.{index}", Click) for index in range(3)),
-        plain("soak.clicks.plain", Click, ordering="none", concurrency=4),
+        synchronous("soak.clicks.plain", Click, ordering="none", concurrency=4),
         batched("soak.clicks.batched", Click),
     ),
 )

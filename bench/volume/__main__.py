@@ -40,16 +40,16 @@ PARTS: tuple[tuple[tuple[str, ...], Part], ...] = (
     (lag.RESULTS, lag.replica_lag),
     (("recovery_s",), recovery.recovery),
     (replacing.RESULTS, replacing.replacing),
-    (restored.RESULTS, restored.restored),
-    (right.RESULTS, right.right),
+    (restored.RESULTS, restored.measure_restore),
+    (right.RESULTS, right.measure_correctness),
     (("flat_volume",), flatness.flatness),
 )
 """The results in the order in which they are measured. A part is given the lab, and the broker's pid where it is ours."""
 
 
-def broker_in(folder: Path) -> int | None:
-    """The pid of the broker that was started in `folder`; None where SIXFOLD_TEST_KAFKA named another one."""
-    path = folder / "broker-1" / "pid"
+def read_broker_pid(directory: Path) -> int | None:
+    """The pid of the broker that was started in `directory`; None where SIXFOLD_TEST_KAFKA named another one."""
+    path = directory / "broker-1" / "pid"
     return int(path.read_text()) if path.exists() else None
 
 
@@ -58,35 +58,35 @@ async def measure(lab: Lab, broker: int | None) -> Outcome:
     outcome = Outcome()
     for names, part in PARTS:
         if lab.scale.wants(*names):
-            begun = time.monotonic()
+            started_at = time.monotonic()
             print(f"{', '.join(name for name in names if lab.scale.wants(name))} …", flush=True)
             try:
                 outcome.merge(await part(lab, broker))
             except SideError as error:
                 # The other parts take a quarter of an hour together: what they find is kept.
                 for name in filter(lab.scale.wants, names):
-                    outcome.lack(name, f"{turns.FAILED}: {error}")
-            print(f"  took {time.monotonic() - begun:.0f} s", flush=True)
+                    outcome.add_missing(name, f"{turns.FAILED}: {error}")
+            print(f"  took {time.monotonic() - started_at:.0f} s", flush=True)
     return outcome
 
 
 async def main() -> int:
     """The exit code: 1 where a measurement failed; a peer that cannot be had here is no failure."""
-    wanted = scale.from_environment(rounds=3)
+    bench_scale = scale.from_environment(rounds=3)
     kafka = Path(tempfile.mkdtemp(prefix="sixfold-kafka-"))
-    folder = Path(tempfile.mkdtemp(prefix=".bench-", dir=ROOT))
+    directory = Path(tempfile.mkdtemp(prefix=".bench-", dir=ROOT))
     try:
         bootstrap = await local_kafka(kafka, BROKER)
-        async with open_bus(f"kafka://{bootstrap}", data_dir=folder) as bus:
-            outcome = await measure(Lab(bus, bootstrap, folder, wanted), broker_in(kafka))
+        async with open_bus(f"kafka://{bootstrap}", data_dir=directory) as bus:
+            outcome = await measure(Lab(bus, bootstrap, directory, bench_scale), read_broker_pid(kafka))
     finally:
-        shutil.rmtree(folder, ignore_errors=True)
-        if broker_in(kafka) is not None:
+        shutil.rmtree(directory, ignore_errors=True)
+        if read_broker_pid(kafka) is not None:
             # Not uvloop's subprocess, as in `local_kafka`. The broker would stop by itself, and leave its gigabytes.
             stop = [str(ROOT / "tests" / "kafka" / "local"), "stop", str(kafka)]
             await asyncio.to_thread(subprocess.run, stop, check=False)
         shutil.rmtree(kafka, ignore_errors=True)
-    outcome.details["rounds"] = wanted.rounds
+    outcome.details["rounds"] = bench_scale.rounds
     outcome.details["bars"] = {name: str(bar) for name, bar in bars.BARS.items() if name in outcome.values}
     outcome.details["versions"] = {
         "python": platform.python_version(),

@@ -13,10 +13,10 @@ from pathlib import Path
 from bench.runtime import rounds
 from bench.runtime.lab import Lab
 from bench.runtime.outcome import Outcome
-from bench.runtime.sides import started
+from bench.runtime.sides import start_process
 from bench.volume import etcd, mariadb, turns
 from bench.volume.job import Job
-from bench.volume.measured import SECONDS, figures_of, measured
+from bench.volume.measured import SECONDS, measure_loads, to_figures
 from bench.volume.volumes import Volume, volume, volume_name
 from sixfold.bus import open_bus
 
@@ -58,12 +58,12 @@ async def appends(lab: Lab, broker: int | None) -> Outcome:
         "embedded": functools.partial(_embedded, lab),
         "bare": functools.partial(_bare, lab),
     }
-    wanted = [name for name in RESULTS if lab.scale.wants(name)]
-    needed = {side_of(figure) for name in wanted for figure in FIGURES[name]}
+    result_names = [name for name in RESULTS if lab.scale.wants(name)]
+    needed = {parse_side(figure) for name in result_names for figure in FIGURES[name]}
     if "kafka" in needed and broker is not None:
         await warm(lab, broker)
-    values, missing = await turns.taken({name: sides[name] for name in sides if name in needed}, lab.scale.rounds)
-    return outcome_of(wanted, values, missing)
+    values, missing = await turns.run_rounds({name: sides[name] for name in sides if name in needed}, lab.scale.rounds)
+    return build_outcome(result_names, values, missing)
 
 
 async def warm(lab: Lab, broker: int) -> None:
@@ -74,78 +74,80 @@ async def warm(lab: Lab, broker: int) -> None:
     """
     before = dict.fromkeys(WARM_CLIENTS, math.inf)
     for turn in range(WARM_TURNS_MAX):
-        async with _brief(lab, broker, f"warm{turn}") as ours:
-            found = await measured(ours, WARM_CLIENTS, seconds=WARM_SECONDS * lab.scale.share)
-        costs = {clients: found[f"cpu_us_{clients}"] for clients in WARM_CLIENTS}
-        shown = " and ".join(f"{cost:,.0f} us with {clients} clients" for clients, cost in costs.items())
-        print(f"  warming the broker: an append takes the processors {shown}", flush=True)
+        async with _temporary_volume(lab, broker, f"warm{turn}") as test_volume:
+            figures = await measure_loads(test_volume, WARM_CLIENTS, seconds=WARM_SECONDS * lab.scale.share)
+        costs = {clients: figures[f"cpu_us_{clients}"] for clients in WARM_CLIENTS}
+        summary = " and ".join(f"{cost:,.0f} us with {clients} clients" for clients, cost in costs.items())
+        print(f"  warming the broker: an append takes the processors {summary}", flush=True)
         if all(cost > before[clients] * WARM_ENOUGH for clients, cost in costs.items()):
             return
         before = costs
 
 
-def outcome_of(wanted: Iterable[str], values: Mapping[str, Sequence[float]], missing: Mapping[str, str]) -> Outcome:
+def build_outcome(
+    result_names: Iterable[str], values: Mapping[str, Sequence[float]], missing: Mapping[str, str]
+) -> Outcome:
     """The results of the rounds; `missing` says by side why it had no turn."""
     outcome = Outcome()
-    for name in wanted:
-        lacking = [missing[side_of(figure)] for figure in FIGURES[name] if side_of(figure) in missing]
+    for name in result_names:
+        lacking = [missing[parse_side(figure)] for figure in FIGURES[name] if parse_side(figure) in missing]
         if lacking:
-            outcome.lack(name, lacking[0])
+            outcome.add_missing(name, lacking[0])
         elif name in RATIOS:
             outcome.add_ratio(name, *(values[figure] for figure in FIGURES[name]))
         else:
             outcome.add(name, rounds.figure(values[PLAIN[name]]))
-    outcome.details["appends"] = {name: round(rounds.figure(found).value, 4) for name, found in values.items()}
+    outcome.details["appends"] = {name: round(rounds.figure(samples).value, 4) for name, samples in values.items()}
     return outcome
 
 
-def side_of(figure: str) -> str:
+def parse_side(figure: str) -> str:
     """Whose turn gives it: its name up to what is measured."""
     side = figure.rpartition("_")[0]
     return side.removesuffix("_p50_ms").removesuffix("_fsyncs")
 
 
-def _brief(lab: Lab, broker: int | None, what: str) -> contextlib.AbstractAsyncContextManager[Volume]:
+def _temporary_volume(lab: Lab, broker: int | None, label: str) -> contextlib.AbstractAsyncContextManager[Volume]:
     """A volume of one turn, its topics as in production.
 
-    With little redo kept a broker closes small segments one after the other, and syncs each beside the copies' own fsyncs.
+    With little redo kept a broker closes small segments one after the other, and syncs each beside the nodes' own fsyncs.
     """
-    return volume(lab.bus, lab.folder, volume_name(lab, what), broker=broker, redo_bytes=None)
+    return volume(lab.bus, lab.directory, volume_name(lab, label), broker=broker, redo_bytes=None)
 
 
 async def _kafka(lab: Lab, broker: int | None) -> dict[str, float]:
-    async with _brief(lab, broker, "kafka") as ours:
-        return await measured(ours, CLIENTS)
+    async with _temporary_volume(lab, broker, "kafka") as test_volume:
+        return await measure_loads(test_volume, CLIENTS)
 
 
 async def _embedded(lab: Lab) -> dict[str, float]:
     """This process owns the bus, as the supervisor does under `sixfold up`; the writer reaches it through its socket."""
     async with (
-        _folder(lab) as folder,
-        open_bus("embedded:", data_dir=folder) as bus,
-        volume(bus, folder, "embedded", broker=os.getpid()) as ours,
+        _directory(lab) as directory,
+        open_bus("embedded:", data_dir=directory) as bus,
+        volume(bus, directory, "embedded", broker=os.getpid()) as test_volume,
     ):
-        return await measured(ours, (128,))
+        return await measure_loads(test_volume, (128,))
 
 
 async def _bare(lab: Lab) -> dict[str, float]:
-    async with _folder(lab) as folder:
-        job = Job(data_dir=str(folder), clients=(128,), seconds=SECONDS, syncs=str(folder / "syncs"))
-        async with started(job.command()) as running:
-            return figures_of(await running.said())
+    async with _directory(lab) as directory:
+        job = Job(data_dir=str(directory), clients=(128,), seconds=SECONDS, syncs=str(directory / "syncs"))
+        async with start_process(job.command()) as running:
+            return to_figures(await running.read_report())
 
 
 async def _etcd(lab: Lab, client: Callable[[etcd.Cluster, int, float], Awaitable[float]]) -> dict[str, float]:
-    async with _folder(lab) as folder, etcd.cluster(folder) as cluster:
+    async with _directory(lab) as directory, etcd.cluster(directory) as cluster:
         return {str(clients): await client(cluster, clients, SECONDS) for clients in CLIENTS[1:]}
 
 
 async def _mariadb(lab: Lab, client: Callable[[mariadb.Server, int, float], Awaitable[float]]) -> dict[str, float]:
-    async with _folder(lab) as folder, mariadb.server(folder) as server:
+    async with _directory(lab) as directory, mariadb.server(directory) as server:
         return {"128": await client(server, 128, SECONDS)}
 
 
 @contextlib.asynccontextmanager
-async def _folder(lab: Lab) -> AsyncIterator[Path]:
-    with tempfile.TemporaryDirectory(dir=lab.folder) as folder:
-        yield Path(folder)
+async def _directory(lab: Lab) -> AsyncIterator[Path]:
+    with tempfile.TemporaryDirectory(dir=lab.directory) as directory:
+        yield Path(directory)

@@ -1,4 +1,4 @@
-"""What six fsynced copies cost where nothing is promised: one loop that writes what waits to six files and fsyncs each.
+"""What six fsynced nodes cost where nothing is promised: one loop that writes what waits to six files and fsyncs each.
 
 No processes, no bus, no codec, no quorum, no recovery; every append waits for all six.
 """
@@ -15,11 +15,11 @@ FILES = 6
 
 
 class BareFiles:
-    """Six files in `folder`. Use as an async context manager."""
+    """Six files in `directory`. Use as an async context manager."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
-        self._files = [os.open(folder / f"bare-{number}", flags) for number in range(FILES)]
+        self._files = [os.open(directory / f"bare-{number}", flags) for number in range(FILES)]
         self._waiting: list[asyncio.Future[None]] = []
         self._due = asyncio.Event()
         self._count = 0

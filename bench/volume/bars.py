@@ -23,7 +23,7 @@ class Bar(NamedTuple):
     def __str__(self) -> str:
         return f"{self.sign} {self.limit:g}"
 
-    def holds(self, value: float) -> bool:
+    def is_met(self, value: float) -> bool:
         """Whether `value` is within it."""
         return _HOLDS[self.sign](value, self.limit)
 
@@ -51,9 +51,9 @@ def table(values: Mapping[str, float | None]) -> list[str]:
     lines = []
     for name, value in values.items():
         bar = BARS.get(name)
-        shown = "null" if value is None else f"{value:.4g}"
-        verdict = "" if bar is None or value is None else "holds" if bar.holds(value) else "MISSED"
-        lines.append(f"{name:28} {shown:>10}   {bar or ''!s:10} {verdict}".rstrip())
+        text = "null" if value is None else f"{value:.4g}"
+        verdict = "" if bar is None or value is None else "holds" if bar.is_met(value) else "MISSED"
+        lines.append(f"{name:28} {text:>10}   {bar or ''!s:10} {verdict}".rstrip())
     return lines
 
 
@@ -61,5 +61,5 @@ def print_beside_bars(results: Mapping[str, float], bars: Mapping[str, Bar]) -> 
     """Prints a line for each result, with its bar and whether it holds."""
     for name, value in results.items():
         bar = bars.get(name)
-        verdict = "" if bar is None else "holds" if bar.holds(value) else "MISSED"
+        verdict = "" if bar is None else "holds" if bar.is_met(value) else "MISSED"
         print(f"{name:38} {value:>10,.6g}   {bar or ''!s:10} {verdict}".rstrip(), flush=True)

@@ -1,6 +1,6 @@
 """`python -m bench.volume.counted …`: `sixfold …`, with every fsync of the process counted, whoever calls it.
 
-What a copy itself might count would not find an fsync that somebody adds beside it.
+What a node itself might count would not find an fsync that somebody adds beside it.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from typing import Any
 
 from bench.volume.meter import Counter
 
-FOLDER = "SIXFOLD_BENCH_SYNCS"
-"""The environment's name for the folder of the counts."""
+DIRECTORY = "SIXFOLD_BENCH_SYNCS"
+"""The environment's name for the directory of the counts."""
 
 
 def counting(call: Callable[..., Any], counter: Counter) -> Callable[..., Any]:
@@ -30,7 +30,7 @@ def counting(call: Callable[..., Any], counter: Counter) -> Callable[..., Any]:
 
 
 def main() -> None:
-    counter = Counter(Path(os.environ[FOLDER]))
+    counter = Counter(Path(os.environ[DIRECTORY]))
     for name in ("fsync", "fdatasync", "sync"):
         setattr(os, name, counting(getattr(os, name), counter))
     from sixfold.cli.main import main as program  # after the calls were replaced

@@ -22,8 +22,8 @@ def programs(peer: str) -> debian.Programs:
 
 def versions() -> dict[str, str]:
     """Returns the versions of the peers that are available."""
-    found = {}
+    versions_by_peer = {}
     for peer, server in SERVERS.items():
         with contextlib.suppress(debian.PackageError):
-            found[f"{peer}-server"] = programs(peer).version(server)
-    return found
+            versions_by_peer[f"{peer}-server"] = programs(peer).version(server)
+    return versions_by_peer

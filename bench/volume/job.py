@@ -1,4 +1,4 @@
-"""What one process that appends is told."""
+"""The job of one appending process."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Job:
     say_s: float = 0.0
     """Say the last acknowledged LSN so often, until killed."""
     processes: dict[str, int] = field(default_factory=dict)
-    """Pids by name: whose processor time and fsyncs count, beside this process's own."""
+    """Pids by name: whose CPU time and fsyncs count, beside this process's own."""
     syncs: str = ""
     """Where the fsyncs are counted."""
 
@@ -37,6 +37,6 @@ class Job:
         return [sys.executable, "-m", "bench.volume.appending", self.text()]
 
 
-def told() -> Job:
+def parse_job() -> Job:
     """The job that this process was started with."""
     return Job(**json.loads(sys.argv[1]))

@@ -12,13 +12,13 @@ import sys
 import time
 from typing import NamedTuple
 
-from bench.compare.work import noted
+from bench.compare.work import log_work
 from bench.load import percentile
 from bench.runtime import rounds
 from bench.runtime.lab import Lab
 from bench.runtime.outcome import Outcome
-from bench.runtime.sides import SideError, started
-from bench.volume.appending import written
+from bench.runtime.sides import SideError, start_process
+from bench.volume.appending import open_writer
 from bench.volume.load import RECORD
 from bench.volume.volumes import Volume, volume, volume_name
 from sixfold_functions.volume.client import VolumeWriter
@@ -36,16 +36,19 @@ LAST = b"last"
 async def replica_lag(lab: Lab, broker: int | None) -> Outcome:
     """p50, p99 and the highest of all appends of a minute at 1,000 appends a second."""
     seconds = max(SECONDS * lab.scale.share, 1.0)
-    async with volume(lab.bus, lab.folder, volume_name(lab, "lag"), broker=broker) as ours, ours.copies():
-        found = await measured(ours, per_s=PER_S, seconds=seconds)
-    outcome, lags = Outcome(), found.lags_ms
+    async with (
+        volume(lab.bus, lab.directory, volume_name(lab, "lag"), broker=broker) as test_volume,
+        test_volume.nodes(),
+    ):
+        lag = await measure_lag(test_volume, per_s=PER_S, seconds=seconds)
+    outcome, lags = Outcome(), lag.lags_ms
     for name, value in zip(RESULTS, (percentile(lags, 0.5), percentile(lags, 0.99), max(lags)), strict=True):
         outcome.add(name, rounds.figure([value]))
     outcome.details["replica_lag"] = {
         "appends": len(lags),
-        "per_s": round(found.per_s),
-        "append_p50_ms": round(percentile(found.appends_ms, 0.5), 1),
-        "append_p99_ms": round(percentile(found.appends_ms, 0.99), 1),
+        "per_s": round(lag.per_s),
+        "append_p50_ms": round(percentile(lag.appends_ms, 0.5), 1),
+        "append_p99_ms": round(percentile(lag.appends_ms, 0.99), 1),
     }
     return outcome
 
@@ -60,29 +63,32 @@ class Lag(NamedTuple):
     """Acknowledged."""
 
 
-@noted("replica_lag")
-async def measured(ours: Volume, *, per_s: int, seconds: float) -> Lag:
+@log_work("replica_lag")
+async def measure_lag(test_volume: Volume, *, per_s: int, seconds: float) -> Lag:
     """Of every append but the first. Raises SideError where the replica lacks one."""
-    job = ours.job()
-    async with written(job) as writer, started([sys.executable, "-m", "bench.volume.visible", job.text()]) as replica:
-        await replica.said()  # it follows
-        committed = await paced(writer, per_s=per_s, seconds=WARM_S + seconds)
+    job = test_volume.job()
+    async with (
+        open_writer(job) as writer,
+        start_process([sys.executable, "-m", "bench.volume.visible", job.text()]) as replica,
+    ):
+        await replica.read_report()  # it follows
+        committed = await append_paced(writer, per_s=per_s, seconds=WARM_S + seconds)
         await writer.append([LAST])
-        said = await replica.said()
-    seen = array.array("q")  # of LSN 1 and those that follow
-    with open(said["path"], "rb") as file:  # noqa: ASYNC230 (all is over)
-        seen.frombytes(file.read())
-    lacking = [lsn for lsn in committed if lsn > len(seen)]
-    if lacking:
+        report = await replica.read_report()
+    visible_at_ns = array.array("q")  # of LSN 1 and those that follow
+    with open(report["path"], "rb") as file:  # noqa: ASYNC230 (all is over)
+        visible_at_ns.frombytes(file.read())
+    missing_lsns = [lsn for lsn in committed if lsn > len(visible_at_ns)]
+    if missing_lsns:
         raise SideError(
-            f"expected {max(committed)} records at the replica, found {len(seen)}; LSN {lacking[0]} is lacking"
+            f"expected {max(committed)} records at the replica, found {len(visible_at_ns)}; LSN {missing_lsns[0]} is lacking"
         )
-    begun_ns = min(committed.values()).at_ns + int(WARM_S * 1e9)
-    counted = {lsn: each for lsn, each in committed.items() if each.at_ns >= begun_ns}
+    started_at_ns = min(committed.values()).at_ns + int(WARM_S * 1e9)
+    measured_commits = {lsn: commit for lsn, commit in committed.items() if commit.at_ns >= started_at_ns}
     return Lag(
-        lags_ms=[max(seen[lsn - 1] - each.at_ns, 0) / 1e6 for lsn, each in counted.items()],
-        appends_ms=[each.took_ms for each in counted.values()],
-        per_s=len(counted) / ((max(counted.values()).at_ns - begun_ns) / 1e9),
+        lags_ms=[max(visible_at_ns[lsn - 1] - commit.at_ns, 0) / 1e6 for lsn, commit in measured_commits.items()],
+        appends_ms=[commit.duration_ms for commit in measured_commits.values()],
+        per_s=len(measured_commits) / ((max(measured_commits.values()).at_ns - started_at_ns) / 1e9),
     )
 
 
@@ -91,23 +97,23 @@ class Committed(NamedTuple):
 
     at_ns: int
     """When it was acknowledged."""
-    took_ms: float
+    duration_ms: float
 
 
-async def paced(writer: VolumeWriter, *, per_s: int, seconds: float) -> dict[int, Committed]:
+async def append_paced(writer: VolumeWriter, *, per_s: int, seconds: float) -> dict[int, Committed]:
     """Append one record after the other at that pace, whatever the volume does; what became of each LSN."""
     committed: dict[int, Committed] = {}
 
     async def append() -> None:
-        begun_ns = time.monotonic_ns()
-        done = await writer.append([RECORD])
+        started_at_ns = time.monotonic_ns()
+        result = await writer.append([RECORD])
         at_ns = time.monotonic_ns()
-        committed[done.last_lsn] = Committed(at_ns, (at_ns - begun_ns) / 1e6)
+        committed[result.last_lsn] = Committed(at_ns, (at_ns - started_at_ns) / 1e6)
 
-    begun = time.monotonic()
+    started_at = time.monotonic()
     async with asyncio.TaskGroup() as tasks:
         for number in range(round(per_s * seconds)):
-            if (wait_s := begun + number / per_s - time.monotonic()) > 0:
+            if (wait_s := started_at + number / per_s - time.monotonic()) > 0:
                 await asyncio.sleep(wait_s)
             tasks.create_task(append())
     return committed

@@ -1,4 +1,4 @@
-"""MariaDB: one server, one copy, every insert its own transaction that is fsynced before its answer (the default).
+"""MariaDB: one server, one node, every insert its own transaction that is fsynced before its response (the default).
 
 Two clients load it through a Unix socket. `fastest` is MariaDB's own mariadb-slap, in C. `python` is what a program like
 ours has: asyncmy with a connection for each coroutine in one process. The rate is that of the table's highest key that
@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 from bench.runtime import environments
-from bench.runtime.sides import SideError, started
+from bench.runtime.sides import SideError, start_process
 from bench.volume import debian_peers, pins, rates
 from bench.volume.load import RECORD
 from sixfold_functions import debian
@@ -44,20 +44,20 @@ class Server:
         self._socket = socket
         self._connect = ["--no-defaults", "--user=root", f"--socket={socket}"]
 
-    async def ask(self, statement: str) -> str:
-        """What the server answers. Raises SideError."""
+    async def query(self, statement: str) -> str:
+        """Returns the server's response. Raises SideError."""
         command = [self._programs.path("mariadb"), *self._connect, "--batch", "--skip-column-names", "-e", statement]
-        done = await asyncio.to_thread(
+        result = await asyncio.to_thread(
             subprocess.run, command, capture_output=True, text=True, env=self._programs.environment, check=False
         )
-        if done.returncode:
-            raise SideError(f"expected an answer to `{statement}`, found: {done.stderr.strip()}")
-        return done.stdout.strip()
+        if result.returncode:
+            raise SideError(f"expected a response to `{statement}`, found: {result.stderr.strip()}")
+        return result.stdout.strip()
 
-    async def look(self) -> rates.Point:
+    async def sample(self) -> rates.Point:
         """The highest key."""
-        found = await self.ask(f"SELECT COALESCE(MAX(id), 0), UNIX_TIMESTAMP(SYSDATE(6)) FROM {DATABASE}.records")
-        total, at_s = found.split()
+        row = await self.query(f"SELECT COALESCE(MAX(id), 0), UNIX_TIMESTAMP(SYSDATE(6)) FROM {DATABASE}.records")
+        total, at_s = row.split()
         return rates.Point(int(total), float(at_s))
 
     async def fastest(self, clients: int, seconds: float) -> float:
@@ -68,45 +68,45 @@ class Server:
 
     async def python(self, clients: int, seconds: float) -> float:
         """Inserts a second of `clients` coroutines of one Python process."""
-        python = await asyncio.to_thread(environments.python_of, "mariadb", pins.PINNED)
+        python = await asyncio.to_thread(environments.ensure_python, "mariadb", pins.PINNED)
         load = [python, "-m", "bench.volume.peers.mariadb_client", str(self._socket), DATABASE, INSERT, str(clients)]
         return await self._rate(load, seconds, {})
 
     async def _rate(self, load: list[str], seconds: float, environment: dict[str, str]) -> float:
-        async with started(load, environment) as running:
-            found = await rates.rate(self.look, seconds)
-            if running.process.returncode is not None or found <= 0:
-                raise SideError(f"expected inserts, found {found:g} a second; `{load[0]}` has ended")
-        return found
+        async with start_process(load, environment) as running:
+            per_s = await rates.rate(self.sample, seconds)
+            if running.process.returncode is not None or per_s <= 0:
+                raise SideError(f"expected inserts, found {per_s:g} a second; `{load[0]}` has ended")
+        return per_s
 
 
 @contextlib.asynccontextmanager
-async def server(folder: Path) -> AsyncIterator[Server]:
+async def server(directory: Path) -> AsyncIterator[Server]:
     """A server with nothing but its table. Raises PackageError, SideError."""
     programs = await asyncio.to_thread(debian_peers.programs, "mariadb")
     mariadbd = Path(programs.path("mariadbd"))
-    data_dir, user = folder / "mariadb", getpass.getuser()
-    place = ["--no-defaults", f"--basedir={mariadbd.parents[1]}", f"--datadir={data_dir}", f"--user={user}"]
-    install = [programs.path("mariadb-install-db"), *place, "--auth-root-authentication-method=normal"]
-    done = await asyncio.to_thread(
+    data_dir, user = directory / "mariadb", getpass.getuser()
+    base_args = ["--no-defaults", f"--basedir={mariadbd.parents[1]}", f"--datadir={data_dir}", f"--user={user}"]
+    install = [programs.path("mariadb-install-db"), *base_args, "--auth-root-authentication-method=normal"]
+    result = await asyncio.to_thread(
         subprocess.run, install, capture_output=True, text=True, env=programs.environment, check=False
     )
-    if done.returncode:
-        raise SideError(f"expected that mariadb-install-db makes a database, found: {done.stderr[-2000:]}")
+    if result.returncode:
+        raise SideError(f"expected that mariadb-install-db makes a database, found: {result.stderr[-2000:]}")
     socket = data_dir / "socket"
-    command = [str(mariadbd), *place, f"--socket={socket}", "--skip-networking", *SETTINGS]
-    async with started(command, programs.environment) as running:
-        found = Server(programs, socket)
-        await _answering(found, running.process)
-        await found.ask(f"CREATE DATABASE {DATABASE}; USE {DATABASE}; {TABLE}")
-        yield found
+    command = [str(mariadbd), *base_args, f"--socket={socket}", "--skip-networking", *SETTINGS]
+    async with start_process(command, programs.environment) as running:
+        mariadb_server = Server(programs, socket)
+        await _wait_until_responding(mariadb_server, running.process)
+        await mariadb_server.query(f"CREATE DATABASE {DATABASE}; USE {DATABASE}; {TABLE}")
+        yield mariadb_server
 
 
-async def _answering(server: Server, process: asyncio.subprocess.Process) -> None:
+async def _wait_until_responding(server: Server, process: asyncio.subprocess.Process) -> None:
     deadline = time.monotonic() + START_S
     while True:
         try:
-            await server.ask("SELECT 1")
+            await server.query("SELECT 1")
             return
         except SideError:
             if time.monotonic() > deadline or process.returncode is not None:

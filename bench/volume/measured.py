@@ -1,4 +1,4 @@
-"""What a writer's process found out about a volume: rates, latencies, processor time and fsyncs, by clients."""
+"""What a writer's process found out about a volume: rates, latencies, CPU time and fsyncs, by clients."""
 
 from __future__ import annotations
 
@@ -14,31 +14,31 @@ FILL_TIMEOUT_S = 900.0
 """Two processors of a quiet machine fill 2 GB in two to three minutes."""
 
 
-def figures_of(said: Mapping[str, Any]) -> dict[str, float]:
-    """Of one load. Fsyncs are those of the copy that needs most; processor time is that of all."""
-    clients, count = said["clients"], said["appends"]
-    found = {
-        f"{clients}": said["per_s"],
-        f"p50_ms_{clients}": said["p50_ms"],
-        f"p99_ms_{clients}": said["p99_ms"],
-        f"cpu_us_{clients}": sum(said["cpu_s"].values()) / count * 1e6,
+def to_figures(report: Mapping[str, Any]) -> dict[str, float]:
+    """Of one load. Fsyncs are those of the node that needs most; CPU time is that of all."""
+    clients, count = report["clients"], report["appends"]
+    figures = {
+        f"{clients}": report["per_s"],
+        f"p50_ms_{clients}": report["p50_ms"],
+        f"p99_ms_{clients}": report["p99_ms"],
+        f"cpu_us_{clients}": sum(report["cpu_s"].values()) / count * 1e6,
     }
-    syncs = [said["syncs"][copy] for copy in placement.COPIES if copy in said["syncs"]]
-    return {**found, f"fsyncs_{clients}": max(syncs) / count} if syncs else found
+    syncs = [report["syncs"][node] for node in placement.NODES if node in report["syncs"]]
+    return {**figures, f"fsyncs_{clients}": max(syncs) / count} if syncs else figures
 
 
-async def measured(
-    ours: Volume, clients: tuple[int, ...], *, fill_bytes: int = 0, seconds: float = SECONDS
+async def measure_loads(
+    test_volume: Volume, clients: tuple[int, ...], *, fill_bytes: int = 0, seconds: float = SECONDS
 ) -> dict[str, float]:
     """Start the six copies and a writer, have it append `fill_bytes`, then measure a load of each number of clients."""
-    found: dict[str, float] = {}
+    figures: dict[str, float] = {}
     async with (
-        ours.copies(),
-        ours.writing(fill_bytes=fill_bytes, clients=clients, seconds=seconds) as (running, _),
+        test_volume.nodes(),
+        test_volume.writing(fill_bytes=fill_bytes, clients=clients, seconds=seconds) as (running, _),
     ):
         if fill_bytes:
-            said = await running.said(FILL_TIMEOUT_S)
-            print(f"  filled {fill_bytes:,} bytes in {said['seconds']:.1f} s", flush=True)
+            report = await running.read_report(FILL_TIMEOUT_S)
+            print(f"  filled {fill_bytes:,} bytes in {report['seconds']:.1f} s", flush=True)
         for _ in clients:
-            found |= figures_of(await running.said())
-    return found
+            figures |= to_figures(await running.read_report())
+    return figures

@@ -20,7 +20,7 @@ class Point(NamedTuple):
     at_s: float
 
 
-Look = Callable[[], Awaitable[Point]]
+Sampler = Callable[[], Awaitable[Point]]
 Sleep = Callable[[float], Awaitable[None]]
 
 
@@ -29,21 +29,21 @@ def per_s(first: Point, last: Point) -> float:
     return (last.total - first.total) / (last.at_s - first.at_s)
 
 
-async def settle(look: Look, sleep: Sleep = asyncio.sleep) -> None:
+async def wait_until_steady(sample: Sampler, sleep: Sleep = asyncio.sleep) -> None:
     """Return once two windows in a row have the same rate, more or less, and not before something was counted."""
-    points = [await look()]
+    points = [await sample()]
     while len(points) <= WINDOWS_MAX:
         await sleep(WINDOW_S)
-        points.append(await look())
+        points.append(await sample())
         if len(points) > 2:
             before, now = per_s(*points[-3:-1]), per_s(*points[-2:])
             if now > 0 and abs(now - before) <= TOLERANCE * max(now, before):
                 return
 
 
-async def rate(look: Look, seconds: float, sleep: Sleep = asyncio.sleep) -> float:
+async def rate(sample: Sampler, seconds: float, sleep: Sleep = asyncio.sleep) -> float:
     """The rate over `seconds`, once it is level."""
-    await settle(look, sleep)
-    first = await look()
+    await wait_until_steady(sample, sleep)
+    first = await sample()
     await sleep(seconds)
-    return per_s(first, await look())
+    return per_s(first, await sample())

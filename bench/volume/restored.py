@@ -13,12 +13,12 @@ from bench.runtime.outcome import Outcome
 RESULTS = ("restore_1gb_s",)
 
 
-async def restored(lab: Lab, broker: int | None) -> Outcome:
+async def measure_restore(lab: Lab, broker: int | None) -> Outcome:
     """Seconds of one restore; on the embedded bus, since next to nothing of it passes a bus."""
     payload_bytes = round(restoring.GIGABYTE * min(lab.scale.share, 1.0))
-    with tempfile.TemporaryDirectory(dir=lab.folder) as folder:
-        found = await restoring.restore_1gb_s(Path(folder), payload_bytes=payload_bytes)
+    with tempfile.TemporaryDirectory(dir=lab.directory) as directory:
+        results = await restoring.restore_1gb_s(Path(directory), payload_bytes=payload_bytes)
     outcome = Outcome()
-    outcome.add("restore_1gb_s", rounds.figure([found.pop("restore_1gb_s")]))
-    outcome.details["restore"] = found
+    outcome.add("restore_1gb_s", rounds.figure([results.pop("restore_1gb_s")]))
+    outcome.details["restore"] = results
     return outcome

@@ -15,7 +15,7 @@ Figures = Mapping[str, float]
 Turn = Callable[[], Awaitable[Figures]]
 
 
-async def taken(
+async def run_rounds(
     sides: Mapping[str, Turn], rounds: int, note: Callable[[str], None] = print
 ) -> tuple[dict[str, list[float]], dict[str, str]]:
     """Each side's turn once a round: every figure's values in the order of the rounds, and why a side has none.
@@ -29,12 +29,12 @@ async def taken(
             if name in missing:
                 continue
             try:
-                found = await turn()
+                figures = await turn()
             except (PackageError, InstallError, SideError) as error:
                 missing[name] = f"{FAILED}: {error}" if isinstance(error, SideError) else str(error)
                 note(f"  {name}: {missing[name]}")
                 continue
-            for figure, value in found.items():
+            for figure, value in figures.items():
                 values.setdefault(f"{name}_{figure}", []).append(value)
                 note(f"  round {number + 1} {f'{name}_{figure}':28} {value:>12,.4g}")
     return values, missing

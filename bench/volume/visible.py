@@ -11,8 +11,8 @@ from pathlib import Path
 
 import uvloop
 
-from bench.runtime.tally import say
-from bench.volume.job import Job, told
+from bench.runtime.tally import print_report
+from bench.volume.job import Job, parse_job
 from bench.volume.lag import LAST
 from sixfold import capability
 from sixfold.bus import open_bus
@@ -22,25 +22,25 @@ from sixfold_functions.volume.client import ConsistencyPoint, VolumeReplica
 
 async def main(job: Job) -> None:
     """Follow until the last record; then say where the times are, one of 8 bytes for each LSN."""
-    seen, over = array.array("q"), asyncio.Event()
+    visible_at_ns, finished = array.array("q"), asyncio.Event()
 
     def note(point: ConsistencyPoint) -> None:
-        seen.extend([time.monotonic_ns()] * len(point.records))
+        visible_at_ns.extend([time.monotonic_ns()] * len(point.records))
         if point.records[-1] == LAST:
-            over.set()
+            finished.set()
 
-    folder = Path(job.data_dir)
+    directory = Path(job.data_dir)
     async with (
-        open_bus(job.url, data_dir=folder) as bus,
-        VolumeReplica(bus, registry=capability.installed().registry, volume=job.volume, apply=note),
+        open_bus(job.url, data_dir=directory) as bus,
+        VolumeReplica(bus, registry=capability.load_catalog().registry, volume=job.volume, apply=note),
     ):
-        say(follows=True)
-        await over.wait()
-    path = folder / f"visible-{os.getpid()}"
-    path.write_bytes(seen.tobytes())
-    say(path=str(path), last_lsn=len(seen))
+        print_report(follows=True)
+        await finished.wait()
+    path = directory / f"visible-{os.getpid()}"
+    path.write_bytes(visible_at_ns.tobytes())
+    print_report(path=str(path), last_lsn=len(visible_at_ns))
 
 
 if __name__ == "__main__":
     logs.to_terminal(level=logging.WARNING)
-    uvloop.run(main(told()))
+    uvloop.run(main(parse_job()))

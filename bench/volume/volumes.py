@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from bench.runtime.lab import Lab
-from bench.runtime.sides import ROOT, Running, started
+from bench.runtime.sides import ROOT, SideProcess, start_process
 from bench.volume import counted
 from bench.volume.job import Job
 from sixfold import capability
@@ -24,14 +24,14 @@ from sixfold_functions.volume.local_cluster import LocalCluster
 from sixfold_functions.volume.protocol import placement
 
 REDO_BYTES = 64 * 1024 * 1024
-"""Redo that the topic keeps per copy where gigabytes are written. What copies have fsynced they do not read again."""
+"""Redo that the topic keeps per node where gigabytes are written. What nodes have fsynced they do not read again."""
 
-LOOK_S = 0.5
-"""Between looks at how far copies are."""
+POLL_INTERVAL_S = 0.5
+"""Between looks at how far nodes are."""
 
 
 class Volume:
-    """One volume on `bus`, its copies in `data_dir`. `volume()` makes and removes it."""
+    """One volume on `bus`, its nodes in `data_dir`. `volume()` makes and removes it."""
 
     def __init__(
         self, bus: Bus, data_dir: Path, name: str, *, broker: int | None = None, redo_bytes: int | None = REDO_BYTES
@@ -44,7 +44,7 @@ class Volume:
         self._syncs = data_dir / "syncs"
         self._broker = broker
         """The pid of the broker, or of the embedded bus's owner, where it is ours."""
-        self._fleet: LocalCluster | None = None
+        self._cluster: LocalCluster | None = None
 
     async def create(self) -> None:
         """Make its topics."""
@@ -57,31 +57,31 @@ class Volume:
         )
 
     @contextlib.asynccontextmanager
-    async def copies(self) -> AsyncIterator[LocalCluster]:
+    async def nodes(self) -> AsyncIterator[LocalCluster]:
         """The six processes."""
         async with LocalCluster(
             self._data_dir,
             bus_url=self._bus.url,
             volume=self.name,
-            environment={counted.FOLDER: str(self._syncs), "PYTHONPATH": str(ROOT)},
+            environment={counted.DIRECTORY: str(self._syncs), "PYTHONPATH": str(ROOT)},
             program=(sys.executable, "-m", "bench.volume.counted"),
-        ) as self._fleet:
-            yield self._fleet
+        ) as self._cluster:
+            yield self._cluster
 
-    async def level(self) -> None:
-        """Return once all copies have all records: those that a fill left behind get them from the others."""
-        known = capability.installed().registry
-        async with self.copies(), VolumeClient(self._bus, registry=known, volume=self.name) as client:
+    async def wait_until_synced(self) -> None:
+        """Return once all nodes have all records: those that a fill left behind get them from the others."""
+        registry = capability.load_catalog().registry
+        async with self.nodes(), VolumeClient(self._bus, registry=registry, volume=self.name) as client:
             while True:
                 status = await client.status()
-                held = [each.complete_lsn for each in status.copies]
-                if status.answering == len(placement.COPIES) and min(held) >= status.durable_lsn:
+                complete_lsns = [node.complete_lsn for node in status.nodes]
+                if status.responding_nodes == len(placement.NODES) and min(complete_lsns) >= status.durable_lsn:
                     return
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
 
     def job(self, **more: Any) -> Job:
-        """What its writer's process is told; it reads the processor time of the copies and of the broker as well."""
-        processes = {name: process.pid for name, process in self._fleet.processes.items()} if self._fleet else {}
+        """What its writer's process is told; it reads the CPU time of the nodes and of the broker as well."""
+        processes = {name: process.pid for name, process in self._cluster.processes.items()} if self._cluster else {}
         if self._broker is not None:
             processes["broker"] = self._broker
         return Job(
@@ -94,10 +94,10 @@ class Volume:
         )
 
     @contextlib.asynccontextmanager
-    async def writing(self, **more: Any) -> AsyncIterator[tuple[Running, dict[str, Any]]]:
+    async def writing(self, **more: Any) -> AsyncIterator[tuple[SideProcess, dict[str, Any]]]:
         """The process that does such a job, and what it said of its first append."""
-        async with started(self.job(**more).command()) as running:
-            yield running, await running.said()
+        async with start_process(self.job(**more).command()) as running:
+            yield running, await running.read_report()
 
     async def remove(self) -> None:
         """Leave nothing of it."""
@@ -111,14 +111,14 @@ async def volume(
     bus: Bus, data_dir: Path, name: str, *, broker: int | None = None, redo_bytes: int | None = REDO_BYTES
 ) -> AsyncIterator[Volume]:
     """A new volume, removed at the end of the block."""
-    made = Volume(bus, data_dir, name, broker=broker, redo_bytes=redo_bytes)
-    await made.create()
+    test_volume = Volume(bus, data_dir, name, broker=broker, redo_bytes=redo_bytes)
+    await test_volume.create()
     try:
-        yield made
+        yield test_volume
     finally:
-        await made.remove()
+        await test_volume.remove()
 
 
-def volume_name(lab: Lab, what: str) -> str:
+def volume_name(lab: Lab, label: str) -> str:
     """A name for a volume that nobody used before; volumes' names have no dots."""
-    return lab.name(what).replace(".", "-")
+    return lab.name(label).replace(".", "-")

@@ -1,4 +1,4 @@
-"""Writes the pages of this folder from the code: `python -m docs.reference`, or `make docs`."""
+"""Writes the pages of this directory from the code: `python -m docs.reference`, or `make docs`."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from tests.support import commandline
 from sixfold import capability
 from sixfold.bus.base import Cleanup, TopicSpec
 from sixfold.cli import main
-from sixfold.cli.main import VERBS
-from sixfold.function import DERIVED
+from sixfold.cli.main import COMMANDS
+from sixfold.function import INTERNAL_TOPIC_SUFFIXES
 from sixfold.supervisor import plan
 from sixfold.telemetry import metrics
 from sixfold.telemetry.skipped_records import SkipReason
@@ -24,8 +24,8 @@ from sixfold_functions.backup.metrics import METRICS as BACKUP_METRICS
 from sixfold_functions.deploy.api.metrics import METRICS as DEPLOY_METRICS
 from sixfold_functions.volume.metrics import METRICS
 
-FOLDER = Path(__file__).parent
-ROOT = FOLDER.parents[1]
+DIRECTORY = Path(__file__).parent
+ROOT = DIRECTORY.parents[1]
 SOURCES = ("events", "runtime", "functions")
 HEAD = "<!-- Written by `make docs` from the code. Change the code, not this page. -->"
 VARIABLE = re.compile(r"SIXFOLD_[A-Z0-9_]*[A-Z0-9]")
@@ -46,7 +46,7 @@ INTERNAL = ("spawn.py", "entrypoint.py", "processes.py")
 def table(head: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
     """A Markdown table; cells may hold `|` and line ends."""
     names = list(head)
-    lines = [names, ["---"] * len(names), *([_cell(each) for each in row] for row in rows)]
+    lines = [names, ["---"] * len(names), *([_cell(cell) for cell in row] for row in rows)]
     return "\n".join(f"| {' | '.join(line)} |".replace("  |", " |") for line in lines)
 
 
@@ -65,9 +65,9 @@ def cli() -> str:
     """Every command with its options."""
     commands = commandline.commands()
     panels: dict[str, list[commandline.Command]] = {}
-    for each in commands:
-        verb = VERBS.get(each.words[0])
-        panels.setdefault(verb.panel if verb else "Capabilities", []).append(each)
+    for command in commands:
+        entry = COMMANDS.get(command.path[0])
+        panels.setdefault(entry.panel if entry else "Capabilities", []).append(command)
     parts = [
         HEAD,
         "# Command line",
@@ -76,44 +76,44 @@ def cli() -> str:
         f"Exit codes: {(main.main.__doc__ or '').partition('Exit codes: ')[2]}",
     ]
     for panel, members in panels.items():
-        parts.append(f"**{panel}**: " + ", ".join(f"[`{each.name}`](#{_anchor(each)})" for each in members))
-    parts += [_command(each) for members in panels.values() for each in members]
+        parts.append(f"**{panel}**: " + ", ".join(f"[`{command.name}`](#{_anchor(command)})" for command in members))
+    parts += [_command(command) for members in panels.values() for command in members]
     return "\n\n".join(parts)
 
 
-def _anchor(each: commandline.Command) -> str:
-    return f"sixfold-{'-'.join(each.words)}"
+def _anchor(command: commandline.Command) -> str:
+    return f"sixfold-{'-'.join(command.path)}"
 
 
-def _command(each: commandline.Command) -> str:
-    text = re.sub(r"\[/?bold\]", "", each.command.help or "")
-    said, _, shown = text.partition("Example:")
-    examples = [line for part in re.split(r"\s{2,}|\n|, or[^:]*: ", shown) for line in _whole(part)]
-    parts = [f"## sixfold {each.name}", said.strip(), "```bash\n" + "\n".join(examples) + "\n```"]
-    return "\n\n".join([*parts, _options(each.command.params)])
+def _command(command: commandline.Command) -> str:
+    text = re.sub(r"\[/?bold\]", "", command.command.help or "")
+    description, _, example_text = text.partition("Example:")
+    examples = [line for part in re.split(r"\s{2,}|\n|, or[^:]*: ", example_text) for line in _extract_example(part)]
+    parts = [f"## sixfold {command.name}", description.strip(), "```bash\n" + "\n".join(examples) + "\n```"]
+    return "\n\n".join([*parts, _options(command.command.params)])
 
 
-def _whole(text: str) -> Iterator[str]:
-    if commandline.lines_in(text.removeprefix("Example:").strip()):
+def _extract_example(text: str) -> Iterator[str]:
+    if commandline.extract_commands(text.removeprefix("Example:").strip()):
         yield text.removeprefix("Example:").strip()
 
 
 def _options(parameters: Iterable[Any]) -> str:
     rows = []
-    for each in parameters:
-        if not each.expose_value:  # --help, and a command's copies of the global options
+    for parameter in parameters:
+        if not parameter.expose_value:  # --help, and a command's copies of the global options
             continue
-        argument = each.param_type_name == "argument"
-        name = each.name.upper() if argument else ", ".join((*each.opts, *each.secondary_opts))
-        default = "required" if each.required else _default(each)
-        variable = f" Variable: `{each.envvar}`." if each.envvar else ""
-        rows.append((f"`{name}`", (getattr(each, "help", None) or "") + _choices(each) + variable, default))
+        argument = parameter.param_type_name == "argument"
+        name = parameter.name.upper() if argument else ", ".join((*parameter.opts, *parameter.secondary_opts))
+        default = "required" if parameter.required else _default(parameter)
+        variable = f" Variable: `{parameter.envvar}`." if parameter.envvar else ""
+        rows.append((f"`{name}`", (getattr(parameter, "help", None) or "") + _choices(parameter) + variable, default))
     return table(("argument or option", "description", "default"), rows)
 
 
 def _choices(parameter: Any) -> str:
-    known = getattr(parameter.type, "choices", ())
-    return f" One of {_code(str(getattr(each, 'value', each)) for each in known)}." if known else ""
+    choices = getattr(parameter.type, "choices", ())
+    return f" One of {_code(str(getattr(choice, 'value', choice)) for choice in choices)}." if choices else ""
 
 
 def _default(parameter: Any) -> str:
@@ -134,22 +134,22 @@ def configuration() -> str:
         if path.name in INTERNAL:
             own[name] = text
         else:
-            heading = next((each for start, each in SECTIONS.items() if name.startswith(start)), "General")
+            heading = next((title for start, title in SECTIONS.items() if name.startswith(start)), "General")
             sections[heading][name] = text
     parts = [
         HEAD,
         "# Environment variables",
         "The processes that `sixfold up` and `sixfold run` start inherit these variables.",
     ]
-    parts += [f"## {heading}\n\n{_variables(found)}" for heading, found in sections.items()]
+    parts += [f"## {heading}\n\n{_variables(descriptions)}" for heading, descriptions in sections.items()]
     parts.append(
         "## Internal\n\nSixfold sets these for its own processes. Do not set them yourself.\n\n" + _variables(own)
     )
     return "\n\n".join(parts)
 
 
-def _variables(found: dict[str, str]) -> str:
-    return table(("variable", "description"), ((f"`{name}`", text) for name, text in found.items()))
+def _variables(descriptions: dict[str, str]) -> str:
+    return table(("variable", "description"), ((f"`{name}`", text) for name, text in descriptions.items()))
 
 
 def variables() -> dict[str, tuple[str, Path]]:
@@ -158,10 +158,10 @@ def variables() -> dict[str, tuple[str, Path]]:
     A declaration is an option with `envvar=`, a constant that holds the name with a docstring below it, or an entry of
     `VARIABLES` in a module with a `PREFIX`.
     """
-    found = {
-        each.envvar: (each.help, Path(main.__file__))
-        for each in commandline.root().params
-        if getattr(each, "envvar", None)
+    declarations = {
+        parameter.envvar: (parameter.help, Path(main.__file__))
+        for parameter in commandline.root().params
+        if getattr(parameter, "envvar", None)
     }
     for path in sources():
         body = ast.parse(path.read_text()).body
@@ -173,17 +173,17 @@ def variables() -> dict[str, tuple[str, Path]]:
         for value, text in constants.values():
             name = value.value if isinstance(value, ast.Constant) else None
             if text and isinstance(name, str) and VARIABLE.fullmatch(name):
-                found[name] = (text, path)
+                declarations[name] = (text, path)
         if "VARIABLES" in constants:
             prefix = ast.literal_eval(constants["PREFIX"][0])
             for name, text in ast.literal_eval(constants["VARIABLES"][0]).items():
-                found[prefix + name] = (text, path)
-    return found
+                declarations[prefix + name] = (text, path)
+    return declarations
 
 
 def sources() -> list[Path]:
     """The modules that are shipped."""
-    return sorted(path for folder in SOURCES for path in (ROOT / folder).rglob("*.py"))
+    return sorted(path for directory in SOURCES for path in (ROOT / directory).rglob("*.py"))
 
 
 def _docstring(node: ast.stmt | None) -> str:
@@ -196,16 +196,19 @@ def _docstring(node: ast.stmt | None) -> str:
 
 def functions() -> str:
     """Everything that an installation runs, and its topics."""
-    known = capability.installed()
-    handlers = ((f"`{each.name}`", _code(each.topics), _code(_emitted(each))) for each in known.functions.values())
+    catalog = capability.load_catalog()
+    handlers = (
+        (f"`{function.name}`", _code(function.topics), _code(_emitted(function)))
+        for function in catalog.functions.values()
+    )
     services = (
-        (f"`{each.name}`", each.summary, _code(f"--{name}" for name in (*each.options, *each.settings)))
-        for each in (plan.GATEWAY, *known.services.values())
+        (f"`{service.name}`", service.summary, _code(f"--{name}" for name in (*service.options, *service.settings)))
+        for service in (plan.GATEWAY, *catalog.services.values())
     )
     topics = (
-        (f"`{spec.name}`", str(spec.partitions), _kept(spec))
-        for spec in sorted(known.topics, key=lambda spec: spec.name)
-        if not spec.name.endswith(DERIVED)
+        (f"`{spec.name}`", str(spec.partitions), _describe_retention(spec))
+        for spec in sorted(catalog.topics, key=lambda spec: spec.name)
+        if not spec.name.endswith(INTERNAL_TOPIC_SUFFIXES)
     )
     return "\n\n".join(
         (
@@ -228,7 +231,7 @@ def _emitted(function: Any) -> list[str]:
     return [cls.__event__.type for cls in function.emits]
 
 
-def _kept(spec: TopicSpec) -> str:
+def _describe_retention(spec: TopicSpec) -> str:
     if spec.cleanup is Cleanup.COMPACT:
         return "the newest of each key"
     if spec.retention_ms is None:
@@ -242,8 +245,8 @@ def _kept(spec: TopicSpec) -> str:
 
 def metric_names() -> str:
     """Every metric of the gateway's `/metrics`."""
-    known = (*metrics.METRICS, *DEPLOY_METRICS, *METRICS, *BACKUP_METRICS)
-    rows = ((f"`{each.name}`", each.kind, each.help) for each in known)
+    all_metrics = (*metrics.METRICS, *DEPLOY_METRICS, *METRICS, *BACKUP_METRICS)
+    rows = ((f"`{metric.name}`", metric.kind, metric.help) for metric in all_metrics)
     source = ast.parse(inspect.getsource(SkipReason)).body[0]
     assert isinstance(source, ast.ClassDef)
     texts = {
@@ -273,5 +276,5 @@ PAGES: dict[str, Callable[[], str]] = {
 
 if __name__ == "__main__":
     for page, write in PAGES.items():
-        (FOLDER / page).write_text(write() + "\n")
-        sys.stdout.write(f"{(FOLDER / page).relative_to(ROOT)}\n")
+        (DIRECTORY / page).write_text(write() + "\n")
+        sys.stdout.write(f"{(DIRECTORY / page).relative_to(ROOT)}\n")

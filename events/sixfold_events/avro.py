@@ -28,7 +28,14 @@ from typing import Any, NamedTuple, cast
 import msgspec
 
 from sixfold_events.canonical import ENCRYPTED, SYMBOLS, UNKNOWN
-from sixfold_events.event import EncryptedValue, Event, EventDefinitionError, Field, PlaintextError, encrypted_of
+from sixfold_events.event import (
+    EncryptedValue,
+    Event,
+    EventDefinitionError,
+    Field,
+    PlaintextError,
+    get_encrypted_fields,
+)
 
 Schema = dict[str, Any]
 
@@ -58,12 +65,12 @@ class DecodeError(ValueError):
     """
 
 
-def schema_of(cls: type[Event]) -> Schema:
+def build_schema(cls: type[Event]) -> Schema:
     """The Avro record schema of an event class. The class docstring becomes its `doc`."""
-    return _record(cls, namespace_of(cls), {})
+    return _build_record(cls, get_namespace(cls), {})
 
 
-def namespace_of(cls: type[Event]) -> str:
+def get_namespace(cls: type[Event]) -> str:
     """The Avro namespace of an event class: its type without the last word."""
     return cls.__event__.type.rpartition(".")[0] or "events"
 
@@ -86,79 +93,81 @@ def declared_form(schema: Schema) -> Any:
 
 def _without(node: Any, names: set[str]) -> Any:
     if isinstance(node, dict):
-        kept = {name: _without(value, names) for name, value in node.items() if name not in names}
-        return "string" if kept == {"type": "string"} else kept
+        stripped = {name: _without(value, names) for name, value in node.items() if name not in names}
+        return "string" if stripped == {"type": "string"} else stripped
     return [_without(item, names) for item in node] if isinstance(node, list) else node
 
 
-def _record(cls: type[Any], namespace: str, seen: dict[Any, str]) -> Schema:
-    seen[cls] = f"{namespace}.{cls.__name__}"
+def _build_record(cls: type[Any], namespace: str, named_types: dict[Any, str]) -> Schema:
+    named_types[cls] = f"{namespace}.{cls.__name__}"
     infos = msgspec.structs.fields(cls)
     # A default that differs at the second call, such as a new UUID or the time, would give each process another schema.
     # So the schema omits it. The first call is here, so that a clock advances until the second.
     first = {info.name: info.default_factory() for info in infos if info.default_factory is not msgspec.NODEFAULT}
     hints = typing.get_type_hints(cls, include_extras=True)
     fields: list[Schema] = []
-    encrypted = encrypted_of(cls) if issubclass(cls, Event) else {}
+    encrypted = get_encrypted_fields(cls) if issubclass(cls, Event) else {}
     for info in infos:
         if info.name in encrypted:
-            inner = _type(hints[info.name], f"{cls.__name__}.{info.name}", namespace, {})
-            sealed: Schema = {"name": info.encode_name, "type": {"type": "bytes", ENCRYPTED: inner}}
+            inner = _build_type(hints[info.name], f"{cls.__name__}.{info.name}", namespace, {})
+            encrypted_field: Schema = {"name": info.encode_name, "type": {"type": "bytes", ENCRYPTED: inner}}
             if not info.required:
-                sealed["default"] = ""  # decoded as the type's own default
-            fields.append(sealed)
+                encrypted_field["default"] = ""  # decoded as the type's own default
+            fields.append(encrypted_field)
             continue
         field: Schema = {
             "name": info.encode_name,
-            "type": _type(hints[info.name], f"{cls.__name__}.{info.name}", namespace, seen),
+            "type": _build_type(hints[info.name], f"{cls.__name__}.{info.name}", namespace, named_types),
         }
-        if aliases := aliases_of(hints[info.name]):
+        if aliases := get_aliases(hints[info.name]):
             field["aliases"] = list(aliases)
-        varies = info.name in first and _datum_of(first[info.name]) != _datum_of(_default_of(info))
+        varies = info.name in first and _to_datum(first[info.name]) != _to_datum(_get_default(info))
         if not info.required and not varies:
-            field["default"] = _default(_default_of(info), field["type"], hints[info.name])
+            field["default"] = _default(_get_default(info), field["type"], hints[info.name])
         fields.append(field)
     schema: Schema = {"type": "record", "name": cls.__name__, "namespace": namespace, "fields": fields}
-    if doc := summary_of(cls):
+    if doc := get_summary(cls):
         schema["doc"] = doc
     return schema
 
 
-def summary_of(cls: type[Any]) -> str:
+def get_summary(cls: type[Any]) -> str:
     """The first paragraph of the class's docstring, on one line."""
     return " ".join((cls.__doc__ or "").strip().split("\n\n")[0].split())
 
 
-def options_of(hint: Any) -> Field:
+def get_options(hint: Any) -> Field:
     """Returns the `Field` options in the type hint `Annotated[…, Field(…)]`; the default options if it has none."""
-    return next((each for each in getattr(hint, "__metadata__", ()) if isinstance(each, Field)), _NO_OPTIONS)
+    return next(
+        (metadata for metadata in getattr(hint, "__metadata__", ()) if isinstance(metadata, Field)), _NO_OPTIONS
+    )
 
 
-def aliases_of(hint: Any) -> tuple[str, ...]:
+def get_aliases(hint: Any) -> tuple[str, ...]:
     """Returns the former names of a field with the type `hint`, which may be `Annotated[…] | None`."""
-    return options_of(hint).aliases or options_of(_without_none(hint)).aliases
+    return get_options(hint).aliases or get_options(_without_none(hint)).aliases
 
 
 _NO_OPTIONS = Field()
 
 
-def _type(hint: Any, where: str, namespace: str, seen: dict[Any, str]) -> Any:
-    options = options_of(hint)
+def _build_type(hint: Any, path: str, namespace: str, named_types: dict[Any, str]) -> Any:
+    options = get_options(hint)
     if typing.get_origin(hint) is typing.Annotated:
         hint = typing.get_args(hint)[0]
-    if options.name and options.name in seen:
-        return seen[options.name]
+    if options.name and options.name in named_types:
+        return named_types[options.name]
     if options.size:
         if hint is not bytes or not options.name:
             raise EventDefinitionError(
-                f"{where}: size= needs a field of type bytes and name=, the name of the Avro type"
+                f"{path}: size= needs a field of type bytes and name=, the name of the Avro type"
             )
-        seen[options.name] = f"{namespace}.{options.name}"
+        named_types[options.name] = f"{namespace}.{options.name}"
         return {"type": "fixed", "name": options.name, "size": options.size}
     if hint is decimal.Decimal:
         if not 0 <= options.scale <= options.precision or not options.precision:
             raise EventDefinitionError(
-                f"{where}: a Decimal has a fixed number of digits in Avro; declare it as "
+                f"{path}: a Decimal has a fixed number of digits in Avro; declare it as "
                 "Annotated[Decimal, Field(precision=12, scale=2)]"
             )
         return {"type": "bytes", "logicalType": "decimal", "precision": options.precision, "scale": options.scale}
@@ -168,35 +177,35 @@ def _type(hint: Any, where: str, namespace: str, seen: dict[Any, str]) -> Any:
     if origin in (typing.Union, types.UnionType):
         others = [arg for arg in args if arg is not types.NoneType]
         if len(others) == 1 and len(args) == 2:
-            return ["null", _type(others[0], where, namespace, seen)]
-        raise EventDefinitionError(f"{where}: a union must be one type or None, found {hint}")
+            return ["null", _build_type(others[0], path, namespace, named_types)]
+        raise EventDefinitionError(f"{path}: a union must be one type or None, found {hint}")
     if origin is list or (origin is tuple and args[1:] == (...,)):
-        return {"type": "array", "items": _type(args[0], where, namespace, seen)}
+        return {"type": "array", "items": _build_type(args[0], path, namespace, named_types)}
     if origin is dict and args[0] is str:
-        return {"type": "map", "values": _type(args[1], where, namespace, seen)}
+        return {"type": "map", "values": _build_type(args[1], path, namespace, named_types)}
     if origin is typing.Literal or (isinstance(hint, type) and issubclass(hint, enum.Enum)):
         values = args if origin is typing.Literal else [member.value for member in hint]
-        symbols = _symbols(values, where, None if origin is typing.Literal else _unknown_of(hint))
+        symbols = _symbols(values, path, None if origin is typing.Literal else _unknown_symbol(hint))
         if not options.name:
             return symbols
-        seen[options.name] = f"{namespace}.{options.name}"
+        named_types[options.name] = f"{namespace}.{options.name}"
         default = {"default": symbols[UNKNOWN]} if UNKNOWN in symbols else {}
         return {"type": "enum", "name": options.name, "symbols": symbols[SYMBOLS], **default}
     if isinstance(hint, type) and issubclass(hint, msgspec.Struct):
-        return seen[hint] if hint in seen else _record(hint, namespace, seen)
+        return named_types[hint] if hint in named_types else _build_record(hint, namespace, named_types)
     raise EventDefinitionError(
-        f"{where}: {hint} is not supported; use str, int, float, bool, bytes, datetime, date, time, UUID, Decimal, "
+        f"{path}: {hint} is not supported; use str, int, float, bool, bytes, datetime, date, time, UUID, Decimal, "
         "Enum, Literal, Optional, list, tuple[…, ...], dict[str, …] or a Struct of these"
     )
 
 
-def _symbols(values: Sequence[Any], where: str, unknown: str | None = None) -> Schema:
+def _symbols(values: Sequence[Any], path: str, unknown: str | None = None) -> Schema:
     if not all(isinstance(value, str) for value in values):
-        raise EventDefinitionError(f"{where}: the values of an Enum or Literal must be text, found {list(values)}")
+        raise EventDefinitionError(f"{path}: the values of an Enum or Literal must be text, found {list(values)}")
     return {"type": "string", SYMBOLS: list(values), **({} if unknown is None else {UNKNOWN: unknown})}
 
 
-def _unknown_of(cls: type[enum.Enum]) -> str | None:
+def _unknown_symbol(cls: type[enum.Enum]) -> str | None:
     """Returns the value that the Enum `cls` uses for unknown symbols, through its hook `_missing_`; else None."""
     try:
         return str(cls("\0 unknown").value)
@@ -209,19 +218,19 @@ def _default(value: Any, avro_type: Any, hint: Any) -> Any:
         raise EventDefinitionError(
             f"an Optional field's default must be None (Avro takes the union's first type), found {value!r}"
         )
-    return _json_of(_datum_of(value), hint)
+    return _default_to_json(_to_datum(value), hint)
 
 
-def _default_of(info: msgspec.structs.FieldInfo) -> Any:
+def _get_default(info: msgspec.structs.FieldInfo) -> Any:
     return info.default if info.default_factory is msgspec.NODEFAULT else info.default_factory()
 
 
-def _datum_of(value: Any) -> Any:
+def _to_datum(value: Any) -> Any:
     """Converts a field's value to the types of fastavro."""
     return msgspec.to_builtins(value, builtin_types=_BUILTIN)
 
 
-def _json_of(datum: Any, hint: Any) -> Any:
+def _default_to_json(datum: Any, hint: Any) -> Any:
     """Converts a field's default value to the JSON form that an Avro schema needs.
 
     Bytes become Latin-1 text. Dates become a number of days, and times a number of microseconds.
@@ -243,14 +252,16 @@ def _json_of(datum: Any, hint: Any) -> Any:
     if isinstance(datum, datetime.time):
         return (datetime.datetime.combine(_EPOCH, datum) - _EPOCH.replace(tzinfo=None)) // _MICROSECOND
     if isinstance(datum, decimal.Decimal):
-        options = options_of(_without_none(hint))
+        options = get_options(_without_none(hint))
         if not options.precision:
             raise EventDefinitionError(f"expected a default of type {hint}, found {datum!r}; change one of them")
         unscaled = int(datum.scaleb(options.scale))
         return unscaled.to_bytes(unscaled.bit_length() // 8 + 1, "big", signed=True).decode("latin-1")
     if isinstance(datum, dict):
-        return {name: _json_of(value, _part_of(hint, name)) for name, value in datum.items()}
-    return [_json_of(value, _part_of(hint)) for value in datum] if isinstance(datum, list | tuple) else datum
+        return {name: _default_to_json(value, _get_part_hint(hint, name)) for name, value in datum.items()}
+    return (
+        [_default_to_json(value, _get_part_hint(hint)) for value in datum] if isinstance(datum, list | tuple) else datum
+    )
 
 
 def _without_none(hint: Any) -> Any:
@@ -259,7 +270,7 @@ def _without_none(hint: Any) -> Any:
     return hint
 
 
-def _part_of(hint: Any, name: str = "") -> Any:
+def _get_part_hint(hint: Any, name: str = "") -> Any:
     """Returns the type hint of a part of the type `hint`, or None if it has no parts.
 
     For a list or tuple, the part is an item. For a dict, it is a value. For a Struct, it is the field `name`.
@@ -267,7 +278,7 @@ def _part_of(hint: Any, name: str = "") -> Any:
     hint = _without_none(hint)
     origin, args = typing.get_origin(hint), typing.get_args(hint)
     if origin is typing.Annotated:
-        return _part_of(args[0], name)
+        return _get_part_hint(args[0], name)
     if origin in (list, tuple, dict):
         return args[1] if origin is dict else args[0]
     fields = msgspec.structs.fields(hint) if isinstance(hint, type) and issubclass(hint, msgspec.Struct) else ()
@@ -291,22 +302,22 @@ class Codec:
         import fastavro  # here, because many commands read no event
 
         self.cls = cls
-        named: dict[Any, str] = {}
-        self.schema = _record(cls, namespace_of(cls), named)
+        named_types: dict[Any, str] = {}
+        self.schema = _build_record(cls, get_namespace(cls), named_types)
         self.id = fingerprint(self.schema)
         self.prefix = _PREFIX.pack(MAGIC, self.id)
-        self._classes = {each: name for each, name in named.items() if isinstance(each, type)}
-        self._parsed = _parsed(self.schema, self._classes)
+        self._classes = {named_type: name for named_type, name in named_types.items() if isinstance(named_type, type)}
+        self._parsed = _parse_schema(self.schema, self._classes)
         self._read: Any = fastavro.schemaless_reader
         self._write: Any = fastavro.schemaless_writer
         hints = typing.get_type_hints(cls)
         wire = dict(zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True))
-        self._encrypted = {name: wire[name] for name in encrypted_of(cls)}
+        self._encrypted = {name: wire[name] for name in get_encrypted_fields(cls)}
         """Encrypted fields: their names in records, by their names in the class."""
-        plain = [name for name in wire if name not in self._encrypted]
-        self._flat = all(_is_flat(hints[name]) and name == wire[name] for name in plain)
-        self._plain: Any = (
-            msgspec.defstruct(cls.__name__, [(name, hints[name]) for name in plain], rename=wire)
+        unencrypted = [name for name in wire if name not in self._encrypted]
+        self._flat = all(_is_flat(hints[name]) and name == wire[name] for name in unencrypted)
+        self._unencrypted_struct: Any = (
+            msgspec.defstruct(cls.__name__, [(name, hints[name]) for name in unencrypted], rename=wire)
             if self._encrypted
             else cls
         )
@@ -321,7 +332,7 @@ class Codec:
         buffer = io.BytesIO()
         buffer.write(self.prefix if prefix is None else prefix)
         datum: Any = msgspec.structs.asdict(event) if self._flat else msgspec.to_builtins(event, builtin_types=_BUILTIN)
-        msgspec.convert(datum, self._plain, builtin_types=_BUILTIN)
+        msgspec.convert(datum, self._unencrypted_struct, builtin_types=_BUILTIN)
         for name, encoded in self._encrypted.items():
             value = getattr(event, name)
             if not isinstance(value, EncryptedValue):
@@ -333,7 +344,7 @@ class Codec:
         self._write(buffer, self._parsed, datum, disable_tuple_notation=True)  # else a tuple names a union's branch
         return buffer.getvalue()
 
-    def decode_own(self, data: bytes) -> Event:
+    def decode_current(self, data: bytes) -> Event:
         """Decodes a record value that was written with the current schema of this event class.
 
         For a class with only simple, unencrypted fields, this is faster than the method `decode`. Raises DecodeError.
@@ -346,7 +357,7 @@ class Codec:
             # The value was written with the class's own schema, so all fields exist and have the right types.
             return self.cls(**self._read(buffer, self._parsed, None))
         except Exception as error:
-            raise self._unreadable(data, error) from error
+            raise self._decode_error(data, error) from error
 
     def decode(self, data: bytes, foreign: ForeignSchema | None = None, start: int = 5) -> Event:
         """Decodes the event whose Avro body starts at position `start` of `data`. Raises DecodeError.
@@ -357,15 +368,15 @@ class Codec:
         buffer.seek(start)
         try:
             datum = self._read(buffer, *(foreign or (self._parsed, None)))
-            unread = {
+            encrypted_values = {
                 name: EncryptedValue(cast("Any", datum).pop(encoded)) for name, encoded in self._encrypted.items()
             }
-            found = msgspec.convert(datum, self._plain, builtin_types=_BUILTIN)
-            return self.cls(**_items(found), **unread) if unread else cast("Event", found)
+            decoded = msgspec.convert(datum, self._unencrypted_struct, builtin_types=_BUILTIN)
+            return self.cls(**_items(decoded), **encrypted_values) if encrypted_values else cast("Event", decoded)
         except Exception as error:  # fastavro raises many types for invalid data, from EOFError to IndexError
-            raise self._unreadable(data, error) from error
+            raise self._decode_error(data, error) from error
 
-    def resolved(self, writer: Schema | None) -> ForeignSchema | None:
+    def resolve_schemas(self, writer: Schema | None) -> ForeignSchema | None:
         """Parses the schemas that the method `decode` needs for events that were written with the schema `writer`.
 
         A `writer` of None means the current schema of this event class. The result is None in that case.
@@ -379,16 +390,16 @@ class Codec:
         reader = logical_types.as_written_by(self.schema, writer)
         return ForeignSchema(
             fastavro.parse_schema(logical_types.as_read_by(self.schema, writer)),
-            self._parsed if reader is self.schema else _parsed(reader, self._classes),
+            self._parsed if reader is self.schema else _parse_schema(reader, self._classes),
         )
 
-    def _unreadable(self, data: bytes, error: Exception) -> DecodeError:
+    def _decode_error(self, data: bytes, error: Exception) -> DecodeError:
         return DecodeError(
             f"{self.cls.__event__.type}: {len(data)} bytes do not fit its schema: {str(error) or type(error).__name__}"
         )
 
 
-def _parsed(schema: Schema, classes: Mapping[type, str]) -> Any:
+def _parse_schema(schema: Schema, classes: Mapping[type, str]) -> Any:
     """Parses `schema` for fastavro, and replaces its defaults by the Python values that the classes declare.
 
     fastavro returns a default as it is in the schema, so a datetime would be a number. `classes` has the record name of
@@ -396,13 +407,13 @@ def _parsed(schema: Schema, classes: Mapping[type, str]) -> Any:
     """
     import fastavro
 
-    named: dict[str, Any] = {}
-    parsed = fastavro.parse_schema(schema, named)
+    named_schemas: dict[str, Any] = {}
+    parsed = fastavro.parse_schema(schema, named_schemas)
     for cls, name in classes.items():
-        for info, field in zip(msgspec.structs.fields(cls), named[name]["fields"], strict=True):
+        for info, field in zip(msgspec.structs.fields(cls), named_schemas[name]["fields"], strict=True):
             if not info.required:  # also if the schema omits the default, because it varies
-                sealed = isinstance(field["type"], dict) and ENCRYPTED in field["type"]
-                field["default"] = b"" if sealed else _datum_of(_default_of(info))
+                is_encrypted = isinstance(field["type"], dict) and ENCRYPTED in field["type"]
+                field["default"] = b"" if is_encrypted else _to_datum(_get_default(info))
     return parsed
 
 
@@ -424,7 +435,6 @@ def codec(cls: type[Event]) -> Codec:
 
 
 # Schema ids in records: an id before the Avro body, or a GUID in a header.
-#
 # Readers accept both and check the header first. To change the form, update readers before writers. Source: Confluent
 # wire format (`0x00`, 4-byte id, body; or `__value_schema_id: 0x01`, 16-byte GUID in a header, and only the body in the
 # value).
@@ -455,12 +465,12 @@ class ParsedPrefix(NamedTuple):
     """Position of the Avro body in the value."""
 
 
-def by_id(identifier: int) -> SchemaIdPrefix:
+def prefix_for_id(identifier: int) -> SchemaIdPrefix:
     """Returns the prefix that identifies a schema by its id in a registry."""
     return SchemaIdPrefix(_PREFIX.pack(ID_MAGIC, identifier))
 
 
-def by_guid(guid: uuid.UUID) -> SchemaIdPrefix:
+def prefix_for_guid(guid: uuid.UUID) -> SchemaIdPrefix:
     """Returns the record header that names a schema by its GUID.
 
     With this header, the record's value does not start with a schema id.
@@ -468,12 +478,12 @@ def by_guid(guid: uuid.UUID) -> SchemaIdPrefix:
     return SchemaIdPrefix(b"", ((HEADER, bytes([GUID_MAGIC]) + guid.bytes),))
 
 
-def read(value: bytes, headers: Iterable[tuple[str, bytes | None]]) -> ParsedPrefix:
+def read_schema_id(value: bytes, headers: Iterable[tuple[str, bytes | None]]) -> ParsedPrefix:
     """Reads the schema id of a record. Raises DecodeError if neither a header nor `value` contains one."""
     for name, data in headers:
         if name == HEADER and data is not None:
-            return ParsedPrefix(_identifier(data, f"its header {HEADER}")[0], 0)
-    return ParsedPrefix(*_identifier(value, "its bytes"))
+            return ParsedPrefix(_parse_identifier(data, f"its header {HEADER}")[0], 0)
+    return ParsedPrefix(*_parse_identifier(value, "its bytes"))
 
 
 def schema_id_bytes(value: bytes) -> int:
@@ -484,13 +494,13 @@ def schema_id_bytes(value: bytes) -> int:
     return {ID_MAGIC: PREFIX_BYTES, GUID_MAGIC: GUID_BYTES}.get(value[0], 0) if value else 0
 
 
-def _identifier(data: bytes, where: str) -> tuple[Identifier, int]:
+def _parse_identifier(data: bytes, location: str) -> tuple[Identifier, int]:
     if len(data) >= PREFIX_BYTES and data[0] == ID_MAGIC:
         return int(_PREFIX.unpack_from(data)[1]), PREFIX_BYTES
     if len(data) >= GUID_BYTES and data[0] == GUID_MAGIC:
         return uuid.UUID(bytes=bytes(data[1:GUID_BYTES])), GUID_BYTES
     start = data[:5].hex() or "nothing"
     raise DecodeError(
-        f"expected a Confluent-framed Avro value (0x00 and a 4-byte schema id, or 0x01 and a 16-byte GUID) in {where}, "
+        f"expected a Confluent-framed Avro value (0x00 and a 4-byte schema id, or 0x01 and a 16-byte GUID) in {location}, "
         f"found {start}"
     )

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from typing import Any
 
 PRIMITIVES = frozenset({"null", "boolean", "int", "long", "float", "double", "bytes", "string"})
-NAMED = frozenset({"record", "error", "enum", "fixed"})
+NAMED_TYPES = frozenset({"record", "error", "enum", "fixed"})
 SYMBOLS = "sixfold.symbols"
 """Attribute of a string type with the allowed values of an Enum or a Literal."""
 UNKNOWN = "sixfold.unknown"
@@ -27,8 +27,20 @@ allow more."""
 
 
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
-_KNOWN = ("type", "name", "namespace", "doc", "fields", "symbols", "items", "values", "size", "default", "aliases")
-_FIELD = ("name", "type", "doc", "default", "order", "aliases")
+_TYPE_ATTRIBUTES = (
+    "type",
+    "name",
+    "namespace",
+    "doc",
+    "fields",
+    "symbols",
+    "items",
+    "values",
+    "size",
+    "default",
+    "aliases",
+)
+_FIELD_ATTRIBUTES = ("name", "type", "doc", "default", "order", "aliases")
 
 
 class InvalidSchemaError(ValueError):
@@ -38,7 +50,7 @@ class InvalidSchemaError(ValueError):
 def parse(text: str) -> Any:
     """Parses and checks a schema. Raises InvalidSchemaError."""
     try:
-        schema = json.loads(text, parse_constant=_no_number)
+        schema = json.loads(text, parse_constant=_reject_constant)
     except (ValueError, RecursionError) as error:
         # Avro's tools accept a bare type name as a schema, although it is not JSON.
         if text in PRIMITIVES:
@@ -48,7 +60,7 @@ def parse(text: str) -> Any:
     return schema
 
 
-def _no_number(text: str) -> Any:
+def _reject_constant(text: str) -> Any:
     raise ValueError(f"{text} is not a JSON number")
 
 
@@ -59,7 +71,7 @@ def check(schema: Any) -> None:
     _check_shape(schema, 0)
     try:
         fastavro.parse_schema(json.loads(json.dumps(schema, allow_nan=False)))
-        text(schema).encode()  # fails for half a surrogate pair, and for misplaced attributes that fastavro ignores
+        to_text(schema).encode()  # fails for half a surrogate pair, and for misplaced attributes that fastavro ignores
     except Exception as error:  # fastavro raises several unrelated types for invalid schemas
         raise InvalidSchemaError(f"not an Avro schema: {str(error) or type(error).__name__}") from error
 
@@ -68,7 +80,7 @@ def _check_shape(schema: Any, depth: int) -> None:
     """Raises InvalidSchemaError for errors that fastavro does not report.
 
     Examples are a number in place of a type, a record without a name, and types that are nested too deeply. Avro's Java
-    library refuses all of them, so a consumer in Java could not read the topic.
+    library rejects all of them, so a consumer in Java could not read the topic.
     """
     if depth > DEPTH_MAX:
         raise InvalidSchemaError(f"types are nested deeper than {DEPTH_MAX} levels")
@@ -89,7 +101,7 @@ def _check_shape(schema: Any, depth: int) -> None:
     if not isinstance(kind, str):
         _check_shape(kind, depth + 1)
         return
-    if kind in NAMED and not isinstance(schema.get("name"), str):
+    if kind in NAMED_TYPES and not isinstance(schema.get("name"), str):
         raise InvalidSchemaError(f"a type {kind} needs a name")
     _check_aliases(schema)
     if kind in ("record", "error"):
@@ -104,7 +116,7 @@ def _check_shape(schema: Any, depth: int) -> None:
                 raise InvalidSchemaError(f"field {field['name']!r}: expected letters, digits and _, not a digit first")
             _check_aliases(field)
             _check_shape(field["type"], depth + 1)
-            if isinstance(field.get("default"), bool) and not _takes_bool(field["type"]):
+            if isinstance(field.get("default"), bool) and not _allows_bool(field["type"]):
                 raise InvalidSchemaError(
                     f"field {field['name']}: the default {json.dumps(field['default'])} is no number"
                 )
@@ -117,9 +129,9 @@ def _check_shape(schema: Any, depth: int) -> None:
         _check_shape(schema[part], depth + 1)
 
 
-def _check_aliases(named: Mapping[str, Any]) -> None:
-    aliases = named.get("aliases", [])
-    if not isinstance(aliases, list) or not all(isinstance(each, str) for each in aliases):
+def _check_aliases(definition: Mapping[str, Any]) -> None:
+    aliases = definition.get("aliases", [])
+    if not isinstance(aliases, list) or not all(isinstance(alias, str) for alias in aliases):
         raise InvalidSchemaError(f"expected a list of names as aliases, found {json.dumps(aliases)}")
 
 
@@ -131,10 +143,10 @@ def _branch_name(branch: Any) -> str:
     if not isinstance(branch, Mapping):
         return str(branch)
     kind = branch["type"]
-    return str(branch["name"]) if isinstance(kind, str) and kind in NAMED else _branch_name(kind)
+    return str(branch["name"]) if isinstance(kind, str) and kind in NAMED_TYPES else _branch_name(kind)
 
 
-def _takes_bool(schema: Any) -> bool:
+def _allows_bool(schema: Any) -> bool:
     """Returns false if an Avro type allows only numbers or null, so that a boolean is not a valid default.
 
     fastavro does not check this, because a Python bool is an int.
@@ -143,9 +155,9 @@ def _takes_bool(schema: Any) -> bool:
     return not all(_branch_name(kind) in ("int", "long", "float", "double", "null") for kind in kinds)
 
 
-def text(schema: Any) -> str:
+def to_text(schema: Any) -> str:
     """Returns `schema` as canonical JSON: without spaces, and with attributes in a fixed order."""
-    return json.dumps(_ordered(schema, ""), separators=(",", ":"), ensure_ascii=False)
+    return json.dumps(_normalize(schema, ""), separators=(",", ":"), ensure_ascii=False)
 
 
 def guid(canonical: str) -> uuid.UUID:
@@ -155,12 +167,12 @@ def guid(canonical: str) -> uuid.UUID:
 
 def full_name(schema: Any) -> str:
     """The name of a named type with its namespace; for other types their kind, such as `array`."""
-    if isinstance(schema, Mapping) and schema.get("type") in NAMED:
-        return qualified(str(schema["name"]), schema.get("namespace"), "")
+    if isinstance(schema, Mapping) and schema.get("type") in NAMED_TYPES:
+        return qualify(str(schema["name"]), schema.get("namespace"), "")
     return str(schema.get("type")) if isinstance(schema, Mapping) else json.dumps(schema)
 
 
-def qualified(name: str, namespace: Any, enclosing: str) -> str:
+def qualify(name: str, namespace: Any, enclosing: str) -> str:
     """Returns the full name of an Avro type. A `name` that contains a dot is already a full name.
 
     Other names get the prefix `namespace`. If that is None, they get `enclosing`, the namespace of the surrounding
@@ -172,43 +184,43 @@ def qualified(name: str, namespace: Any, enclosing: str) -> str:
     return f"{space}.{name}" if space else name
 
 
-def _ordered(schema: Any, enclosing: str) -> Any:
+def _normalize(schema: Any, enclosing: str) -> Any:
     if isinstance(schema, str):
         space, _, short = schema.rpartition(".")
         return short if space and space == enclosing else schema
     if isinstance(schema, list):
-        return [_ordered(branch, enclosing) for branch in schema]
+        return [_normalize(branch, enclosing) for branch in schema]
     if not isinstance(schema["type"], str):
         # {"type": {"type": …}}: merge the outer attributes into the inner type.
-        inner = _ordered(schema["type"], enclosing)
+        inner = _normalize(schema["type"], enclosing)
         extra = {name: schema[name] for name in sorted(schema) if name != "type"}
         return {**(inner if isinstance(inner, dict) else {"type": inner}), **extra} if extra else inner
     if len(schema) == 1:
-        return _ordered(schema["type"], enclosing)
-    found: dict[str, Any] = {}
+        return _normalize(schema["type"], enclosing)
+    normalized: dict[str, Any] = {}
     inside = enclosing
-    if schema["type"] in NAMED:
-        inside, _, short = qualified(schema["name"], schema.get("namespace"), enclosing).rpartition(".")
+    if schema["type"] in NAMED_TYPES:
+        inside, _, short = qualify(schema["name"], schema.get("namespace"), enclosing).rpartition(".")
         schema = {**schema, "name": short, "namespace": inside}
         if inside == enclosing:
             del schema["namespace"]
-    for name in (*_KNOWN, *sorted(set(schema) - set(_KNOWN))):
+    for name in (*_TYPE_ATTRIBUTES, *sorted(set(schema) - set(_TYPE_ATTRIBUTES))):
         if name not in schema:
             continue
         value = schema[name]
         if name == "fields":
-            value = [_field(field, inside) for field in value]
+            value = [_normalize_field(field, inside) for field in value]
         elif name in ("items", "values"):
-            value = _ordered(value, inside)
-        elif name == "type" and value not in NAMED and value not in ("array", "map"):
-            value = _ordered(value, enclosing)
-        found[name] = value
-    return found
+            value = _normalize(value, inside)
+        elif name == "type" and value not in NAMED_TYPES and value not in ("array", "map"):
+            value = _normalize(value, enclosing)
+        normalized[name] = value
+    return normalized
 
 
-def _field(field: Mapping[str, Any], enclosing: str) -> dict[str, Any]:
-    found: dict[str, Any] = {}
-    for name in (*_FIELD, *sorted(set(field) - set(_FIELD))):
+def _normalize_field(field: Mapping[str, Any], enclosing: str) -> dict[str, Any]:
+    normalized: dict[str, Any] = {}
+    for name in (*_FIELD_ATTRIBUTES, *sorted(set(field) - set(_FIELD_ATTRIBUTES))):
         if name in field and not (name == "order" and field[name] == "ascending"):
-            found[name] = _ordered(field[name], enclosing) if name == "type" else field[name]
-    return found
+            normalized[name] = _normalize(field[name], enclosing) if name == "type" else field[name]
+    return normalized

@@ -18,7 +18,7 @@ import msgspec
 
 from sixfold_events import json_format, protobuf_format
 from sixfold_events.avro import DecodeError, SchemaIdPrefix, codec
-from sixfold_events.event import Event, Format, Tombstone, key_of
+from sixfold_events.event import Event, Format, Tombstone, get_key
 
 Header = tuple[str, bytes | None]
 """Name and value. Kafka allows headers without a value."""
@@ -56,7 +56,7 @@ class Message(msgspec.Struct, frozen=True, gc=False):
     timestamp_ms: int
 
 
-class Structured(msgspec.Struct, kw_only=True, omit_defaults=True):
+class StructuredEvent(msgspec.Struct, kw_only=True, omit_defaults=True):
     """A CloudEvent as one JSON object with its attributes and its data ("structured mode" in CloudEvents 1.0.2)."""
 
     specversion: str
@@ -72,37 +72,37 @@ class Structured(msgspec.Struct, kw_only=True, omit_defaults=True):
     data: msgspec.Raw = msgspec.Raw(b"")
 
 
-def encode(event: Event | Tombstone, attributes: Attributes, frame: SchemaIdPrefix | None = None) -> Message:
+def encode(event: Event | Tombstone, attributes: Attributes, schema_prefix: SchemaIdPrefix | None = None) -> Message:
     """Encodes `event` with `attributes` as a record.
 
-    `frame` contains the schema id from a registry server. Without `frame`, an Avro record gets the schema's fingerprint
+    `schema_prefix` contains the schema id from a registry server. Without `schema_prefix`, an Avro record gets the schema's fingerprint
     instead, and other formats get no schema id. Raises EventDataError if a field's value does not have its declared
     type.
     """
     declaration = event.__event__
-    headers = headers_of(attributes, declaration.format)
+    headers = to_headers(attributes, declaration.format)
     if isinstance(event, Tombstone):
-        return Message(declaration.topic, key_of(event), None, headers, attributes.time_ms)
+        return Message(declaration.topic, get_key(event), None, headers, attributes.time_ms)
     try:
         if declaration.format == "avro":
-            value = codec(type(event)).encode(event, None if frame is None else frame.prefix)
+            value = codec(type(event)).encode(event, None if schema_prefix is None else schema_prefix.prefix)
         else:
-            formatted = protobuf_format if declaration.format == "protobuf" else json_format
-            value = formatted.codec(type(event)).encode(event)
+            format_module = protobuf_format if declaration.format == "protobuf" else json_format
+            value = format_module.codec(type(event)).encode(event)
             if declaration.format == "cloudevents":
-                value, frame = _structured(attributes, value), None
-            elif frame is not None:
-                value = frame.prefix + value
+                value, schema_prefix = _encode_structured(attributes, value), None
+            elif schema_prefix is not None:
+                value = schema_prefix.prefix + value
     except msgspec.ValidationError as error:
-        raise json_format.unfit_record(error) from None
-    if frame is not None:
-        headers += frame.headers
-    return Message(declaration.topic, key_of(event), value, headers, attributes.time_ms)
+        raise json_format.to_data_error(error) from None
+    if schema_prefix is not None:
+        headers += schema_prefix.headers
+    return Message(declaration.topic, get_key(event), value, headers, attributes.time_ms)
 
 
-def _structured(attributes: Attributes, data: bytes) -> bytes:
+def _encode_structured(attributes: Attributes, data: bytes) -> bytes:
     return msgspec.json.encode(
-        Structured(
+        StructuredEvent(
             specversion="1.0",
             id=attributes.id,
             type=attributes.type,
@@ -116,29 +116,29 @@ def _structured(attributes: Attributes, data: bytes) -> bytes:
     )
 
 
-def structured_of(value: bytes, headers: Iterable[Header]) -> Structured | None:
+def parse_structured(value: bytes, headers: Iterable[Header]) -> StructuredEvent | None:
     """Parses a record whose value is a whole CloudEvent in JSON (`application/cloudevents+json`).
 
     Returns None for records with another content type. Raises DecodeError if the value is invalid.
     """
-    if not content_type_of(headers).startswith(_STRUCTURED):
+    if not get_content_type(headers).startswith(_STRUCTURED):
         return None
     try:
-        return msgspec.json.decode(value, type=Structured)
+        return msgspec.json.decode(value, type=StructuredEvent)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise DecodeError(f"not a CloudEvent in JSON format: {error}") from error
 
 
-def content_type_of(headers: Iterable[Header]) -> bytes:
+def get_content_type(headers: Iterable[Header]) -> bytes:
     """The media type in the header `content-type`, without parameters; empty if it is missing."""
-    found: Any = next((data for name, data in headers if name.lower() == "content-type"), None)
-    return (found or b"").partition(b";")[0].strip().lower()
+    content_type: Any = next((data for name, data in headers if name.lower() == "content-type"), None)
+    return (content_type or b"").partition(b";")[0].strip().lower()
 
 
-def headers_of(attributes: Attributes, written: Format = "avro") -> list[Header]:
+def to_headers(attributes: Attributes, event_format: Format = "avro") -> list[Header]:
     """Converts CloudEvents attributes to the headers of a record. Omits optional attributes that are empty.
 
-    An empty correlation id is replaced by the event's id. `written` is the format of the record's value.
+    An empty correlation id is replaced by the event's id. `event_format` is the format of the record's value.
     """
     event_id = attributes.id.encode()
     headers: list[Header] = [
@@ -147,7 +147,7 @@ def headers_of(attributes: Attributes, written: Format = "avro") -> list[Header]
         ("ce_type", attributes.type.encode()),
         ("ce_source", attributes.source.encode()),
         ("ce_time", rfc3339(attributes.time_ms)),
-        ("content-type", CONTENT_TYPES[written]),
+        ("content-type", CONTENT_TYPES[event_format]),
         ("ce_correlationid", attributes.correlation_id.encode() or event_id),
     ]
     if attributes.causation_id:
@@ -157,13 +157,13 @@ def headers_of(attributes: Attributes, written: Format = "avro") -> list[Header]
     return headers
 
 
-def attributes_of(headers: Iterable[Header], timestamp_ms: int = 0, value: bytes | None = None) -> Attributes:
+def parse_attributes(headers: Iterable[Header], timestamp_ms: int = 0, value: bytes | None = None) -> Attributes:
     """Reads the CloudEvents attributes of a record. Missing attributes are empty.
 
     They come from the `ce_*` headers, or else from `value` if that is a whole CloudEvent in JSON.
     """
-    found = dict(headers).get
-    if value is not None and found("ce_id") is None and (event := _structured_or_none(value, headers)) is not None:
+    get_header = dict(headers).get
+    if value is not None and get_header("ce_id") is None and (event := _structured_or_none(value, headers)) is not None:
         return Attributes(
             id=event.id,
             type=event.type,
@@ -174,29 +174,29 @@ def attributes_of(headers: Iterable[Header], timestamp_ms: int = 0, value: bytes
             traceparent=event.traceparent or "",
         )
     return Attributes(
-        id=(found("ce_id") or b"").decode("utf-8", "replace"),
-        type=(found("ce_type") or b"").decode("utf-8", "replace"),
-        source=(found("ce_source") or b"").decode("utf-8", "replace"),
+        id=(get_header("ce_id") or b"").decode("utf-8", "replace"),
+        type=(get_header("ce_type") or b"").decode("utf-8", "replace"),
+        source=(get_header("ce_source") or b"").decode("utf-8", "replace"),
         time_ms=timestamp_ms,
-        correlation_id=(found("ce_correlationid") or b"").decode("utf-8", "replace"),
-        causation_id=(found("ce_causationid") or b"").decode("utf-8", "replace"),
-        traceparent=(found("traceparent") or b"").decode("utf-8", "replace"),
+        correlation_id=(get_header("ce_correlationid") or b"").decode("utf-8", "replace"),
+        causation_id=(get_header("ce_causationid") or b"").decode("utf-8", "replace"),
+        traceparent=(get_header("traceparent") or b"").decode("utf-8", "replace"),
     )
 
 
-def _structured_or_none(value: bytes, headers: Iterable[Header]) -> Structured | None:
+def _structured_or_none(value: bytes, headers: Iterable[Header]) -> StructuredEvent | None:
     try:
-        return structured_of(value, headers)
+        return parse_structured(value, headers)
     except DecodeError:
         return None
 
 
-def identity_of(headers: Iterable[Header], value: bytes | None = None) -> bytes | None:
+def get_identity(headers: Iterable[Header], value: bytes | None = None) -> bytes | None:
     """The unique identity of an event: source and id (CloudEvents 1.0.2, section 3.1); None without an id."""
-    found = dict(headers).get
-    event_id = found("ce_id")
+    get_header = dict(headers).get
+    event_id = get_header("ce_id")
     if event_id:
-        return (found("ce_source") or b"") + b"\0" + event_id
+        return (get_header("ce_source") or b"") + b"\0" + event_id
     event = None if value is None else _structured_or_none(value, headers)
     return None if event is None else f"{event.source}\0{event.id}".encode()
 
@@ -224,9 +224,9 @@ def deterministic_id(function: str, cause: str, index: int) -> str:
 @functools.lru_cache(maxsize=16)  # a busy publisher makes many events in one millisecond
 def rfc3339(time_ms: int) -> bytes:
     """Formats `time_ms` as RFC 3339 in UTC with milliseconds, for example 2014-11-12T17:00:00.000Z."""
-    return b"%b.%03dZ" % (_second(time_ms // 1000), time_ms % 1000)
+    return b"%b.%03dZ" % (_format_second(time_ms // 1000), time_ms % 1000)
 
 
 @functools.lru_cache(maxsize=1024)
-def _second(time_s: int) -> bytes:
+def _format_second(time_s: int) -> bytes:
     return f"{datetime.datetime.fromtimestamp(time_s, datetime.UTC):%Y-%m-%dT%H:%M:%S}".encode()

@@ -80,12 +80,12 @@ class EventMeta(msgspec.StructMeta):
         if version < 1:
             raise EventDefinitionError(f"{name}: version is {version}, expected 1 or more")
         if key is not None and key not in cls.__struct_fields__:
-            known = ", ".join(cls.__struct_fields__) or "none"
-            raise EventDefinitionError(f"{name}: key={key!r} is not one of its fields: {known}")
-        written: Format = "protobuf"
+            field_names = ", ".join(cls.__struct_fields__) or "none"
+            raise EventDefinitionError(f"{name}: key={key!r} is not one of its fields: {field_names}")
+        event_format: Format = "protobuf"
         message: Message | None = None
         if isinstance(format, str) and format != "protobuf" and format in typing.get_args(Format):
-            written = format
+            event_format = format
         elif not isinstance(format, str) and hasattr(format, "FromString"):
             message = format
         else:
@@ -94,7 +94,7 @@ class EventMeta(msgspec.StructMeta):
                 "Protobuf message"
             )
         cls.__event__ = Declaration(  # type: ignore[attr-defined]
-            event_type, topic or event_type, key, version, compatibility, written, message
+            event_type, topic or event_type, key, version, compatibility, event_format, message
         )
         return cls
 
@@ -139,7 +139,7 @@ class Tombstone(msgspec.Struct, frozen=True):
         return self.type.__event__
 
 
-def key_of(event: Event | Tombstone) -> bytes | None:
+def get_key(event: Event | Tombstone) -> bytes | None:
     """The record key of `event` as UTF-8 bytes. Bytes are unchanged, and an Enum gives its value.
 
     Returns None if the type declares no key, or if the key's field is None.
@@ -158,17 +158,14 @@ def key_of(event: Event | Tombstone) -> bytes | None:
 
 
 # Encrypted fields. They are declared in the event type, and only principals with access to the KMS key can read them.
-#
 # ::
-#
 #     class OrderPlaced(Event, key="order_id"):
 #         order_id: str
 #         card: Annotated[str, Field(encrypted=True, key="alias/payments", labels={"purpose": "card"})]
-#
 # Such a field is encoded as bytes. Decoding the event gives an `EncryptedValue`, which `sixfold.encryption` decrypts
 # with keys from KMS.
 
-OWN = "sixfold:"
+RESERVED_LABEL_PREFIX = "sixfold:"
 """Prefix of the labels that Sixfold itself adds to the encryption context."""
 LABELS_MAX = 32
 """Maximum number of labels of a field. They are part of the encryption context, which is in each line of the audit
@@ -202,7 +199,11 @@ class Field:
     def context(self, cls: type[Event]) -> dict[str, str]:
         """Returns the field's KMS encryption context, which binds the ciphertext to its event type and topic."""
         declared = cls.__event__
-        return {f"{OWN}event": declared.type, f"{OWN}topic": declared.topic, **self.labels}
+        return {
+            f"{RESERVED_LABEL_PREFIX}event": declared.type,
+            f"{RESERVED_LABEL_PREFIX}topic": declared.topic,
+            **self.labels,
+        }
 
 
 class EncryptedValue(msgspec.Struct, frozen=True):
@@ -216,16 +217,20 @@ class PlaintextError(ValueError):
 
 
 @functools.cache
-def encrypted_of(cls: type[Event]) -> Mapping[str, Field]:
+def get_encrypted_fields(cls: type[Event]) -> Mapping[str, Field]:
     """The encrypted fields of an event type by name.
 
     Raises EventDefinitionError for an invalid declaration.
     """
-    found: dict[str, Field] = {}
+    fields: dict[str, Field] = {}
     for name, hint in typing.get_type_hints(cls, include_extras=True).items():
         if name not in cls.__struct_fields__:
             continue
-        declared = [each for each in getattr(hint, "__metadata__", ()) if isinstance(each, Field) and each.encrypted]
+        declared = [
+            metadata
+            for metadata in getattr(hint, "__metadata__", ())
+            if isinstance(metadata, Field) and metadata.encrypted
+        ]
         inner = typing.get_args(hint)[0] if typing.get_origin(hint) is typing.Annotated else hint
         where = f"{cls.__name__}.{name}"
         if _declares(inner, "encrypted", set()):
@@ -243,19 +248,24 @@ def encrypted_of(cls: type[Event]) -> Mapping[str, Field]:
                 f"{where}: an encrypted field and its parts cannot be renamed; keep the old name, and remove aliases="
             )
         labels = declared[0].labels
-        if len(labels) > LABELS_MAX or any(label.startswith(OWN) for label in labels):
-            raise EventDefinitionError(f"{where}: expected at most {LABELS_MAX} labels, none starting with {OWN!r}")
-        found[name] = declared[0]
-    return found
+        if len(labels) > LABELS_MAX or any(label.startswith(RESERVED_LABEL_PREFIX) for label in labels):
+            raise EventDefinitionError(
+                f"{where}: expected at most {LABELS_MAX} labels, none starting with {RESERVED_LABEL_PREFIX!r}"
+            )
+        fields[name] = declared[0]
+    return fields
 
 
-def _declares(hint: typing.Any, option: Literal["encrypted", "aliases"], seen: set[typing.Any]) -> bool:
+def _declares(hint: typing.Any, option: Literal["encrypted", "aliases"], visited: set[typing.Any]) -> bool:
     """Returns whether the type `hint`, or any type nested in it, has a `Field` that sets `option`."""
-    if any(isinstance(each, Field) and getattr(each, option) for each in getattr(hint, "__metadata__", ())):
+    if any(isinstance(metadata, Field) and getattr(metadata, option) for metadata in getattr(hint, "__metadata__", ())):
         return True
-    if any(_declares(each, option, seen) for each in typing.get_args(hint)):
+    if any(_declares(inner_hint, option, visited) for inner_hint in typing.get_args(hint)):
         return True
-    if isinstance(hint, type) and issubclass(hint, msgspec.Struct) and hint not in seen:
-        seen.add(hint)
-        return any(_declares(each, option, seen) for each in typing.get_type_hints(hint, include_extras=True).values())
+    if isinstance(hint, type) and issubclass(hint, msgspec.Struct) and hint not in visited:
+        visited.add(hint)
+        return any(
+            _declares(inner_hint, option, visited)
+            for inner_hint in typing.get_type_hints(hint, include_extras=True).values()
+        )
     return False

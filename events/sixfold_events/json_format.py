@@ -1,6 +1,6 @@
 """Events as JSON. An error names the invalid field.
 
-`decode` and `convert` check what a person or a program enters, so they refuse unknown fields. `JsonCodec` reads and
+`decode` and `convert` check what a person or a program enters, so they reject unknown fields. `JsonCodec` reads and
 writes the values of records. There, unknown fields are ignored, because a newer producer may have added them.
 """
 
@@ -16,10 +16,10 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from sixfold_events.avro import DecodeError, aliases_of
-from sixfold_events.event import Event, encrypted_of
+from sixfold_events.avro import DecodeError, get_aliases
+from sixfold_events.event import Event, get_encrypted_fields
 
-_PLACE = re.compile(r" - at `\$\.?(.*)`$")
+_PATH = re.compile(r" - at `\$\.?(.*)`$")
 _MISSING = re.compile(r"missing required field `(.*?)`")
 _SYMBOL = re.compile(r"^(Invalid enum value) .*?(?= - at `\$|$)", re.DOTALL)
 _TOO_DEEP = "nested too deeply; expected an event's fields, a few levels deep"
@@ -56,64 +56,66 @@ def decode(cls: type[Event], data: bytes | str) -> Event:
 def convert(cls: type[Event], raw: Any) -> Event:
     """Converts parsed JSON to an event of type `cls`. Raises EventDataError for a missing, unknown or invalid field."""
     if not isinstance(raw, dict):
-        raise EventDataError(f"expected a JSON object with the fields of {cls.__event__.type}, found {_kind(raw)}")
+        raise EventDataError(
+            f"expected a JSON object with the fields of {cls.__event__.type}, found {_describe_type(raw)}"
+        )
     try:
         event = msgspec.convert(raw, cls)
-        unknown = _unknown(raw, msgspec.to_builtins(event), "")
+        unknown = _find_unknown_field(raw, msgspec.to_builtins(event), "")
     except msgspec.ValidationError as error:
-        raise _unfit(str(error)) from error
+        raise _validation_error(str(error)) from error
     except RecursionError as error:
         raise JsonError(_TOO_DEEP) from error
     if unknown is not None:
         name, siblings = unknown
-        near = difflib.get_close_matches(name.rpartition(".")[2], siblings, n=1)
-        guess = f"did you mean {near[0]}? " if near else ""
+        similar = difflib.get_close_matches(name.rpartition(".")[2], siblings, n=1)
+        guess = f"did you mean {similar[0]}? " if similar else ""
         raise EventDataError(
             f"unknown field of {cls.__event__.type}; {guess}its fields are: {', '.join(siblings)}", field=name
         )
     return event
 
 
-def unfit_record(error: msgspec.ValidationError) -> EventDataError:
+def to_data_error(error: msgspec.ValidationError) -> EventDataError:
     """Converts a msgspec validation error to an EventDataError that names the field.
 
     An invalid Enum value is removed from the message, because people without access to the record may read it.
     """
-    return _unfit(_SYMBOL.sub(r"\1", str(error)))
+    return _validation_error(_SYMBOL.sub(r"\1", str(error)))
 
 
-def _unfit(message: str) -> EventDataError:
-    place = _PLACE.search(message)
-    field = place.group(1) if place else ""
-    text = _PLACE.sub("", message).replace("`", "")
+def _validation_error(message: str) -> EventDataError:
+    path_match = _PATH.search(message)
+    field = path_match.group(1) if path_match else ""
+    text = _PATH.sub("", message).replace("`", "")
     missing = _MISSING.search(message)
     if missing:
         return EventDataError("is required but missing", field=f"{field}.{missing[1]}" if field else missing[1])
     return EventDataError(text[:1].lower() + text[1:], field=field)
 
 
-def _unknown(raw: Any, known: Any, place: str) -> tuple[str, list[str]] | None:
-    """Finds an unknown field: one that is in the JSON input `raw`, but not in the decoded event `known`.
+def _find_unknown_field(raw: Any, decoded: Any, path: str) -> tuple[str, list[str]] | None:
+    """Finds an unknown field: one that is in the JSON input `raw`, but not in the decoded event `decoded`.
 
     Returns the field's path and the valid field names at that level; None if all fields are known.
     """
-    if isinstance(raw, dict) and isinstance(known, dict):
+    if isinstance(raw, dict) and isinstance(decoded, dict):
         for name, value in raw.items():
-            here = f"{place}.{name}" if place else str(name)
-            if name not in known:
-                return here, sorted(known)
-            found = _unknown(value, known[name], here)
-            if found:
-                return found
-    elif isinstance(raw, list) and isinstance(known, list):
-        for index, (value, kept) in enumerate(zip(raw, known, strict=False)):
-            found = _unknown(value, kept, f"{place}[{index}]")
-            if found:
-                return found
+            field_path = f"{path}.{name}" if path else str(name)
+            if name not in decoded:
+                return field_path, sorted(decoded)
+            unknown = _find_unknown_field(value, decoded[name], field_path)
+            if unknown:
+                return unknown
+    elif isinstance(raw, list) and isinstance(decoded, list):
+        for index, (value, decoded_value) in enumerate(zip(raw, decoded, strict=False)):
+            unknown = _find_unknown_field(value, decoded_value, f"{path}[{index}]")
+            if unknown:
+                return unknown
     return None
 
 
-def _kind(raw: Any) -> str:
+def _describe_type(raw: Any) -> str:
     names = {list: "an array", str: "a string", bool: "a boolean", type(None): "null"}
     return names.get(type(raw), "a number")
 
@@ -129,7 +131,7 @@ class JsonCodec:
         self._decode = msgspec.json.Decoder(cls).decode
         self._encode = msgspec.json.Encoder().encode
         self._has_aliases = _has_aliases(cls, set())
-        self._encrypted = next(iter(encrypted_of(cls)), None)
+        self._encrypted = next(iter(get_encrypted_fields(cls)), None)
 
     def encode(self, event: Event) -> bytes:
         """Encodes an event as JSON. Raises msgspec.ValidationError if a field's value has the wrong type."""
@@ -137,16 +139,16 @@ class JsonCodec:
         self._decode(data)
         return data
 
-    def decode_own(self, data: bytes | msgspec.Raw) -> Event:
+    def decode_current(self, data: bytes | msgspec.Raw) -> Event:
         """Decodes an event. Raises EventDataError for a missing or invalid field, and JsonError for invalid JSON."""
         if self._encrypted is not None:
             raise EventDataError("an encrypted field, which exists only in Avro, found JSON", field=self._encrypted)
         try:
             if self._has_aliases:
-                return msgspec.convert(_renamed(parse(bytes(data)), self.cls), self.cls)
+                return msgspec.convert(_resolve_aliases(parse(bytes(data)), self.cls), self.cls)
             return self._decode(data)
         except msgspec.ValidationError as error:
-            raise unfit_record(error) from None
+            raise to_data_error(error) from None
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise JsonError(f"not valid JSON: {error}") from error
         except RecursionError as error:
@@ -159,7 +161,7 @@ def codec(cls: type[Event]) -> JsonCodec:
     return JsonCodec(cls)
 
 
-class _Names(NamedTuple):
+class _FieldNames(NamedTuple):
     """The former names and the types of a struct's fields, for reading JSON that has old field names."""
 
     former: Mapping[str, str]
@@ -169,37 +171,40 @@ class _Names(NamedTuple):
 
 
 @functools.cache
-def _names_of(cls: type[msgspec.Struct]) -> _Names:
+def _get_field_names(cls: type[msgspec.Struct]) -> _FieldNames:
     hints = typing.get_type_hints(cls, include_extras=True)
     present = dict(zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True))
-    former = {alias: encoded for name, encoded in present.items() for alias in aliases_of(hints[name])}
-    return _Names(former, {encoded: hints[name] for name, encoded in present.items()})
+    former = {alias: encoded for name, encoded in present.items() for alias in get_aliases(hints[name])}
+    return _FieldNames(former, {encoded: hints[name] for name, encoded in present.items()})
 
 
-def _has_aliases(hint: Any, seen: set[Any]) -> bool:
+def _has_aliases(hint: Any, visited: set[Any]) -> bool:
     """Whether a field of the type `hint`, or of a type within it, was renamed."""
     if isinstance(hint, type) and issubclass(hint, msgspec.Struct):
-        if hint in seen:
+        if hint in visited:
             return False
-        seen.add(hint)
-        names = _names_of(hint)
-        return bool(names.former) or any(_has_aliases(each, seen) for each in names.types.values())
-    return any(_has_aliases(each, seen) for each in typing.get_args(hint))
+        visited.add(hint)
+        names = _get_field_names(hint)
+        return bool(names.former) or any(_has_aliases(inner_hint, visited) for inner_hint in names.types.values())
+    return any(_has_aliases(inner_hint, visited) for inner_hint in typing.get_args(hint))
 
 
-def _renamed(value: Any, hint: Any) -> Any:
+def _resolve_aliases(value: Any, hint: Any) -> Any:
     """Returns the JSON `value` of type `hint` with former field names replaced by the current ones."""
-    origin, inner = typing.get_origin(hint), [each for each in typing.get_args(hint) if each is not NoneType]
+    origin, inner = (
+        typing.get_origin(hint),
+        [inner_hint for inner_hint in typing.get_args(hint) if inner_hint is not NoneType],
+    )
     if origin is typing.Annotated or (origin in (typing.Union, UnionType) and len(inner) == 1):
-        return _renamed(value, inner[0])
+        return _resolve_aliases(value, inner[0])
     if origin in (list, tuple) and isinstance(value, list):
-        return [_renamed(each, inner[0]) for each in value]
+        return [_resolve_aliases(element, inner[0]) for element in value]
     if not isinstance(value, dict):
         return value
     if origin is dict:
-        return {name: _renamed(each, inner[1]) for name, each in value.items()}
+        return {name: _resolve_aliases(field_value, inner[1]) for name, field_value in value.items()}
     if not isinstance(hint, type) or not issubclass(hint, msgspec.Struct):
         return value
-    names = _names_of(hint)
-    present = {names.former[name]: each for name, each in value.items() if name in names.former} | value
-    return {name: _renamed(each, names.types.get(name)) for name, each in present.items()}
+    names = _get_field_names(hint)
+    present = {names.former[name]: field_value for name, field_value in value.items() if name in names.former} | value
+    return {name: _resolve_aliases(field_value, names.types.get(name)) for name, field_value in present.items()}

@@ -33,11 +33,11 @@ EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 DECIMAL_MAX = 1_000
 """Maximum bytes and scale of a decimal that is converted to text, because the cost grows with the square of its
 length."""
-_OWN = "sixfold-"
+_PREFIX = "sixfold-"
 """Prefix of logical types that exist only in changed schemas."""
-_PLACE = "sixfold.place"
-_FOUND = "sixfold.found"
-_WANTED = "sixfold.wanted"
+_PATH_KEY = "sixfold.place"
+_ACTUAL_KEY = "sixfold.found"
+_EXPECTED_KEY = "sixfold.wanted"
 _LOGICAL_OF = {
     "timestamp-micros": ("timestamp-millis", "timestamp-micros", "local-timestamp-millis", "local-timestamp-micros"),
     "time-micros": ("time-millis", "time-micros"),
@@ -58,8 +58,8 @@ def as_read_by(reader: Any, writer: Any) -> Any:
     fastavro converts values by the writer's logical types only. With the copy, it returns the types that the reader
     expects.
     """
-    records = {_short(each["name"]): each for each in _records(reader)}
-    return _rewritten(writer, reader, records, "")
+    records = {_short_name(definition["name"]): definition for definition in _records(reader)}
+    return _adapt_writer(writer, reader, records, "")
 
 
 def as_written_by(reader: Any, writer: Any) -> Any:
@@ -68,28 +68,28 @@ def as_written_by(reader: Any, writer: Any) -> Any:
     Where `writer` has an enum or a fixed and `reader` has a string or bytes, the copy gets the writer's type. Returns
     `reader` itself if `writer` has no enum or fixed.
     """
-    named = {_short(each["name"]): each for each in _definitions(writer)}
-    if not any(each["type"] in _NAMED_VALUES for each in named.values()):
+    named_types = {_short_name(definition["name"]): definition for definition in _definitions(writer)}
+    if not any(definition["type"] in _NAMED_VALUES for definition in named_types.values()):
         return reader
-    return _adapted(reader, writer, named, set())
+    return _adapt_reader(reader, writer, named_types, set())
 
 
 _NAMED_VALUES = {"enum": "string", "fixed": "bytes"}
 """For each named type in a writer's schema: the type of a reader's field that can store its values."""
 
 
-def _adapted(reader: Any, writer: Any, named: dict[str, Any], used: set[str]) -> Any:
+def _adapt_reader(reader: Any, writer: Any, named_types: dict[str, Any], used: set[str]) -> Any:
     if isinstance(reader, list):
-        branches = [each for each in writer if each != "null"] if isinstance(writer, list) else [writer]
+        branches = [branch for branch in writer if branch != "null"] if isinstance(writer, list) else [writer]
         return [
-            each if each == "null" or len(branches) != 1 else _adapted(each, branches[0], named, used)
-            for each in reader
+            branch if branch == "null" or len(branches) != 1 else _adapt_reader(branch, branches[0], named_types, used)
+            for branch in reader
         ]
     if isinstance(writer, list):
-        branches = [each for each in writer if each != "null"]
-        return _adapted(reader, branches[0], named, used) if len(branches) == 1 else reader
+        branches = [branch for branch in writer if branch != "null"]
+        return _adapt_reader(reader, branches[0], named_types, used) if len(branches) == 1 else reader
     if isinstance(writer, str):
-        writer = named.get(_short(writer), writer)
+        writer = named_types.get(_short_name(writer), writer)
     kind = writer["type"] if isinstance(writer, dict) else writer
     target = reader["type"] if isinstance(reader, dict) else reader
     if _NAMED_VALUES.get(kind) == target:
@@ -104,18 +104,20 @@ def _adapted(reader: Any, writer: Any, named: dict[str, Any], used: set[str]) ->
         return {**writer, "name": name}
     for container, part in (("array", "items"), ("map", "values")):
         if kind == container == target:
-            return {**reader, part: _adapted(reader[part], writer[part], named, used)}
+            return {**reader, part: _adapt_reader(reader[part], writer[part], named_types, used)}
     if kind != target or kind != "record":
         return reader
-    written = {field["name"]: field["type"] for field in writer["fields"]}
+    writer_types = {field["name"]: field["type"] for field in writer["fields"]}
     fields = []
     for field in reader["fields"]:
-        found = next((written[name] for name in (field["name"], *field.get("aliases", ())) if name in written), None)
-        changed = field["type"] if found is None else _adapted(field["type"], found, named, used)
-        kept = (
+        writer_type = next(
+            (writer_types[name] for name in (field["name"], *field.get("aliases", ())) if name in writer_types), None
+        )
+        changed = field["type"] if writer_type is None else _adapt_reader(field["type"], writer_type, named_types, used)
+        attributes = (
             {name: value for name, value in field.items() if name != "default"} if changed != field["type"] else field
         )
-        fields.append({**kept, "type": changed})
+        fields.append({**attributes, "type": changed})
     return {**reader, "fields": fields}
 
 
@@ -134,29 +136,34 @@ def _definitions(schema: Any) -> Iterator[Any]:
 
 def _records(schema: Any) -> Iterator[Any]:
     """Yields all Avro record types that are defined in `schema`."""
-    return (each for each in _definitions(schema) if each["type"] == "record")
+    return (definition for definition in _definitions(schema) if definition["type"] == "record")
 
 
-def _short(name: str) -> str:
+def _short_name(name: str) -> str:
     return name.rpartition(".")[2]
 
 
-def _rewritten(writer: Any, reader: Any, records: dict[str, Any], place: str) -> Any:
+def _adapt_writer(writer: Any, reader: Any, records: dict[str, Any], path: str) -> Any:
     if isinstance(writer, list):
-        return [_rewritten(branch, reader, records, place) for branch in writer]
+        return [_adapt_writer(branch, reader, records, path) for branch in writer]
     if isinstance(reader, list):  # an Optional field: None or one type
         reader = next(branch for branch in reader if branch != "null")
     kind = writer["type"] if isinstance(writer, dict) else writer
     if kind in ("record", "error"):
         # Avro matches records by name, and a type that is used twice is defined only once.
-        known = {
+        reader_types = {
             name: field["type"]
-            for field in records.get(_short(writer["name"]), {"fields": ()})["fields"]
+            for field in records.get(_short_name(writer["name"]), {"fields": ()})["fields"]
             for name in (field["name"], *field.get("aliases", ()))
         }
         fields = [
-            {**field, "type": _rewritten(field["type"], known[field["name"]], records, _joined(place, field["name"]))}
-            if field["name"] in known
+            {
+                **field,
+                "type": _adapt_writer(
+                    field["type"], reader_types[field["name"]], records, _join_path(path, field["name"])
+                ),
+            }
+            if field["name"] in reader_types
             else field
             for field in writer["fields"]
         ]
@@ -164,46 +171,54 @@ def _rewritten(writer: Any, reader: Any, records: dict[str, Any], place: str) ->
     for container, part, mark in (("array", "items", "[]"), ("map", "values", "{}")):
         if kind == container:
             inner = reader[part] if isinstance(reader, dict) and part in reader else None
-            return writer if inner is None else {**writer, part: _rewritten(writer[part], inner, records, place + mark)}
-    return _value(writer, kind, reader, place)
+            return (
+                writer if inner is None else {**writer, part: _adapt_writer(writer[part], inner, records, path + mark)}
+            )
+    return _adapt_value(writer, kind, reader, path)
 
 
-def _joined(place: str, name: str) -> str:
-    return f"{place}.{name}" if place else name
+def _join_path(path: str, name: str) -> str:
+    return f"{path}.{name}" if path else name
 
 
-def _value(writer: Any, kind: Any, reader: Any, place: str) -> Any:
+def _adapt_value(writer: Any, kind: Any, reader: Any, path: str) -> Any:
     """Adapts the Avro type of a simple field in the writer's schema to the reader's schema.
 
     Returns `writer` with its logical type kept, changed or removed, so that decoding gives the value that `reader`
     expects.
     """
     logical = writer.get("logicalType") if isinstance(writer, dict) else None
-    plain = {name: value for name, value in writer.items() if name != "logicalType"} if logical else writer
-    wanted = reader.get("logicalType") if isinstance(reader, dict) else None
-    if wanted in _LOGICAL_OF:
-        if logical in _LOGICAL_OF[wanted] or kind not in ("int", "long"):
+    without_logical = {name: value for name, value in writer.items() if name != "logicalType"} if logical else writer
+    expected = reader.get("logicalType") if isinstance(reader, dict) else None
+    if expected in _LOGICAL_OF:
+        if logical in _LOGICAL_OF[expected] or kind not in ("int", "long"):
             return writer
-        if wanted == "timestamp-micros" and logical in ("timestamp-nanos", "date"):
-            return {**writer, "logicalType": _OWN + logical}
-        return {"type": kind, "logicalType": f"{_OWN}refused", _PLACE: place, _FOUND: logical, _WANTED: wanted}
-    if wanted is not None:  # a uuid or decimal
+        if expected == "timestamp-micros" and logical in ("timestamp-nanos", "date"):
+            return {**writer, "logicalType": _PREFIX + logical}
+        return {
+            "type": kind,
+            "logicalType": f"{_PREFIX}rejected",
+            _PATH_KEY: path,
+            _ACTUAL_KEY: logical,
+            _EXPECTED_KEY: expected,
+        }
+    if expected is not None:  # a uuid or decimal
         return writer
     target = reader["type"] if isinstance(reader, dict) else reader
     if logical == "decimal" and target == "string":
-        return {**writer, "logicalType": f"{_OWN}decimal"}
-    return plain
+        return {**writer, "logicalType": f"{_PREFIX}decimal"}
+    return without_logical
 
 
-def _moment_of_nanos(value: int, _writer: Any, _reader: Any) -> datetime.datetime:
+def _nanos_to_datetime(value: int, _writer: Any, _reader: Any) -> datetime.datetime:
     return EPOCH + datetime.timedelta(microseconds=value // 1000)
 
 
-def _moment_of_date(value: int, _writer: Any, _reader: Any) -> datetime.datetime:
+def _date_to_datetime(value: int, _writer: Any, _reader: Any) -> datetime.datetime:
     return EPOCH + datetime.timedelta(days=value)
 
 
-def _text_of_decimal(value: bytes, writer: Any, _reader: Any) -> str:
+def _decimal_to_text(value: bytes, writer: Any, _reader: Any) -> str:
     scale = writer.get("scale", 0)
     if max(len(value), scale) > DECIMAL_MAX:
         raise ValueError(
@@ -214,10 +229,10 @@ def _text_of_decimal(value: bytes, writer: Any, _reader: Any) -> str:
     return f"{Decimal((unscaled.sign, unscaled.digits, -scale)):f}"
 
 
-def _refuse(_value: int, writer: Any, _reader: Any) -> Any:
-    found = writer[_FOUND] or "none, so its unit is unknown"
+def _reject(_value: int, writer: Any, _reader: Any) -> Any:
+    actual = writer[_ACTUAL_KEY] or "none, so its unit is unknown"
     raise ValueError(
-        f"{writer[_PLACE]} is a {writer['type']}, but {_EXPECTED[writer[_WANTED]]}, found {found}; add it to the "
+        f"{writer[_PATH_KEY]} is a {writer['type']}, but {_EXPECTED[writer[_EXPECTED_KEY]]}, found {actual}; add it to the "
         "producer's schema, or declare the field as int"
     )
 
@@ -225,10 +240,10 @@ def _refuse(_value: int, writer: Any, _reader: Any) -> Any:
 # This is how fastavro supports additional logical types.
 fastavro.read.LOGICAL_READERS.update(
     {
-        f"long-{_OWN}timestamp-nanos": _moment_of_nanos,
-        f"int-{_OWN}date": _moment_of_date,
-        f"bytes-{_OWN}decimal": _text_of_decimal,
-        f"int-{_OWN}refused": _refuse,
-        f"long-{_OWN}refused": _refuse,
+        f"long-{_PREFIX}timestamp-nanos": _nanos_to_datetime,
+        f"int-{_PREFIX}date": _date_to_datetime,
+        f"bytes-{_PREFIX}decimal": _decimal_to_text,
+        f"int-{_PREFIX}rejected": _reject,
+        f"long-{_PREFIX}rejected": _reject,
     }
 )

@@ -18,10 +18,10 @@ from typing import Any
 import msgspec
 
 from sixfold_events import avro
-from sixfold_events.event import Event, EventDefinitionError, encrypted_of
-from sixfold_events.json_format import EventDataError, unfit_record
+from sixfold_events.event import Event, EventDefinitionError, get_encrypted_fields
+from sixfold_events.json_format import EventDataError, to_data_error
 
-Read = Callable[[Any], Any]
+Converter = Callable[[Any], Any]
 """Converts a value of a message to what msgspec accepts for an event's field."""
 
 
@@ -36,7 +36,7 @@ class ProtobufCodec:
         from google.protobuf.message import DecodeError
         from msgspec import inspect
 
-        encrypted_of(cls)
+        get_encrypted_fields(cls)
         assert cls.__event__.message is not None
         self.cls = cls
         self._message = cls.__event__.message
@@ -44,18 +44,20 @@ class ProtobufCodec:
         descriptor = self._message.DESCRIPTOR
         self.name: str = descriptor.full_name
         """Name of the message with its package."""
-        self.position = _position(descriptor)
+        self.position = _encode_position(descriptor)
         """Position of the message in its file, as records contain it after the schema id."""
-        self._read = _struct(inspect.type_info(cls), descriptor, {})
+        self._read = _struct_converter(inspect.type_info(cls), descriptor, {})
 
-    def framed(self, frame: avro.SchemaIdPrefix) -> avro.SchemaIdPrefix:
-        """Returns the schema id prefix `frame`, extended by the index of the message type in its `.proto` file.
+    def add_message_index(self, schema_prefix: avro.SchemaIdPrefix) -> avro.SchemaIdPrefix:
+        """Returns the schema id prefix `schema_prefix`, extended by the index of the message type in its `.proto` file.
 
         Source: Confluent wire format.
         """
-        if frame.headers:
-            return frame._replace(headers=tuple((name, data + self.position) for name, data in frame.headers))
-        return frame._replace(prefix=frame.prefix + self.position)
+        if schema_prefix.headers:
+            return schema_prefix._replace(
+                headers=tuple((name, data + self.position) for name, data in schema_prefix.headers)
+            )
+        return schema_prefix._replace(prefix=schema_prefix.prefix + self.position)
 
     def body(self, value: bytes, headers: Iterable[tuple[str, bytes | None]] = ()) -> bytes | None:
         """Returns the Protobuf bytes of a record value, without Confluent's schema id and message index.
@@ -63,13 +65,13 @@ class ProtobufCodec:
         Returns None if the index belongs to another message of the `.proto` file.
         """
         header = next((data for name, data in headers if name == avro.HEADER and data), None)
-        framed = value if header is None else header
-        start = avro.schema_id_bytes(framed)
+        prefixed = value if header is None else header
+        start = avro.schema_id_bytes(prefixed)
         if start == 0:
             return value
         # Some producers do not use the short form of the first position.
         for position in (self.position, b"\2\0") if self.position == b"\0" else (self.position,):
-            if framed.startswith(position, start):
+            if prefixed.startswith(position, start):
                 return value[start + len(position) :] if header is None else value
         return None
 
@@ -85,7 +87,7 @@ class ProtobufCodec:
         try:
             return msgspec.convert(self._read(message), self.cls)
         except msgspec.ValidationError as error:
-            raise unfit_record(error) from None
+            raise to_data_error(error) from None
 
     def encode(self, event: Event) -> bytes:
         """Encodes an event, without a schema id. Raises EventDataError, which names the field."""
@@ -112,19 +114,19 @@ def codec(cls: type[Event]) -> ProtobufCodec:
     return ProtobufCodec(cls)
 
 
-def class_of(classes: Iterable[type[Event]], value: bytes, headers: Iterable[tuple[str, bytes | None]]) -> Any:
+def find_class(classes: Iterable[type[Event]], value: bytes, headers: Iterable[tuple[str, bytes | None]]) -> Any:
     """Finds the event class of a Protobuf record by the message index that follows its schema id.
 
     This is for records that do not name their event type. Returns None unless exactly one of `classes` matches.
     """
     headers = tuple(headers)
-    found = [
+    matches = [
         cls for cls in classes if cls.__event__.format == "protobuf" and codec(cls).body(value, headers) is not None
     ]
-    return found[0] if len(found) == 1 else None
+    return matches[0] if len(matches) == 1 else None
 
 
-def _position(descriptor: Any) -> bytes:
+def _encode_position(descriptor: Any) -> bytes:
     """Encodes the position of a message in its `.proto` file, as Confluent's "message indexes".
 
     The result has zigzag varints: the nesting depth, then the index at each level, outermost first. The first message
@@ -134,7 +136,7 @@ def _position(descriptor: Any) -> bytes:
     while descriptor is not None:
         outer = descriptor.containing_type
         siblings = descriptor.file.message_types_by_name.values() if outer is None else outer.nested_types
-        path.insert(0, [each.name for each in siblings].index(descriptor.name))
+        path.insert(0, [sibling.name for sibling in siblings].index(descriptor.name))
         descriptor = outer
     return b"\0" if path == [0] else b"".join(map(_varint, (len(path), *path)))
 
@@ -142,69 +144,69 @@ def _position(descriptor: Any) -> bytes:
 def _varint(number: int) -> bytes:
     """Encodes a non-negative integer as a zigzag varint of Protobuf."""
     number *= 2
-    found = bytearray()
+    encoded = bytearray()
     while number > 0x7F:
-        found.append(number & 0x7F | 0x80)
+        encoded.append(number & 0x7F | 0x80)
         number >>= 7
-    return bytes([*found, number])
+    return bytes([*encoded, number])
 
 
-def _struct(kind: Any, descriptor: Any, seen: dict[Any, Read]) -> Read:
+def _struct_converter(kind: Any, descriptor: Any, converters: dict[Any, Converter]) -> Converter:
     """Returns a function that converts a Protobuf message to a dict with the fields of the msgspec struct `kind`.
 
-    `seen` caches these functions, so that recursive types work.
+    `converters` caches these functions, so that recursive types work.
     """
     pair = kind.cls, descriptor.full_name
-    if pair in seen:
-        return seen[pair]
-    fields: list[tuple[str, bool, bool, Read]] = []
+    if pair in converters:
+        return converters[pair]
+    fields: list[tuple[str, bool, bool, Converter]] = []
 
     def read(message: Any) -> dict[str, Any]:
-        found = {}
+        values = {}
         for name, has_presence, nullable, convert in fields:
             if not has_presence or message.HasField(name):
                 try:
-                    found[name] = convert(getattr(message, name))
+                    values[name] = convert(getattr(message, name))
                 except EventDataError as error:
                     raise EventDataError(error.reason, field=f"{name}.{error.field}") from None
                 except Exception:  # protobuf raises several unrelated types, and its message contains the value
                     raise EventDataError("is not a valid value of its type", field=name) from None
             elif nullable:
-                found[name] = None
-        return found
+                values[name] = None
+        return values
 
-    seen[pair] = read
-    for each in kind.fields:
-        field = descriptor.fields_by_name.get(each.encode_name)
+    converters[pair] = read
+    for info in kind.fields:
+        field = descriptor.fields_by_name.get(info.encode_name)
         if field is None:
-            known = ", ".join(descriptor.fields_by_name) or "none"
+            field_names = ", ".join(descriptor.fields_by_name) or "none"
             raise EventDefinitionError(
-                f"{kind.cls.__name__}.{each.name}: the message {descriptor.full_name} has no field {each.encode_name}; "
-                f"its fields are: {known}"
+                f"{kind.cls.__name__}.{info.name}: the message {descriptor.full_name} has no field {info.encode_name}; "
+                f"its fields are: {field_names}"
             )
-        nullable = each.required and getattr(each.type, "includes_none", False)
-        fields.append((field.name, field.has_presence, nullable, _field(each.type, field, seen)))
+        nullable = info.required and getattr(info.type, "includes_none", False)
+        fields.append((field.name, field.has_presence, nullable, _field_converter(info.type, field, converters)))
     return read
 
 
-def _field(kind: Any, field: Any, seen: dict[Any, Read]) -> Read:
+def _field_converter(kind: Any, field: Any, converters: dict[Any, Converter]) -> Converter:
     if field.message_type is not None and field.message_type.GetOptions().map_entry:
-        one = _value(kind, field.message_type.fields_by_name["value"], seen)
-        return lambda values: {key: one(values[key]) for key in values}
-    one = _value(kind, field, seen)
-    return (lambda values: [one(each) for each in values]) if field.is_repeated else one
+        convert = _value_converter(kind, field.message_type.fields_by_name["value"], converters)
+        return lambda values: {key: convert(values[key]) for key in values}
+    convert = _value_converter(kind, field, converters)
+    return (lambda values: [convert(value) for value in values]) if field.is_repeated else convert
 
 
-def _value(kind: Any, field: Any, seen: dict[Any, Read]) -> Read:
+def _value_converter(kind: Any, field: Any, converters: dict[Any, Converter]) -> Converter:
     """Returns a function that converts one value of a Protobuf field so that it fits the Python type `kind`."""
     if field.enum_type is not None:
-        names = {number: each.name for number, each in field.enum_type.values_by_number.items()}
+        names = {number: enum_value.name for number, enum_value in field.enum_type.values_by_number.items()}
         return lambda number: names.get(number, str(number))
     if field.message_type is None:
         return lambda value: value
-    struct = _struct_in(kind)
+    struct = _find_struct(kind)
     if struct is not None:
-        return _struct(struct, field.message_type, seen)
+        return _struct_converter(struct, field.message_type, converters)
     if field.message_type.file.name == "google/protobuf/wrappers.proto":
         return operator.attrgetter("value")
     from google.protobuf import json_format
@@ -213,11 +215,11 @@ def _value(kind: Any, field: Any, seen: dict[Any, Read]) -> Read:
     return functools.partial(json_format.MessageToDict, preserving_proto_field_name=True)
 
 
-def _struct_in(kind: Any) -> Any:
+def _find_struct(kind: Any) -> Any:
     """Returns the struct type that `kind` is or contains, for example as list items; None if there is none."""
     from msgspec import inspect
 
     if isinstance(kind, inspect.StructType):
         return kind
     inner = (*getattr(kind, "types", ()), getattr(kind, "item_type", None), getattr(kind, "value_type", None))
-    return next(filter(None, (_struct_in(each) for each in inner if each is not None)), None)
+    return next(filter(None, (_find_struct(inner_type) for inner_type in inner if inner_type is not None)), None)

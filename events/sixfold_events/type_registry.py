@@ -2,7 +2,7 @@
 
 It is filled from event classes. If a record has an unknown schema id, frozen schemas are read
 (`schemas/<type>/v<version>.avsc` beside the module of a class or an enclosing package). So a reader knows all frozen
-versions without a server. `learn` adds schemas from a registry server or the bus, and `use_frame` sets how a registry
+versions without a server. `add_schema` adds schemas from a registry server or the bus, and `set_schema_prefix` sets how a registry
 server's ids are written.
 
 A record is decoded by its own form, whatever format its event class writes:
@@ -60,11 +60,11 @@ class TypeRegistry:
 
     def __init__(self, classes: Iterable[type[Event]] = ()) -> None:
         self._schemas: dict[avro.Identifier, Schema] = {}
-        self._found: dict[avro.Identifier, str] = {}
+        self._origins: dict[avro.Identifier, str] = {}
         """Where each schema comes from, for error messages: a class, a file or an id."""
         self._guids: dict[uuid.UUID, avro.Identifier] | None = None
         self._writers: dict[tuple[type[Event], avro.Identifier], Any] = {}
-        self._frames: dict[type[Event], avro.SchemaIdPrefix] = {}
+        self._schema_prefixes: dict[type[Event], avro.SchemaIdPrefix] = {}
         self._classes: dict[str, type[Event]] = {}
         self._frozen: set[Path] = set()
         """Frozen files that were already read."""
@@ -80,37 +80,37 @@ class TypeRegistry:
         """Adds an event class and its schema."""
         if cls.__event__.format == "avro":
             codec = avro.codec(cls)
-            self._keep(codec.id, codec.schema, cls.__qualname__)
+            self._store(codec.id, codec.schema, cls.__qualname__)
         elif cls.__event__.format == "protobuf":
             protobuf_format.codec(cls)  # checks the fields
-        known = self._classes.get(cls.__event__.type)
-        if known is None or known.__event__.version <= cls.__event__.version:
+        existing = self._classes.get(cls.__event__.type)
+        if existing is None or existing.__event__.version <= cls.__event__.version:
             self._classes[cls.__event__.type] = cls
 
-    def _add(self, identifier: avro.Identifier, schema: Schema, where: str) -> None:
+    def _add(self, identifier: avro.Identifier, schema: Schema, origin: str) -> None:
         if identifier not in self._schemas:
             import fastavro
 
             try:
                 fastavro.parse_schema(schema)
             except Exception as error:  # fastavro raises several unrelated types on a malformed schema
-                raise SchemaConflictError(f"{where}: not a valid Avro schema: {error}") from error
-        self._keep(identifier, schema, where)
+                raise SchemaConflictError(f"{origin}: not a valid Avro schema: {error}") from error
+        self._store(identifier, schema, origin)
 
-    def _keep(self, identifier: avro.Identifier, schema: Schema, where: str) -> None:
+    def _store(self, identifier: avro.Identifier, schema: Schema, origin: str) -> None:
         if identifier in self._schemas:
-            same = [canonical.text(avro.wire_form(each)) for each in (schema, self._schemas[identifier])]
-            if same[0] != same[1]:
+            texts = [canonical.to_text(avro.wire_form(version)) for version in (schema, self._schemas[identifier])]
+            if texts[0] != texts[1]:
                 # Ids have 31 bits. With a thousand schemas, the probability of a collision is 1 in 4,000.
                 raise SchemaConflictError(
-                    f"{where} and {self._found[identifier]} are different schemas with the same id "
+                    f"{origin} and {self._origins[identifier]} are different schemas with the same id "
                     f"{identifier}, so a reader could confuse them; rename a field of the newer one"
                 )
         else:
-            self._schemas[identifier], self._found[identifier] = schema, where
+            self._schemas[identifier], self._origins[identifier] = schema, origin
             self._guids = None
 
-    def learn(self, identifier: avro.Identifier, schema: Schema) -> None:
+    def add_schema(self, identifier: avro.Identifier, schema: Schema) -> None:
         """Adds the schema with the id `identifier`, which was found in a registry server or on the bus.
 
         Raises SchemaConflictError if the schema is invalid, or the id already has another schema.
@@ -119,28 +119,28 @@ class TypeRegistry:
 
     def schema(self, identifier: avro.Identifier) -> Schema | None:
         """The schema for `identifier`; None if this process does not know it."""
-        source = self._source(identifier)
+        source = self._resolve_id(identifier)
         return None if source is None else self._schemas[source]
 
-    def use_frame(self, cls: type[Event], frame: avro.SchemaIdPrefix) -> None:
-        """Sets the schema id that is written with events of `cls`. `frame` holds the id that a schema registry gave."""
-        self._frames[cls] = frame
+    def set_schema_prefix(self, cls: type[Event], schema_prefix: avro.SchemaIdPrefix) -> None:
+        """Sets the schema id that is written with events of `cls`. `schema_prefix` holds the id that a schema registry gave."""
+        self._schema_prefixes[cls] = schema_prefix
 
-    def frame_of(self, cls: type[Event]) -> avro.SchemaIdPrefix | None:
+    def get_schema_prefix(self, cls: type[Event]) -> avro.SchemaIdPrefix | None:
         """Returns the schema id, assigned by a schema registry, that is written with events of the class `cls`.
 
-        Returns None if no id was set with the method `use_frame`. Avro events then carry the schema's fingerprint.
+        Returns None if no id was set with the method `set_schema_prefix`. Avro events then carry the schema's fingerprint.
         """
-        return self._frames.get(cls)
+        return self._schema_prefixes.get(cls)
 
-    def class_of(self, event_type: str) -> type[Event] | None:
+    def get_class(self, event_type: str) -> type[Event] | None:
         """The class for `event_type`; None if it is unknown."""
         return self._classes.get(event_type)
 
     def decode(self, value: bytes | None, headers: Iterable[cloudevents.Header]) -> Event:
         """Decodes the event in a record. Raises DecodeError for an unknown type or schema, or invalid data."""
         headers = tuple(headers)
-        event_type = cloudevents.attributes_of(headers, value=value).type
+        event_type = cloudevents.parse_attributes(headers, value=value).type
         cls = self._classes.get(event_type)
         if cls is None:
             raise DecodeError(
@@ -158,41 +158,41 @@ class TypeRegistry:
         if value is None:
             raise DecodeError(f"{cls.__event__.type}: the record has no value (a tombstone); expected an event")
         if cls.__event__.format != "avro" or value[:1] > b"\x01":  # Avro starts with 0 or 1, if its id is in the value
-            text = _json_of(cls, value, headers)
+            text = _extract_json(cls, value, headers)
             if text is not None:
-                return json_format.codec(cls).decode_own(text)
-            if cls.__event__.format == "protobuf" and not cloudevents.content_type_of(headers).endswith(b"avro"):
+                return json_format.codec(cls).decode_current(text)
+            if cls.__event__.format == "protobuf" and not cloudevents.get_content_type(headers).endswith(b"avro"):
                 return protobuf_format.codec(cls).decode(value, headers)
         codec = avro.codec(cls)
         # The hot path ignores headers. The probability that a value with a GUID header starts with this prefix is 1 in
         # 2^40.
         if value.startswith(codec.prefix):
-            return codec.decode_own(value)
-        identifier, start = avro.read(value, headers)
-        known = self._writers.get((cls, identifier), _UNKNOWN)
-        if known is _UNKNOWN:
-            known = self._writers[cls, identifier] = codec.resolved(self._writer(cls, identifier))
-        return codec.decode(value, known, start)
+            return codec.decode_current(value)
+        identifier, start = avro.read_schema_id(value, headers)
+        foreign = self._writers.get((cls, identifier), _UNKNOWN)
+        if foreign is _UNKNOWN:
+            foreign = self._writers[cls, identifier] = codec.resolve_schemas(self._load_writer_schema(cls, identifier))
+        return codec.decode(value, foreign, start)
 
-    def data_of(self, value: bytes, headers: Iterable[cloudevents.Header], topic: str = "") -> Any:
+    def decode_any(self, value: bytes, headers: Iterable[cloudevents.Header], topic: str = "") -> Any:
         """Decodes a record of any type. Returns an event if its class is known, otherwise Avro or JSON data, or text.
 
         `topic` is used to find the class of a Protobuf record that does not name its type. Raises DecodeError for other
         bytes, and UnknownSchemaError if this process does not know the schema.
         """
         headers = tuple(headers)
-        event_type = cloudevents.attributes_of(headers, value=value).type
+        event_type = cloudevents.parse_attributes(headers, value=value).type
         cls = self._classes.get(event_type)
         if cls is None and not event_type:
-            there = [each for each in self._classes.values() if each.__event__.topic == topic]
-            cls = protobuf_format.class_of(there, value, headers)
+            topic_classes = [candidate for candidate in self._classes.values() if candidate.__event__.topic == topic]
+            cls = protobuf_format.find_class(topic_classes, value, headers)
         if cls is not None:
             return self.decode_as(cls, value, headers)
-        if (event := cloudevents.structured_of(value, headers)) is not None:
+        if (event := cloudevents.parse_structured(value, headers)) is not None:
             return json_format.parse(bytes(event.data)) if event.data else None
         if value[:1] in (b"\0", b"\1") or any(name == avro.HEADER for name, _ in headers):
-            identifier, start = avro.read(value, headers)
-            source = self._source(identifier)
+            identifier, start = avro.read_schema_id(value, headers)
+            source = self._resolve_id(identifier)
             if source is None:
                 raise UnknownSchemaError(f"unknown schema id {identifier}", identifier)
             import fastavro
@@ -209,10 +209,10 @@ class TypeRegistry:
                 raise DecodeError("neither Avro, JSON nor text") from None
             return text
 
-    def schema_in(self, value: bytes, headers: Iterable[cloudevents.Header]) -> Schema | None:
+    def get_record_schema(self, value: bytes, headers: Iterable[cloudevents.Header]) -> Schema | None:
         """Returns the schema that a record names by its id. Returns None if there is no id or the schema is unknown."""
         try:
-            return self.schema(avro.read(value, headers).identifier)
+            return self.schema(avro.read_schema_id(value, headers).identifier)
         except DecodeError:
             return None
 
@@ -221,36 +221,36 @@ class TypeRegistry:
 
         Raises DecodeError if it is not Avro, and UnknownSchemaError if this process does not know its schema.
         """
-        identifier, _ = avro.read(value, headers)
+        identifier, _ = avro.read_schema_id(value, headers)
         schema = self.schema(identifier)
         if schema is None:
             raise UnknownSchemaError(f"unknown schema id {identifier}", identifier)
         return str(schema.get("name", "")).rpartition(".")[2]
 
-    def _writer(self, cls: type[Event], identifier: avro.Identifier) -> Any:
+    def _load_writer_schema(self, cls: type[Event], identifier: avro.Identifier) -> Any:
         """Returns the parsed Avro schema with the id `identifier`, which a producer used to write a record.
 
         Returns None if that is the current schema of the event class `cls`. Raises UnknownSchemaError.
         """
-        source, unreadable = self._source(identifier), ""
+        source, unreadable = self._resolve_id(identifier), ""
         if source is None:
             unreadable = self._add_frozen(cls)
-            source = self._source(identifier)
+            source = self._resolve_id(identifier)
         if source is None:
             raise UnknownSchemaError(
                 f"{cls.__event__.type}: unknown schema id {identifier}. If a producer registered it, "
                 "configure its schema registry (SIXFOLD_REGISTRY_URL). Otherwise copy the writer's frozen "
-                f".avsc file to a folder schemas beside the code of {cls.__name__} (`sixfold schema freeze` "
+                f".avsc file to a directory schemas beside the code of {cls.__name__} (`sixfold schema freeze` "
                 f"writes it){unreadable}",
                 identifier,
             )
-        if canonical.text(self._schemas[source]) == canonical.text(avro.codec(cls).schema):
+        if canonical.to_text(self._schemas[source]) == canonical.to_text(avro.codec(cls).schema):
             return None
         import fastavro
 
         return fastavro.parse_schema(self._schemas[source])
 
-    def _source(self, identifier: avro.Identifier) -> avro.Identifier | None:
+    def _resolve_id(self, identifier: avro.Identifier) -> avro.Identifier | None:
         """Returns the id under which this registry stores the schema `identifier`; None if the schema is unknown.
 
         The result differs from `identifier` if the caller passes the GUID of a schema that was added under another id.
@@ -265,7 +265,9 @@ class TypeRegistry:
         Returns a text with the errors of unreadable files; empty if there are none.
         """
         unreadable = ""
-        paths = {path for folder in frozen_folders(cls) for path in (folder / cls.__event__.type).glob("v*.avsc")}
+        paths = {
+            path for directory in frozen_directories(cls) for path in (directory / cls.__event__.type).glob("v*.avsc")
+        }
         for path in sorted(paths - self._frozen):
             try:
                 schema = json.loads(path.read_text())
@@ -278,16 +280,18 @@ class TypeRegistry:
     def _by_guid(self) -> dict[uuid.UUID, avro.Identifier]:
         """Returns the ids of all known schemas by GUID. The map is built when the first record with a GUID arrives."""
         if self._guids is None:
-            self._guids = {canonical.guid(canonical.text(schema)): each for each, schema in self._schemas.items()}
+            self._guids = {
+                canonical.guid(canonical.to_text(schema)): identifier for identifier, schema in self._schemas.items()
+            }
         return self._guids
 
 
-def _json_of(cls: type[Event], value: bytes, headers: Iterable[cloudevents.Header]) -> bytes | msgspec.Raw | None:
+def _extract_json(cls: type[Event], value: bytes, headers: Iterable[cloudevents.Header]) -> bytes | msgspec.Raw | None:
     """Returns the JSON object with the event's fields from a record value; None if the value is Avro or Protobuf."""
     headers = tuple(headers)
-    if (event := cloudevents.structured_of(value, headers)) is not None:
+    if (event := cloudevents.parse_structured(value, headers)) is not None:
         return event.data
-    content_type = cloudevents.content_type_of(headers)
+    content_type = cloudevents.get_content_type(headers)
     if content_type.endswith(b"json"):
         return value[avro.schema_id_bytes(value) :]
     if content_type.endswith(b"avro"):
@@ -300,17 +304,17 @@ def _json_of(cls: type[Event], value: bytes, headers: Iterable[cloudevents.Heade
     return value if value[:1] == b"{" and all(name != avro.HEADER for name, _ in headers) else None
 
 
-def frozen_folders(cls: type[Event]) -> list[Path]:
-    """Returns the folders in which `sixfold schema freeze` may have stored schema files of `cls`.
+def frozen_directories(cls: type[Event]) -> list[Path]:
+    """Returns the directories in which `sixfold schema freeze` may have stored schema files of `cls`.
 
-    These are the folders named `schemas` beside its module and beside each enclosing package.
+    These are the directories named `schemas` beside its module and beside each enclosing package.
     """
     module = sys.modules.get(cls.__module__)
     file = getattr(module, "__file__", None)
     if file is None:
         return []
     depth = cls.__module__.count(".") + 1 + hasattr(module, "__path__")
-    return [folder / "schemas" for folder in list(Path(file).absolute().parents)[:depth]]
+    return [directory / "schemas" for directory in list(Path(file).absolute().parents)[:depth]]
 
 
 _UNKNOWN = object()

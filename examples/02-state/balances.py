@@ -19,7 +19,7 @@ class BalanceChanged(Event, key="account"):
 
 @function(on=MoneyMoved, emits=[BalanceChanged], tables=["balances"])
 async def balance(move: MoneyMoved, ctx: Context) -> None:
-    """Keep each account's balance; refuse what would overdraw it."""
+    """Keep each account's balance; reject what would overdraw it."""
     balances = ctx.table("balances")
     cents = await balances.get(move.account, 0) + move.amount_cents
     if cents < 0:

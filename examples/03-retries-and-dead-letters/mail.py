@@ -29,7 +29,7 @@ class MailSent(Event, key="to"):
     concurrency=8,
 )
 async def send_mail(mail: MailRequested, ctx: Context) -> None:
-    """Put a mail into the outbox folder, once however often the event is delivered."""
+    """Put a mail into the outbox directory, once however often the event is delivered."""
     if "@" not in mail.to:
         raise PermanentError(f"{mail.to!r} is no address")
     outbox = Path(ctx.data_dir) / "outbox"

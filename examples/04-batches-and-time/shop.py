@@ -36,11 +36,11 @@ class PaymentMissing(Event, topic="shop.reminders", key="order_id"):
     order_id: str
 
 
-class PriceAsked(Event, topic="shop.questions", key="sku"):
+class PriceRequested(Event, topic="shop.requests", key="sku"):
     sku: str
 
 
-class PriceTold(Event, topic="shop.answers", key="sku"):
+class PriceQuoted(Event, topic="shop.replies", key="sku"):
     sku: str
     amount_cents: int
 
@@ -80,18 +80,18 @@ async def remind(event: OrderStored | OrderPaid, ctx: Context) -> None:
         ctx.unschedule(event.order_id)
 
 
-@function(every="0 3 * * *", emits=[PriceAsked])
+@function(every="0 3 * * *", emits=[PriceRequested])
 async def nightly(tick: ScheduleFired, ctx: Context) -> None:
     """Ask for a price every night, at three."""
-    ctx.emit(PriceAsked(sku="milk"))
+    ctx.emit(PriceRequested(sku="milk"))
 
 
-@function(on=PriceAsked, replies=PriceTold)
-async def price(question: PriceAsked, ctx: Context) -> PriceTold:
-    """Tell whoever asks."""
-    if question.sku != "milk":
-        raise PermanentError(f"nobody sells {question.sku}")
-    return PriceTold(sku=question.sku, amount_cents=119)
+@function(on=PriceRequested, replies=PriceQuoted)
+async def price(request: PriceRequested, ctx: Context) -> PriceQuoted:
+    """Reply with the price of a product."""
+    if request.sku != "milk":
+        raise PermanentError(f"nobody sells {request.sku}")
+    return PriceQuoted(sku=request.sku, amount_cents=119)
 
 
 app = App("shop", functions=(store, takings, remind, nightly, price))

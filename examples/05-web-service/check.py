@@ -11,9 +11,9 @@ import urllib.request
 import server
 
 
-class Answers(unittest.TestCase):
+class ServiceTest(unittest.TestCase):
     def setUp(self) -> None:
-        self.service = server.make()
+        self.service = server.create_server()
         self.addCleanup(self.service.server_close)
         thread = threading.Thread(target=self.service.serve_forever, kwargs={"poll_interval": 0.02})
         thread.start()
@@ -21,10 +21,10 @@ class Answers(unittest.TestCase):
         self.addCleanup(self.service.shutdown)
         self.url = f"http://127.0.0.1:{self.service.server_address[1]}"
 
-    def test_it_says_its_revision(self) -> None:
+    def test_it_reports_its_revision(self) -> None:
         for path in ("/", "/version"):
-            with urllib.request.urlopen(self.url + path, timeout=10) as answer:
-                self.assertEqual(json.load(answer)["revision"], server.revision())
+            with urllib.request.urlopen(self.url + path, timeout=10) as response:
+                self.assertEqual(json.load(response)["revision"], server.revision())
 
     def test_it_knows_no_other_path(self) -> None:
         with self.assertRaises(urllib.error.HTTPError) as caught:

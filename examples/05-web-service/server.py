@@ -43,7 +43,7 @@ class Handler(BaseHTTPRequestHandler):
         if self.path not in ("/", "/version", "/health"):
             self.send_error(404, "try / or /version")
             return
-        body = json.dumps(self.server.answer).encode() + b"\n"  # type: ignore[attr-defined]
+        body = json.dumps(self.server.response_body).encode() + b"\n"  # type: ignore[attr-defined]
         self.send_response(200)
         self.send_header("Content-Type", "application/json")
         self.send_header("Content-Length", str(len(body)))
@@ -63,10 +63,10 @@ class Server(socketserver.ThreadingTCPServer):
     request_queue_size = 128
 
 
-def make(address: str = "") -> Server:
+def create_server(address: str = "") -> Server:
     """Returns a server that is bound and ready to serve."""
     server = Server((address, PORT) if address else ("127.0.0.1", 0), Handler)
-    server.answer = {  # type: ignore[attr-defined]
+    server.response_body = {  # type: ignore[attr-defined]
         "message": MESSAGE,
         "revision": revision(),
         "instance": os.environ.get("INSTANCE_ID", ""),
@@ -78,16 +78,16 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--state", type=Path, required=True, help="file that tells our process id and URL")
     state = parser.parse_args().state
-    server = make(os.environ.get("INSTANCE_ADDRESS", ""))
+    server = create_server(os.environ.get("INSTANCE_ADDRESS", ""))
 
     def stop(_number: int, _frame: FrameType | None) -> None:
         threading.Thread(target=server.shutdown).start()
 
     signal.signal(signal.SIGTERM, stop)
-    whole = state.with_name(f".{state.name}.new")
+    temporary = state.with_name(f".{state.name}.new")
     host, port = server.socket.getsockname()
-    whole.write_text(json.dumps({"pid": os.getpid(), "url": f"http://{host}:{port}"}) + "\n")
-    whole.replace(state)
+    temporary.write_text(json.dumps({"pid": os.getpid(), "url": f"http://{host}:{port}"}) + "\n")
+    temporary.replace(state)
     server.serve_forever(poll_interval=0.1)
     server.server_close()
 

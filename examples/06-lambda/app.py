@@ -5,7 +5,7 @@ import json
 
 
 def handler(event, context):
-    """Check orders; those that make no sense are named in the answer, and come again."""
+    """Check orders; those that make no sense are named in the response, and come again."""
     failures = []
     for partition, records in event["records"].items():
         for record in records:

@@ -27,11 +27,11 @@ session = boto3.Session()
 codepipeline = session.client("codepipeline")
 
 
-def type_of(category: str, provider: str) -> dict[str, str]:
+def action_type(category: str, provider: str) -> dict[str, str]:
     return {"category": category, "owner": "Custom", "provider": provider, "version": "1"}
 
 
-JENKINS, TEAMCITY = type_of("Build", "Jenkins"), type_of("Test", "TeamCity")
+JENKINS, TEAMCITY = action_type("Build", "Jenkins"), action_type("Test", "TeamCity")
 
 
 def setup() -> None:
@@ -74,15 +74,15 @@ class Job:
             aws_session_token=keys["sessionToken"],
         )
 
-    def _place(self, artifacts: str) -> dict[str, str]:
+    def _locate(self, artifacts: str) -> dict[str, str]:
         location = self.data[artifacts][0]["location"]["s3Location"]
         return {"Bucket": location["bucketName"], "Key": location["objectKey"]}
 
     def download(self) -> zipfile.ZipFile:
-        return zipfile.ZipFile(io.BytesIO(self._s3.get_object(**self._place("inputArtifacts"))["Body"].read()))
+        return zipfile.ZipFile(io.BytesIO(self._s3.get_object(**self._locate("inputArtifacts"))["Body"].read()))
 
     def upload(self, archive: bytes) -> None:
-        self._s3.put_object(**self._place("outputArtifacts"), Body=archive)
+        self._s3.put_object(**self._locate("outputArtifacts"), Body=archive)
 
 
 def work(kind: dict[str, str], run: Callable[[Job], dict[str, Any]]) -> None:
@@ -132,8 +132,8 @@ class Travis(BaseHTTPRequestHandler):
     """Checks each commit that `notify.py` tells it about."""
 
     def do_POST(self) -> None:
-        given, wanted = self.headers.get("Authorization", ""), f"token {os.environ['TRAVIS_TOKEN']}"
-        if not hmac.compare_digest(given.encode(), wanted.encode()):
+        received, expected = self.headers.get("Authorization", ""), f"token {os.environ['TRAVIS_TOKEN']}"
+        if not hmac.compare_digest(received.encode(), expected.encode()):
             self.send_error(403)
             return
         request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))["request"]
@@ -145,12 +145,18 @@ class Travis(BaseHTTPRequestHandler):
 def check(branch: str, commit: str) -> None:
     """Posts the commit's status, and starts the pipeline if the commit is good."""
     post_status(commit, "pending", "checking")
-    folder = session.client("codecommit").get_folder(repositoryName=REPOSITORY, commitSpecifier=commit, folderPath="/")
-    if "index.html" not in [each["relativePath"] for each in folder["files"]]:
+    directory = session.client("codecommit").get_folder(
+        repositoryName=REPOSITORY, commitSpecifier=commit, folderPath="/"
+    )
+    if "index.html" not in [file["relativePath"] for file in directory["files"]]:
         post_status(commit, "failure", "index.html is missing")
         return
     post_status(commit, "success", "index.html is there")
-    [url] = [each["url"] for each in codepipeline.list_webhooks()["webhooks"] if each["definition"]["name"] == WEBHOOK]
+    [url] = [
+        webhook["url"]
+        for webhook in codepipeline.list_webhooks()["webhooks"]
+        if webhook["definition"]["name"] == WEBHOOK
+    ]
     body = json.dumps({"ref": f"refs/heads/{branch}", "after": commit}).encode()
     signature = hmac.new(os.environ["WEBHOOK_SECRET"].encode(), body, "sha256").hexdigest()
     post(url, body, {"X-Hub-Signature-256": f"sha256={signature}"})

@@ -13,10 +13,10 @@ async def notify(push: GitPushed, ctx: Context) -> None:
     if push.new == NO_COMMIT:
         return
     async with httpx.AsyncClient(base_url=os.environ["TRAVIS_URL"], timeout=50) as travis:
-        answer = await travis.post(
+        response = await travis.post(
             f"/repo/{push.repository}/requests",
             headers={"Authorization": f"token {os.environ['TRAVIS_TOKEN']}", "Travis-API-Version": "3"},
             json={"request": {"branch": push.ref.removeprefix("refs/heads/"), "sha": push.new}},
         )
-    answer.raise_for_status()
-    ctx.log.info("Travis was told", commit=push.new)
+    response.raise_for_status()
+    ctx.log.info("Travis was notified", commit=push.new)

@@ -106,13 +106,13 @@ async def _has_dependent_events(directory: Path, bus_url: str) -> bool:
 @contextlib.asynccontextmanager
 async def _locked(directory: Path) -> AsyncIterator[None]:
     """Holds every lock in `directory`, so that no process runs or starts there. Raises DirectoryError."""
-    supervisor_lock = directory / control.FOLDER / f"{supervisor.NAME}.lock"
-    other_locks = {*(directory / control.FOLDER).glob("*.lock"), directory / "bus" / "lock"} - {supervisor_lock}
+    supervisor_lock = directory / control.DIRECTORY / f"{supervisor.NAME}.lock"
+    other_locks = {*(directory / control.DIRECTORY).glob("*.lock"), directory / "bus" / "lock"} - {supervisor_lock}
     async with contextlib.AsyncExitStack() as stack:
 
         async def acquire(path: Path, timeout_s: float) -> None:
             if await asyncio.to_thread(path.exists):
-                await stack.enter_async_context(FileLock(path).held(system.CLOCK, timeout_s=timeout_s))
+                await stack.enter_async_context(FileLock(path).hold(system.CLOCK, timeout_s=timeout_s))
 
         try:
             await acquire(supervisor_lock, 0.0)

@@ -34,13 +34,13 @@ def _bubblewrap() -> debian.Programs:
 def _haproxy() -> debian.Programs:
     from sixfold_functions.deploy.traffic import service
 
-    return service.programs()
+    return service.find_programs()
 
 
 def _mariadb() -> debian.Programs:
     from sixfold_functions.mysql import engine
 
-    return engine.programs()
+    return engine.find_programs()
 
 
 FINDERS: dict[str, Callable[[], debian.Programs]] = {"bwrap": _bubblewrap, "haproxy": _haproxy, "mariadb": _mariadb}

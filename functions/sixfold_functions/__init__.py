@@ -1,1 +1,1 @@
-"""The services of Sixfold, called capabilities. Each has its own folder, and they communicate through events."""
+"""The services of Sixfold, called capabilities. Each has its own directory, and they communicate through events."""

@@ -71,50 +71,52 @@ class Store(Generic[D]):
         # One partition, so that all readers see the changes in the same order.
         self.topic = TopicSpec(name=event.__event__.topic, partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None)
 
-    async def _open(self, process: Process) -> _Open[D]:
+    async def _open(self, process: Process) -> _OpenCatalog[D]:
         bus, name = process.require_bus(), self.topic.name
         if name not in await bus.topics():
             await bus.create_topics([self.topic])
         documents = self._documents()
-        return _Open(documents, process.follower(name, documents.apply), FileLock(process.data_dir / f"{name}.lock"))
+        return _OpenCatalog(
+            documents, process.topic_view(name, documents.apply), FileLock(process.data_dir / f"{name}.lock")
+        )
 
     async def read(self, process: Process, *, age_s_max: float = 0.0) -> D:
         """Returns the catalog's documents. The data is at most `age_s_max` seconds old. Raises BusError."""
-        opened = await process.resources.get(self._open)
-        await opened.view.catch_up(age_s_max=age_s_max)
-        return opened.documents
+        catalog = await process.resources.get(self._open)
+        await catalog.view.catch_up(age_s_max=age_s_max)
+        return catalog.documents
 
     @contextlib.asynccontextmanager
-    async def changing(self, process: Process) -> AsyncIterator[D]:
+    async def lock(self, process: Process) -> AsyncIterator[D]:
         """Locks the catalog during the `async with` block, and yields its current documents.
 
         Use it to read and then change documents without overwriting another change. The lock is shared by all processes
-        with the same data folder. Do not nest these blocks.
+        with the same data directory. Do not nest these blocks.
         """
-        async with (await process.resources.get(self._open)).lock.held(process.clock):
+        async with (await process.resources.get(self._open)).lock.hold(process.clock):
             yield await self.read(process)
 
     async def write(self, process: Process, *changes: Change) -> None:
         """Publishes `changes`, and waits until they are durable and visible to `read`. Raises BusError."""
         if not changes:
             return
-        known = await self.read(process)
-        events = [self.event_of((kind, key, new), known.all(kind).get(key)) for kind, key, new in changes]
+        documents = await self.read(process)
+        events = [self.to_event((kind, key, new), documents.all(kind).get(key)) for kind, key, new in changes]
         source = "/" + self.topic.name.replace(".", "/")
         await Publisher(process.require_bus(), source=source, clock=process.clock).publish(*events)
         await self.read(process)
 
-    def event_of(self, change: Change, previous: Document | None = None) -> Event:
+    def to_event(self, change: Change, previous: Document | None = None) -> Event:
         """Returns the event that stores `change`, without publishing it.
 
         `previous` is the document before the change.
         """
         kind, key, document = change
-        fields = {"entry": f"{kind}/{key}", "document": _encoded(document), "previous": _encoded(previous)}
+        fields = {"entry": f"{kind}/{key}", "document": _encode(document), "previous": _encode(previous)}
         return self._event(**fields)
 
 
-class _Open(Generic[D]):
+class _OpenCatalog(Generic[D]):
     """One process's copy of a catalog: the documents, the topic reader that keeps them current, and the lock."""
 
     def __init__(self, documents: D, view: TopicView, lock: FileLock) -> None:
@@ -126,5 +128,5 @@ class _Open(Generic[D]):
         await self.view.close()
 
 
-def _encoded(document: Document | None) -> str:
+def _encode(document: Document | None) -> str:
     return "" if document is None else json.dumps(document, separators=(",", ":"))

@@ -66,22 +66,22 @@ class Programs:
         self.environment = {"PATH": os.pathsep.join([*binaries, os.environ.get("PATH", os.defpath), "/usr/sbin"])}
         if root:
             libraries = sorted(
-                str(path) for where in ("usr/lib", "lib") for path in (root / where).glob("*-linux-gnu*")
+                str(path) for directory in ("usr/lib", "lib") for path in (root / directory).glob("*-linux-gnu*")
             )
             self.environment["LD_LIBRARY_PATH"] = os.pathsep.join(libraries)
 
     def path(self, name: str) -> str:
         """Returns the path of the program `name`. Raises PackageError."""
-        found = shutil.which(name, path=self.environment["PATH"])
-        if found is None:
+        path = shutil.which(name, path=self.environment["PATH"])
+        if path is None:
             raise PackageError(f"expected a program {name} in Debian's packages, found none")
-        return found
+        return path
 
     def version(self, name: str) -> str:
         """Returns the version number that a program prints for `--version`."""
-        said = _run([self.path(name), "--version"], self.environment)
-        found = _VERSION.search(said.removeprefix(self.path(name)))
-        return found.group() if found else said.splitlines()[0]
+        output = _run([self.path(name), "--version"], self.environment)
+        match = _VERSION.search(output.removeprefix(self.path(name)))
+        return match.group() if match else output.splitlines()[0]
 
 
 def cache_directory() -> Path:
@@ -210,7 +210,7 @@ class _Apt:
         return packages
 
     def download(self, names: Sequence[str], directory: Path) -> None:
-        _run(["apt-get", "download", *self._options, *names], folder=directory)
+        _run(["apt-get", "download", *self._options, *names], directory=directory)
 
 
 def _fill(home: Path, names: Sequence[str], apt: _Apt, wait: Wait) -> None:
@@ -264,11 +264,11 @@ def _size_bytes(directory: Path) -> int:
         return 0
 
 
-def _run(command: list[str], environment: dict[str, str] | None = None, folder: Path | None = None) -> str:
+def _run(command: list[str], environment: dict[str, str] | None = None, directory: Path | None = None) -> str:
     try:
-        done = subprocess.run(
+        completed = subprocess.run(
             command,
-            cwd=folder,
+            cwd=directory,
             env={**os.environ, "LC_ALL": "C", **(environment or {})},
             capture_output=True,
             text=True,
@@ -277,8 +277,8 @@ def _run(command: list[str], environment: dict[str, str] | None = None, folder: 
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise PackageError(f"`{command[0]}` could not be run: {error}") from error
-    if done.returncode:
-        lines = (done.stderr.strip() or done.stdout.strip()).split("\n")
+    if completed.returncode:
+        lines = (completed.stderr.strip() or completed.stdout.strip()).split("\n")
         cause = next((line for line in lines if line.startswith("E: ")), lines[-1])  # apt's later errors are summaries
         raise PackageError(f"expected `{' '.join(command[:2])}` to succeed, found: {cause}")
-    return done.stdout
+    return completed.stdout

@@ -1,6 +1,6 @@
 """Runs commands that others wrote (builds, deployment hooks) in a sandbox of bubblewrap (`bwrap`).
 
-In the sandbox, a command can access the folders that the caller names, and read the machine's tools. It cannot access
+In the sandbox, a command can access the directories that the caller names, and read the machine's tools. It cannot access
 other files of this user, or Unix sockets in the file system. It uses the machine's network, unless the caller
 cuts it off.
 
@@ -24,13 +24,13 @@ from pathlib import Path
 from sixfold import platform
 
 TOOLS_VARIABLE = "SIXFOLD_SANDBOX_TOOLS"
-"""Files and folders that builds and deployment scripts may read besides the machine's tools, separated by `:`."""
+"""Files and directories that builds and deployment scripts may read besides the machine's tools, separated by `:`."""
 _TOOLS = ("/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32", "/opt", "/nix", "/gnu")
 _FILE_VARIABLES = ("SSL_CERT_FILE", "SSL_CERT_DIR")
 """Environment variables of a build that name files. The sandbox includes these files."""
 _SIXFOLD = ("sixfold", "sixfold_events", "sixfold_functions")
-"""Packages that are outside Python's folder if Sixfold was installed from a clone."""
-_PROBE_S = 10.0
+"""Packages that are outside Python's directory if Sixfold was installed from a clone."""
+_PROBE_TIMEOUT_S = 10.0
 _NOT_FOUND = 127
 """Exit code of a shell that cannot find a program."""
 
@@ -41,30 +41,30 @@ def wrapper(
     *,
     readable: Iterable[Path] = (),
     writable: Iterable[Path] = (),
-    outlived: bool = False,
-    further: Iterable[str] = (),
+    survives_parent: bool = False,
+    extra_options: Iterable[str] = (),
 ) -> tuple[str, ...]:
     """Returns the bubblewrap (`bwrap`) arguments to put before a command, so that the command runs in a sandbox.
 
     The result is empty if bubblewrap does not work on this machine. Inside `data_dir`, the command can access only the
     paths `readable`, `writable` and `temporary`. `temporary` is also its /tmp. No path may contain a symbolic link.
 
-    The command sees no other processes, and its child processes end with it. If `outlived` is true, it sees the
-    processes of the machine, and its children may keep running after it ends. `further` has more options for `bwrap`.
+    The command sees no other processes, and its child processes end with it. If `survives_parent` is true, it sees the
+    processes of the machine, and its children may keep running after it ends. `extra_options` has more options for `bwrap`.
     """
     # Never mount a path that a command can replace: with a symbolic link there, a later command could escape.
-    if missing():
+    if unavailable_reason():
         return ()
     return (
-        *_namespaces(outlived=outlived),
+        *_namespaces(survives_parent=survives_parent),
         *("--bind", str(temporary), "/tmp"),  # noqa: S108 (the sandbox's own)
         *("--bind", str(temporary), "/var/tmp"),  # noqa: S108
         *_read_only(_tools()),
-        *_hidden("/etc"),
+        *_hide_private_files("/etc"),
         *("--tmpfs", str(data_dir)),
         *(part for path in readable for part in ("--ro-bind", str(path), str(path))),
         *(part for path in (temporary, *writable) for part in ("--bind", str(path), str(path))),
-        *further,
+        *extra_options,
         *("--remount-ro", str(data_dir)),
         *("--remount-ro", "/"),
         "--",
@@ -72,21 +72,21 @@ def wrapper(
 
 
 def search_path() -> str:
-    """Returns the `PATH` for builds and deployment scripts: this process's `PATH` plus the Python interpreter's folder.
+    """Returns the `PATH` for builds and deployment scripts: this process's `PATH` plus the Python interpreter's directory.
 
-    With that folder, scripts find the command `sixfold` even if the virtual environment is not activated.
+    With that directory, scripts find the command `sixfold` even if the virtual environment is not activated.
     """
     return os.pathsep.join((os.environ.get("PATH", os.defpath), os.path.dirname(sys.executable)))
 
 
 @functools.cache
-def missing() -> str:
+def unavailable_reason() -> str:
     """Returns why sandboxes do not work on this machine, and how to fix that; empty if they work."""
     if shutil.which("bwrap") is None:
         return "there is no bubblewrap; install it (Debian: `apt install bubblewrap`) and start Sixfold again"
     command = (*_namespaces(), *_read_only(_tools()), "--", "/bin/sh", "-c", ":")
     try:
-        subprocess.run(command, check=True, capture_output=True, timeout=_PROBE_S, stdin=subprocess.DEVNULL)
+        subprocess.run(command, check=True, capture_output=True, timeout=_PROBE_TIMEOUT_S, stdin=subprocess.DEVNULL)
     except subprocess.CalledProcessError as error:
         reason = error.stderr.decode(errors="replace").strip()
         return f"bubblewrap cannot work here ({reason}); allow user namespaces on this machine or in this container"
@@ -95,9 +95,9 @@ def missing() -> str:
     return ""
 
 
-def unprotected() -> str:
+def security_warning() -> str:
     """Returns the warning that `sixfold up` prints if deployment hooks have no sandbox. Empty if they have one."""
-    reason = missing()
+    reason = unavailable_reason()
     return reason and f"deployment hooks have no sandbox on this machine and can read all that this user can: {reason}"
 
 
@@ -110,13 +110,13 @@ def describe_exit(code: int, *, sandboxed: bool) -> str:
     if code < 0:
         return f"signal {-code}"
     if sandboxed and code == _NOT_FOUND:
-        return f"exit code {code}: a program is not in the sandbox; name its folder in {TOOLS_VARIABLE}"
+        return f"exit code {code}: a program is not in the sandbox; name its directory in {TOOLS_VARIABLE}"
     if sandboxed and code - 128 in signal.valid_signals():
         return f"exit code {code} (signal {code - 128})"
     return f"exit code {code}"
 
 
-def ask_to_end(group: int) -> None:
+def terminate(group: int) -> None:
     """Sends SIGTERM to the sandboxed processes in the process group `group`.
 
     The group's leader, bubblewrap, gets the signal only if the sandboxed command has not started yet. Otherwise
@@ -124,7 +124,7 @@ def ask_to_end(group: int) -> None:
     """
     members = [pid for pid in platform.process_ids() if _is_in(group, pid)]
     with contextlib.suppress(ProcessLookupError):
-        if not members:  # the command has not begun
+        if not members:  # the command has not started
             os.killpg(group, signal.SIGTERM)
     for pid in members:
         with contextlib.suppress(ProcessLookupError):
@@ -138,50 +138,52 @@ def _is_in(group: int, pid: int) -> bool:
     return False
 
 
-def _namespaces(*, outlived: bool = False) -> tuple[str, ...]:
+def _namespaces(*, survives_parent: bool = False) -> tuple[str, ...]:
     # The machine's /proc is mounted read-only, because root could change kernel settings through it.
     processes = (
-        ("--ro-bind", "/proc", "/proc") if outlived else ("--unshare-pid", "--die-with-parent", "--proc", "/proc")
+        ("--ro-bind", "/proc", "/proc")
+        if survives_parent
+        else ("--unshare-pid", "--die-with-parent", "--proc", "/proc")
     )
-    program = shutil.which("bwrap") or "bwrap"  # given a name only, uvloop starts a process for each folder in PATH
+    program = shutil.which("bwrap") or "bwrap"  # given a name only, uvloop starts a process for each directory in PATH
     return (program, "--unshare-user", "--unshare-ipc", "--cap-drop", "ALL", *processes, "--dev", "/dev")
 
 
 def _tools() -> list[Path]:
-    """Returns the paths that a sandbox may read: system folders, Python, and the folders in `PATH`."""
-    named = [os.environ[name] for name in _FILE_VARIABLES if os.environ.get(name)]
-    # Version managers (pyenv, asdf, mise) keep the programs beside a folder `shims`, which is what PATH names.
+    """Returns the paths that a sandbox may read: system directories, Python, and the directories in `PATH`."""
+    certificate_paths = [os.environ[name] for name in _FILE_VARIABLES if os.environ.get(name)]
+    # Version managers (pyenv, asdf, mise) keep the programs beside a directory `shims`, which is what PATH names.
     searched = [
-        os.path.dirname(folder) if os.path.basename(folder) == "shims" else folder
-        for folder in search_path().split(os.pathsep)
+        os.path.dirname(directory) if os.path.basename(directory) == "shims" else directory
+        for directory in search_path().split(os.pathsep)
     ]
-    further = os.environ.get(TOOLS_VARIABLE, "").split(os.pathsep)
+    extra_tools = os.environ.get(TOOLS_VARIABLE, "").split(os.pathsep)
     # /etc/resolv.conf is a link to /run where systemd resolves names.
-    everything = [*_TOOLS, "/etc", os.path.realpath("/etc/resolv.conf"), sys.prefix, sys.base_prefix]
+    system_paths = [*_TOOLS, "/etc", os.path.realpath("/etc/resolv.conf"), sys.prefix, sys.base_prefix]
     specs = filter(None, map(importlib.util.find_spec, _SIXFOLD))
-    everything += [folder for spec in specs for folder in spec.submodule_search_locations or ()]
-    found: list[Path] = []
-    for path in map(Path, [*everything, *named, *further, *searched]):
+    system_paths += [directory for spec in specs for directory in spec.submodule_search_locations or ()]
+    paths: list[Path] = []
+    for path in map(Path, [*system_paths, *certificate_paths, *extra_tools, *searched]):
         # bubblewrap cannot mount a path that this user cannot read.
         reachable = path.is_absolute() and path != Path("/") and os.access(path, os.R_OK)
-        if reachable and not any(path.is_relative_to(each) for each in found):
-            found.append(path)
-    return found
+        if reachable and not any(path.is_relative_to(included) for included in paths):
+            paths.append(path)
+    return paths
 
 
 def _read_only(paths: Iterable[Path]) -> tuple[str, ...]:
     return tuple(part for path in paths for part in ("--ro-bind-try", str(path), str(path)))
 
 
-def _hidden(folder: str) -> list[str]:
-    """Returns the `bwrap` options that hide the files in `folder` that are not world-readable.
+def _hide_private_files(directory: str) -> list[str]:
+    """Returns the `bwrap` options that hide the files in `directory` that are not world-readable.
 
     The result is empty unless this process runs as root.
     """
     if os.geteuid() != 0:
         return []
     covers: list[str] = []
-    waiting = [folder]
+    waiting = [directory]
     while waiting:
         with os.scandir(waiting.pop()) as entries:
             for entry in entries:

@@ -52,17 +52,19 @@ class App:
         from sixfold.request_reply import Client
         from sixfold.schema_registry.resolver import open_schemas
 
-        classes = [cls for each in self.functions for cls in (*each.on, *each.emits, *each.replies)]
-        registry, folder = TypeRegistry([*classes, RequestFailed]), data_dir or Path(".sixfold")
-        async with open_bus(bus_url, data_dir=folder) as bus:
-            process = Process(name=f"client-of-{self.name}", data_dir=folder, registry=registry, bus=bus)
+        classes = [cls for function in self.functions for cls in (*function.on, *function.emits, *function.replies)]
+        registry, directory = TypeRegistry([*classes, RequestFailed]), data_dir or Path(".sixfold")
+        async with open_bus(bus_url, data_dir=directory) as bus:
+            process = Process(name=f"client-of-{self.name}", data_dir=directory, registry=registry, bus=bus)
             try:
-                sealer = (
-                    await process.resources.get(encryption.open_encryptor) if encryption.sealed_types(classes) else None
+                encryptor = (
+                    await process.resources.get(encryption.open_encryptor)
+                    if encryption.has_encrypted_fields(classes)
+                    else None
                 )
                 schemas = await process.resources.get(open_schemas)
                 source = f"/apps/{self.name}"
-                async with Client(bus, registry, source=source, sealer=sealer, schemas=schemas) as client:
+                async with Client(bus, registry, source=source, encryptor=encryptor, schemas=schemas) as client:
                     yield client
             finally:
                 await process.resources.close()

@@ -24,7 +24,7 @@ from sixfold.bus.base import TopicSpec
 from sixfold.files.system_file import DeclaredFunction
 from sixfold.function import AnyFunction, Function
 from sixfold_events import Event
-from sixfold_events.event import encrypted_of
+from sixfold_events.event import get_encrypted_fields
 from sixfold_events.type_registry import TypeRegistry
 
 GROUP = "sixfold.capabilities"
@@ -39,16 +39,16 @@ class Service:
     """A long-running process that is not a function, for example a storage node."""
 
     name: str
-    """For example `volume.storage`. `sixfold run volume.storage --copy a1` starts a process of it."""
+    """For example `volume.storage`. `sixfold run volume.storage --node a1` starts a process of it."""
     run: str
     """`module:attribute` of `async def run(process: sixfold.process.Process) -> None`. It must return after
     `process.stopping` was set."""
     module: str | None = None
-    """A module that the supervisor runs in the place of `run`, with `--data-dir` and the options. It is for a service
-    without a bus that needs less memory without an event loop. It must use the `Lifeline` itself."""
+    """A module that the supervisor runs instead of `run`, with `--data-dir` and the options. It is for a service
+    without a bus that needs less memory without an event loop. It must use the `SupervisorChannel` itself."""
     summary: str = ""
     options: tuple[str, ...] = ()
-    """Options that identify a process (`copy` for `--copy`). Their values are part of its name."""
+    """Options that identify a process (`node` for `--node`). Their values are part of its name."""
     settings: tuple[str, ...] = ()
     """Options that configure a process but do not identify it."""
     instances: tuple[Mapping[str, str], ...] = ({},)
@@ -58,7 +58,7 @@ class Service:
     Replaces `instances` if the processes to start change over time. Called at each `sixfold up`, and when `sixfold
     start` names a process that the supervisor does not know yet."""
     settings_file: str | None = None
-    """A path in the data folder. The supervisor starts the service only if this file exists."""
+    """A path in the data directory. The supervisor starts the service only if this file exists."""
     bus: bool = True
     """False for a process without access to the bus, for example a deployment agent."""
     outside_home: bool = False
@@ -73,7 +73,7 @@ class FormatError(errors.SixfoldError):
 class Format:
     """A format of stored data, with the versions of it that this release of Sixfold can read.
 
-    `sixfold up` refuses a data folder that contains any other version.
+    `sixfold up` rejects a data directory that contains any other version.
     """
 
     name: str
@@ -86,27 +86,27 @@ class Format:
     """`module:attribute` of `def versions(data_dir: Path) -> Iterable[tuple[str, int]]`, which yields places and the
     versions in them. It changes nothing, and raises FormatError for data of another version that has no number."""
     path: str = ""
-    """A path in the data folder. The probe is called only if it exists."""
+    """A path in the data directory. The probe is called only if it exists."""
     is_outside: bool = False
-    """Whether the probe reads outside the data folder. Then only `sixfold upgrade --check` calls it."""
+    """Whether the probe reads outside the data directory. Then only `sixfold upgrade --check` calls it."""
 
 
 @dataclass(frozen=True)
 class Problem:
-    """Something that a check of `sixfold doctor` has found, and how to mend it."""
+    """Something that a check of `sixfold doctor` has found, and how to fix it."""
 
-    found: str
+    description: str
     fix: str
     is_warning: bool = False
     """Whether the system works in spite of it."""
 
     @classmethod
-    def of(cls, error: object, *, is_warning: bool = False) -> Problem:
+    def from_error(cls, error: object, *, is_warning: bool = False) -> Problem:
         """Creates a problem from an error message. The last clause or sentence of the message is the suggested fix."""
         text = str(error)
         parts = re.fullmatch(r"(.+)[;.] (.+)", text, re.DOTALL) or re.fullmatch(r"(.+): (chmod .+)", text)
-        found, fix = parts.groups() if parts else (text, "correct this, and run `sixfold doctor` again")
-        return cls(found, fix, is_warning)
+        description, fix = parts.groups() if parts else (text, "correct this, and run `sixfold doctor` again")
+        return cls(description, fix, is_warning)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -118,7 +118,7 @@ class Capability:
     needs: tuple[str, ...] = ()
     """Names of the capabilities that must also run, because this one calls their clients."""
     extra: str | None = None
-    """The extra of Sixfold that installs its dependencies. Without that extra, `installed` leaves it out."""
+    """The extra of Sixfold that installs its dependencies. Without that extra, `load_catalog` leaves it out."""
     functions: tuple[str, ...] = ()
     """Modules that contain its `Function` objects."""
     events: tuple[str, ...] = ()
@@ -129,7 +129,7 @@ class Capability:
     """`module:attribute` of `def routes(gateway: sixfold.gateway.Gateway) -> Sequence[sixfold.gateway.Route]`."""
     commands: str | None = None
     """`module:attribute` of a typer.Typer, mounted as `sixfold <name> …`."""
-    verbs: Mapping[str, tuple[str, str]] = field(default_factory=dict)
+    command_groups: Mapping[str, tuple[str, str]] = field(default_factory=dict)
     """Further command groups by name: (`module:attribute` of a typer.Typer, summary)."""
     services: tuple[Service, ...] = ()
     panels: tuple[str, ...] = ()
@@ -140,7 +140,7 @@ class Capability:
     field_topics: tuple[str, str] | None = None
     """Two topics: the one where processes request the keys for encrypted fields, and the one for the replies. Every
     process with encrypted fields needs access to both."""
-    unprotected: str | None = None
+    security_warning: str | None = None
     """`module:attribute` of `def unprotected() -> str`: a warning about missing security features of this machine, with
     the fix; empty if there are none. `sixfold up` prints it at the start."""
     needs_linux: bool = False
@@ -172,7 +172,7 @@ def discover() -> tuple[Capability, ...]:
     """
     import importlib.metadata  # slow, and many commands need no capability
 
-    found: dict[str, Capability] = {}
+    capabilities: dict[str, Capability] = {}
     for entry in sorted(importlib.metadata.entry_points(group=GROUP), key=lambda entry: entry.name):
         try:
             capability = entry.load()
@@ -182,10 +182,10 @@ def discover() -> tuple[Capability, ...]:
             raise CapabilityError(
                 f"capability {entry.name}: {entry.value} is a {type(capability).__name__}, expected a Capability"
             )
-        if capability.name in found:
+        if capability.name in capabilities:
             raise CapabilityError(f"two installed packages provide a capability named {capability.name}; uninstall one")
-        found[capability.name] = capability
-    return tuple(found.values())
+        capabilities[capability.name] = capability
+    return tuple(capabilities.values())
 
 
 def resolve(reference: str) -> Any:
@@ -198,7 +198,7 @@ def resolve(reference: str) -> Any:
         raise CapabilityError(f"{reference} cannot be imported: {error}") from error
 
 
-def functions_of(capability: Capability) -> tuple[AnyFunction, ...]:
+def load_functions(capability: Capability) -> tuple[AnyFunction, ...]:
     """The `Function` objects in the capability's modules, in the order of definition."""
     return tuple(value for module in capability.functions for value in functions_in(resolve(module)))
 
@@ -208,19 +208,19 @@ def functions_in(module: types.ModuleType) -> tuple[AnyFunction, ...]:
     return tuple({id(value): value for value in vars(module).values() if isinstance(value, Function)}.values())
 
 
-def events_of(capability: Capability) -> tuple[type[Event], ...]:
+def load_events(capability: Capability) -> tuple[type[Event], ...]:
     """Returns the event classes in the capability's modules, and those that its functions consume or emit."""
     classes: dict[type[Event], None] = {}
     for module in capability.events:
         for value in vars(resolve(module)).values():
             if isinstance(value, type) and issubclass(value, Event) and value is not Event:
                 classes[value] = None
-    for each in functions_of(capability):
-        classes.update(dict.fromkeys((*each.on, *each.emits)))
+    for function in load_functions(capability):
+        classes.update(dict.fromkeys((*function.on, *function.emits)))
     return tuple(classes)
 
 
-# The catalogue: functions, event types, topics and services of all installed capabilities.
+# The catalog: functions, event types, topics and services of all installed capabilities.
 
 SCHEMAS = Path(sixfold_events.__file__).parent / "schemas"
 SAMPLES = Path(sixfold_events.__file__).parent / "samples"
@@ -263,41 +263,41 @@ class Catalog:
 
         Raises CapabilityError if two have the same name, as they would share a consumer group.
         """
-        found: dict[str, AnyFunction] = {}
-        for each in self.capabilities:
-            for function in functions_of(each):
-                if found.setdefault(function.name, function) is not function:
+        functions: dict[str, AnyFunction] = {}
+        for capability in self.capabilities:
+            for function in load_functions(capability):
+                if functions.setdefault(function.name, function) is not function:
                     raise CapabilityError(
-                        f"two functions are named {function.name}; rename the one of {each.name} with name="
+                        f"two functions are named {function.name}; rename the one of {capability.name} with name="
                     )
         for function in self.user_functions:
-            if found.setdefault(function.name, function) is not function:
+            if functions.setdefault(function.name, function) is not function:
                 raise CapabilityError(f"a capability already has a function {function.name}; rename yours with name=")
-        return found
+        return functions
 
     @functools.cached_property
     def declared(self) -> tuple[DeclaredFunction, ...]:
         """The declarations of all functions, without their code."""
         return tuple(
             DeclaredFunction(
-                name=each.name,
-                summary=each.summary,
-                on=tuple(cls.__event__.type for cls in each.on),
-                topics=each.topics,
-                emits=tuple(cls.__event__.type for cls in each.emits),
-                ordering=each.ordering,
-                concurrency=each.concurrency,
-                attempts_max=each.retry.attempts_max,
-                timeout_s=each.timeout_s,
-                dead_letter_topic=each.dead_letter_topic,
-                own=each in self.user_functions,
+                name=function.name,
+                summary=function.summary,
+                on=tuple(cls.__event__.type for cls in function.on),
+                topics=function.topics,
+                emits=tuple(cls.__event__.type for cls in function.emits),
+                ordering=function.ordering,
+                concurrency=function.concurrency,
+                attempts_max=function.retry.attempts_max,
+                timeout_s=function.timeout_s,
+                dead_letter_topic=function.dead_letter_topic,
+                is_user_function=function in self.user_functions,
             )
-            for each in self.functions.values()
+            for function in self.functions.values()
         )
 
     @functools.cached_property
     def services(self) -> dict[str, Service]:
-        return {service.name: service for each in self.capabilities for service in each.services}
+        return {service.name: service for capability in self.capabilities for service in capability.services}
 
     @functools.cached_property
     def events(self) -> dict[str, type[Event]]:
@@ -306,13 +306,16 @@ class Catalog:
 
     @functools.cached_property
     def events_only(self) -> Catalog:
-        """A copy of this catalogue that has the events of Sixfold's services but not their functions.
+        """A copy of this catalog that has the events of Sixfold's services but not their functions.
 
         The copy loads much faster. It is enough to read and publish events, and for services that run no function. If a
         service does not list its event modules, the copy keeps its functions, because only they name its events.
         """
         return Catalog(
-            (dataclasses.replace(each, functions=()) if each.events else each for each in self.capabilities),
+            (
+                dataclasses.replace(capability, functions=()) if capability.events else capability
+                for capability in self.capabilities
+            ),
             self.user_functions,
         )
 
@@ -322,10 +325,12 @@ class Catalog:
 
         Raises CapabilityError if a class of the user has the type of a capability's class, which it would replace.
         """
-        classes = dict.fromkeys(cls for each in self.capabilities for cls in events_of(each))
-        taken = {cls.__event__.type: cls for cls in classes}
-        for cls in (cls for each in self.user_functions for cls in (*each.on, *each.emits, *each.replies)):
-            if cls not in classes and (other := taken.get(cls.__event__.type)):
+        classes = dict.fromkeys(cls for capability in self.capabilities for cls in load_events(capability))
+        classes_by_type = {cls.__event__.type: cls for cls in classes}
+        for cls in (
+            cls for function in self.user_functions for cls in (*function.on, *function.emits, *function.replies)
+        ):
+            if cls not in classes and (other := classes_by_type.get(cls.__event__.type)):
                 raise CapabilityError(
                     f"your class {cls.__name__} has the event type {cls.__event__.type}, which belongs to "
                     f"{other.__module__}.{other.__name__}; import that class, or give yours another type with type="
@@ -345,8 +350,8 @@ class Catalog:
         If several capabilities declare the same topic, the first declaration that differs from the defaults is used.
         """
         declared: dict[str, TopicSpec] = {}
-        for each in self.capabilities:
-            for spec in resolve(each.topics) if each.topics else ():
+        for capability in self.capabilities:
+            for spec in resolve(capability.topics) if capability.topics else ():
                 if declared.get(spec.name) in (None, TopicSpec(name=spec.name)):
                     declared[spec.name] = spec
         return declared
@@ -357,11 +362,11 @@ class Catalog:
         An existing topic keeps its settings, unless a capability declares non-default ones. A function's retry and
         dead-letter topics are made large enough for its input topics, including those that match its patterns.
         """
-        events = (cls for each in self.capabilities for cls in events_of(each))
+        events = (cls for capability in self.capabilities for cls in load_events(capability))
         required = topics.required_topics(self.functions.values(), self.topic_settings, existing, events)
         return tuple({**topics.declared_settings(self.topic_settings, existing), **required}.values())
 
-    def topics_to_make(self, existing: Mapping[str, TopicSpec]) -> list[TopicSpec]:
+    def topics_to_create(self, existing: Mapping[str, TopicSpec]) -> list[TopicSpec]:
         """Returns the topics to pass to `create_topics` on a bus that already has the topics `existing`.
 
         These are the missing topics. A topic whose partition count differs from its declaration is also included, so
@@ -375,12 +380,16 @@ class Catalog:
 
     def function(self, name: str) -> AnyFunction:
         if name not in self.functions:
-            raise unknown("function", name, self.functions, self.advise_app("`sixfold functions --all` lists all"))
+            raise unknown_name_error(
+                "function", name, self.functions, self.advise_app("`sixfold functions --all` lists all")
+            )
         return self.functions[name]
 
     def topic(self, name: str) -> TopicSpec | None:
         """The settings of topic `name`; None if it is not declared."""
-        return next((spec for known in (self.events_only, self) for spec in known.topics if spec.name == name), None)
+        return next(
+            (spec for catalog in (self.events_only, self) for spec in catalog.topics if spec.name == name), None
+        )
 
     def event(self, name: str) -> type[Event]:
         """The newest class of the event type `name`, or of the only event type on the topic `name`.
@@ -396,53 +405,60 @@ class Catalog:
             if on_topic:
                 types = ", ".join(sorted(cls.__event__.type for cls in on_topic))
                 raise UnknownNameError(f"{name!r} is a topic with several event types; choose one of {types}")
-        raise unknown("event type", name, self.events, self.advise_app("`sixfold event types` lists all"))
+        raise unknown_name_error("event type", name, self.events, self.advise_app("`sixfold event types` lists all"))
 
     def advise_app(self, advice: str) -> str:
         """Returns `advice` for an unknown name. It also mentions `--app` if no function of the user is loaded."""
         return advice if self.user_functions else f"if it is your own, add --app FILE or set SIXFOLD_APP; {advice}"
 
 
-def unknown(kind: str, name: str, known: Iterable[str], advice: str) -> UnknownNameError:
-    """Creates the error "there is no <kind> <name>". It suggests similar names from `known`, and ends with `advice`."""
-    names: Sequence[str] = sorted(known)
-    near = difflib.get_close_matches(name, names, n=3, cutoff=0.6) or [each for each in names if name in each][:3]
-    guess = f"did you mean {' or '.join(near)}? " if near else ""
+def unknown_name_error(kind: str, name: str, valid_names: Iterable[str], advice: str) -> UnknownNameError:
+    """Creates the error "there is no <kind> <name>". It suggests similar names from `valid_names`, and ends with `advice`."""
+    names: Sequence[str] = sorted(valid_names)
+    similar = (
+        difflib.get_close_matches(name, names, n=3, cutoff=0.6)
+        or [candidate for candidate in names if name in candidate][:3]
+    )
+    guess = f"did you mean {' or '.join(similar)}? " if similar else ""
     return UnknownNameError(f"there is no {kind} {name!r}; {guess}{advice}")
 
 
-def installed(functions: Iterable[AnyFunction] = (), *, only: Iterable[str] = ()) -> Catalog:
-    """Returns a catalogue of the installed capabilities and of the user's own `functions`.
+def load_catalog(functions: Iterable[AnyFunction] = (), *, only: Iterable[str] = ()) -> Catalog:
+    """Returns a catalog of the installed capabilities and of the user's own `functions`.
 
-    If `only` is empty, the catalogue has all capabilities. Otherwise it has those named in `only`, their dependencies,
+    If `only` is empty, the catalog has all capabilities. Otherwise it has those named in `only`, their dependencies,
     and the built-in ones. If `functions` use encrypted fields, it also has the capability that provides encryption
     keys.
 
     Raises UnknownNameError if a name is unknown, and MissingExtraError if a named capability's extra is not installed.
     """
     functions, names = tuple(functions), frozenset(only)
-    if names and any(encrypted_of(cls) for each in functions for cls in (*each.on, *each.emits, *each.replies)):
-        names |= {each.name for each in discover() if each.field_keys}
-    known = _installed(names)
-    return Catalog(known.capabilities, functions) if functions else known
+    if names and any(
+        get_encrypted_fields(cls)
+        for function in functions
+        for cls in (*function.on, *function.emits, *function.replies)
+    ):
+        names |= {capability.name for capability in discover() if capability.field_keys}
+    catalog = _load_installed(names)
+    return Catalog(catalog.capabilities, functions) if functions else catalog
 
 
 @functools.cache
-def _installed(names: frozenset[str]) -> Catalog:
+def _load_installed(names: frozenset[str]) -> Catalog:
     """Returns a catalog of the named capabilities and their dependencies. If `names` is empty, all are included.
 
     The result is cached, so that forked processes share its imports and schemas.
     """
-    found = {each.name: each for each in discover()}
-    chosen: set[str] = set()
-    waiting = list(names) or [name for name in found if extras.is_installed(found[name].extra)]
-    while waiting:
-        name = waiting.pop()
-        if name not in found:
-            raise unknown("capability", name, found, f"there are {', '.join(sorted(found))}")
-        if name not in chosen:
-            extras.require(found[name].extra, f"the capability {name}")
-            chosen.add(name)
-            waiting += found[name].needs
+    capabilities = {capability.name: capability for capability in discover()}
+    selected: set[str] = set()
+    pending = list(names) or [name for name in capabilities if extras.is_installed(capabilities[name].extra)]
+    while pending:
+        name = pending.pop()
+        if name not in capabilities:
+            raise unknown_name_error("capability", name, capabilities, f"there are {', '.join(sorted(capabilities))}")
+        if name not in selected:
+            extras.require(capabilities[name].extra, f"the capability {name}")
+            selected.add(name)
+            pending += capabilities[name].needs
     built_in = [capability for capability in BUILT_IN if extras.is_installed(capability.extra)]
-    return Catalog((*built_in, *(each for each in found.values() if each.name in chosen)))
+    return Catalog((*built_in, *(capability for capability in capabilities.values() if capability.name in selected)))

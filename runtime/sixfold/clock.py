@@ -16,7 +16,7 @@ from sixfold import errors
 _EXAMPLE = "2026-11-25T12:00:03Z"
 
 
-def text(ms: int) -> str:
+def format_ms(ms: int) -> str:
     """Formats a time in Unix milliseconds as ISO 8601 text in UTC. For 0, returns the word "never"."""
     if not ms:
         return "never"
@@ -24,7 +24,7 @@ def text(ms: int) -> str:
     return moment.isoformat(timespec="milliseconds" if ms % 1000 else "seconds").replace("+00:00", "Z")
 
 
-def ms(text: str) -> int:
+def parse_ms(text: str) -> int:
     """Unix milliseconds of an ISO 8601 time with a zone. Raises UsageError."""
     try:
         moment = datetime.datetime.fromisoformat(text)
@@ -32,8 +32,8 @@ def ms(text: str) -> int:
         raise errors.UsageError(f"{text!r} is not a time; expected for example {_EXAMPLE}") from None
     if moment.tzinfo is None:
         raise errors.UsageError(f"{text} has no time zone; end it with Z or an offset, for example {_EXAMPLE}")
-    found = moment - datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
-    return found // datetime.timedelta(milliseconds=1)
+    since_epoch = moment - datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
+    return since_epoch // datetime.timedelta(milliseconds=1)
 
 
 class Clock(Protocol):
@@ -72,5 +72,5 @@ def until_tick_s(now_s: float, every_s: float) -> float:
     A multiple that is at most a tenth of `every_s` away is skipped. All periodic tasks thus wake at the same moments,
     which saves CPU time. Measured: a request to a local broker costs 240 µs alone, and 50 µs together with others.
     """
-    left_s = every_s - now_s % every_s
-    return left_s if left_s > every_s / 10 else left_s + every_s  # timers may fire slightly early
+    remaining_s = every_s - now_s % every_s
+    return remaining_s if remaining_s > every_s / 10 else remaining_s + every_s  # timers may fire slightly early

@@ -27,7 +27,7 @@ from sixfold.telemetry import tracing
 from sixfold_events import Event, Tombstone, cloudevents
 
 T = TypeVar("T")
-_ANSWER = -1_000_000
+_REPLY_INDEX = -1_000_000
 """Index for the event id of a reply. It is far from the indexes of emitted and scheduled events, so that ids stay
 unique."""
 
@@ -44,19 +44,19 @@ class Context:
     """The second argument of a handler. It describes the record, and lets the handler emit events and use tables."""
 
     __slots__ = (
-        "_answer",
         "_attributes",
         "_emitted",
         "_headers",
+        "_reply_event",
         "_tables",
         "_timers",
         "attempt",
         "function",
-        "late",
-        "number",
+        "is_late",
         "process",
         "reader",
         "record",
+        "timer_partition",
     )
 
     def __init__(
@@ -67,18 +67,18 @@ class Context:
         """The record as read: topic, partition, offset, key, headers, original bytes."""
         self.process = process
         self.reader = reader
-        self.number: int | None = None
+        self.timer_partition: int | None = None
         """Number of the partition that stores the timers; None for that of `record`. The two may differ if `record`
         was read from the retry topic."""
         self.attempt = attempt
         """Number of this attempt, from 1. Failed attempts before a restart or a rebalance count, too."""
-        self.late = False
+        self.is_late = False
         """Whether the record belongs to a window that was already closed."""
         self._attributes: cloudevents.Attributes | None = None
         # Created at first use: most handlers need few of these.
         self._emitted: list[Event | Tombstone] | None = None
         self._headers: dict[int, publisher.Headers] | None = None
-        self._answer: Event | None = None
+        self._reply_event: Event | None = None
         self._tables: dict[str, Table] | None = None
         self._timers: dict[str, tuple[int, Event] | None] | None = None
 
@@ -87,7 +87,7 @@ class Context:
         """CloudEvents attributes, read from the headers at first use."""
         if self._attributes is None:
             record = self.record
-            self._attributes = cloudevents.attributes_of(record.headers, record.timestamp_ms, record.value)
+            self._attributes = cloudevents.parse_attributes(record.headers, record.timestamp_ms, record.value)
         return self._attributes
 
     @property
@@ -136,7 +136,7 @@ class Context:
         if self._emitted is None:
             self._emitted = []
         if headers:
-            publisher.encoded_headers(headers)  # raises here for a reserved name
+            publisher.encode_headers(headers)  # raises here for a reserved name
             start = len(self._emitted)
             self.headers.update({index: dict(headers) for index in range(start, start + len(events))})
         self._emitted.extend(events)
@@ -169,14 +169,14 @@ class Context:
             raise errors.DeclarationError(f"{self.function.name}: {at.isoformat()} has no time zone; add one")
         else:
             due_ms = round(at.timestamp() * 1000)
-        self.timers[f"{state_timers.NAMED}{name}" if name else f"{self._derived_id(-1 - len(self.timers))}"] = (
+        self.timers[f"{state_timers.NAMED_PREFIX}{name}" if name else f"{self._derived_id(-1 - len(self.timers))}"] = (
             due_ms,
             event,
         )
 
     def unschedule(self, name: str) -> None:
         """Cancels the timer `name`. Without effect if it does not exist or has fired."""
-        self.timers[f"{state_timers.NAMED}{name}"] = None
+        self.timers[f"{state_timers.NAMED_PREFIX}{name}"] = None
 
     def _check_declared(self, event: Event | Tombstone) -> None:
         cls = event.type if isinstance(event, Tombstone) else type(event)
@@ -210,7 +210,7 @@ class Context:
         return windows.Window(spec, self.table(spec.name), self._mark_late)
 
     def _mark_late(self) -> None:
-        self.late = True
+        self.is_late = True
 
     def reply(self, event: Event) -> None:
         """Sends `event` as the reply to a request (see `Client.request`). It is sent when the handler returns.
@@ -223,12 +223,12 @@ class Context:
             raise UndeclaredEmitError(
                 f"{self.function.name} replied with {type(event).__name__}, but declares {declared}; add it to replies="
             )
-        self._answer = event
+        self._reply_event = event
 
     @property
-    def answered(self) -> Event | None:
+    def reply_event(self) -> Event | None:
         """The event that the handler passed to the method `reply`; None if it has not replied."""
-        return self._answer
+        return self._reply_event
 
     @property
     def emitted(self) -> tuple[Event | Tombstone, ...]:
@@ -236,9 +236,9 @@ class Context:
         return tuple(self._emitted or ())
 
     @property
-    def used(self) -> bool:
+    def has_effects(self) -> bool:
         """Whether the handler emitted an event, replied, set a timer or opened a table."""
-        return bool(self._emitted or self._tables or self._timers or self._answer is not None)
+        return bool(self._emitted or self._tables or self._timers or self._reply_event is not None)
 
     @property
     def wrote_rows(self) -> bool:
@@ -249,8 +249,8 @@ class Context:
         """Encrypts the events that this handler call will publish. `encrypt` returns a copy with encrypted fields."""
         if self._emitted:
             self._emitted = [await encrypt(event) if isinstance(event, Event) else event for event in self._emitted]
-        if self._answer is not None:
-            self._answer = await encrypt(self._answer)
+        if self._reply_event is not None:
+            self._reply_event = await encrypt(self._reply_event)
         for name, entry in (self._timers or {}).items():
             if entry is not None:
                 self.timers[name] = (entry[0], await encrypt(entry[1]))
@@ -260,22 +260,24 @@ class Context:
 
         Their ids are derived from the handled event, so a retry gives the same ids.
         """
-        if not self._emitted and self._answer is None:
+        if not self._emitted and self._reply_event is None:
             return []
         now_ms = clocks.now_ms(self.clock)
         headers = self._headers or {}
-        made = [
-            self._record(event, index, now_ms, headers.get(index)) for index, event in enumerate(self._emitted or ())
+        records = [
+            self._encode(event, index, now_ms, headers.get(index)) for index, event in enumerate(self._emitted or ())
         ]
-        reply = None if self._answer is None else self._reply(self._answer, now_ms)
-        return made if reply is None else [*made, reply]
+        reply = None if self._reply_event is None else self._encode_reply(self._reply_event, now_ms)
+        return records if reply is None else [*records, reply]
 
-    def _reply(self, event: Event, now_ms: int) -> NewRecord | None:
-        partition = request_reply.partition_of(self.record)
+    def _encode_reply(self, event: Event, now_ms: int) -> NewRecord | None:
+        partition = request_reply.get_reply_partition(self.record)
         if partition is None:
             return None
-        made = self._record(event, _ANSWER, now_ms)
-        return msgspec.structs.replace(made, topic=topics.REPLIES.name, key=self.event_id.encode(), partition=partition)
+        record = self._encode(event, _REPLY_INDEX, now_ms)
+        return msgspec.structs.replace(
+            record, topic=topics.REPLIES.name, key=self.event_id.encode(), partition=partition
+        )
 
     def writes(self) -> State:
         """Returns the handler's changes to tables and timers, which are stored when the record is committed."""
@@ -285,26 +287,26 @@ class Context:
                 if rows := table.writes():
                     state[name, self.record.partition] = rows
         if self._timers:
-            number = self.record.partition if self.number is None else self.number
-            made = {}
+            number = self.record.partition if self.timer_partition is None else self.timer_partition
+            timers = {}
             for index, (name, entry) in enumerate(self._timers.items()):
                 timer = None
                 if entry is not None:
                     due_ms, event = entry
-                    timer = state_timers.of(self._record(event, -1 - index, due_ms), due_ms=due_ms)
-                made[name] = timer
-            state.update(state_timers.state(number, made))
+                    timer = state_timers.create_timer(self._encode(event, -1 - index, due_ms), due_ms=due_ms)
+                timers[name] = timer
+            state.update(state_timers.to_writes(number, timers))
         return state
 
     def continue_trace(self, traceparent: str) -> None:
         """Adds all emitted events to the trace that `traceparent` names, not to the handled record's trace."""
         self._attributes = msgspec.structs.replace(self.attributes, traceparent=traceparent)
 
-    def _record(
+    def _encode(
         self, event: Event | Tombstone, index: int, time_ms: int, headers: publisher.Headers | None = None
     ) -> NewRecord:
         attributes, process = self.attributes, self.process
-        made = cloudevents.Attributes(
+        output_attributes = cloudevents.Attributes(
             id=self._derived_id(index),
             type=event.__event__.type,
             source=f"/functions/{self.function.name}",
@@ -314,11 +316,11 @@ class Context:
             traceparent=attributes.traceparent,
         )
         if process.tracing is not None:
-            system = tracing.system_of(process.bus_url)
-            traceparent = process.tracing.created(event.__event__.topic, system, made)
-            made = msgspec.structs.replace(made, traceparent=traceparent)
-        frame = process.registry.frame_of(type(event)) if isinstance(event, Event) else None
-        return publisher.to_record(event, made, frame=frame, headers=headers)
+            system = tracing.messaging_system(process.bus_url)
+            traceparent = process.tracing.record_create_span(event.__event__.topic, system, output_attributes)
+            output_attributes = msgspec.structs.replace(output_attributes, traceparent=traceparent)
+        schema_prefix = process.registry.get_schema_prefix(type(event)) if isinstance(event, Event) else None
+        return publisher.to_record(event, output_attributes, schema_prefix=schema_prefix, headers=headers)
 
     def _derived_id(self, index: int) -> str:
         record = self.record
@@ -381,13 +383,13 @@ class BatchContext(Sequence[Context]):
 
     def __getitem__(self, index: int | slice) -> Context | list[Context]:
         if isinstance(index, slice):
-            return [self[each] for each in range(*index.indices(len(self)))]
+            return [self[position] for position in range(*index.indices(len(self)))]
         if not -len(self) <= index < len(self):
             raise IndexError(f"the batch has records 0 to {len(self) - 1}, found {index}")
-        place = index % len(self)
-        if place not in self._contexts:
-            self._contexts[place] = _BatchItem(self, place, self._shared)
-        return self._contexts[place]
+        position = index % len(self)
+        if position not in self._contexts:
+            self._contexts[position] = _BatchItem(self, position, self._shared)
+        return self._contexts[position]
 
     def __iter__(self) -> Iterator[Context]:
         return (self[index] for index in range(len(self)))
@@ -402,7 +404,9 @@ class BatchContext(Sequence[Context]):
         if not -len(self) <= index < len(self):
             raise errors.UsageError(f"the batch has records 0 to {len(self) - 1}, found {index}")
         if not isinstance(error, BaseException):
-            raise errors.UsageError(f'expected an exception, found {error!r}; pass for example PermanentError("why")')
+            raise errors.UsageError(
+                f'expected an exception, found {error!r}; pass for example PermanentError("reason")'
+            )
         self.failures.setdefault(index % len(self), error)
 
     @property
@@ -427,17 +431,17 @@ class BatchContext(Sequence[Context]):
         return await self.process.resources.get(opener)
 
     @property
-    def used(self) -> bool:
+    def is_used(self) -> bool:
         """Whether the handler asked for the context of a single record, or marked a record as failed."""
         return bool(self._contexts or self.failures)
 
-    def made(self, index: int) -> tuple[list[NewRecord], State]:
+    def outputs_and_writes(self, index: int) -> tuple[list[NewRecord], State]:
         """Returns the records to publish and the table changes that the handler made for the record at `index`.
 
         Both are empty if the handler did not use the context of that record.
         """
-        opened = self._contexts.get(index)
-        return ([], {}) if opened is None else (opened.outputs(), opened.writes())
+        context = self._contexts.get(index)
+        return ([], {}) if context is None else (context.outputs(), context.writes())
 
 
 class _BatchItem(Context):
@@ -445,10 +449,10 @@ class _BatchItem(Context):
 
     __slots__ = ("_shared",)
 
-    def __init__(self, batch: BatchContext, place: int, shared: dict[tuple[str, int], dict[str, bytes | None]]):
-        record, partition = batch.items[place]
-        super().__init__(batch.function, record, batch.process, partition.tables, batch.attempts[place])
-        self.number = partition.tp.partition
+    def __init__(self, batch: BatchContext, position: int, shared: dict[tuple[str, int], dict[str, bytes | None]]):
+        record, partition = batch.items[position]
+        super().__init__(batch.function, record, batch.process, partition.tables, batch.attempts[position])
+        self.timer_partition = partition.tp.partition
         self._shared = {name: shared.setdefault((name, partition.tp.partition), {}) for name in batch.function.tables}
 
     def _open(self, name: str) -> Table:

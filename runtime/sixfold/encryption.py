@@ -21,7 +21,7 @@ import msgspec
 
 from sixfold import capability, errors, extras, filters
 from sixfold_events import EncryptedValue, Event, Field
-from sixfold_events.event import encrypted_of
+from sixfold_events.event import get_encrypted_fields
 from sixfold_events.json_format import EventDataError
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ VERSION = 1
 _NONCE_BYTES, _TAG_BYTES = 12, 16
 
 
-class KeyRefusedError(errors.PermanentError):
+class KeyRejectedError(errors.PermanentError):
     """KMS denied the request. `code` is its error code."""
 
     def __init__(self, message: str, code: str) -> None:
@@ -64,20 +64,20 @@ class FieldUnreadableError(errors.PermanentError):
 class FieldKeys(Protocol):
     """Creates and decrypts data keys with the permissions of this process.
 
-    Creating and decrypting can both raise KeyRefusedError and KeyServiceUnavailableError.
+    Creating and decrypting can both raise KeyRejectedError and KeyServiceUnavailableError.
     """
 
-    async def encrypting(self, key_id: str, context: Mapping[str, str], size_bytes: int) -> tuple[bytes, bytes]:
+    async def get_encryption_key(self, key_id: str, context: Mapping[str, str], size_bytes: int) -> tuple[bytes, bytes]:
         """Returns a data key of 32 bytes for one value of `size_bytes`, as (plain key, encrypted key).
 
         The data key is encrypted with the KMS key `key_id` and the encryption context `context`.
         """
 
-    async def decrypting(self, blob: bytes, context: Mapping[str, str]) -> bytes:
+    async def get_decryption_key(self, blob: bytes, context: Mapping[str, str]) -> bytes:
         """Returns the data key that is encrypted in `blob`."""
 
 
-def _cipher(key: bytes) -> AESGCM:
+def _create_cipher(key: bytes) -> AESGCM:
     """Returns AES-GCM with `key`. Raises MissingExtraError, because the core has no cryptography."""
     extras.require("services", "an encrypted field")
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -97,65 +97,67 @@ class FieldEncryptor:
         Raises EventDataError if such a field has a value of another type than the declared one.
         """
         changes: dict[str, EncryptedValue] = {}
-        for name, field in encrypted_of(type(event)).items():
+        for name, field in get_encrypted_fields(type(event)).items():
             value = getattr(event, name)
             if not isinstance(value, EncryptedValue):
-                changes[name] = await self._seal(type(event), name, field, value)
+                changes[name] = await self._encrypt_field(type(event), name, field, value)
         return msgspec.structs.replace(event, **changes) if changes else event
 
-    async def decrypt(self, event: E, *, keep: bool = False) -> E:
+    async def decrypt(self, event: E, *, keep_undecryptable: bool = False) -> E:
         """Returns `event` with its fields decrypted.
 
         Raises FieldUnreadableError if a field was tampered with, or if this process may not use a field's key. In the
-        second case, `keep=True` leaves the field as an `EncryptedValue` instead. Also raises
+        second case, `keep_undecryptable=True` leaves the field as an `EncryptedValue` instead. Also raises
         KeyServiceUnavailableError.
         """
         changes: dict[str, Any] = {}
-        for name, field in encrypted_of(type(event)).items():
+        for name, field in get_encrypted_fields(type(event)).items():
             value = getattr(event, name)
             if isinstance(value, EncryptedValue):
                 try:
-                    changes[name] = await self._open(type(event), name, field, value.encrypted)
-                except KeyRefusedError as refusal:
-                    if not keep:
-                        text = f"{_place(type(event), name)} cannot be decrypted: {refusal}"
-                        raise FieldUnreadableError(text, event.__event__.type, name, refusal.code) from refusal
+                    changes[name] = await self._decrypt_field(type(event), name, field, value.encrypted)
+                except KeyRejectedError as rejection:
+                    if not keep_undecryptable:
+                        text = f"{_describe_field(type(event), name)} cannot be decrypted: {rejection}"
+                        raise FieldUnreadableError(text, event.__event__.type, name, rejection.code) from rejection
         return msgspec.structs.replace(event, **changes) if changes else event
 
-    async def _seal(self, cls: type[Event], name: str, field: Field, value: Any) -> EncryptedValue:
+    async def _encrypt_field(self, cls: type[Event], name: str, field: Field, value: Any) -> EncryptedValue:
         text = msgspec.json.encode(value)
         try:
-            msgspec.json.decode(text, type=_info_of(cls, name).type)
+            msgspec.json.decode(text, type=_get_field_info(cls, name).type)
         except msgspec.ValidationError:
             # The error may quote the value.
             raise EventDataError("expected a value of its declared type, found another", field=name) from None
-        key, blob = await self._keys.encrypting(field.key, field.context(cls), len(text))
+        key, blob = await self._keys.get_encryption_key(field.key, field.context(cls), len(text))
         head = bytes([VERSION]) + len(blob).to_bytes(2, "big") + blob
         nonce = os.urandom(_NONCE_BYTES)
-        return EncryptedValue(head + nonce + _cipher(key).encrypt(nonce, text, _bound(cls, name, head)))
+        return EncryptedValue(
+            head + nonce + _create_cipher(key).encrypt(nonce, text, _associated_data(cls, name, head))
+        )
 
-    async def _open(self, cls: type[Event], name: str, field: Field, data: bytes) -> Any:
-        info = _info_of(cls, name)
+    async def _decrypt_field(self, cls: type[Event], name: str, field: Field, data: bytes) -> Any:
+        info = _get_field_info(cls, name)
         if not data:  # the event was written without this field: use the type's default
             if info.required:
-                raise _tampered(cls, name, "no value")
+                raise _tampered_error(cls, name, "no value")
             return info.default_factory() if info.default_factory is not msgspec.NODEFAULT else info.default
         start = 3 + int.from_bytes(data[1:3], "big")
         if data[0] != VERSION or len(data) < start + _NONCE_BYTES + _TAG_BYTES:
-            raise _tampered(cls, name, f"{len(data)} bytes that are not an encrypted field of version {VERSION}")
-        key = await self._keys.decrypting(data[3:start], field.context(cls))
+            raise _tampered_error(cls, name, f"{len(data)} bytes that are not an encrypted field of version {VERSION}")
+        key = await self._keys.get_decryption_key(data[3:start], field.context(cls))
         nonce, text = data[start : start + _NONCE_BYTES], data[start + _NONCE_BYTES :]
-        cipher = _cipher(key)
+        cipher = _create_cipher(key)
         from cryptography.exceptions import InvalidTag
 
         try:
-            plain = cipher.decrypt(nonce, text, _bound(cls, name, data[:start]))
-            return msgspec.json.decode(plain, type=info.type)
+            plaintext = cipher.decrypt(nonce, text, _associated_data(cls, name, data[:start]))
+            return msgspec.json.decode(plaintext, type=info.type)
         except InvalidTag as error:
-            raise _tampered(cls, name, "ciphertext of another field, or changed ciphertext") from error
+            raise _tampered_error(cls, name, "ciphertext of another field, or changed ciphertext") from error
         except msgspec.ValidationError:
             # The value must not leak, and neither must the error, which may quote it.
-            raise _tampered(cls, name, "a value of another type") from None
+            raise _tampered_error(cls, name, "a value of another type") from None
 
 
 class RedactingEncryptor(FieldEncryptor):
@@ -165,7 +167,7 @@ class RedactingEncryptor(FieldEncryptor):
     """
 
     async def encrypt(self, event: E) -> E:
-        return blank(event)
+        return redact(event)
 
 
 class NoKeys:
@@ -174,25 +176,25 @@ class NoKeys:
     Encryption and decryption both raise KeyServiceUnavailableError.
     """
 
-    async def encrypting(self, key_id: str, context: Mapping[str, str], size_bytes: int) -> tuple[bytes, bytes]:
+    async def get_encryption_key(self, key_id: str, context: Mapping[str, str], size_bytes: int) -> tuple[bytes, bytes]:
         raise KeyServiceUnavailableError("this process has no keys for encrypted fields")
 
-    async def decrypting(self, blob: bytes, context: Mapping[str, str]) -> bytes:
+    async def get_decryption_key(self, blob: bytes, context: Mapping[str, str]) -> bytes:
         raise KeyServiceUnavailableError("this process has no keys for encrypted fields")
 
 
-def blank(event: E) -> E:
+def redact(event: E) -> E:
     """Returns `event` with an empty value in each encrypted field.
 
     Encrypting the same value twice gives different ciphertexts, so they cannot be compared.
     """
-    fields = encrypted_of(type(event))
+    fields = get_encrypted_fields(type(event))
     return msgspec.structs.replace(event, **dict.fromkeys(fields, EncryptedValue(b""))) if fields else event
 
 
-def sealed_types(types: Iterable[type[Event]]) -> bool:
+def has_encrypted_fields(types: Iterable[type[Event]]) -> bool:
     """Whether any of these event types has encrypted fields."""
-    return any(encrypted_of(cls) for cls in types)
+    return any(get_encrypted_fields(cls) for cls in types)
 
 
 def key_topics() -> tuple[str, str] | None:
@@ -200,29 +202,31 @@ def key_topics() -> tuple[str, str] | None:
 
     Returns None if no installed capability provides keys for encrypted fields.
     """
-    return next((each.field_topics for each in capability.discover() if each.field_topics is not None), None)
+    return next(
+        (provider.field_topics for provider in capability.discover() if provider.field_topics is not None), None
+    )
 
 
-def is_sealing(function: AnyFunction) -> bool:
+def emits_encrypted_fields(function: AnyFunction) -> bool:
     """Whether an event that `function` emits or replies with can have encrypted fields.
 
     Raises DeclarationError if the function is `cpu_bound` and consumes or publishes such events, or if its filter tests
     an encrypted field.
     """
     for cls in function.on:
-        for name in encrypted_of(cls):
-            if _info_of(cls, name).encode_name in filters.event_fields(function.filter):
+        for name in get_encrypted_fields(cls):
+            if _get_field_info(cls, name).encode_name in filters.event_fields(function.filter):
                 raise errors.DeclarationError(
                     f"{function.name}: a filter cannot read the encrypted field {name}; test it in the handler"
                 )
-    found = sealed_types((*function.emits, *function.replies))
-    if found or sealed_types(function.on):
+    emits_encrypted = has_encrypted_fields((*function.emits, *function.replies))
+    if emits_encrypted or has_encrypted_fields(function.on):
         extras.require("services", f"an encrypted field of {function.name}")
-    if function.cpu_bound and (found or sealed_types(function.on)):
+    if function.cpu_bound and (emits_encrypted or has_encrypted_fields(function.on)):
         raise errors.DeclarationError(
             f"{function.name}: cpu_bound=True does not support encrypted fields; decrypt them in another function"
         )
-    return found
+    return emits_encrypted
 
 
 async def open_encryptor(process: Process) -> FieldEncryptor:
@@ -232,17 +236,17 @@ async def open_encryptor(process: Process) -> FieldEncryptor:
 
 async def open_keys(process: Process) -> FieldKeys:
     """Opens the source of keys for encrypted event fields. Raises UsageError if no capability provides one."""
-    for each in capability.discover():
-        if each.field_keys is not None:
-            extras.require(each.extra, "an encrypted field")
-            keys: FieldKeys = await process.resources.get(capability.resolve(each.field_keys))
+    for provider in capability.discover():
+        if provider.field_keys is not None:
+            extras.require(provider.extra, "an encrypted field")
+            keys: FieldKeys = await process.resources.get(capability.resolve(provider.field_keys))
             return keys
     raise errors.UsageError("no installed capability provides keys for encrypted fields; install sixfold's own")
 
 
 async def encrypt(process: Process, event: E) -> E:
-    """Returns `event` with its fields encrypted. Raises KeyRefusedError and KeyServiceUnavailableError."""
-    if not encrypted_of(type(event)):
+    """Returns `event` with its fields encrypted. Raises KeyRejectedError and KeyServiceUnavailableError."""
+    if not get_encrypted_fields(type(event)):
         return event
     return await (await process.resources.get(open_encryptor)).encrypt(event)
 
@@ -253,24 +257,26 @@ async def decrypt(process: Process, function: AnyFunction, event: Event) -> Even
     If this process may not decrypt a field, the function's option `on_decrypt_error` decides whether the field stays
     encrypted or an error is raised. Raises the errors of `FieldEncryptor.decrypt`.
     """
-    if not encrypted_of(type(event)):
+    if not get_encrypted_fields(type(event)):
         return event
-    sealer = await process.resources.get(open_encryptor)
-    return await sealer.decrypt(event, keep=function.on_decrypt_error == "keep")
+    encryptor = await process.resources.get(open_encryptor)
+    return await encryptor.decrypt(event, keep_undecryptable=function.on_decrypt_error == "keep")
 
 
 @functools.cache
-def _info_of(cls: type[Event], name: str) -> msgspec.structs.FieldInfo:
-    return next(each for each in msgspec.structs.fields(cls) if each.name == name)
+def _get_field_info(cls: type[Event], name: str) -> msgspec.structs.FieldInfo:
+    return next(info for info in msgspec.structs.fields(cls) if info.name == name)
 
 
-def _bound(cls: type[Event], name: str, head: bytes) -> bytes:
+def _associated_data(cls: type[Event], name: str, head: bytes) -> bytes:
     return b"sixfold field\0" + cls.__event__.type.encode() + b"\0" + name.encode() + b"\0" + head
 
 
-def _tampered(cls: type[Event], name: str, found: str) -> FieldUnreadableError:
-    return FieldUnreadableError(f"{_place(cls, name)}: found {found}", cls.__event__.type, name, "Tampered")
+def _tampered_error(cls: type[Event], name: str, description: str) -> FieldUnreadableError:
+    return FieldUnreadableError(
+        f"{_describe_field(cls, name)}: found {description}", cls.__event__.type, name, "Tampered"
+    )
 
 
-def _place(cls: type[Event], name: str) -> str:
+def _describe_field(cls: type[Event], name: str) -> str:
     return f"{cls.__event__.type}: the encrypted field {name}"

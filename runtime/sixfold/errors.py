@@ -11,9 +11,9 @@ from pathlib import Path
 
 import sixfold_events
 
-_OURS = (*(f"{Path(file).parent}/" for file in (__file__, sixfold_events.__file__)), "<frozen ")
-_INSTALLED = f"{sysconfig.get_path('purelib')}/"
-_STANDARD = f"{sysconfig.get_path('stdlib')}/"
+_SIXFOLD_PATHS = (*(f"{Path(file).parent}/" for file in (__file__, sixfold_events.__file__)), "<frozen ")
+_SITE_PACKAGES = f"{sysconfig.get_path('purelib')}/"
+_STDLIB = f"{sysconfig.get_path('stdlib')}/"
 _DELAY_MAX_S = 366 * 86400
 
 
@@ -54,7 +54,7 @@ class DeclarationError(SixfoldError):
     """
 
 
-def message_of(error: BaseException) -> str:
+def get_message(error: BaseException) -> str:
     """`str(error)`, or a replacement text if `__str__` of a user's exception fails."""
     try:
         return str(error)
@@ -82,7 +82,7 @@ def running_user_code(thread: int) -> str:
 def _user_code(stack: Iterable[tuple[types.FrameType, int]]) -> str:
     """`FILE:LINE` of the innermost user code in `stack`, whose newest frame comes last."""
     frames = [f"{frame.f_code.co_filename}:{line}" for frame, line in stack]
-    theirs = [each for each in frames if not each.startswith(_OURS)]
-    own = [each for each in theirs if not each.startswith((_INSTALLED, _STANDARD))]
-    installed = [each for each in theirs if each.startswith(_INSTALLED)]
-    return (own or installed or [""])[-1]
+    foreign_frames = [location for location in frames if not location.startswith(_SIXFOLD_PATHS)]
+    user_frames = [location for location in foreign_frames if not location.startswith((_SITE_PACKAGES, _STDLIB))]
+    library_frames = [location for location in foreign_frames if location.startswith(_SITE_PACKAGES)]
+    return (user_frames or library_frames or [""])[-1]

@@ -33,12 +33,9 @@ from sixfold.bus.base import Record
 from sixfold_events import DecodeError, Event, cloudevents, json_format
 
 # The pattern language. Patterns are compiled once into closures.
-#
 # A pattern is a JSON object. All its fields must match. The array of a field lists alternatives, of which at least one
 # must match. An alternative is a plain value or an operator::
-#
 #     {"value": {"status": ["paid", {"prefix": "re"}], "amount": [{"numeric": [">", 0, "<=", 100]}]}}
-#
 # ==========================================================  =====================================================
 # operator                                                    matches a field that
 # ==========================================================  =====================================================
@@ -55,10 +52,8 @@ from sixfold_events import DecodeError, Event, cloudevents, json_format
 #                                                             ``equals-ignore-case`` with a text or an array of texts
 # ``{"$or": [{…}, {…}]}`` in place of a field                 the object matches one of the patterns
 # ==========================================================  =====================================================
-#
 # An array in the event matches if at least one of its elements matches. An array of objects matches if one object
 # matches the whole sub-pattern. `{"exists": false}` looks at all of them.
-#
 # Differences from EventBridge: a field name with a dot is one name, not a path. Numbers are compared exactly, also those
 # that a double cannot hold. If a field stands beside `$or` and in it, both must match; EventBridge takes either. Sources: Amazon EventBridge user guide, "Comparison operators for use in event
 # patterns", and Lambda's developer guide, "Control which events Lambda sends to your function".
@@ -72,7 +67,7 @@ VARIANTS_MAX = 1_000
 WILDCARDS_MAX = 16
 """Maximum number of stars in a wildcard text."""
 
-Test = Callable[[Any], bool]
+Matcher = Callable[[Any], bool]
 """Returns whether a field's value matches. A missing field is passed as `MISSING`."""
 
 
@@ -94,82 +89,84 @@ class PatternError(errors.SixfoldError, ValueError):
     """
 
 
-def compile_pattern(pattern: Mapping[str, Any]) -> Test:
+def compile_pattern(pattern: Mapping[str, Any]) -> Matcher:
     """Compiles an EventBridge pattern to a function that tests a JSON-like value. Raises PatternError."""
     if not isinstance(pattern, Mapping):
-        raise _wrong("the pattern", "an object", pattern)
+        raise _pattern_error("the pattern", "an object", pattern)
     if not pattern:
         raise PatternError("the pattern is empty; name at least one field, or omit the filter")
-    tests = [_object_test(fields) for fields in _variants(pattern, "", DEPTH_MAX)]
+    tests = [_compile_object(fields) for fields in _expand_variants(pattern, "", DEPTH_MAX)]
     return tests[0] if len(tests) == 1 else lambda event: any(test(event) for test in tests)
 
 
 # `$or` is resolved when the pattern is compiled: each combination of its choices is a variant without `$or`. One element
 # of an array must match all that a variant asks of it, also where the parts come from different choices.
 
-Fields = dict[str, list["Test | Fields"]]
+Fields = dict[str, list["Matcher | Fields"]]
 """The tests of an object by field, all of which must hold. An inner `Fields` tests the object in that field."""
 
 
-def _variants(pattern: Mapping[str, Any], place: str, depth: int) -> list[Fields]:
+def _expand_variants(pattern: Mapping[str, Any], path: str, depth: int) -> list[Fields]:
     if depth == 0:
-        raise PatternError(f"{place}: the pattern is nested deeper than {DEPTH_MAX} objects")
+        raise PatternError(f"{path}: the pattern is nested deeper than {DEPTH_MAX} objects")
     variants: list[Fields] = [{}]
     for name, inner in pattern.items():
-        here = f"{place}.{name}" if place else str(name)
+        inner_path = f"{path}.{name}" if path else str(name)
         if name == "$or":
-            added = _choices(inner, here, depth)
+            added = _expand_or(inner, inner_path, depth)
         elif isinstance(inner, Mapping):
             if not inner:
-                raise PatternError(f"{here}: an empty object; name a field of it, or write [{{'exists': true}}]")
-            added = [{name: [fields]} for fields in _variants(inner, here, depth - 1)]
+                raise PatternError(f"{inner_path}: an empty object; name a field of it, or write [{{'exists': true}}]")
+            added = [{name: [fields]} for fields in _expand_variants(inner, inner_path, depth - 1)]
         elif isinstance(inner, (list, tuple)):
-            added = [{name: [test]} for test in _alternatives(inner, here)]
+            added = [{name: [test]} for test in _compile_alternatives(inner, inner_path)]
         else:
-            raise _wrong(here, "an array of alternatives or an object of fields", inner)
+            raise _pattern_error(inner_path, "an array of alternatives or an object of fields", inner)
         if len(variants) * len(added) > VARIANTS_MAX:
             raise PatternError(
-                f"{here}: the choices of $or have more than {VARIANTS_MAX:,} combinations; use two filters"
+                f"{inner_path}: the choices of $or have more than {VARIANTS_MAX:,} combinations; use two filters"
             )
-        variants = [_merged(one, other) for one in variants for other in added]
+        variants = [_merge(first, other) for first in variants for other in added]
     return variants
 
 
-def _merged(one: Fields, other: Fields) -> Fields:
+def _merge(first: Fields, other: Fields) -> Fields:
     """Merges two filter patterns into one, which matches only if all tests of both patterns pass.
 
     Tests of the same nested object are merged too. So if that field is an array, a single element must pass all of
     them.
     """
-    merged = {name: list(tests) for name, tests in one.items()}
+    merged = {name: list(tests) for name, tests in first.items()}
     for name, tests in other.items():
-        known = merged.setdefault(name, [])
+        field_tests = merged.setdefault(name, [])
         for test in tests:
-            inner = next((index for index, each in enumerate(known) if isinstance(each, dict)), None)
+            inner = next((index for index, existing in enumerate(field_tests) if isinstance(existing, dict)), None)
             if isinstance(test, dict) and inner is not None:
-                known[inner] = _merged(known[inner], test)  # type: ignore[arg-type]
+                field_tests[inner] = _merge(field_tests[inner], test)  # type: ignore[arg-type]
             else:
-                known.append(test)
+                field_tests.append(test)
     return merged
 
 
-def _choices(inner: Any, place: str, depth: int) -> list[Fields]:
+def _expand_or(inner: Any, path: str, depth: int) -> list[Fields]:
     if not isinstance(inner, (list, tuple)) or len(inner) < 2:
-        raise _wrong(place, "an array of two or more patterns", inner)
-    found = []
-    for index, each in enumerate(inner):
-        here = f"{place}[{index}]"
-        if not isinstance(each, Mapping) or not each:
-            raise _wrong(here, "an object", each)
-        for name in _OPERATORS.keys() & each.keys():
-            raise PatternError(f"{here}: {name!r} is an operator, which belongs into the array of a field")
-        found += _variants(each, here, depth - 1)
-    return found
+        raise _pattern_error(path, "an array of two or more patterns", inner)
+    variants = []
+    for index, choice in enumerate(inner):
+        inner_path = f"{path}[{index}]"
+        if not isinstance(choice, Mapping) or not choice:
+            raise _pattern_error(inner_path, "an object", choice)
+        for name in _OPERATORS.keys() & choice.keys():
+            raise PatternError(f"{inner_path}: {name!r} is an operator, which belongs into the array of a field")
+        variants += _expand_variants(choice, inner_path, depth - 1)
+    return variants
 
 
-def _object_test(fields: Fields) -> Test:
+def _compile_object(fields: Fields) -> Matcher:
     tests = [
-        (name, _nested(each) if isinstance(each, dict) else each) for name, listed in fields.items() for each in listed
+        (name, _compile_nested(test) if isinstance(test, dict) else test)
+        for name, field_tests in fields.items()
+        for test in field_tests
     ]
 
     def matches(value: Any) -> bool:
@@ -180,16 +177,16 @@ def _object_test(fields: Fields) -> Test:
     return matches
 
 
-def _nested(fields: Fields) -> Test:
+def _compile_nested(fields: Fields) -> Matcher:
     """Returns a test that applies the tests in `fields` to a nested object.
 
     In an array of objects, one object must match. If `fields` only has `{"exists": false}`, all objects must match.
     """
-    test, of_elements = _object_test(fields), all if _is_absence(fields) else any
+    test, quantifier = _compile_object(fields), all if _is_absence(fields) else any
 
     def matches(value: Any) -> bool:
         if isinstance(value, (list, tuple)):
-            return of_elements(matches(each) for each in value)
+            return quantifier(matches(element) for element in value)
         return test(value)
 
     return matches
@@ -197,50 +194,50 @@ def _nested(fields: Fields) -> Test:
 
 def _is_absence(fields: Fields) -> bool:
     return all(
-        _is_absence(each) if isinstance(each, dict) else each is _is_missing
+        _is_absence(test) if isinstance(test, dict) else test is _is_missing
         for tests in fields.values()
-        for each in tests
+        for test in tests
     )
 
 
-def _alternatives(inner: Sequence[Any], place: str) -> list[Test]:
+def _compile_alternatives(inner: Sequence[Any], path: str) -> list[Matcher]:
     """Compiles the alternatives that a pattern lists for one field. The field must pass one of the returned tests.
 
-    `inner` has the alternatives, and `place` is their position in the pattern, for error messages. `{"exists": false}`
+    `inner` has the alternatives, and `path` is their position in the pattern, for error messages. `{"exists": false}`
     becomes a test of its own. All other alternatives share a single test.
     """
     if not inner:
-        raise PatternError(f"{place}: an empty array matches nothing; name at least one alternative")
+        raise PatternError(f"{path}: an empty array matches nothing; name at least one alternative")
     if len(inner) > ALTERNATIVES_MAX:
-        raise PatternError(f"{place}: {len(inner):,} alternatives, expected {ALTERNATIVES_MAX:,} or fewer")
-    plain = _Values([each for each in inner if isinstance(each, _SCALARS)])
-    tests: list[Test] = [plain] if plain else []
+        raise PatternError(f"{path}: {len(inner):,} alternatives, expected {ALTERNATIVES_MAX:,} or fewer")
+    scalars = _ValueSet([alternative for alternative in inner if isinstance(alternative, _SCALARS)])
+    tests: list[Matcher] = [scalars] if scalars else []
     may_be_missing = False
-    for index, each in enumerate(inner):
-        if isinstance(each, Mapping):
-            name, operand, here = _operator(each, f"{place}[{index}]")
+    for index, alternative in enumerate(inner):
+        if isinstance(alternative, Mapping):
+            name, operand, inner_path = _parse_operator(alternative, f"{path}[{index}]")
             if name == "exists" and operand is False:
                 may_be_missing = True
             else:
-                tests.append(_OPERATORS[name](operand, here))
-        elif not isinstance(each, _SCALARS):
-            raise _wrong(f"{place}[{index}]", "a value or an operator such as {'prefix': …}", each)
+                tests.append(_OPERATORS[name](operand, inner_path))
+        elif not isinstance(alternative, _SCALARS):
+            raise _pattern_error(f"{path}[{index}]", "a value or an operator such as {'prefix': …}", alternative)
 
-    def element(value: Any) -> bool:
+    def matches(value: Any) -> bool:
         if isinstance(value, (list, tuple)):
-            return any(element(each) for each in value)
+            return any(matches(element) for element in value)
         return value is not MISSING and not isinstance(value, Mapping) and any(test(value) for test in tests)
 
-    return [*([_is_missing] if may_be_missing else []), *([element] if tests else [])]
+    return [*([_is_missing] if may_be_missing else []), *([matches] if tests else [])]
 
 
 def _is_missing(value: Any) -> bool:
     if isinstance(value, (list, tuple)):
-        return all(_is_missing(each) for each in value)
+        return all(_is_missing(element) for element in value)
     return value is MISSING or isinstance(value, Mapping)
 
 
-class _Values:
+class _ValueSet:
     """Compares a value with several plain values in one set lookup."""
 
     def __init__(self, values: Iterable[Any]) -> None:
@@ -253,75 +250,75 @@ class _Values:
     def __call__(self, value: Any) -> bool:
         if isinstance(value, _SCALARS):
             return (isinstance(value, bool), value) in self._values
-        return isinstance(value, Decimal) and (self(str(value)) or self(_float_of(value)))
+        return isinstance(value, Decimal) and (self(str(value)) or self(_to_float(value)))
 
 
-def _float_of(value: Decimal) -> float:
+def _to_float(value: Decimal) -> float:
     """Converts a Decimal for a comparison with a pattern, whose 0.1 is a float and so is not exactly 0.1."""
     return math.nan if value.is_nan() else float(value)
 
 
-def _operator(each: Mapping[str, Any], place: str) -> tuple[str, Any, str]:
-    if len(each) != 1:
-        raise _wrong(place, "one operator", each)
-    [(name, operand)] = each.items()
+def _parse_operator(alternative: Mapping[str, Any], path: str) -> tuple[str, Any, str]:
+    if len(alternative) != 1:
+        raise _pattern_error(path, "one operator", alternative)
+    [(name, operand)] = alternative.items()
     if name not in _OPERATORS:
-        raise PatternError(f"{place}: unknown operator {name!r}; expected one of {', '.join(sorted(_OPERATORS))}")
-    return name, operand, f"{place}.{name}"
+        raise PatternError(f"{path}: unknown operator {name!r}; expected one of {', '.join(sorted(_OPERATORS))}")
+    return name, operand, f"{path}.{name}"
 
 
-def _text_operand(operand: Any, place: str) -> str:
+def _text_operand(operand: Any, path: str) -> str:
     if not isinstance(operand, str):
-        raise _wrong(place, "a text", operand)
+        raise _pattern_error(path, "a text", operand)
     return operand
 
 
-def _folded(text: str) -> str:
+def _fold_case(text: str) -> str:
     """Converts `text` to lower case, one character for one. Unlike `casefold`, it does not turn `ß` into `ss`."""
     return "".join(lower if len(lower := char.lower()) == 1 else char for char in text)
 
 
-def _on_text(test: Callable[[str], bool]) -> Test:
+def _on_text(test: Callable[[str], bool]) -> Matcher:
     return lambda value: test(value) if isinstance(value, str) else isinstance(value, Decimal) and test(str(value))
 
 
-def _affix(method: str) -> Callable[[Any, str], Test]:
-    def build(operand: Any, place: str) -> Test:
+def _affix(method: str) -> Callable[[Any, str], Matcher]:
+    def build(operand: Any, path: str) -> Matcher:
         if isinstance(operand, Mapping):
-            name, text, here = _operator(operand, place)
+            name, text, inner_path = _parse_operator(operand, path)
             if name != "equals-ignore-case":
-                raise _wrong(place, "a text or {'equals-ignore-case': text}", operand)
-            folded = _folded(_text_operand(text, here))
-            return _on_text(lambda value: bool(getattr(_folded(value), method)(folded)))
-        affix = _text_operand(operand, place)
+                raise _pattern_error(path, "a text or {'equals-ignore-case': text}", operand)
+            folded = _fold_case(_text_operand(text, inner_path))
+            return _on_text(lambda value: bool(getattr(_fold_case(value), method)(folded)))
+        affix = _text_operand(operand, path)
         return _on_text(lambda value: bool(getattr(value, method)(affix)))
 
     return build
 
 
-def _ignore_case(operand: Any, place: str) -> Test:
-    folded = _folded(_text_operand(operand, place))
-    return _on_text(lambda value: _folded(value) == folded)
+def _ignore_case(operand: Any, path: str) -> Matcher:
+    folded = _fold_case(_text_operand(operand, path))
+    return _on_text(lambda value: _fold_case(value) == folded)
 
 
-def _wildcard(operand: Any, place: str) -> Test:
+def _wildcard(operand: Any, path: str) -> Matcher:
     parts: list[str] = [""]
-    text, index = _text_operand(operand, place), 0
+    text, index = _text_operand(operand, path), 0
     while index < len(text):
         if text[index] == "\\":
             if text[index + 1 : index + 2] not in ("*", "\\"):
-                raise PatternError(f"{place}: a backslash must be followed by * or another backslash, found {text!r}")
+                raise PatternError(f"{path}: a backslash must be followed by * or another backslash, found {text!r}")
             index += 1
             parts[-1] += text[index]
         elif text[index] == "*":
             if index and text[index - 1] == "*" and parts[-1] == "" and len(parts) > 1:
-                raise PatternError(f"{place}: two stars in a row in {text!r}; one star already matches any text")
+                raise PatternError(f"{path}: two stars in a row in {text!r}; one star already matches any text")
             parts.append("")
         else:
             parts[-1] += text[index]
         index += 1
     if len(parts) - 1 > WILDCARDS_MAX:
-        raise PatternError(f"{place}: {len(parts) - 1} stars in {text!r}, expected {WILDCARDS_MAX} or fewer")
+        raise PatternError(f"{path}: {len(parts) - 1} stars in {text!r}, expected {WILDCARDS_MAX} or fewer")
     return _on_text(_glob(parts))
 
 
@@ -361,72 +358,72 @@ def _is_number(value: Any) -> bool:
     return isinstance(value, (int, float)) and not isinstance(value, bool)
 
 
-def _numeric(operand: Any, place: str) -> Test:
+def _numeric(operand: Any, path: str) -> Matcher:
     if not isinstance(operand, (list, tuple)) or len(operand) not in (2, 4):
-        raise _wrong(place, "an array such as ['>', 0] or ['>', 0, '<=', 5]", operand)
+        raise _pattern_error(path, "an array such as ['>', 0] or ['>', 0, '<=', 5]", operand)
     bounds = []
     for name, bound in zip(operand[::2], operand[1::2], strict=True):
         if not isinstance(name, str) or name not in _COMPARE:
-            raise _wrong(place, f"one of {' '.join(_COMPARE)}", name)
+            raise _pattern_error(path, f"one of {' '.join(_COMPARE)}", name)
         if not _is_number(bound):
-            raise _wrong(place, "a number", bound)
+            raise _pattern_error(path, "a number", bound)
         bounds.append((_COMPARE[name], bound))
     if len(operand) == 4 and not (operand[0] in (">", ">=") and operand[2] in ("<", "<=") and operand[1] < operand[3]):
-        raise _wrong(place, "a lower bound, then a higher upper bound, such as ['>', 0, '<=', 5]", operand)
+        raise _pattern_error(path, "a lower bound, then a higher upper bound, such as ['>', 0, '<=', 5]", operand)
 
     def matches(value: Any) -> bool:
         if _is_number(value):
             return all(compare(value, bound) for compare, bound in bounds)
-        return isinstance(value, Decimal) and matches(_float_of(value))
+        return isinstance(value, Decimal) and matches(_to_float(value))
 
     return matches
 
 
-def _cidr(operand: Any, place: str) -> Test:
-    if "/" not in _text_operand(operand, place):
-        raise _wrong(place, "a network such as 10.0.0.0/24", operand)
+def _cidr(operand: Any, path: str) -> Matcher:
+    if "/" not in _text_operand(operand, path):
+        raise _pattern_error(path, "a network such as 10.0.0.0/24", operand)
     try:
         network = ipaddress.ip_network(operand, strict=False)
     except ValueError as error:
-        raise PatternError(f"{place}: {error}; expected a network such as 10.0.0.0/24") from error
+        raise PatternError(f"{path}: {error}; expected a network such as 10.0.0.0/24") from error
 
-    def inside(value: str) -> bool:
+    def is_inside(value: str) -> bool:
         try:
             address = ipaddress.ip_address(value)
         except ValueError:
             return False
         return address.version == network.version and address in network
 
-    return _on_text(inside)
+    return _on_text(is_inside)
 
 
-def _exists(operand: Any, place: str) -> Test:
-    if operand is not True:  # false is handled by `_alternatives`
-        raise _wrong(place, "true or false", operand)
+def _exists(operand: Any, path: str) -> Matcher:
+    if operand is not True:  # false is handled by `_compile_alternatives`
+        raise _pattern_error(path, "true or false", operand)
     return lambda value: True
 
 
 _EXCLUDABLE = ("prefix", "suffix", "wildcard", "equals-ignore-case")
 
 
-def _anything_but(operand: Any, place: str) -> Test:
+def _anything_but(operand: Any, path: str) -> Matcher:
     if isinstance(operand, Mapping):
-        name, texts, here = _operator(operand, place)
+        name, texts, inner_path = _parse_operator(operand, path)
         if name not in _EXCLUDABLE:
-            raise _wrong(place, f"a value, an array of values, or one of {', '.join(_EXCLUDABLE)}", operand)
-        listed = texts if isinstance(texts, (list, tuple)) and texts else [texts]
-        if not all(isinstance(each, str) for each in listed):
-            raise _wrong(here, "a text or an array of texts", texts)
-        excluded = [_OPERATORS[name](text, here) for text in listed]
+            raise _pattern_error(path, f"a value, an array of values, or one of {', '.join(_EXCLUDABLE)}", operand)
+        operands = texts if isinstance(texts, (list, tuple)) and texts else [texts]
+        if not all(isinstance(text, str) for text in operands):
+            raise _pattern_error(inner_path, "a text or an array of texts", texts)
+        excluded = [_OPERATORS[name](text, inner_path) for text in operands]
         return lambda value: not any(test(value) for test in excluded)
     values = operand if isinstance(operand, (list, tuple)) else [operand]
-    if not values or not (all(isinstance(each, str) for each in values) or all(map(_is_number, values))):
-        raise _wrong(place, "a text or a number, or an array of either", operand)
-    equal = _Values(values)
+    if not values or not (all(isinstance(value, str) for value in values) or all(map(_is_number, values))):
+        raise _pattern_error(path, "a text or a number, or an array of either", operand)
+    equal = _ValueSet(values)
     return lambda value: not equal(value)
 
 
-_OPERATORS: dict[str, Callable[[Any, str], Test]] = {
+_OPERATORS: dict[str, Callable[[Any, str], Matcher]] = {
     "anything-but": _anything_but,
     "cidr": _cidr,
     "equals-ignore-case": _ignore_case,
@@ -438,9 +435,9 @@ _OPERATORS: dict[str, Callable[[Any, str], Test]] = {
 }
 
 
-def _wrong(place: str, expected: str, found: Any) -> PatternError:
-    text = re.sub(r"\s+", " ", repr(found))
-    return PatternError(f"{place}: expected {expected}, found {text[:80]}")
+def _pattern_error(path: str, expected: str, actual: Any) -> PatternError:
+    text = re.sub(r"\s+", " ", repr(actual))
+    return PatternError(f"{path}: expected {expected}, found {text[:80]}")
 
 
 FIELDS = ("topic", "partition", "offset", "timestamp", "key", "headers", "attributes", "value")
@@ -454,9 +451,9 @@ class Filter:
     Creating a filter with an invalid pattern raises PatternError.
     """
 
-    def __init__(self, given: Sequence[Pattern]) -> None:
+    def __init__(self, patterns: Sequence[Pattern]) -> None:
         self._tests = []
-        for pattern in given:
+        for pattern in patterns:
             if isinstance(pattern, Mapping):
                 unknown = sorted({name for name, _ in _items(pattern)} - set(FIELDS))
                 if unknown:
@@ -473,13 +470,13 @@ class Filter:
         `decode` returns the record's event. It is called only if a pattern needs the value, and its DecodeError is not
         caught.
         """
-        view = _View(record, decode)
+        view = _RecordView(record, decode)
         return any(test(view) for test in self._tests)
 
 
-def event_fields(given: Sequence[Pattern]) -> set[str]:
-    """Returns the names of the event's top-level fields that the valid patterns `given` test."""
-    values = (inner for pattern in given for name, inner in _items(pattern) if name == "value")
+def event_fields(patterns: Sequence[Pattern]) -> set[str]:
+    """Returns the names of the event's top-level fields that the valid patterns `patterns` test."""
+    values = (inner for pattern in patterns for name, inner in _items(pattern) if name == "value")
     return {name for inner in values if isinstance(inner, Mapping) for name, _ in _items(inner)}
 
 
@@ -489,29 +486,29 @@ def _items(pattern: Pattern) -> Iterator[tuple[str, Any]]:
         if name != "$or":
             yield name, inner
         elif isinstance(inner, (list, tuple)):
-            for each in inner:
-                if isinstance(each, Mapping):
-                    yield from _items(each)
+            for choice in inner:
+                if isinstance(choice, Mapping):
+                    yield from _items(choice)
 
 
 def _cost(name: str) -> int:
     return FIELDS.index(name) if name in FIELDS else len(FIELDS)
 
 
-class _View(Mapping[str, Any]):
+class _RecordView(Mapping[str, Any]):
     """Presents a record as the mapping that filter patterns are matched against. Computes each field at first use."""
 
-    __slots__ = ("_decode", "_known", "_record")
+    __slots__ = ("_cache", "_decode", "_record")
 
     def __init__(self, record: Record, decode: Callable[[], Event | None]) -> None:
         self._record = record
         self._decode = decode
-        self._known: dict[str, Any] = {}
+        self._cache: dict[str, Any] = {}
 
     def __getitem__(self, name: str) -> Any:
-        if name not in self._known:
-            self._known[name] = self._make(name)
-        return self._known[name]
+        if name not in self._cache:
+            self._cache[name] = self._compute(name)
+        return self._cache[name]
 
     def __iter__(self) -> Iterator[str]:
         return iter(FIELDS)
@@ -519,47 +516,49 @@ class _View(Mapping[str, Any]):
     def __len__(self) -> int:
         return len(FIELDS)
 
-    def _make(self, name: str) -> Any:
+    def _compute(self, name: str) -> Any:
         record = self._record
         if name == "value":
             return msgspec.to_builtins(self._decode(), builtin_types=(Decimal,))
         if name == "headers":
-            return _grouped((header, _decoded(data)) for header, data in record.headers)
+            return _group_headers((header, _decode_text(data)) for header, data in record.headers)
         if name == "attributes":
-            found = {header[3:]: _decoded(data) for header, data in record.headers if header.startswith("ce_")}
-            found.update({h: _decoded(data) for h, data in record.headers if h in ("traceparent", "tracestate")})
-            return found if "id" in found else found | _structured_attributes(record)
+            attributes = {header[3:]: _decode_text(data) for header, data in record.headers if header.startswith("ce_")}
+            attributes.update(
+                {h: _decode_text(data) for h, data in record.headers if h in ("traceparent", "tracestate")}
+            )
+            return attributes if "id" in attributes else attributes | _structured_attributes(record)
         if name == "key":
-            return _decoded(record.key)
-        plain = {
+            return _decode_text(record.key)
+        metadata = {
             "topic": record.topic,
             "partition": record.partition,
             "offset": record.offset,
             "timestamp": record.timestamp_ms,
         }
-        return plain[name]
+        return metadata[name]
 
 
 def _structured_attributes(record: Record) -> dict[str, Any]:
     """Returns the attributes in the value of `record`, if that is a whole CloudEvent in JSON."""
     with contextlib.suppress(DecodeError):
-        if record.value is not None and cloudevents.structured_of(record.value, record.headers) is not None:
+        if record.value is not None and cloudevents.parse_structured(record.value, record.headers) is not None:
             event = json_format.parse(record.value)
-            return {name: each for name, each in event.items() if each is not None and name != "data"}
+            return {name: value for name, value in event.items() if value is not None and name != "data"}
     return {}
 
 
-def _decoded(data: bytes | None) -> str | None:
+def _decode_text(data: bytes | None) -> str | None:
     return None if data is None else data.decode(errors="replace")
 
 
-def _grouped(pairs: Iterator[tuple[str, str | None]]) -> dict[str, Any]:
-    found: dict[str, Any] = {}
+def _group_headers(pairs: Iterator[tuple[str, str | None]]) -> dict[str, Any]:
+    headers: dict[str, Any] = {}
     for name, value in pairs:
-        if name not in found:
-            found[name] = value
-        elif isinstance(found[name], list):
-            found[name].append(value)
+        if name not in headers:
+            headers[name] = value
+        elif isinstance(headers[name], list):
+            headers[name].append(value)
         else:
-            found[name] = [found[name], value]
-    return found
+            headers[name] = [headers[name], value]
+    return headers

@@ -87,7 +87,7 @@ class Retry:
     limit."""
 
     @property
-    def wrong(self) -> str:
+    def validation_error(self) -> str:
         """Error message for the first invalid value; empty if all values are valid."""
         if self.mode not in get_args(Mode):
             return f"mode={self.mode!r}, expected one of {', '.join(get_args(Mode))}"
@@ -113,7 +113,7 @@ def _signature(handler: Callable[..., Any]) -> inspect.Signature:
     return inspect.signature(handler)
 
 
-def takes_two(handler: Callable[..., Any]) -> bool:
+def accepts_event_and_context(handler: Callable[..., Any]) -> bool:
     """Whether `handler` accepts two positional arguments: an event and a context."""
     with contextlib.suppress(ValueError):  # no signature is available for functions written in C
         try:
@@ -123,7 +123,7 @@ def takes_two(handler: Callable[..., Any]) -> bool:
     return True
 
 
-DERIVED = (".dlq", ".retry", ".changelog")
+INTERNAL_TOPIC_SUFFIXES = (".dlq", ".retry", ".changelog")
 """Suffixes of topics that belong to a function. Topic patterns do not match them."""
 DEDUPE_S = 300.0
 """Five minutes, the deduplication interval of SQS FIFO queues."""
@@ -137,7 +137,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 Ordering = Literal["partition", "key", "none"]
-Unreadable = Literal["error", "keep"]
+DecryptErrorPolicy = Literal["error", "keep"]
 Delivery = Literal["at-least-once", "effectively-once", "exactly-once"]
 StartName = Literal["earliest", "latest"]
 
@@ -203,20 +203,20 @@ class Function(Generic[P, R]):
     dedupe_s: float = DEDUPE_S
     """How long `effectively-once` remembers an event, in seconds. Older ids are dropped earlier if more than 2 million
     newer events arrived in partitions of the same number. Each id takes eight bytes of memory."""
-    on_decrypt_error: Unreadable = "error"
+    on_decrypt_error: DecryptErrorPolicy = "error"
     """What happens to an event with an encrypted field that this process may not decrypt. `error`: it goes to the
     dead-letter topic. `keep`: the handler gets an `EncryptedValue`."""
     tombstones: bool = False
     """Whether the handler also gets deletions of keys: a `sixfold.Tombstone` in place of an event. Without it, records
     without a value are skipped."""
-    every: schedule.Cadence | None = None
+    every: schedule.Schedule | None = None
     """Schedule on which the handler is called with a `ScheduleFired` event, in addition to its input."""
     prepare: Callable[[Any], Awaitable[None]] | None = None
     """Awaited with the `BatchContext` before each call of a batch handler. Its duration does not count toward
     `timeout_s`."""
     summary: str = ""
     """First paragraph of the handler's docstring, as one line."""
-    refuses_misplaced: bool = False
+    handles_wrong_partition: bool = False
     """Whether the handler itself rejects an event whose key belongs to another partition. For other functions with
     state by key, such an event stops the worker. Set it where an untrusted publisher could stop the function this
     way."""
@@ -260,16 +260,16 @@ class Function(Generic[P, R]):
         These are its declared topics, the topics that match its patterns, and its retry topic if that is used or
         exists. Patterns do not match dead-letter, retry and changelog topics.
         """
-        found = [
+        topics = [
             name
             for name in (sorted(names) if self.topic_patterns else ())
             if any(fnmatch.fnmatchcase(name, pattern) for pattern in self.topic_patterns)
-            and not name.endswith(DERIVED)
+            and not name.endswith(INTERNAL_TOPIC_SUFFIXES)
             and name not in (self.on_failure, *self.topics)
         ]
         if not self.uses_retry_topic and self.retry_topic in names:
-            found.append(self.retry_topic)
-        return (*found, *self.sources)
+            topics.append(self.retry_topic)
+        return (*topics, *self.sources)
 
     @property
     def has_keyed_state(self) -> bool:
@@ -307,9 +307,9 @@ def function(
     cpu_bound: bool = False,
     delivery: Delivery | None = None,
     dedupe_s: float = DEDUPE_S,
-    on_decrypt_error: Unreadable = "error",
+    on_decrypt_error: DecryptErrorPolicy = "error",
     tombstones: bool = False,
-    every: str | datetime.timedelta | schedule.Cadence | None = None,
+    every: str | datetime.timedelta | schedule.Schedule | None = None,
 ) -> Callable[[Callable[P, R]], Function[P, R]]:
     """Declares a handler `handler(event, ctx)`, async or sync. Sync handlers run in a thread::
 
@@ -330,24 +330,24 @@ def function(
 
     Raises FunctionDefinitionError if the declaration contradicts itself.
     """
-    types = _types(on)
+    types = _to_types(on)
     if every is not None and ScheduleFired not in types:
         types = (*types, ScheduleFired)
 
     def declare(handler: Callable[P, R]) -> Function[P, R]:
-        made = Function(
+        declared = Function(
             name=name or handler.__name__.replace("_", "-"),
             handler=handler,
             on=types,
-            emits=_types(emits),
-            replies=_types(replies),
-            reads=_types(reads),
+            emits=_to_types(emits),
+            replies=_to_types(replies),
+            reads=_to_types(reads),
             topic_patterns=(topics,) if isinstance(topics, str) else tuple(topics),
             ordering=ordering,
             concurrency=concurrency,
             retry=retry or Retry(),
             timeout_s=timeout_s,
-            start=start_of(start),
+            start=parse_start(start),
             tables=(tables,) if isinstance(tables, str) else tuple(tables),
             standby=standby,
             batch=batch,
@@ -359,22 +359,22 @@ def function(
             dedupe_s=dedupe_s,
             on_decrypt_error=on_decrypt_error,
             tombstones=tombstones,
-            every=_cadence(every),
+            every=_parse_schedule(every),
             summary=(inspect.getdoc(handler) or "").partition("\n\n")[0].replace("\n", " "),
         )
         if not types:
-            raise FunctionDefinitionError(f"{made.name}: on= is empty; name the event types that it consumes")
-        check(made)
-        return made
+            raise FunctionDefinitionError(f"{declared.name}: on= is empty; name the event types that it consumes")
+        check(declared)
+        return declared
 
     return declare
 
 
-def _types(given: type[Event] | Sequence[type[Event]]) -> tuple[type[Event], ...]:
-    return (given,) if isinstance(given, type) else tuple(given)
+def _to_types(classes: type[Event] | Sequence[type[Event]]) -> tuple[type[Event], ...]:
+    return (classes,) if isinstance(classes, type) else tuple(classes)
 
 
-def start_of(start: Start | StartName | datetime.datetime) -> Start:
+def parse_start(start: Start | StartName | datetime.datetime) -> Start:
     """Converts the option `start=` of `@function` to the position where a new consumer group starts reading.
 
     Raises FunctionDefinitionError for an unknown name, or for a time without a time zone.
@@ -393,38 +393,38 @@ def start_of(start: Start | StartName | datetime.datetime) -> Start:
     return names[start]
 
 
-def _cadence(every: str | datetime.timedelta | schedule.Cadence | None) -> schedule.Cadence | None:
+def _parse_schedule(every: str | datetime.timedelta | schedule.Schedule | None) -> schedule.Schedule | None:
     try:
-        return None if every is None else schedule.of(every)
-    except schedule.CadenceError as error:
+        return None if every is None else schedule.parse(every)
+    except schedule.ScheduleError as error:
         raise FunctionDefinitionError(f"every: {error}") from error
 
 
 def check(function: Function[Any, Any]) -> None:
     """Raises FunctionDefinitionError if the declaration contradicts itself."""
     name, batch = function.name, function.batch
-    if not takes_two(function.handler):
-        found = _signature(function.handler)
-        raise FunctionDefinitionError(f"{name}: the handler takes {found}, expected (event, ctx)")
+    if not accepts_event_and_context(function.handler):
+        actual = _signature(function.handler)
+        raise FunctionDefinitionError(f"{name}: the handler takes {actual}, expected (event, ctx)")
     for option in ("on", "emits", "replies", "reads"):
-        for found in getattr(function, option):
-            if not (isinstance(found, type) and issubclass(found, Event)):
-                raise FunctionDefinitionError(f"{name}: {option}= contains {found!r}, expected an event class")
+        for actual in getattr(function, option):
+            if not (isinstance(actual, type) and issubclass(actual, Event)):
+                raise FunctionDefinitionError(f"{name}: {option}= contains {actual!r}, expected an event class")
     for option, kind in (("retry", Retry), ("batch", Batch), ("breaker", Breaker)):
-        given = getattr(function, option)
-        if given is not None and not isinstance(given, kind):
-            raise FunctionDefinitionError(f"{name}: {option}={given!r}, expected a {kind.__name__}(…)")
-    for option, words in (("ordering", Ordering), ("delivery", Delivery), ("on_decrypt_error", Unreadable)):
-        if (given := getattr(function, option)) not in get_args(words):
-            raise FunctionDefinitionError(f"{name}: {option}={given!r}, expected one of {', '.join(get_args(words))}")
+        value = getattr(function, option)
+        if value is not None and not isinstance(value, kind):
+            raise FunctionDefinitionError(f"{name}: {option}={value!r}, expected a {kind.__name__}(…)")
+    for option, literal in (("ordering", Ordering), ("delivery", Delivery), ("on_decrypt_error", DecryptErrorPolicy)):
+        if (value := getattr(function, option)) not in get_args(literal):
+            raise FunctionDefinitionError(f"{name}: {option}={value!r}, expected one of {', '.join(get_args(literal))}")
     if function.concurrency < 1:
         raise FunctionDefinitionError(f"{name}: concurrency is {function.concurrency}, expected 1 or more")
     if function.timeout_s <= 0:
         raise FunctionDefinitionError(f"{name}: timeout_s is {function.timeout_s:g}, expected more than 0 seconds")
-    if wrong := function.retry.wrong:
-        raise FunctionDefinitionError(f"{name}: retry: {wrong}")
-    for taken in {TIMERS_TABLE, SEEN_TABLE, NAMED_TIMERS_TABLE} & set(function.tables):
-        raise FunctionDefinitionError(f"{name}: the table name {taken!r} is reserved; choose another")
+    if problem := function.retry.validation_error:
+        raise FunctionDefinitionError(f"{name}: retry: {problem}")
+    for reserved in {TIMERS_TABLE, SEEN_TABLE, NAMED_TIMERS_TABLE} & set(function.tables):
+        raise FunctionDefinitionError(f"{name}: the table name {reserved!r} is reserved; choose another")
     if function.cpu_bound and (inspect.iscoroutinefunction(function.handler) or function.tables):
         raise FunctionDefinitionError(
             f"{name}: cpu_bound=True needs a sync handler (def, not async def) and no tables, because it runs "

@@ -17,13 +17,13 @@ from typing import Any, TypeVar, overload
 from sixfold import clock as clocks
 from sixfold.bus.base import Bus
 from sixfold.bus.reader import TopicView
-from sixfold.files.content_store import FolderObjects
+from sixfold.files.content_store import DirectoryObjects
 from sixfold.telemetry import tracing
 from sixfold_events import Event
 from sixfold_events.type_registry import TypeRegistry
 
 
-def spare() -> None:
+def tune_gc() -> None:
     """Tunes Python's garbage collector for processes that handle many records.
 
     Records are many, short-lived and free of cycles, so the collector may run less often. It also ignores everything
@@ -59,10 +59,10 @@ class Process:
     """Bus URL of the parent process. Set in processes that only call a handler and have no bus themselves."""
     member: str | None = None
     """A unique name that is the same after a restart: the member id for Kafka's static group membership."""
-    tracing: tracing.Tracing | None = field(default_factory=tracing.current)
+    tracing: tracing.Tracing | None = field(default_factory=tracing.get_current)
     """OpenTelemetry tracing, if it is configured."""
     options: Mapping[str, str] = field(default_factory=dict)
-    """Options of the service, for example {"copy": "a1"}."""
+    """Options of the service, for example {"node": "a1"}."""
     stopping: asyncio.Event = field(default_factory=asyncio.Event)
     """Set when the process is asked to stop. A service then finishes its current work and returns."""
     ready: Callable[[], None] = lambda: None
@@ -85,11 +85,11 @@ class Process:
         return self.parent_bus_url if self.bus is None else self.bus.url
 
     @property
-    def objects(self) -> FolderObjects:
+    def objects(self) -> DirectoryObjects:
         """The system's object store, shared by all its processes."""
-        return FolderObjects(self.data_dir / "artifacts")
+        return DirectoryObjects(self.data_dir / "artifacts")
 
-    def follower(self, topic: str, apply: Callable[[Event], None]) -> TopicView:
+    def topic_view(self, topic: str, apply: Callable[[Event], None]) -> TopicView:
         """Creates a reader that follows the compacted `topic` from its start, and calls `apply` for each event."""
         return TopicView(self.require_bus(), self.registry, self.clock, topic, apply)
 
@@ -104,7 +104,7 @@ class Resources:
 
     def __init__(self, process: Process) -> None:
         self._process = process
-        self._opened: dict[Any, Any] = {}
+        self._by_opener: dict[Any, Any] = {}
         # One lock per opener, because an opener may need the resource of another opener.
         self._locks: dict[Any, asyncio.Lock] = {}
 
@@ -120,23 +120,23 @@ class Resources:
         The first call passes the process to `opener`, and awaits the result if necessary. Later calls with the same
         `opener` return the same object.
         """
-        if opener not in self._opened:
+        if opener not in self._by_opener:
             async with self._locks.setdefault(opener, asyncio.Lock()):
-                if opener not in self._opened:
+                if opener not in self._by_opener:
                     value = opener(self._process)
-                    self._opened[opener] = await value if inspect.isawaitable(value) else value
-        return self._opened[opener]
+                    self._by_opener[opener] = await value if inspect.isawaitable(value) else value
+        return self._by_opener[opener]
 
     def provide(self, opener: Callable[[Process], Any], value: Any) -> None:
         """Sets `value` as the resource of `opener`. The method `get` then returns `value` and never calls `opener`."""
-        self._opened[opener] = value
+        self._by_opener[opener] = value
 
     async def close(self) -> None:
         """Closes all resources that have a `close` method (sync or async), newest first."""
-        for value in reversed(list(self._opened.values())):
+        for value in reversed(list(self._by_opener.values())):
             close = getattr(value, "close", None)
             if close is not None:
                 result = close()
                 if inspect.isawaitable(result):
                     await result
-        self._opened.clear()
+        self._by_opener.clear()

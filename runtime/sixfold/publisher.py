@@ -13,7 +13,7 @@ from sixfold.bus.base import Bus, NewRecord, Position, TopicSpec
 from sixfold.schema_registry import announcements
 from sixfold.telemetry import tracing
 from sixfold_events import Event, Tombstone, avro, cloudevents
-from sixfold_events.event import key_of
+from sixfold_events.event import get_key
 from sixfold_events.json_format import EventDataError
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ Headers = Mapping[str, str | bytes]
 _RESERVED = ("content-type", "traceparent", "tracestate", avro.HEADER)
 
 
-class Envelope:
+class RecordEncoder:
     """Encodes many events of the same class, source and topic as records, with little work for each.
 
     The constant headers are encoded once. Only the time and the event id are new for each record. Ids count up from a
@@ -50,7 +50,7 @@ class Envelope:
         self._topic = topic
         self._clock = clock
         attributes = cloudevents.Attributes(id="", type=cls.__event__.type, source=source)
-        self._headers = dict(cloudevents.headers_of(attributes))
+        self._headers = dict(cloudevents.to_headers(attributes))
         self._ids = itertools.count(int.from_bytes(os.urandom(16), "big") >> 1)
 
     def record(self, event: Event, partition: int | None = None) -> NewRecord:
@@ -62,7 +62,7 @@ class Envelope:
         return NewRecord(
             topic=self._topic,
             value=self._encode(event),
-            key=key_of(event),
+            key=get_key(event),
             headers=list(headers.items()),
             partition=partition,
             timestamp_ms=now_ms,
@@ -75,26 +75,26 @@ def to_record(
     *,
     topic: str | None = None,
     partition: int | None = None,
-    frame: avro.SchemaIdPrefix | None = None,
+    schema_prefix: avro.SchemaIdPrefix | None = None,
     headers: Headers | None = None,
 ) -> NewRecord:
     """Encodes `event` as a record, with `attributes` and the user's `headers` as record headers.
 
-    `topic` overrides the event type's topic. `frame` is a prefix with the schema's id in a schema registry; without it,
+    `topic` overrides the event type's topic. `schema_prefix` is a prefix with the schema's id in a schema registry; without it,
     the schema's fingerprint is written. Raises UsageError if `headers` contain a reserved name.
     """
-    message = cloudevents.encode(event, attributes, frame)
+    message = cloudevents.encode(event, attributes, schema_prefix)
     return NewRecord(
         topic or message.topic,
         message.value,
         message.key,
-        [*message.headers, *encoded_headers(headers)] if headers else message.headers,
+        [*message.headers, *encode_headers(headers)] if headers else message.headers,
         partition,
         message.timestamp_ms,
     )
 
 
-def encoded_headers(headers: Headers) -> list[cloudevents.Header]:
+def encode_headers(headers: Headers) -> list[cloudevents.Header]:
     """Converts a user's headers to record headers. Raises UsageError for a reserved name."""
     for name in headers:
         if name.lower().startswith("ce_") or name.lower() in _RESERVED:
@@ -118,7 +118,7 @@ def _new_id() -> str:
         return first
 
 
-def record_of(
+def create_record(
     event: Event | Tombstone,
     *,
     source: str,
@@ -127,7 +127,7 @@ def record_of(
     topic: str | None = None,
     partition: int | None = None,
     correlation_id: str = "",
-    frame: avro.SchemaIdPrefix | None = None,
+    schema_prefix: avro.SchemaIdPrefix | None = None,
     headers: Headers | None = None,
 ) -> NewRecord:
     """Encodes `event` as a record, with the current time and with `source` as its CloudEvents source.
@@ -141,7 +141,7 @@ def record_of(
         time_ms=clocks.now_ms(clock),
         correlation_id=correlation_id,
     )
-    return to_record(event, attributes, topic=topic, partition=partition, frame=frame, headers=headers)
+    return to_record(event, attributes, topic=topic, partition=partition, schema_prefix=schema_prefix, headers=headers)
 
 
 class Publisher:
@@ -155,11 +155,11 @@ class Publisher:
         clock: clocks.Clock | None = None,
         schemas: SchemaResolver | None = None,
         spans: tracing.Tracing | None = None,
-        sealer: encryption.FieldEncryptor | None = None,
+        encryptor: encryption.FieldEncryptor | None = None,
     ) -> None:
         """Creates a publisher that writes events to `bus`.
 
-        `sealer` is the object that encrypts fields. Get it with `await
+        `encryptor` encrypts fields. Get it with `await
         process.resources.get(encryption.open_encryptor)`.
 
         `schemas` looks up the records' schema ids in a schema registry. Get it with `await
@@ -171,9 +171,9 @@ class Publisher:
         self._source = source
         self._clock = clock or clocks.SystemClock()
         self._schemas = schemas
-        self._sealer = sealer
-        self._tracing = spans or tracing.current()
-        self._frames: dict[type[Event], avro.SchemaIdPrefix | None] = {}
+        self._encryptor = encryptor
+        self._tracing = spans or tracing.get_current()
+        self._schema_prefixes: dict[type[Event], avro.SchemaIdPrefix | None] = {}
         """Schema prefixes of the event types whose schemas were already made known to readers."""
 
     async def publish(
@@ -189,18 +189,18 @@ class Publisher:
     ) -> NewRecord:
         """Encodes `event` as a record, encrypts its fields, and makes its schema known to readers."""
         cls = event.type if isinstance(event, Tombstone) else type(event)
-        if cls not in self._frames:
+        if cls not in self._schema_prefixes:
             if self._schemas is None:
                 await announcements.announce(self._bus, [cls], self._clock)
-            self._frames[cls] = None if self._schemas is None else await self._schemas.frame(cls)
-        if self._sealer is not None and isinstance(event, Event):
-            event = await self._sealer.encrypt(event)
-        return record_of(
+            self._schema_prefixes[cls] = None if self._schemas is None else await self._schemas.get_schema_prefix(cls)
+        if self._encryptor is not None and isinstance(event, Event):
+            event = await self._encryptor.encrypt(event)
+        return create_record(
             event,
             source=self._source,
             clock=self._clock,
             correlation_id=correlation_id,
-            frame=self._frames[cls],
+            schema_prefix=self._schema_prefixes[cls],
             headers=headers,
         )
 
@@ -208,7 +208,7 @@ class Publisher:
         """Stores encoded records durably."""
         if self._tracing is None:
             return await self._bus.publish(records)
-        with self._tracing.sending(records, tracing.system_of(self._bus.url)) as traced:
+        with self._tracing.send_span(records, tracing.messaging_system(self._bus.url)) as traced:
             return await self._bus.publish(traced)
 
 
@@ -225,7 +225,7 @@ def encode(
     event: Event | Tombstone,
     attributes: cloudevents.Attributes,
     spec: TopicSpec | None,
-    frame: avro.SchemaIdPrefix | None = None,
+    schema_prefix: avro.SchemaIdPrefix | None = None,
     headers: Headers | None = None,
 ) -> NewRecord:
     """Encodes `event` as a record.
@@ -234,13 +234,13 @@ def encode(
     limit of the topic `spec`, and UsageError for a reserved header.
     """
     try:
-        record = to_record(event, attributes, frame=frame, headers=headers)
+        record = to_record(event, attributes, schema_prefix=schema_prefix, headers=headers)
     except errors.UsageError:
         raise
     except Exception as error:  # fastavro and struct raise many types, for integers beyond 64 bits and lone surrogates
         raise EventDataError(f"does not fit the Avro schema of {event.__event__.type}: {error}") from error
     limit = (spec or TopicSpec(name=record.topic)).record_bytes_max
-    size = size_of(record)
+    size = estimate_size_bytes(record)
     if size > limit:
         raise EventTooLargeError(
             f"the event has {size:,} bytes, topic {record.topic} allows {limit:,}; store the content "
@@ -249,7 +249,7 @@ def encode(
     return record
 
 
-def size_of(record: NewRecord) -> int:
+def estimate_size_bytes(record: NewRecord) -> int:
     """Estimates the record's size in bytes, with key and headers. It is never too low."""
     names = "".join([name for name, _ in record.headers]).encode(errors="surrogatepass")
     headers = len(names) + sum([len(value or b"") + _HEADER_OVERHEAD_BYTES for _, value in record.headers])

@@ -32,7 +32,7 @@ HEADER = "sixfold_replyto"
 """Header of a request: the partition of `topics.REPLIES` that its client reads."""
 
 
-def partition_of(record: Record) -> int | None:
+def get_reply_partition(record: Record) -> int | None:
     """The partition in which the sender of `record` reads replies; None if the record is not a request."""
     for name, value in record.headers:
         if name == HEADER and value and len(value) < 10 and value.isdigit() and int(value) < topics.REPLIES.partitions:
@@ -40,28 +40,28 @@ def partition_of(record: Record) -> int | None:
     return None
 
 
-def failure(record: Record, function: str, error: BaseException, clock: clocks.Clock) -> NewRecord | None:
+def build_failure_reply(record: Record, function: str, error: BaseException, clock: clocks.Clock) -> NewRecord | None:
     """Returns the reply to a request that `function` could not handle; None if `record` is not a request."""
-    partition = partition_of(record)
+    partition = get_reply_partition(record)
     if partition is None:
         return None
-    asked = cloudevents.attributes_of(record.headers)
-    message = errors.message_of(error)[:2000].encode(errors="replace").decode()  # it may have lone surrogates
-    event = RequestFailed(request=asked.id, function=function, error_type=type(error).__name__, message=message)
-    cause = cloudevents.source_key(record.topic, record.partition, record.offset, asked)
+    request = cloudevents.parse_attributes(record.headers)
+    message = errors.get_message(error)[:2000].encode(errors="replace").decode()  # it may have lone surrogates
+    event = RequestFailed(request=request.id, function=function, error_type=type(error).__name__, message=message)
+    cause = cloudevents.source_key(record.topic, record.partition, record.offset, request)
     attributes = cloudevents.Attributes(
         id=cloudevents.deterministic_id(function, cause, -2_000_000),
         type=event.__event__.type,
         source=f"/functions/{function}",
         time_ms=clocks.now_ms(clock),
-        correlation_id=asked.correlation_id or asked.id,
-        causation_id=asked.id,
+        correlation_id=request.correlation_id or request.id,
+        causation_id=request.id,
     )
     return publisher.to_record(event, attributes, partition=partition)
 
 
 TIMEOUT_S = 30.0
-RETRY_S = 1.0
+RETRY_DELAY_S = 1.0
 
 
 class RequestFailedError(errors.SixfoldError):
@@ -83,41 +83,43 @@ class Client:
         source: str = "/client",
         clock: clocks.Clock | None = None,
         rng: random.Random | None = None,
-        sealer: encryption.FieldEncryptor | None = None,
+        encryptor: encryption.FieldEncryptor | None = None,
         schemas: SchemaResolver | None = None,
     ) -> None:
         """Creates a request client on an open `bus`. `registry` must know the event types of requests and replies.
 
-        `sealer` encrypts fields, and `schemas` provides schema ids, as in the class `Publisher`. `schemas` is also
+        `encryptor` encrypts fields, and `schemas` provides schema ids, as in the class `Publisher`. `schemas` is also
         needed to read replies from another version of the application.
         """
         self._bus = bus
         self._registry = registry
         self._clock = clock or clocks.SystemClock()
         self._partition = (rng or random.SystemRandom()).randrange(topics.REPLIES.partitions)
-        self._waiting: dict[str, asyncio.Future[Record]] = {}
-        self._reading: asyncio.Task[None] | None = None
-        self._sealer = sealer
+        self._pending: dict[str, asyncio.Future[Record]] = {}
+        self._read_task: asyncio.Task[None] | None = None
+        self._encryptor = encryptor
         self._schemas = schemas
-        self._publisher = publisher.Publisher(bus, source=source, clock=self._clock, sealer=sealer, schemas=schemas)
+        self._publisher = publisher.Publisher(
+            bus, source=source, clock=self._clock, encryptor=encryptor, schemas=schemas
+        )
 
     async def __aenter__(self) -> Self:
         if topics.REPLIES.name not in await self._bus.topics():
             await self._bus.create_topics([topics.REPLIES])
         started = asyncio.get_running_loop().create_future()
-        self._reading = asyncio.create_task(self._read(started), name="replies")
+        self._read_task = asyncio.create_task(self._read(started), name="replies")
         await started
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if self._reading is not None:
-            self._reading.cancel()
+        if self._read_task is not None:
+            self._read_task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
-                await self._reading
-        for waiting in self._waiting.values():
-            waiting.cancel()
+                await self._read_task
+        for future in self._pending.values():
+            future.cancel()
 
     async def publish(self, *events: Event | Tombstone, headers: publisher.Headers | None = None) -> list[Position]:
         """Publishes `events` without waiting for a reply. Returns their positions once they are stored."""
@@ -129,25 +131,25 @@ class Client:
         Encrypted fields are encrypted in the request and decrypted in the reply. Raises RequestFailedError if the
         function failed, RequestTimeoutError after `timeout_s`, and the errors of `Bus.publish`.
         """
-        made = await self._publisher.record(event)
-        identifier = cloudevents.attributes_of(made.headers).id
-        headers = [*made.headers, (HEADER, b"%d" % self._partition)]
-        waiting: asyncio.Future[Record]
-        waiting = self._waiting[identifier] = asyncio.get_running_loop().create_future()
+        record = await self._publisher.record(event)
+        identifier = cloudevents.parse_attributes(record.headers).id
+        headers = [*record.headers, (HEADER, b"%d" % self._partition)]
+        future: asyncio.Future[Record]
+        future = self._pending[identifier] = asyncio.get_running_loop().create_future()
         try:
             async with asyncio.timeout(timeout_s):
                 await self._bus.publish(
                     [
                         NewRecord(
-                            topic=made.topic,
-                            value=made.value,
-                            key=made.key,
+                            topic=record.topic,
+                            value=record.value,
+                            key=record.key,
                             headers=headers,
-                            timestamp_ms=made.timestamp_ms,
+                            timestamp_ms=record.timestamp_ms,
                         )
                     ]
                 )
-                reply = await self._decoded(await waiting)
+                reply = await self._decode(await future)
         except TimeoutError:
             raise RequestTimeoutError(
                 f"no reply to {event.__event__.type} within {timeout_s:g} s; check that a function with "
@@ -155,10 +157,10 @@ class Client:
                 f"be handled (event {identifier})"
             ) from None
         finally:
-            self._waiting.pop(identifier, None)
+            self._pending.pop(identifier, None)
         if isinstance(reply, RequestFailed):
             raise RequestFailedError(f"{reply.function} failed: {reply.error_type}: {reply.message}")
-        return reply if self._sealer is None else await self._sealer.decrypt(reply)
+        return reply if self._encryptor is None else await self._encryptor.decrypt(reply)
 
     async def _read(self, started: asyncio.Future[None]) -> None:
         partition = TopicPartition(topics.REPLIES.name, self._partition)
@@ -174,25 +176,25 @@ class Client:
                         started.set_result(None)
                     async for records in reader.follow(consumer):
                         for record in records:
-                            self._take(record)
+                            self._on_reply(record)
                             position = record.offset + 1
             except BusError as error:
                 if not started.done():
                     started.set_exception(error)
                     return
                 structlog.get_logger().warning(
-                    "bus unavailable; reading replies will be retried", action="replies", why=str(error)
+                    "bus unavailable; reading replies will be retried", action="replies", reason=str(error)
                 )
-                await self._clock.sleep(RETRY_S)
+                await self._clock.sleep(RETRY_DELAY_S)
 
-    def _take(self, record: Record) -> None:
-        waiting = self._waiting.get(cloudevents.attributes_of(record.headers).causation_id)
-        if waiting is None or waiting.done():
+    def _on_reply(self, record: Record) -> None:
+        future = self._pending.get(cloudevents.parse_attributes(record.headers).causation_id)
+        if future is None or future.done():
             return
-        waiting.set_result(record)
+        future.set_result(record)
 
-    async def _decoded(self, record: Record) -> Event:
+    async def _decode(self, record: Record) -> Event:
         def decode() -> Event:
             return self._registry.decode(record.value, record.headers)
 
-        return decode() if self._schemas is None else await self._schemas.decoded(decode)
+        return decode() if self._schemas is None else await self._schemas.decode_with_lookup(decode)

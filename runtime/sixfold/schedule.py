@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from sixfold import errors
 
 
-class CadenceError(errors.SixfoldError, ValueError):
+class ScheduleError(errors.SixfoldError, ValueError):
     """A schedule is invalid. The message says what was expected."""
 
 
@@ -31,33 +31,33 @@ class Cron:
         try:
             zoneinfo.ZoneInfo(self.timezone)
         except (zoneinfo.ZoneInfoNotFoundError, ValueError, OSError) as error:
-            raise CadenceError(f"unknown time zone {self.timezone!r}; expected for example Europe/Berlin") from error
+            raise ScheduleError(f"unknown time zone {self.timezone!r}; expected for example Europe/Berlin") from error
         if len(self.expression.split()) != 5:
-            raise CadenceError(
+            raise ScheduleError(
                 f"{self.expression!r} has {len(self.expression.split())} fields, expected 5: minute hour day month weekday"
             )
         try:
             cronsim.CronSim(self.expression, datetime.datetime(2014, 11, 12, tzinfo=datetime.UTC))
         except cronsim.CronSimError as error:
-            raise CadenceError(
+            raise ScheduleError(
                 f"{self.expression!r} is not a cron expression ({error}); expected for example '0 3 * * *'"
             ) from error
 
     def next_ms(self, after_ms: int) -> int:
         """The next due time after `after_ms`, both in Unix milliseconds.
 
-        Raises CadenceError if none follows within 50 years.
+        Raises ScheduleError if none follows within 50 years.
         """
         import zoneinfo
 
         import cronsim
 
         after = datetime.datetime.fromtimestamp(after_ms / 1000, zoneinfo.ZoneInfo(self.timezone))
-        for found in cronsim.CronSim(self.expression, after):
+        for due in cronsim.CronSim(self.expression, after):
             # In the hour that is repeated in autumn, the next local time may be in the past.
-            if (found_ms := round(found.timestamp() * 1000)) > after_ms:
-                return found_ms
-        raise CadenceError(f"{self.expression!r} is never due in the next 50 years")
+            if (due_ms := round(due.timestamp() * 1000)) > after_ms:
+                return due_ms
+        raise ScheduleError(f"{self.expression!r} is never due in the next 50 years")
 
     def __str__(self) -> str:
         return f"{self.expression} {self.timezone}"
@@ -74,7 +74,7 @@ class Interval:
 
     def __post_init__(self) -> None:
         if not 0.1 <= self.seconds <= 366 * 86400:
-            raise CadenceError(f"the interval is {self.seconds:g} s, expected 0.1 s to a year")
+            raise ScheduleError(f"the interval is {self.seconds:g} s, expected 0.1 s to a year")
 
     def next_ms(self, after_ms: int) -> int:
         """The next due time after `after_ms`, both in Unix milliseconds."""
@@ -85,10 +85,10 @@ class Interval:
         return f"{self.seconds:g} s"
 
 
-Cadence = Cron | Interval
+Schedule = Cron | Interval
 
 
-def of(every: str | datetime.timedelta | Cadence) -> Cadence:
+def parse(every: str | datetime.timedelta | Schedule) -> Schedule:
     """Converts the option `every=` of `@function` to a schedule. Text is read as a cron expression in UTC."""
     if isinstance(every, str):
         return Cron(every)

@@ -26,7 +26,7 @@ WINDOW_S = 300
 PRESIGNED_S_MAX = 900
 """Maximum age of a presigned URL. X-Amz-Expires is ignored, as by STS: Kubernetes clients write 60 s there and use a URL
 for 14 minutes. Source: aws-iam-authenticator, `token.go`."""
-_COVERED = re.compile(
+_CREDENTIAL_PATTERN = re.compile(
     rf"{ALGORITHM} +Credential=([^/\s,]{{1,128}})/(\d{{8}})/([a-zA-Z0-9-]{{1,64}})/([a-zA-Z0-9-]{{1,64}})/aws4_request *, *"
     r"SignedHeaders=([a-z0-9;._-]{1,4096}) *, *",
     re.ASCII,
@@ -34,10 +34,10 @@ _COVERED = re.compile(
 _SIGNATURE = re.compile(r"[0-9a-f]{64}", re.ASCII)
 _STAMP = re.compile(r"\d{8}T\d{6}Z", re.ASCII)
 _EMPTY_SHA256 = hashlib.sha256().hexdigest()
-REMEMBERED_MAX = 1024
+CACHE_ENTRIES_MAX = 1024
 """Maximum number of entries in each cache: scopes, header names, times and signing keys. A client sends the same
 scope in all calls of a day."""
-REMEMBERED_CHARS_MAX, REMEMBERED_NAMES_MAX = 512, 32
+CACHED_CHARS_MAX, CACHED_NAMES_MAX = 512, 32
 """Longer values are not cached, so that callers without credentials cannot fill the memory."""
 
 
@@ -50,7 +50,7 @@ class SignatureError(errors.SixfoldError):
         self.status = status
 
 
-class Signed(NamedTuple):
+class AuthorizationHeader(NamedTuple):
     """The parts of an Authorization header."""
 
     access_key: str
@@ -72,7 +72,7 @@ class Request(NamedTuple):
     """Names in lower case."""
 
 
-class Examined(NamedTuple):
+class SigningInput(NamedTuple):
     """The signing time and the signed headers of a request, as the function `examine` returns them.
 
     The function `verify` needs them to check the signature.
@@ -84,29 +84,29 @@ class Examined(NamedTuple):
     """Values of the signed headers, normalized as in the signature."""
 
 
-def parse(header: str) -> Signed:
+def parse(header: str) -> AuthorizationHeader:
     """Parses an Authorization header. Raises SignatureError (IncompleteSignatureException)."""
     covered, _, signature = header.strip().rpartition("Signature=")
     if not _SIGNATURE.fullmatch(signature):
-        raise _incomplete()
-    read = _scope if len(covered) <= REMEMBERED_CHARS_MAX else _scope.__wrapped__
-    return Signed(*read(covered), signature)
+        raise _incomplete_error()
+    read = _parse_scope if len(covered) <= CACHED_CHARS_MAX else _parse_scope.__wrapped__
+    return AuthorizationHeader(*read(covered), signature)
 
 
-@functools.lru_cache(maxsize=REMEMBERED_MAX)
-def _scope(covered: str) -> tuple[str, str, str, str, tuple[str, ...]]:
+@functools.lru_cache(maxsize=CACHE_ENTRIES_MAX)
+def _parse_scope(covered: str) -> tuple[str, str, str, str, tuple[str, ...]]:
     """Parses an Authorization header without its signature. Raises SignatureError.
 
     Returns (access key id, date, region, service, names of the signed headers).
     """
-    found = _COVERED.fullmatch(covered)
-    if found is None:
-        raise _incomplete()
-    access_key, date, region, service, names = found.groups()
+    match = _CREDENTIAL_PATTERN.fullmatch(covered)
+    if match is None:
+        raise _incomplete_error()
+    access_key, date, region, service, names = match.groups()
     return access_key, date, region, service, tuple(names.split(";"))
 
 
-def examine(signed: Signed, request: Request, now_s: float) -> Examined:
+def examine(signed: AuthorizationHeader, request: Request, now_s: float) -> SigningInput:
     """Does the checks of a signed request that need neither the secret key nor the body.
 
     It checks the signing time, that all required headers are signed, and that the path is normalized. Raises
@@ -114,12 +114,14 @@ def examine(signed: Signed, request: Request, now_s: float) -> Examined:
     """
     values = _signed_values(signed, request)
     stamp = values.get("x-amz-date", "")
-    if abs(now_s - _signed_s(stamp, signed)) > WINDOW_S:
-        raise _invalid(f"signed at {stamp}, which is more than {WINDOW_S} s from now")
-    return Examined(stamp, values)
+    if abs(now_s - _parse_signing_time_s(stamp, signed)) > WINDOW_S:
+        raise _invalid_error(f"signed at {stamp}, which is more than {WINDOW_S} s from now")
+    return SigningInput(stamp, values)
 
 
-def examine_presigned(fields: Mapping[str, str], request: Request, now_s: float) -> tuple[Signed, Request, Examined]:
+def examine_presigned(
+    fields: Mapping[str, str], request: Request, now_s: float
+) -> tuple[AuthorizationHeader, Request, SigningInput]:
     """Parses the signature of a presigned URL, and checks its age, signed headers and path.
 
     `fields` has the query parameters. Returns the arguments for the function `verify`; the returned request has no
@@ -132,18 +134,22 @@ def examine_presigned(fields: Mapping[str, str], request: Request, now_s: float)
     values = {**_signed_values(signed, request), "x-amz-content-sha256": _EMPTY_SHA256}
     if "X-Amz-Security-Token" in fields:
         values["x-amz-security-token"] = fields["X-Amz-Security-Token"]
-    if not -WINDOW_S <= now_s - _signed_s(stamp, signed) <= PRESIGNED_S_MAX:
-        raise _invalid(f"the URL is valid for {PRESIGNED_S_MAX} s from {stamp}; create a new one, and check the clock")
+    if not -WINDOW_S <= now_s - _parse_signing_time_s(stamp, signed) <= PRESIGNED_S_MAX:
+        raise _invalid_error(
+            f"the URL is valid for {PRESIGNED_S_MAX} s from {stamp}; create a new one, and check the clock"
+        )
     query = "&".join(pair for pair in request.query.split("&") if not pair.startswith("X-Amz-Signature="))
-    return signed, request._replace(query=query), Examined(stamp, values)
+    return signed, request._replace(query=query), SigningInput(stamp, values)
 
 
-def _signed_values(signed: Signed, request: Request) -> dict[str, str]:
+def _signed_values(signed: AuthorizationHeader, request: Request) -> dict[str, str]:
     """Returns the values of the signed headers, by name.
 
     Raises SignatureError if a required header is not signed, a signed one is missing, or the path is not normalized.
     """
-    names = (_names if len(signed.headers) <= REMEMBERED_NAMES_MAX else _names.__wrapped__)(signed.headers)
+    names = (_check_header_names if len(signed.headers) <= CACHED_NAMES_MAX else _check_header_names.__wrapped__)(
+        signed.headers
+    )
     values: dict[str, str] = {}
     missing = [] if "host" in names else ["host"]
     for name, value in request.headers:
@@ -155,42 +161,42 @@ def _signed_values(signed: Signed, request: Request) -> dict[str, str]:
         ):  # the signature covers the body's hash anyway
             missing.append(name)
     if missing:
-        raise _invalid(f"the header {min(missing)} must be signed")
+        raise _invalid_error(f"the header {min(missing)} must be signed")
     if len(values) < len(names):
-        raise _invalid(f"the signed header {min(names - values.keys())} is not in the request")
+        raise _invalid_error(f"the signed header {min(names - values.keys())} is not in the request")
     if any(segment in ("", ".", "..") for segment in request.path.split("/")[1:-1]):
-        raise _invalid("the path is not normalized")
+        raise _invalid_error("the path is not normalized")
     return values
 
 
-def _signed_s(stamp: str, signed: Signed) -> int:
+def _parse_signing_time_s(stamp: str, signed: AuthorizationHeader) -> int:
     """The time of signing in Unix seconds. Raises SignatureError."""
     if not _STAMP.fullmatch(stamp):
-        raise _invalid("expected one X-Amz-Date, for example 20141113T170000Z")
+        raise _invalid_error("expected one X-Amz-Date, for example 20141113T170000Z")
     if stamp[:8] != signed.date:
-        raise _invalid(f"signed at {stamp}, but for another day")
+        raise _invalid_error(f"signed at {stamp}, but for another day")
     try:
-        return _unix(stamp)
+        return _parse_timestamp(stamp)
     except ValueError as error:
-        raise _invalid(f"X-Amz-Date {stamp} is not a valid time") from error
+        raise _invalid_error(f"X-Amz-Date {stamp} is not a valid time") from error
 
 
-@functools.lru_cache(maxsize=REMEMBERED_MAX)
-def _names(headers: tuple[str, ...]) -> frozenset[str]:
+@functools.lru_cache(maxsize=CACHE_ENTRIES_MAX)
+def _check_header_names(headers: tuple[str, ...]) -> frozenset[str]:
     """The names of signed headers. Raises SignatureError if they are not sorted or not unique."""
     names = frozenset(headers)
     if list(headers) != sorted(names):
-        raise _invalid("SignedHeaders must be sorted and unique")
+        raise _invalid_error("SignedHeaders must be sorted and unique")
     return names
 
 
-@functools.lru_cache(maxsize=REMEMBERED_MAX)
-def _unix(stamp: str) -> int:
+@functools.lru_cache(maxsize=CACHE_ENTRIES_MAX)
+def _parse_timestamp(stamp: str) -> int:
     """Converts a time in the format of X-Amz-Date to Unix seconds. Raises ValueError."""
     return calendar.timegm(time.strptime(stamp, "%Y%m%dT%H%M%SZ"))
 
 
-def check(signed: Signed, request: Request, body_sha256: str, secret: str, now_s: float) -> None:
+def check(signed: AuthorizationHeader, request: Request, body_sha256: str, secret: str, now_s: float) -> None:
     """Verifies the AWS Signature Version 4 of a request, including its age.
 
     Raises SignatureError if the request was not signed with `secret`, or if the signature is too old.
@@ -198,25 +204,29 @@ def check(signed: Signed, request: Request, body_sha256: str, secret: str, now_s
     verify(signed, request, examine(signed, request, now_s), body_sha256, secret)
 
 
-def verify(signed: Signed, request: Request, examined: Examined, body_sha256: str, secret: str) -> None:
+def verify(
+    signed: AuthorizationHeader, request: Request, signing_input: SigningInput, body_sha256: str, secret: str
+) -> None:
     """Verifies the signature of a request. Raises SignatureError if it does not match.
 
-    `signed` is the parsed Authorization header. `examined` is the result of the function `examine`, which runs first.
+    `signed` is the parsed Authorization header. `signing_input` is the result of the function `examine`, which runs first.
     """
-    stated = examined.values.get("x-amz-content-sha256", body_sha256)
+    stated = signing_input.values.get("x-amz-content-sha256", body_sha256)
     if not hmac.compare_digest(stated.encode(), body_sha256.encode()):
-        raise _invalid("X-Amz-Content-Sha256 does not match the body, which must be empty for a presigned URL")
-    expected = _signature(signed, request, examined, body_sha256, secret)
+        raise _invalid_error("X-Amz-Content-Sha256 does not match the body, which must be empty for a presigned URL")
+    expected = _compute_signature(signed, request, signing_input, body_sha256, secret)
     if not hmac.compare_digest(expected.encode(), signed.signature.encode()):
-        raise _invalid("the signature does not match; check the secret, and that no proxy changes the request")
+        raise _invalid_error("the signature does not match; check the secret, and that no proxy changes the request")
 
 
-def authorization(access_key: str, secret: str, request: Request, body: bytes, service: str, region: str) -> str:
+def build_authorization(access_key: str, secret: str, request: Request, body: bytes, service: str, region: str) -> str:
     """The Authorization header for a request. It signs all headers, which must include X-Amz-Date."""
     values = dict(sorted(request.headers))
     stamp = values["x-amz-date"]
-    signed = Signed(access_key, stamp[:8], region, service, tuple(values), "")
-    signature = _signature(signed, request, Examined(stamp, values), hashlib.sha256(body).hexdigest(), secret)
+    signed = AuthorizationHeader(access_key, stamp[:8], region, service, tuple(values), "")
+    signature = _compute_signature(
+        signed, request, SigningInput(stamp, values), hashlib.sha256(body).hexdigest(), secret
+    )
     return (
         f"{ALGORITHM} Credential={access_key}/{signed.date}/{region}/{service}/aws4_request, "
         f"SignedHeaders={';'.join(values)}, Signature={signature}"
@@ -229,18 +239,22 @@ def signed_headers(
     """Signs a request whose only header is `host`. Returns the headers to add: X-Amz-Date and Authorization."""
     stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(now_s))
     dated = request._replace(headers=[*request.headers, ("x-amz-date", stamp)])
-    return {"X-Amz-Date": stamp, "Authorization": authorization(access_key, secret, dated, body, service, region)}
+    return {"X-Amz-Date": stamp, "Authorization": build_authorization(access_key, secret, dated, body, service, region)}
 
 
-def _signature(signed: Signed, request: Request, examined: Examined, body_sha256: str, secret: str) -> str:
+def _compute_signature(
+    signed: AuthorizationHeader, request: Request, signing_input: SigningInput, body_sha256: str, secret: str
+) -> str:
     scope = f"{signed.date}/{signed.region}/{signed.service}/aws4_request"
-    digest = hashlib.sha256(canonical(signed, request, examined.values, body_sha256).encode()).hexdigest()
-    text = f"{ALGORITHM}\n{examined.stamp}\n{scope}\n{digest}"
+    digest = hashlib.sha256(canonical_request(signed, request, signing_input.values, body_sha256).encode()).hexdigest()
+    text = f"{ALGORITHM}\n{signing_input.stamp}\n{scope}\n{digest}"
     key = signing_key(secret, signed.date, signed.region, signed.service)
     return hmac.digest(key, text.encode(), "sha256").hex()
 
 
-def canonical(signed: Signed, request: Request, values: Mapping[str, str], body_sha256: str) -> str:
+def canonical_request(
+    signed: AuthorizationHeader, request: Request, values: Mapping[str, str], body_sha256: str
+) -> str:
     """Returns the "canonical request" of Signature Version 4: the request as normalized text, whose hash is signed."""
     pairs = sorted(tuple(pair.partition("=")[::2]) for pair in request.query.split("&") if pair)
     return "\n".join(
@@ -256,7 +270,7 @@ def canonical(signed: Signed, request: Request, values: Mapping[str, str], body_
     )
 
 
-@functools.lru_cache(maxsize=REMEMBERED_MAX)
+@functools.lru_cache(maxsize=CACHE_ENTRIES_MAX)
 def signing_key(secret: str, date: str, region: str, service: str) -> bytes:
     """Derives the Signature Version 4 signing key from `secret`, for one date, region and service."""
     key = f"AWS4{secret}".encode()
@@ -265,7 +279,7 @@ def signing_key(secret: str, date: str, region: str, service: str) -> bytes:
     return key
 
 
-def _incomplete() -> SignatureError:
+def _incomplete_error() -> SignatureError:
     return SignatureError(
         "IncompleteSignatureException",
         f"expected `{ALGORITHM} Credential=KEY/DATE/REGION/SERVICE/aws4_request, SignedHeaders=…, Signature=…`",
@@ -273,5 +287,5 @@ def _incomplete() -> SignatureError:
     )
 
 
-def _invalid(why: str) -> SignatureError:
-    return SignatureError("InvalidSignatureException", f"invalid request signature: {why}")
+def _invalid_error(reason: str) -> SignatureError:
+    return SignatureError("InvalidSignatureException", f"invalid request signature: {reason}")

@@ -12,7 +12,7 @@ import msgspec
 
 from sixfold.bus import validation
 from sixfold.bus.base import Bus, Cleanup, TopicSpec
-from sixfold.function import DERIVED, AnyFunction
+from sixfold.function import INTERNAL_TOPIC_SUFFIXES, AnyFunction
 from sixfold_events import Event
 from sixfold_events.types.system import ProcessMetricsReported, RequestFailed, ScheduleFired, SchemaAnnounced
 
@@ -34,8 +34,8 @@ Action = Literal["create", "change", "grow", "conflict"]
 _SETTINGS = ("cleanup", "retention_ms", "retention_bytes", "record_bytes_max")
 
 
-class Step(msgspec.Struct, frozen=True, kw_only=True):
-    """One step of a `Plan`: a change to a topic, or a conflict that cannot be resolved automatically."""
+class TopicStep(msgspec.Struct, frozen=True, kw_only=True):
+    """One step of a `TopicPlan`: a change to a topic, or a conflict that cannot be resolved automatically."""
 
     action: Action
     """`create` the topic, `change` its settings, or `grow` its partition count. A `conflict` is not changed."""
@@ -43,7 +43,7 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
     """The topic's settings after the step; for a conflict, the declared settings."""
     changes: dict[str, tuple[Any, Any]] = {}
     """Changed settings by name: (old value, new value)."""
-    why: str = ""
+    reason: str = ""
     """For a conflict: its reason and the fix. For additional partitions: the functions that they would stop."""
 
     @property
@@ -51,10 +51,10 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
         return self.spec.name
 
 
-class Plan(msgspec.Struct, frozen=True, kw_only=True):
+class TopicPlan(msgspec.Struct, frozen=True, kw_only=True):
     """All changes that make a bus match its declared topics."""
 
-    steps: tuple[Step, ...]
+    steps: tuple[TopicStep, ...]
     """Steps in the order of execution. A topic may have several."""
     unknown: tuple[str, ...]
     """Existing topics that are not declared. They are not changed."""
@@ -62,12 +62,12 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """Number of topics that already match."""
 
     @property
-    def conflicts(self) -> tuple[Step, ...]:
+    def conflicts(self) -> tuple[TopicStep, ...]:
         """The steps for topics whose current settings differ from the declared ones and cannot be changed to match."""
         return tuple(step for step in self.steps if step.action == "conflict")
 
     @property
-    def todo(self) -> tuple[Step, ...]:
+    def todo(self) -> tuple[TopicStep, ...]:
         """The steps that create or change a topic: all steps except conflicts."""
         return tuple(step for step in self.steps if step.action != "conflict")
 
@@ -89,17 +89,19 @@ def required_topics(
     names = [cls.__event__.topic for cls in events]
     for function in functions:
         names += [*function.topics, *(cls.__event__.topic for cls in function.emits)]
-    known = {**existing, **settings}
-    specs |= {name: known.get(name, TopicSpec(name=name)) for name in names if name not in specs}
+    topic_specs = {**existing, **settings}
+    specs |= {name: topic_specs.get(name, TopicSpec(name=name)) for name in names if name not in specs}
     # A new dead-letter topic gets its own settings also if a function reads it. If it is shared, the largest size wins.
-    sources = {**specs, **known}
-    letters = sorted((dead_letter_topic(each, sources) for each in functions), key=lambda spec: spec.record_bytes_max)
-    specs |= {spec.name: spec for spec in letters if spec.name not in known}
-    sources = {**specs, **known}
+    sources = {**specs, **topic_specs}
+    dead_letter_specs = sorted(
+        (dead_letter_topic(function, sources) for function in functions), key=lambda spec: spec.record_bytes_max
+    )
+    specs |= {spec.name: spec for spec in dead_letter_specs if spec.name not in topic_specs}
+    sources = {**specs, **topic_specs}
     for function in functions:
         derived = [retry_topic(function, sources)] if function.uses_retry_topic else []
         for spec in (*derived, dead_letter_topic(function, sources)):
-            specs.setdefault(spec.name, settings.get(spec.name) or _derived(spec, existing.get(spec.name)))
+            specs.setdefault(spec.name, settings.get(spec.name) or _merge_with_existing(spec, existing.get(spec.name)))
     return specs
 
 
@@ -112,33 +114,33 @@ def declared_settings(settings: Mapping[str, TopicSpec], existing: Mapping[str, 
     return {name: existing.get(name, spec) if spec == TopicSpec(name=name) else spec for name, spec in settings.items()}
 
 
-def _derived(spec: TopicSpec, there: TopicSpec | None) -> TopicSpec:
+def _merge_with_existing(spec: TopicSpec, current: TopicSpec | None) -> TopicSpec:
     """Returns the settings that a retry or dead-letter topic should have.
 
-    `there` is the topic's current settings, or None for a new topic. A new topic gets `spec`. An existing topic keeps
+    `current` is the topic's current settings, or None for a new topic. A new topic gets `spec`. An existing topic keeps
     its settings, but its maximum record size is raised to that of `spec`. A topic that the user named in `on_failure`
     may belong to others, so it is not changed unless it has a suffix such as `.dlq`.
     """
-    if there is None or not spec.name.endswith(DERIVED):
-        return there or spec  # the topic in `on_failure` may belong to others
-    return msgspec.structs.replace(there, record_bytes_max=max(there.record_bytes_max, spec.record_bytes_max))
+    if current is None or not spec.name.endswith(INTERNAL_TOPIC_SUFFIXES):
+        return current or spec  # the topic in `on_failure` may belong to others
+    return msgspec.structs.replace(current, record_bytes_max=max(current.record_bytes_max, spec.record_bytes_max))
 
 
-def retry_topic(function: AnyFunction, known: Mapping[str, TopicSpec]) -> TopicSpec:
+def retry_topic(function: AnyFunction, topic_specs: Mapping[str, TopicSpec]) -> TopicSpec:
     """Returns the settings of the function's retry topic.
 
     The topic's size limit fits every record of the function's input topics. It has as many partitions as the input
     topic with the most partitions.
     """
-    sources = _sources(function, known)
+    sources = _sources(function, topic_specs)
     return TopicSpec(
         name=function.retry_topic,
         partitions=max((spec.partitions for spec in sources), default=1),
-        record_bytes_max=_largest(sources) + FAILURE_BYTES,
+        record_bytes_max=_largest_record_bytes(sources) + FAILURE_BYTES,
     )
 
 
-def dead_letter_topic(function: AnyFunction, known: Mapping[str, TopicSpec]) -> TopicSpec:
+def dead_letter_topic(function: AnyFunction, topic_specs: Mapping[str, TopicSpec]) -> TopicSpec:
     """Returns the settings of the function's dead-letter topic.
 
     The topic's size limit fits every record of the function's input topics. It keeps records until they are deleted
@@ -148,16 +150,16 @@ def dead_letter_topic(function: AnyFunction, known: Mapping[str, TopicSpec]) -> 
         name=function.dead_letter_topic,
         partitions=1,
         retention_ms=None,
-        record_bytes_max=_largest(_sources(function, known)) + FAILURE_BYTES,
+        record_bytes_max=_largest_record_bytes(_sources(function, topic_specs)) + FAILURE_BYTES,
     )
 
 
-def _sources(function: AnyFunction, known: Mapping[str, TopicSpec]) -> list[TopicSpec]:
-    names = function.sources_among(known)
-    return [known.get(name, TopicSpec(name=name)) for name in names if name != function.retry_topic]
+def _sources(function: AnyFunction, topic_specs: Mapping[str, TopicSpec]) -> list[TopicSpec]:
+    names = function.sources_among(topic_specs)
+    return [topic_specs.get(name, TopicSpec(name=name)) for name in names if name != function.retry_topic]
 
 
-def _largest(sources: Iterable[TopicSpec]) -> int:
+def _largest_record_bytes(sources: Iterable[TopicSpec]) -> int:
     return max((spec.record_bytes_max for spec in sources), default=TopicSpec(name="").record_bytes_max)
 
 
@@ -167,82 +169,89 @@ def plan(
     *,
     allow_partitions: bool = False,
     functions: Iterable[AnyFunction] = (),
-) -> Plan:
+) -> TopicPlan:
     """Compares the `declared` topics with the `existing` ones and returns the changes.
 
     Adding partitions moves keys to other partitions, so it is planned only with `allow_partitions`. The plan names the
     `functions` that would then lose access to their state.
     """
-    keyed = [each for each in functions if each.has_keyed_state]
+    keyed = [function for function in functions if function.has_keyed_state]
     specs = {spec.name: spec for spec in declared}
-    found: dict[str, list[Step]] = {"create": [], "change": [], "grow": [], "conflict": []}
+    steps_by_action: dict[str, list[TopicStep]] = {"create": [], "change": [], "grow": [], "conflict": []}
     unchanged = 0
     for name in sorted(specs):
-        readers = [each for each in keyed if name in each.sources_among(existing)]
-        steps = _steps(specs[name], existing.get(name), readers, allow_partitions=allow_partitions)
+        readers = [function for function in keyed if name in function.sources_among(existing)]
+        steps = _plan_topic(specs[name], existing.get(name), readers, allow_partitions=allow_partitions)
         unchanged += not steps
         for step in steps:
-            found[step.action].append(step)
-    return Plan(
-        steps=tuple(step for steps in found.values() for step in steps),
+            steps_by_action[step.action].append(step)
+    return TopicPlan(
+        steps=tuple(step for steps in steps_by_action.values() for step in steps),
         unknown=tuple(sorted(set(existing) - set(specs))),
         unchanged=unchanged,
     )
 
 
-def _steps(
-    spec: TopicSpec, there: TopicSpec | None, readers: Sequence[AnyFunction], *, allow_partitions: bool
-) -> list[Step]:
-    if there is None:
-        return [Step(action="create", spec=spec)]
+def _plan_topic(
+    spec: TopicSpec, current: TopicSpec | None, readers: Sequence[AnyFunction], *, allow_partitions: bool
+) -> list[TopicStep]:
+    if current is None:
+        return [TopicStep(action="create", spec=spec)]
     steps = []
     changes = {
-        name: (_plain(getattr(there, name)), _plain(getattr(spec, name)))
+        name: (_to_json_value(getattr(current, name)), _to_json_value(getattr(spec, name)))
         for name in _SETTINGS
-        if getattr(there, name) != getattr(spec, name)
+        if getattr(current, name) != getattr(spec, name)
     }
-    changed = msgspec.structs.replace(spec, partitions=there.partitions)
+    changed = msgspec.structs.replace(spec, partitions=current.partitions)
     if changes:
-        steps.append(Step(action="change", spec=changed, changes=changes))
-    if not validation.fits(spec, there.partitions):
-        partitions = {"partitions": (there.partitions, spec.partitions)}
-        if spec.partitions > there.partitions and allow_partitions:
-            steps.append(Step(action="grow", spec=spec, changes=partitions, why=_stopped(readers)))
+        steps.append(TopicStep(action="change", spec=changed, changes=changes))
+    if not validation.is_partition_count_valid(spec, current.partitions):
+        partitions = {"partitions": (current.partitions, spec.partitions)}
+        if spec.partitions > current.partitions and allow_partitions:
+            steps.append(TopicStep(action="grow", spec=spec, changes=partitions, reason=_describe_stopped(readers)))
         else:
-            steps.append(Step(action="conflict", spec=spec, changes=partitions, why=_partitions(spec, there, readers)))
-    if None not in (spec.replication, there.replication) and spec.replication != there.replication:
-        why = "an administrator must change the replication factor, with kafka-reassign-partitions.sh"
-        replication = {"replication": (there.replication, spec.replication)}
-        steps.append(Step(action="conflict", spec=spec, changes=replication, why=why))
+            steps.append(
+                TopicStep(
+                    action="conflict",
+                    spec=spec,
+                    changes=partitions,
+                    reason=_describe_partition_conflict(spec, current, readers),
+                )
+            )
+    if None not in (spec.replication, current.replication) and spec.replication != current.replication:
+        reason = "an administrator must change the replication factor, with kafka-reassign-partitions.sh"
+        replication = {"replication": (current.replication, spec.replication)}
+        steps.append(TopicStep(action="conflict", spec=spec, changes=replication, reason=reason))
     return steps
 
 
-def _stopped(readers: Sequence[AnyFunction]) -> str:
+def _describe_stopped(readers: Sequence[AnyFunction]) -> str:
     """Returns a warning that adding partitions to a topic stops the stateful functions that read it.
 
     `readers` lists these functions. If the list is empty, the result is an empty string.
     """
-    names = [f"{each.name} ({', '.join(each.tables) or 'ids of handled events'})" for each in readers]
+    names = [f"{function.name} ({', '.join(function.tables) or 'ids of handled events'})" for function in readers]
     return (
         f"keys move to other partitions, which stops functions with state by key: {', '.join(names)}" if names else ""
     )
 
 
-def _partitions(spec: TopicSpec, there: TopicSpec, readers: Sequence[AnyFunction]) -> str:
-    if spec.partitions < there.partitions:
-        return f"partitions cannot be removed: declare {there.partitions}, or use another topic"
+def _describe_partition_conflict(spec: TopicSpec, current: TopicSpec, readers: Sequence[AnyFunction]) -> str:
+    if spec.partitions < current.partitions:
+        return f"partitions cannot be removed: declare {current.partitions}, or use another topic"
     return (
         "more partitions move keys: existing records stay where they are, new records of the same key may go "
         "to another partition. To add them anyway, use "
-        f"--allow-partitions{'; ' * bool(readers)}{_stopped(readers)}"
+        f"--allow-partitions{'; ' * bool(readers)}{_describe_stopped(readers)}"
     )
 
 
-def _plain(value: Any) -> Any:
+def _to_json_value(value: Any) -> Any:
     return value.value if isinstance(value, Cleanup) else value
 
 
-async def apply(bus: Bus, steps: Sequence[Step]) -> None:
+async def apply(bus: Bus, steps: Sequence[TopicStep]) -> None:
     """Creates and changes topics as `steps` say. Skips the steps that report a conflict. Idempotent."""
     new = [step.spec for step in steps if step.action == "create"]
     if new:

@@ -49,9 +49,9 @@ class Wait:
         """Replaces the reason."""
         self.reason = reason
 
-    def count(self, done: int, total: int | None = None, unit: str = "") -> None:
+    def count(self, completed: int, total: int | None = None, unit: str = "") -> None:
         """Replaces the reason by the progress, for example "1,200 of 5,000 records"."""
-        amount = f"{done:,} of {total:,}" if total else f"{done:,}"
+        amount = f"{completed:,} of {total:,}" if total else f"{completed:,}"
         self.reason = f"{amount} {unit}".rstrip()
 
     def describe(self) -> str:

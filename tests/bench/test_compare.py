@@ -37,18 +37,18 @@ def test_a_ratio_is_the_median_of_the_turns_and_is_judged_by_its_direction() -> 
     old = run({"a_per_s": 100, "b_per_s": 100, "c_ms": 100, "d_ms": 100, "details": {"e_ms": [2, 9]}})
     new = run({"a_per_s": 96, "b_per_s": 94, "c_ms": 104, "d_ms": 106, "details": {"e_ms": [1, 9]}})
     disturbed = run({"a_per_s": 1, "b_per_s": 1, "c_ms": 900, "d_ms": 900, "details": {"e_ms": [1, 9]}})
-    found = ratios.compare([(new, old), (disturbed, old), (new, old)], by_cpu=False)
-    assert found["a_per_s"] == ratios.Ratio("value", "higher", 0.96, 0.01, 0.96, missed=False, new=96, old=100)
-    assert found["details.e_ms"] == ratios.Ratio("value", "lower", 0.5, 0.5, 0.5, missed=False, new=1, old=2)
-    assert [key for key, ratio in found.items() if ratio and ratio.missed] == ["b_per_s", "d_ms"]
-    assert ratios.table(found)[-1].endswith(": b_per_s, d_ms")
+    comparison = ratios.compare([(new, old), (disturbed, old), (new, old)], by_cpu=False)
+    assert comparison["a_per_s"] == ratios.Ratio("value", "higher", 0.96, 0.01, 0.96, missed=False, new=96, old=100)
+    assert comparison["details.e_ms"] == ratios.Ratio("value", "lower", 0.5, 0.5, 0.5, missed=False, new=1, old=2)
+    assert [key for key, ratio in comparison.items() if ratio and ratio.missed] == ["b_per_s", "d_ms"]
+    assert ratios.table(comparison)[-1].endswith(": b_per_s, d_ms")
 
 
 def test_processor_time_is_that_of_the_noted_operations_without_their_clients() -> None:
     """Rates and times are left out then; counts are compared as they are."""
     new, old = run({"gdk_per_s": 9, "fsyncs": 2, "x_ms": 1}, cpu_s=2.0), run({"gdk_per_s": 1, "fsyncs": 1, "x_ms": 1})
     assert ratios.cpu_us(old, "gdk_per_s") == pytest.approx(500)
-    found = ratios.compare([(new, old)], by_cpu=True)
-    assert found["gdk_per_s"] == pytest.approx(("cpu", "lower", 3, 3, 3, True, 1500, 500))
-    assert found["fsyncs"] == ratios.Ratio("value", "lower", 2, 2, 2, missed=True, new=2, old=1)
-    assert found["x_ms"] is None
+    comparison = ratios.compare([(new, old)], by_cpu=True)
+    assert comparison["gdk_per_s"] == pytest.approx(("cpu", "lower", 3, 3, 3, True, 1500, 500))
+    assert comparison["fsyncs"] == ratios.Ratio("value", "lower", 2, 2, 2, missed=True, new=2, old=1)
+    assert comparison["x_ms"] is None

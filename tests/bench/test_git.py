@@ -40,8 +40,8 @@ def execution(name: str = "e", phase: Phase = Phase.SUCCEEDED, starts: int = 1) 
 )
 def test_the_judge_of_crashes_finds_each_fault(executions: list[Execution], starts: int, faults: list[str]) -> None:
     """For one accepted commit, whose build has signalled `starts` times."""
-    found = crashes.judge({"c"}, executions, {"e": starts})
-    assert [name for name in crashes.FAULTS if found.get(name)] == faults
+    results = crashes.judge({"c"}, executions, {"e": starts})
+    assert [name for name in crashes.FAULTS if results.get(name)] == faults
 
 
 @pytest.mark.slow
@@ -49,5 +49,5 @@ def test_the_judge_of_crashes_finds_each_fault(executions: list[Execution], star
 async def test_crashes_lose_no_push_and_each_execution_goes_on() -> None:
     """Also no ref points to a missing object, and a build that ran twice is shown so."""
     async with running() as system, sides.ours(system) as side:
-        found = await crashes.measure(side, kills=4, seed=1)
-    assert {name: found[name] for name in crashes.FAULTS} == dict.fromkeys(crashes.FAULTS, 0)
+        results = await crashes.measure(side, kills=4, seed=1)
+    assert {name: results[name] for name in crashes.FAULTS} == dict.fromkeys(crashes.FAULTS, 0)

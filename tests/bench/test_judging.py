@@ -10,7 +10,7 @@ from bench.runtime import memory, rounds, scale, sides, tally
 from bench.runtime.job import Job
 from bench.runtime.lab import Lab
 from bench.volume import appends, bars, counted, meter, restored
-from bench.volume.measured import figures_of
+from bench.volume.measured import to_figures
 
 from sixfold.bus import open_bus
 from sixfold_functions.volume.protocol import placement
@@ -42,28 +42,28 @@ def test_memory_that_grows_is_seen_and_noise_is_not() -> None:
     assert memory.growth_mb([100.0 + index for index in range(100)]) == 90
 
 
-def test_a_curve_is_its_dearest_point_over_its_cheapest() -> None:
+def test_flatness_is_the_highest_cost_over_the_lowest() -> None:
     """Each point is the median of its rounds."""
     assert rounds.worst_over_best([[1.0, 1.0, 5.0], [2.0, 2.0, 2.0]]) == rounds.Figure(2.0, 2.0, 2.5)
 
 
 def test_a_ratio_is_the_median_of_ours_over_theirs_and_a_missing_peer_gives_none() -> None:
     values = {"kafka_128": [10.0, 30.0], "etcd_128": [5.0, 10.0]}
-    wanted = ("append_128_vs_etcd", "append_128_vs_mariadb")
-    outcome = appends.outcome_of(wanted, values, {"mariadb": "no such package"})
+    names = ("append_128_vs_etcd", "append_128_vs_mariadb")
+    outcome = appends.build_outcome(names, values, {"mariadb": "no such package"})
     assert outcome.values == {"append_128_vs_etcd": 2.5, "append_128_vs_mariadb": None}
 
 
-def test_figures_are_those_of_all_processes_and_of_the_copy_that_syncs_most() -> None:
+def test_figures_are_those_of_all_processes_and_of_the_node_that_syncs_most() -> None:
     rates = {"clients": 128, "appends": 1000, "per_s": 250.0, "p50_ms": 1.0, "p99_ms": 2.0}
-    syncs = {"writer": 9000, **dict.fromkeys(placement.COPIES, 10), "b2": 20}
-    found = figures_of({**rates, "cpu_s": {"writer": 0.1, "a1": 0.02, "broker": 0.08}, "syncs": syncs})
-    assert (found["128"], found["fsyncs_128"], round(found["cpu_us_128"])) == (250, 0.02, 200)
+    syncs = {"writer": 9000, **dict.fromkeys(placement.NODES, 10), "b2": 20}
+    figures = to_figures({**rates, "cpu_s": {"writer": 0.1, "a1": 0.02, "broker": 0.08}, "syncs": syncs})
+    assert (figures["128"], figures["fsyncs_128"], round(figures["cpu_us_128"])) == (250, 0.02, 200)
 
 
 def test_a_bar_is_held_or_missed_and_a_missing_figure_is_neither() -> None:
-    found = bars.table({"flat_volume": 1.15, "recovery_s": 5.0, "append_128_vs_etcd": None})
-    assert [" ".join(line.split()[1:]) for line in found] == ["1.15 <= 1.15 holds", "5 < 5 MISSED", "null >= 2.5"]
+    lines = bars.table({"flat_volume": 1.15, "recovery_s": 5.0, "append_128_vs_etcd": None})
+    assert [" ".join(line.split()[1:]) for line in lines] == ["1.15 <= 1.15 holds", "5 < 5 MISSED", "null >= 2.5"]
 
 
 def test_every_fsync_of_a_counted_process_is_counted(tmp_path: Path) -> None:
@@ -75,9 +75,9 @@ def test_every_fsync_of_a_counted_process_is_counted(tmp_path: Path) -> None:
     assert meter.read({"me": os.getpid()}, tmp_path).since(before).syncs == {"me": 2}
 
 
-async def test_a_restore_is_measured_at_the_share_that_is_asked_for(tmp_path: Path) -> None:
+async def test_a_restore_is_measured_at_the_requested_share(tmp_path: Path) -> None:
     """On the real processes of a `LocalCluster`. All of it is read in the end."""
     async with open_bus("embedded:", data_dir=tmp_path) as bus:
-        outcome = await restored.restored(Lab(bus, "", tmp_path, scale.Scale(share=0.001)), None)
+        outcome = await restored.measure_restore(Lab(bus, "", tmp_path, scale.Scale(share=0.001)), None)
     assert outcome.values["restore_1gb_s"]
     assert outcome.details["restore"]["bytes"] == 1_000_000

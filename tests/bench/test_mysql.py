@@ -23,7 +23,7 @@ IN_DOUBT = {FIRST, SECOND}, {FIRST}
 
 
 @pytest.mark.parametrize(
-    ("seen", "servers", "faults"),
+    ("observed", "servers", "faults"),
     [
         (History(*IN_DOUBT), [ONE, ONE], ""),
         (History(*IN_DOUBT, {Account(1, 1, CENTS + 10)}, [ACCOUNTS * CENTS]), [BOTH, BOTH], ""),
@@ -36,5 +36,5 @@ IN_DOUBT = {FIRST, SECOND}, {FIRST}
         (History({FIRST}), [BOTH], "unexplained_rows"),
     ],
 )
-def test_the_judge_of_crashes_finds_each_fault(seen: History, servers: list[Tables], faults: str) -> None:
-    assert [name for name, count in history.judge(seen, servers).items() if count] == faults.split()
+def test_the_judge_of_crashes_finds_each_fault(observed: History, servers: list[Tables], faults: str) -> None:
+    assert [name for name, count in history.judge(observed, servers).items() if count] == faults.split()

@@ -15,9 +15,9 @@ from tests.support.pages import Page
 from sixfold.files import credentials
 
 
-def session_of(page: Page) -> str:
+def extract_session(page: Page) -> str:
     """The blocks of a page that begin with `aws`."""
-    return "".join(each.text for each in page.blocks if each.text.startswith("aws "))
+    return "".join(block.text for block in page.blocks if block.text.startswith("aws "))
 
 
 def environment(url: str, region: str) -> dict[str, str]:
@@ -32,17 +32,17 @@ def environment(url: str, region: str) -> dict[str, str]:
 
 
 def operator_environment(url: str, data_dir: Path) -> dict[str, str]:
-    secret = credentials.token(credentials.bootstrap(data_dir))
+    secret = credentials.read_token(credentials.bootstrap(data_dir))
     return {**environment(url, REGION), "AWS_ACCESS_KEY_ID": "bootstrap", "AWS_SECRET_ACCESS_KEY": secret}
 
 
-def run(script: str, url: str, data_dir: Path, folder: Path) -> str:
-    """Output of a script that must succeed. It runs in `folder`, as the operator of the gateway at `url`."""
+def run(script: str, url: str, data_dir: Path, directory: Path) -> str:
+    """Output of a script that must succeed. It runs in `directory`, as the operator of the gateway at `url`."""
     try:
-        python = peers.python_of(peers.AWSCLI)
+        python = peers.ensure_python(peers.AWSCLI)
     except environments.InstallError as error:
         conftest.missing(str(error))
-    program = folder / "bin" / "aws"
+    program = directory / "bin" / "aws"
     program.parent.mkdir()
     program.write_text(f'#!/bin/sh\nexec "{python}" -m awscli "$@"\n')
     program.chmod(0o755)
@@ -50,6 +50,6 @@ def run(script: str, url: str, data_dir: Path, folder: Path) -> str:
     variables |= operator_environment(url, data_dir)
     variables |= {"PATH": f"{program.parent}:{variables['PATH']}", "GIT_TERMINAL_PROMPT": "0"}
     variables["GIT_CONFIG_GLOBAL"] = os.devnull
-    done = subprocess.run(["bash", "-ec", script], capture_output=True, text=True, env=variables, cwd=folder)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    completed = subprocess.run(["bash", "-ec", script], capture_output=True, text=True, env=variables, cwd=directory)
+    assert completed.returncode == 0, completed.stdout + completed.stderr
+    return completed.stdout

@@ -1,8 +1,8 @@
-"""Runs cases: calls with the answers that AWS gives.
+"""Runs cases: calls with the responses that AWS gives.
 
-The files in `aws_cases` have the calls of each case in order, with AWS's answers and errors. They are condensed from the
-checks of AWS's emulator evaluation suite (CC0), which AWS verified on real accounts, and from recorded answers; `source`
-names them. `differs` says why an answer differs here on purpose. Where AWS's message is empty, ours may say more.
+The files in `aws_cases` have the calls of each case in order, with AWS's responses and errors. They are condensed from the
+checks of AWS's emulator evaluation suite (CC0), which AWS verified on real accounts, and from recorded responses; `source`
+names them. `differs` says why a response differs here on purpose. Where AWS's message is empty, ours may say more.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from botocore.config import Config
 from botocore.exceptions import ClientError, ParamValidationError
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import padding
-from tests.support.patience import PATIENCE
+from tests.support.timeouts import TIMEOUT_FACTOR
 
 from sixfold.clock import SystemClock
 
@@ -36,61 +36,67 @@ SLOW_S = 60
 
 def cases(name: str) -> list[Any]:
     """The cases in a file as parameters of a test. Those without steps are facts for other tests."""
-    found = []
+    parameters = []
     for case in json.loads((Path(__file__).parent / "aws_cases" / f"{name}.json").read_text()):
         if "steps" not in case:
             continue
         marks = [pytest.mark.xfail(strict=True, reason=case["differs"])] if "differs" in case else []
         if any(step.get("within_s", 0) > 10 * SLOW_S for step in case["steps"]):
             marks += [pytest.mark.slow, pytest.mark.timeout(300)]
-        found.append(pytest.param(case, id=case["name"], marks=marks))
-    return found
+        parameters.append(pytest.param(case, id=case["name"], marks=marks))
+    return parameters
 
 
-def filled(value: Any, known: dict[str, Any]) -> Any:
+def substitute(value: Any, variables: dict[str, Any]) -> Any:
     """`value` with `$name` and `${name}` replaced, and with the forms for bytes and documents."""
     if isinstance(value, list):
-        return [filled(each, known) for each in value]
+        return [substitute(element, variables) for element in value]
     if isinstance(value, str):
-        if value.startswith("$") and value[1:] in known:
-            return known[value[1:]]
-        return re.sub(r"\$\{(\w+)\}", lambda found: str(known[found[1]]), value)
+        if value.startswith("$") and value[1:] in variables:
+            return variables[value[1:]]
+        return re.sub(r"\$\{(\w+)\}", lambda match: str(variables[match[1]]), value)
     if not isinstance(value, dict):
         return value
     forms: dict[tuple[str, ...], Callable[[], Any]] = {
-        ("bytes",): lambda: filled(value["bytes"], known).encode(),
+        ("bytes",): lambda: substitute(value["bytes"], variables).encode(),
         ("base64",): lambda: base64.b64decode(value["base64"]),
-        ("json",): lambda: json.dumps(filled(value["json"], known)),
-        ("wrapped", "for"): lambda: wrapped(base64.b64decode(value["wrapped"]), filled(value["for"], known)),
+        ("json",): lambda: json.dumps(substitute(value["json"], variables)),
+        ("wrapped", "for"): lambda: wrap_material(
+            base64.b64decode(value["wrapped"]), substitute(value["for"], variables)
+        ),
     }
     form = forms.get(tuple(value))
-    return form() if form else {filled(name, known): filled(each, known) for name, each in value.items()}
+    return (
+        form()
+        if form
+        else {substitute(name, variables): substitute(element, variables) for name, element in value.items()}
+    )
 
 
-def wrapped(material: bytes, public: bytes) -> bytes:
+def wrap_material(material: bytes, public: bytes) -> bytes:
     """Key material for an import."""
     key: Any = serialization.load_der_public_key(public)
     return bytes(key.encrypt(material, padding.OAEP(padding.MGF1(hashes.SHA256()), hashes.SHA256(), None)))
 
 
-def at(answer: Any, path: str) -> Any:
-    """The member of an answer at a path such as `Keys.0.KeyId`; None if there is none."""
-    return jmespath.search(re.sub(r"\.(-?\d+)", r"[\1]", path), answer)
+def get_member(response: Any, path: str) -> Any:
+    """The member of a response at a path such as `Keys.0.KeyId`; None if there is none."""
+    return jmespath.search(re.sub(r"\.(-?\d+)", r"[\1]", path), response)
 
 
-def fits(found: Any, wanted: Any) -> bool:
-    """Whether an answer's member is as wanted: a value, or one of these conditions."""
+def matches(actual: Any, expected: Any) -> bool:
+    """Whether a response's member is as wanted: a value, or one of these conditions."""
     conditions: dict[str, Callable[[Any], bool]] = {
-        "absent": lambda _: found is None,
-        "present": lambda _: found is not None,
-        "matches": lambda pattern: re.search(pattern, str(found)) is not None,
-        "contains": lambda each: each in found,
-        "length": lambda length: len(found) == length,
-        "not": lambda value: found not in (value, None),
+        "absent": lambda _: actual is None,
+        "present": lambda _: actual is not None,
+        "matches": lambda pattern: re.search(pattern, str(actual)) is not None,
+        "contains": lambda element: element in actual,
+        "length": lambda length: len(actual) == length,
+        "not": lambda value: actual not in (value, None),
     }
-    if isinstance(wanted, dict) and len(wanted) == 1 and (name := next(iter(wanted))) in conditions:
-        return conditions[name](wanted[name])
-    return bool(found == wanted)
+    if isinstance(expected, dict) and len(expected) == 1 and (name := next(iter(expected))) in conditions:
+        return conditions[name](expected[name])
+    return bool(actual == expected)
 
 
 class Account:
@@ -101,53 +107,61 @@ class Account:
         self._session = boto3.Session()  # one for all callers, as each session loads AWS's models again
         self._keys: dict[str, tuple[str, ...]] = {"": ("bootstrap", secret)}
 
-    def client(self, service: str, who: str, region: str, unvalidated: bool = False) -> Any:
-        return self._client(service, self._keys[who], region, unvalidated)
+    def client(self, service: str, session_name: str, region: str, unvalidated: bool = False) -> Any:
+        return self._client(service, self._keys[session_name], region, unvalidated)
 
     @functools.cache  # noqa: B019
     def _client(self, service: str, key: tuple[str, ...], region: str, unvalidated: bool) -> Any:
-        named = dict(zip(("aws_access_key_id", "aws_secret_access_key", "aws_session_token"), key, strict=False))
+        key_arguments = dict(
+            zip(("aws_access_key_id", "aws_secret_access_key", "aws_session_token"), key, strict=False)
+        )
         config = Config(parameter_validation=not unvalidated)
-        return self._session.client(service, region, endpoint_url=self._endpoint, config=config, **named)
+        return self._session.client(service, region, endpoint_url=self._endpoint, config=config, **key_arguments)
 
     def assume(self, role: str, name: str, **options: Any) -> None:
         """Opens the session `name`."""
-        made = self.client("sts", "", REGION).assume_role(RoleArn=role, **{"RoleSessionName": "case", **options})
-        given = made["Credentials"]
-        self._keys[name] = (given["AccessKeyId"], given["SecretAccessKey"], given["SessionToken"])
+        response = self.client("sts", "", REGION).assume_role(RoleArn=role, **{"RoleSessionName": "case", **options})
+        credentials = response["Credentials"]
+        self._keys[name] = (credentials["AccessKeyId"], credentials["SecretAccessKey"], credentials["SessionToken"])
 
-    def check(self, case: dict[str, Any], step: dict[str, Any], known: dict[str, Any]) -> None:
-        """Makes one call. Raises AssertionError or ClientError if the answer is not AWS's."""
-        given = filled(step.get("with", {}), known)
+    def check(self, case: dict[str, Any], step: dict[str, Any], variables: dict[str, Any]) -> None:
+        """Makes one call. Raises AssertionError or ClientError if the response is not AWS's."""
+        parameters = substitute(step.get("with", {}), variables)
         if "assume" in step:
-            self.assume(filled(step["assume"], known), step["as"], **given)
+            self.assume(substitute(step["assume"], variables), step["as"], **parameters)
             return
         service, region = step.get("service", case["service"]), step.get("region", REGION)
         client = self.client(service, step.get("as", ""), region, "unvalidated" in step)
         if "error" in step:
             with pytest.raises((ClientError, ParamValidationError)) as raised:
-                getattr(client, step["do"])(**given)
-            refusal = getattr(raised.value, "response", {"Error": {"Code": "ParamValidation"}})
-            status = refusal.get("ResponseMetadata", {}).get("HTTPStatusCode")
-            error = refusal["Error"]
-            found = {"code": error.get("Code"), "message": error.get("Message", ""), "status": status}
-            wanted = {name: each for name, each in filled(step["error"], known).items() if each != ""}
-            assert all(fits(found[name], each) for name, each in wanted.items()), f"wanted {wanted}, found {found}"
+                getattr(client, step["do"])(**parameters)
+            rejection = getattr(raised.value, "response", {"Error": {"Code": "ParamValidation"}})
+            status = rejection.get("ResponseMetadata", {}).get("HTTPStatusCode")
+            error = rejection["Error"]
+            actual = {"code": error.get("Code"), "message": error.get("Message", ""), "status": status}
+            expected = {
+                name: condition for name, condition in substitute(step["error"], variables).items() if condition != ""
+            }
+            assert all(matches(actual[name], condition) for name, condition in expected.items()), (
+                f"wanted {expected}, found {actual}"
+            )
             return
-        answer = getattr(client, step["do"])(**given)
-        for path, wanted in filled(step.get("expect", {}), known).items():
-            assert fits(at(answer, path), wanted), f"{path}: wanted {wanted!r}, found {at(answer, path)!r}"
-        known.update({name: at(answer, path) for name, path in step.get("save", {}).items()})
+        response = getattr(client, step["do"])(**parameters)
+        for path, expected in substitute(step.get("expect", {}), variables).items():
+            assert matches(get_member(response, path), expected), (
+                f"{path}: wanted {expected!r}, found {get_member(response, path)!r}"
+            )
+        variables.update({name: get_member(response, path) for name, path in step.get("save", {}).items()})
 
 
 def run(case: dict[str, Any], account: Account) -> None:
     """Runs a case step by step. A step that takes effect later on AWS is repeated until it holds."""
-    known: dict[str, Any] = {"unique": uuid.uuid4().hex[:12], "region": REGION, "account": "000000000000"}
+    variables: dict[str, Any] = {"unique": uuid.uuid4().hex[:12], "region": REGION, "account": "000000000000"}
     for step in case["steps"]:
-        deadline = CLOCK.monotonic() + PATIENCE * min(step.get("within_s", 0), 2 * SLOW_S)
+        deadline = CLOCK.monotonic() + TIMEOUT_FACTOR * min(step.get("within_s", 0), 2 * SLOW_S)
         while True:
             try:
-                account.check(case, step, known)
+                account.check(case, step, variables)
                 break
             except (AssertionError, ClientError, pytest.fail.Exception):  # the last one: an error has not come yet
                 if CLOCK.monotonic() >= deadline or "differs" in case:

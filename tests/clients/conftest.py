@@ -27,7 +27,7 @@ T = TypeVar("T")
 REGION = "eu-north-1"
 ROLE = "clients"
 ALLOWED = [{"Effect": "Allow", "Action": "kms:*", "Resource": "*"}]
-PROGRAM_S = 600
+PROGRAM_TIMEOUT_S = 600
 PROGRAMS = Path(__file__).parent / "programs"
 
 
@@ -40,14 +40,14 @@ class Cloud:
     token_file: Path
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        found: T = self.loop.call(lambda: work)
-        return found
+        outcome: T = self.loop.call(lambda: work)
+        return outcome
 
     @property
     def environment(self) -> dict[str, str]:
-        kept = {name: value for name, value in os.environ.items() if not name.upper().startswith("AWS_")}
+        inherited = {name: value for name, value in os.environ.items() if not name.upper().startswith("AWS_")}
         return {
-            **kept,
+            **inherited,
             **aws_cli.environment(self.system.url, REGION),
             "AWS_ROLE_ARN": role_arn(ROLE),
             "AWS_ROLE_SESSION_NAME": "tests",
@@ -58,18 +58,18 @@ class Cloud:
 @pytest.fixture(scope="session")
 def cloud(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cloud]:
     """With an issuer, and a role that may do everything with keys."""
-    folder = tmp_path_factory.mktemp("cloud")
-    place = buses.Place("embedded:", folder / "system")
-    with start_blocking_portal() as loop, loop.wrap_async_context_manager(running_system(place)) as system:
-        loop.call(system.issuer)
-        loop.call(system.role, ROLE, ALLOWED)
-        token_file = folder / "token.jwt"
+    directory = tmp_path_factory.mktemp("cloud")
+    location = buses.BusLocation("embedded:", directory / "system")
+    with start_blocking_portal() as loop, loop.wrap_async_context_manager(running_system(location)) as system:
+        loop.call(system.create_issuer)
+        loop.call(system.put_role, ROLE, ALLOWED)
+        token_file = directory / "token.jwt"
         token_file.touch(0o600)
         token_file.write_text(system.token(lifetime_s=3600))
         yield Cloud(system, loop, token_file)
 
 
-async def key_of(system: System) -> str:
+async def create_key(system: System) -> str:
     kms = await boto_client.operator(system, REGION)
     return str((await kms("create_key"))["KeyMetadata"]["Arn"])
 
@@ -77,11 +77,11 @@ async def key_of(system: System) -> str:
 @pytest.fixture
 def key(cloud: Cloud) -> str:
     """A new symmetric key's ARN, in the clients' region."""
-    return cloud.run(key_of(cloud.system))
+    return cloud.run(create_key(cloud.system))
 
 
 @contextlib.contextmanager
-def _installed() -> Iterator[None]:
+def _skip_on_install_error() -> Iterator[None]:
     try:
         yield
     except environments.InstallError as error:
@@ -91,49 +91,51 @@ def _installed() -> Iterator[None]:
 @pytest.fixture
 def python_of() -> Callable[[str], str]:
     """The interpreter that has a client."""
-    return _installed()(peers.python_of)
+    return _skip_on_install_error()(peers.ensure_python)
 
 
-def _folder(find: Callable[[], Path]) -> Any:
+def _directory(find: Callable[[], Path]) -> Any:
     """Makes a fixture of what a client needs; its tests are skipped where that cannot be installed."""
-    return pytest.fixture(_installed()(find))
+    return pytest.fixture(_skip_on_install_error()(find))
 
 
-sdk_tests = _folder(peers.sdk_tests)
-moto_tests = _folder(peers.moto_tests)
-token_vectors = _folder(peers.token_vectors)
-node_modules = _folder(peers.node_modules)
-terraform = _folder(peers.terraform)
-guards = _folder(peers.guards)
+sdk_tests = _directory(peers.sdk_tests)
+moto_tests = _directory(peers.moto_tests)
+token_vectors = _directory(peers.token_vectors)
+node_modules = _directory(peers.node_modules)
+terraform = _directory(peers.terraform)
+guards = _directory(peers.guards)
 
-Said = Callable[..., Any]
+RunClient = Callable[..., Any]
 
 
 @pytest.fixture
-def say(cloud: Cloud) -> Said:
+def run_client(cloud: Cloud) -> RunClient:
     """Run a program with the clients' environment alone: what it said in JSON, or as text with `text=True`."""
 
-    def run(*command: str | Path, text: bool = False, code: int = 0, cwd: Path | None = None, **more: str) -> Any:
-        words, environment = [str(each) for each in command], {**cloud.environment, **more}
-        done = subprocess.run(words, capture_output=True, text=True, timeout=PROGRAM_S, cwd=cwd, env=environment)
-        assert done.returncode == code, f"{words[:4]}:\n{done.stdout[-3000:]}\n{done.stderr[-3000:]}"
+    def run(*command: str | Path, text: bool = False, code: int = 0, cwd: Path | None = None, **variables: str) -> Any:
+        args, environment = [str(part) for part in command], {**cloud.environment, **variables}
+        completed = subprocess.run(
+            args, capture_output=True, text=True, timeout=PROGRAM_TIMEOUT_S, cwd=cwd, env=environment
+        )
+        assert completed.returncode == code, f"{args[:4]}:\n{completed.stdout[-3000:]}\n{completed.stderr[-3000:]}"
         if code:
-            return done.stderr
-        return done.stdout if text else json.loads(done.stdout)
+            return completed.stderr
+        return completed.stdout if text else json.loads(completed.stdout)
 
     return run
 
 
-def outcomes_of(
-    python: str, words: Sequence[str], folder: Path, environment: Mapping[str, str], report: Path
+def run_pytest(
+    python: str, args: Sequence[str], directory: Path, environment: Mapping[str, str], report: Path
 ) -> dict[str, str]:
     """How each of a client's own tests ended: `passed`, or as JUnit's report has it (`failure`, the message)."""
-    command = [python, "-m", "pytest", "-q", "-p", "no:cacheprovider", f"--junitxml={report}", *words]
+    command = [python, "-m", "pytest", "-q", "-p", "no:cacheprovider", f"--junitxml={report}", *args]
     variables = {**environment, "PYTHONDONTWRITEBYTECODE": "1"}
-    done = subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True, timeout=600)
-    assert report.exists(), done.stdout[-3000:] + done.stderr[-3000:]
-    found = {}
+    completed = subprocess.run(command, cwd=directory, env=variables, capture_output=True, text=True, timeout=600)
+    assert report.exists(), completed.stdout[-3000:] + completed.stderr[-3000:]
+    outcomes = {}
     for case in ElementTree.parse(report).iter("testcase"):
-        parts = [f"{each.tag} {each.get('message')}" for each in case if not each.tag.startswith("system-")]
-        found[f"{case.attrib['classname']}::{case.attrib['name']}"] = " ".join(parts) or "passed"
-    return found
+        parts = [f"{element.tag} {element.get('message')}" for element in case if not element.tag.startswith("system-")]
+        outcomes[f"{case.attrib['classname']}::{case.attrib['name']}"] = " ".join(parts) or "passed"
+    return outcomes

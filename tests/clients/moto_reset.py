@@ -23,7 +23,7 @@ from sixfold_functions.kms.authorization import Call, Outcome
 from sixfold_functions.kms.client import KeyRequestClient
 from sixfold_functions.kms.engine import open_engine
 from sixfold_functions.kms.operations import lifecycle, table
-from sixfold_functions.kms.routes import request_of
+from sixfold_functions.kms.routes import build_request
 
 PATH = "/moto-api/reset"
 DELETE_ALL_KEYS = "DeleteAllKeys"
@@ -48,37 +48,37 @@ def routes(gateway: Gateway) -> Sequence[Route]:
 async def _delete_keys(process: Process) -> None:
     engine = await process.resources.get(open_engine)
     await engine.catch_up(0.0)
-    if any(engine.ring.every_key()):
-        operator = engine.operator("reset")
-        request = engine.signed(request_of(str(uuid.uuid4()), DELETE_ALL_KEYS), operator)
-        async with KeyRequestClient(process.require_bus(), clock=process.clock) as asker:
-            await asker.ask(request, operator.secret)
+    if any(engine.key_store.iter_keys()):
+        operator = engine.create_operator_session("reset")
+        request = engine.sign_request(build_request(str(uuid.uuid4()), DELETE_ALL_KEYS), operator)
+        async with KeyRequestClient(process.require_bus(), clock=process.clock) as key_client:
+            await key_client.request(request, operator.secret)
         await engine.catch_up(0.0)
 
 
-def _all_keys_deleted(call: Call) -> Outcome:
+def _delete_all_keys(call: Call) -> Outcome:
     service = call.service
-    return Outcome(changes=[lifecycle.destroyed(key, service.now_ms) for key in service.ring.every_key()])
+    return Outcome(changes=[lifecycle.build_tombstone(key, service.now_ms) for key in service.key_store.iter_keys()])
 
 
 async def _delete_identities(process: Process) -> None:
-    opened = await process.resources.get(open_directory)
-    if deleted := _deletions(await opened.current()):
+    view = await process.resources.get(open_directory)
+    if deleted := _deletions(await view.current()):
         publishing = publisher.Publisher(process.require_bus(), source="/moto", clock=process.clock)
         await publishing.publish(*deleted)
-        await opened.current()
+        await view.current()
 
 
 def _deletions(directory: Directory) -> list[Event]:
-    named = (directory.roles, directory.groups, directory.users, directory.managed)
+    named_tables = (directory.roles, directory.groups, directory.users, directory.managed)
     others = (directory.keys, directory.registrations, directory.profiles, directory.instances)
     events = [
-        *(each.event for some in named for each in some.values()),
-        *(each for some in others for each in some.values()),
+        *(entity.event for entities in named_tables for entity in entities.values()),
+        *(event for entities in others for event in entities.values()),
     ]
-    return [replace(each, deleted=True) for each in events]
+    return [replace(event, deleted=True) for event in events]
 
 
 # Each process of the system imports this module when it looks for capabilities.
 assert isinstance(table.OPERATIONS, dict)
-table.OPERATIONS[DELETE_ALL_KEYS] = table.Operation(_all_keys_deleted, changes=True)
+table.OPERATIONS[DELETE_ALL_KEYS] = table.Operation(_delete_all_keys, changes=True)

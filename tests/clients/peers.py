@@ -48,50 +48,52 @@ VECTORS = "json_web_signature_test.json"
 FETCH_TIMEOUT_S = 900
 
 
-def python_of(name: str) -> str:
+def ensure_python(name: str) -> str:
     """The interpreter of a client's environment. Raises InstallError."""
-    return environments.python_of(name, PINNED)
+    return environments.ensure_python(name, PINNED)
 
 
 def sdk_tests() -> Path:
     """The unpacked source distribution of the AWS Encryption SDK, its hash checked. Raises InstallError."""
-    return _kept("encryption-sdk-tests", SDK_TESTS, lambda scratch: _fetch(scratch, ENCRYPTION_SDK, SDK_TESTS, "src"))
+    return _fetch_cached(
+        "encryption-sdk-tests", SDK_TESTS, lambda scratch: _fetch(scratch, ENCRYPTION_SDK, SDK_TESTS, "src")
+    )
 
 
 def moto_tests() -> Path:
     """The unpacked source distribution of moto without moto itself, its hash checked. Raises InstallError."""
-    return _kept("moto-tests", MOTO_TESTS, lambda scratch: _fetch(scratch, MOTO, MOTO_TESTS, "moto"))
+    return _fetch_cached("moto-tests", MOTO_TESTS, lambda scratch: _fetch(scratch, MOTO, MOTO_TESTS, "moto"))
 
 
 def token_vectors() -> Path:
     """Wycheproof's test vectors of JSON Web Signatures. Raises InstallError."""
-    return _kept("wycheproof", WYCHEPROOF, _fetch_vectors) / VECTORS
+    return _fetch_cached("wycheproof", WYCHEPROOF, _fetch_vectors) / VECTORS
 
 
 def node_modules() -> Path:
-    """A folder with the JavaScript SDK installed as the lock file says. Raises InstallError."""
+    """A directory with the JavaScript SDK installed as the lock file says. Raises InstallError."""
     pinned = "".join((JAVASCRIPT / name).read_text() for name in ("package.json", "package-lock.json"))
-    return _kept("javascript", pinned, _fetch_node_modules)
+    return _fetch_cached("javascript", pinned, _fetch_node_modules)
 
 
 def terraform() -> Path:
-    """A folder with `bin/tofu` and its provider for AWS in `plugins`. Raises InstallError."""
-    return _kept("terraform", " ".join(TERRAFORM), lambda scratch: _fetch_packages(scratch, TERRAFORM))
+    """A directory with `bin/tofu` and its provider for AWS in `plugins`. Raises InstallError."""
+    return _fetch_cached("terraform", " ".join(TERRAFORM), lambda scratch: _fetch_packages(scratch, TERRAFORM))
 
 
 def guards() -> Path:
-    """A folder with `bin/vault` and `bin/cosign`. Raises InstallError."""
-    return _kept("guards", " ".join(GUARDS), lambda scratch: _fetch_packages(scratch, GUARDS))
+    """A directory with `bin/vault` and `bin/cosign`. Raises InstallError."""
+    return _fetch_cached("guards", " ".join(GUARDS), lambda scratch: _fetch_packages(scratch, GUARDS))
 
 
 def _fetch(scratch: Path, name: str, pinned: str, package: str) -> None:
-    """A source distribution without the folder of its package: the tests are for what is installed."""
-    wanted = scratch / "wanted.txt"
-    wanted.write_text(pinned)
-    # Hashes are required here: a source distribution that is another one is refused before it is opened.
+    """A source distribution without the directory of its package: the tests are for what is installed."""
+    requirements = scratch / "wanted.txt"
+    requirements.write_text(pinned)
+    # Hashes are required here: a source distribution that is another one is rejected before it is opened.
     options = ["--no-deps", "--no-binary", pinned.partition("==")[0], "--quiet", "--disable-pip-version-check"]
-    python = python_of(name)
-    _run(python, "-m", "pip", "download", *options, "--require-hashes", "-d", str(scratch), "-r", str(wanted))
+    python = ensure_python(name)
+    _run(python, "-m", "pip", "download", *options, "--require-hashes", "-d", str(scratch), "-r", str(requirements))
     [packed] = scratch.glob("*.tar.gz")
     archives.unpack(packed)
     shutil.rmtree(scratch / package)
@@ -103,32 +105,32 @@ def _fetch_node_modules(scratch: Path) -> None:
     _run("npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund", "--silent", "--prefix", str(scratch))
 
 
-def _fetch_packages(scratch: Path, wanted: tuple[str, ...]) -> None:
+def _fetch_packages(scratch: Path, packages: tuple[str, ...]) -> None:
     downloads = scratch.parent / "downloads"  # which nobody else needs
     channel = ("--channel", "conda-forge", "--override-channels")
-    _run("micromamba", "create", "--yes", "--quiet", "-r", str(downloads), "-p", str(scratch), *channel, *wanted)
+    _run("micromamba", "create", "--yes", "--quiet", "-r", str(downloads), "-p", str(scratch), *channel, *packages)
 
 
 def _fetch_vectors(scratch: Path) -> None:
     modules = scratch.parent / "modules"
-    said = _run("env", f"GOMODCACHE={modules}", "GOFLAGS=-modcacherw", "go", "mod", "download", "-json", WYCHEPROOF)
-    shutil.copy(Path(json.loads(said)["Dir"]) / "testvectors_v1" / VECTORS, scratch)
+    output = _run("env", f"GOMODCACHE={modules}", "GOFLAGS=-modcacherw", "go", "mod", "download", "-json", WYCHEPROOF)
+    shutil.copy(Path(json.loads(output)["Dir"]) / "testvectors_v1" / VECTORS, scratch)
 
 
-def _kept(name: str, pinned: str, fetch: Callable[[Path], None]) -> Path:
-    """The folder that `fetch` filled for these pins."""
+def _fetch_cached(name: str, pinned: str, fetch: Callable[[Path], None]) -> Path:
+    """The directory that `fetch` filled for these pins."""
     digest = hashlib.sha256(pinned.encode()).hexdigest()[:12]
-    return archives.kept(environments.folder() / f"clients-{name}-{digest}", fetch)
+    return archives.fetch_cached(environments.directory() / f"clients-{name}-{digest}", fetch)
 
 
 def _run(*command: str) -> str:
     """What the command said. Raises InstallError."""
     try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=FETCH_TIMEOUT_S, check=False)
+        completed = subprocess.run(command, capture_output=True, text=True, timeout=FETCH_TIMEOUT_S, check=False)
     except (OSError, subprocess.TimeoutExpired) as error:
         raise environments.InstallError(f"{command[0]}: {error}") from error
-    if done.returncode:
+    if completed.returncode:
         raise environments.InstallError(
-            f"expected `{' '.join(command[:4])} …` to succeed, found:\n{(done.stderr or done.stdout)[-2000:]}"
+            f"expected `{' '.join(command[:4])} …` to succeed, found:\n{(completed.stderr or completed.stdout)[-2000:]}"
         )
-    return done.stdout
+    return completed.stdout

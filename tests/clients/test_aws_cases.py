@@ -1,4 +1,4 @@
-"""Calls to KMS, IAM and STS have the answers that AWS gives."""
+"""Calls to KMS, IAM and STS have the responses that AWS gives."""
 
 from __future__ import annotations
 
@@ -25,6 +25,6 @@ def account(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Account]:
 
 
 @pytest.mark.parametrize("case", [*cases("kms"), *cases("iam")])
-def test_the_answers_are_those_of_aws(case: dict[str, Any], account: Account) -> None:
+def test_responses_match_those_of_aws(case: dict[str, Any], account: Account) -> None:
     """Step by step."""
     run(case, account)

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 from tests.clients import peers
-from tests.clients.conftest import PROGRAMS, outcomes_of
+from tests.clients.conftest import PROGRAMS, run_pytest
 from tests.support.checkout import ROOT
 
 from sixfold import capability
@@ -65,7 +65,7 @@ DIFFERENCES: Mapping[str, tuple[str, ...]] = {
         "test_kms::test_list_aliases",
         "test_kms::test_get_public_key_with_alias",
     ),
-    "an invalid alias is refused without AWS's text": (
+    "an invalid alias is rejected without AWS's text": (
         "test_kms::test__create_alias__raises_if_reserved_alias",
         "test_kms::test__*_alias__raises_if_wrong_prefix",
     ),
@@ -128,7 +128,7 @@ DIFFERENCES: Mapping[str, tuple[str, ...]] = {
 
 A test is `module::test`, for all its parameters; `*` is any text.
 """
-PATTERNS = [each for some in DIFFERENCES.values() for each in some]
+PATTERNS = [pattern for patterns in DIFFERENCES.values() for pattern in patterns]
 
 
 @pytest.fixture
@@ -139,12 +139,12 @@ def testing_system(tmp_path: Path) -> Iterator[Mapping[str, str]]:
     (metadata / "METADATA").write_text("Metadata-Version: 2.1\nName: moto-reset\nVersion: 1\n")
     (metadata / "entry_points.txt").write_text(f"[{capability.GROUP}]\nmoto = tests.clients.moto_reset:moto\n")
     sixfold = [sys.executable, "-m", "sixfold", "--data-dir", str(tmp_path / "data")]
-    words = ["up", "--port", "0", "--without", "volume", "--without", "deploy", "--detach", "--json"]
+    args = ["up", "--port", "0", "--without", "volume", "--without", "deploy", "--detach", "--json"]
     environment = {**os.environ, "SIXFOLD_ACCOUNT": ACCOUNT, "PYTHONPATH": f"{ROOT}:{metadata.parent}"}
-    started = subprocess.run([*sixfold, *words], env=environment, capture_output=True, text=True, timeout=100)
+    started = subprocess.run([*sixfold, *args], env=environment, capture_output=True, text=True, timeout=100)
     assert started.returncode == 0, started.stderr
     try:
-        token = credentials.token(tmp_path / "data" / credentials.FOLDER / credentials.BOOTSTRAP)
+        token = credentials.read_token(tmp_path / "data" / credentials.DIRECTORY / credentials.BOOTSTRAP)
         netrc = tmp_path / "netrc"
         netrc.touch(0o600)
         netrc.write_text(f"machine 127.0.0.1 login bootstrap password {token}\n")
@@ -172,13 +172,16 @@ def test_motos_own_tests_pass_where_they_expect_what_aws_does(
     testing_system: Mapping[str, str], python_of: Callable[[str], str], moto_tests: Path, tmp_path: Path
 ) -> None:
     """All but the named differences pass, and every one of these fails: a difference that is gone is to be struck out."""
-    words = ["-p", "moto_settings", "-k", f"not ({' or '.join(LEFT_OUT)})", "tests/test_kms", "tests/test_sts"]
-    found = outcomes_of(python_of(peers.MOTO), words, moto_tests, testing_system, tmp_path / "report.xml")
-    assert len(found) == TESTS
-    outcomes = {name.split(".", 2)[2]: how for name, how in found.items()}
-    named = {each: {name for name in outcomes if like(name, each) or like(name, f"{each}[*")} for each in PATTERNS}
-    assert [each for each, names in named.items() if not names] == [], "there are no such tests"
-    expected = set().union(*named.values())
-    failed = {name: how for name, how in outcomes.items() if how.startswith(("failure", "error"))}
-    assert {name: how for name, how in failed.items() if name not in expected} == {}
+    args = ["-p", "moto_settings", "-k", f"not ({' or '.join(LEFT_OUT)})", "tests/test_kms", "tests/test_sts"]
+    all_outcomes = run_pytest(python_of(peers.MOTO), args, moto_tests, testing_system, tmp_path / "report.xml")
+    assert len(all_outcomes) == TESTS
+    outcomes = {name.split(".", 2)[2]: outcome for name, outcome in all_outcomes.items()}
+    tests_by_pattern = {
+        pattern: {name for name in outcomes if like(name, pattern) or like(name, f"{pattern}[*")}
+        for pattern in PATTERNS
+    }
+    assert [pattern for pattern, names in tests_by_pattern.items() if not names] == [], "there are no such tests"
+    expected = set().union(*tests_by_pattern.values())
+    failed = {name: outcome for name, outcome in outcomes.items() if outcome.startswith(("failure", "error"))}
+    assert {name: outcome for name, outcome in failed.items() if name not in expected} == {}
     assert expected <= set(failed), "some pass now; strike them out in DIFFERENCES"

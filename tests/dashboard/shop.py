@@ -7,8 +7,8 @@ from pathlib import Path
 
 from sixfold import Context, Event, PermanentError, Retry, TemporaryError, function
 
-MENDED = "cards-work-again"
-"""While this file is missing in the data folder, large payments fail."""
+FIXED_MARKER = "cards-work-again"
+"""While this file is missing in the data directory, large payments fail."""
 
 
 class OrderPlaced(Event, key="order_id"):
@@ -36,7 +36,7 @@ async def charge(order: OrderPlaced, ctx: Context) -> None:
     """Takes the payment of an order."""
     if order.amount_cents < 0:
         raise PermanentError(f"{order.customer} cannot pay a negative amount")
-    if order.amount_cents > 90_000 and not (Path(ctx.data_dir) / MENDED).exists():
+    if order.amount_cents > 90_000 and not (Path(ctx.data_dir) / FIXED_MARKER).exists():
         raise TemporaryError(f"the bank did not confirm {order.amount_cents} cents")
     ctx.emit(PaymentTaken(order_id=order.order_id, customer=order.customer, amount_cents=order.amount_cents))
 

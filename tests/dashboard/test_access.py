@@ -14,7 +14,7 @@ from unittest import mock
 import pytest
 import pytest_asyncio
 from tests.dashboard import shop
-from tests.dashboard.pages import look, offered, secret_of, send, token_of
+from tests.dashboard.pages import fetch_page, find_actions, read_secret, send, sign_token
 from tests.functions.kms.local_system import System, running_system
 from tests.runtime.cli.commands import Sixfold
 from tests.support import buses
@@ -26,7 +26,7 @@ from sixfold.dashboard.panel import Panel, View
 from sixfold.files import credentials, system_file
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_functions.mysql import topics as databases
-from sixfold_functions.pipeline.build import folders, logs
+from sixfold_functions.pipeline.build import directories, logs
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -44,36 +44,43 @@ OTHERS = capability.Capability(name="others", summary="", panels=(f"{__name__}:g
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def system(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[System]:
-    more = [OTHERS, *(each for each in capability.discover() if each.name in ("git", "audit", "mysql", "volume"))]
+    more = [
+        OTHERS,
+        *(
+            installed_capability
+            for installed_capability in capability.discover()
+            if installed_capability.name in ("git", "audit", "mysql", "volume")
+        ),
+    ]
     async with running_system(
-        buses.Place("embedded:", tmp_path_factory.mktemp("system")), [shop.charge], more
+        buses.BusLocation("embedded:", tmp_path_factory.mktemp("system")), [shop.charge], more
     ) as running:
-        await running.issuer()
+        await running.create_issuer()
         system_file.write(running.data_dir, system_file.System(pid=1, bus_url="embedded:", gateway_url=running.url))
         yield running
 
 
 async def as_role(system: System, name: str, actions: list[str], *more: dict[str, Any]) -> str:
-    await system.role(name, [{"Effect": "Allow", "Action": actions, "Resource": "*"}, *more])
-    return await session_of(system, name)
+    await system.put_role(name, [{"Effect": "Allow", "Action": actions, "Resource": "*"}, *more])
+    return await create_session(system, name)
 
 
-async def session_of(system: System, name: str) -> str:
-    found = await system.assume(name)
-    return token_of(system, found.secret_access_key, access_key=found.access_key_id, session_token=found.session_token)
+async def create_session(system: System, name: str) -> str:
+    keys = await system.assume(name)
+    return sign_token(system, keys.secret_access_key, access_key=keys.access_key_id, session_token=keys.session_token)
 
 
-async def codecommit(system: System, operation: str, **given: Any) -> Any:
+async def codecommit(system: System, operation: str, **parameters: Any) -> Any:
     headers = {"x-amz-target": f"CodeCommit_20150413.{operation}"}
     async with system.http(operator=True) as http:
-        answer = await http.post("/", headers=headers, json=given)
-    assert answer.status_code == 200, answer.text
-    return json.loads(answer.content or "{}")
+        response = await http.post("/", headers=headers, json=parameters)
+    assert response.status_code == 200, response.text
+    return json.loads(response.content or "{}")
 
 
 async def commit(system: System, name: str, branch: str, **parent: str) -> str:
-    given = {"filePath": secrets.token_hex(4), "fileContent": "dGV4dAo=", **parent}
-    return str((await codecommit(system, "PutFile", repositoryName=name, branchName=branch, **given))["commitId"])
+    parameters = {"filePath": secrets.token_hex(4), "fileContent": "dGV4dAo=", **parent}
+    return str((await codecommit(system, "PutFile", repositoryName=name, branchName=branch, **parameters))["commitId"])
 
 
 async def pull_request(system: System, name: str) -> tuple[str, str]:
@@ -83,29 +90,29 @@ async def pull_request(system: System, name: str) -> tuple[str, str]:
     await codecommit(system, "CreateBranch", repositoryName=name, branchName="topic", commitId=first)
     second = await commit(system, name, "topic", parentCommitId=first)
     targets = [{"repositoryName": name, "sourceReference": "topic"}]
-    made = await codecommit(system, "CreatePullRequest", title=f"Change of {name}", targets=targets)
-    return f"pull-requests?id={made['pullRequest']['pullRequestId']}", second
+    response = await codecommit(system, "CreatePullRequest", title=f"Change of {name}", targets=targets)
+    return f"pull-requests?id={response['pullRequest']['pullRequestId']}", second
 
 
 async def test_only_a_current_session_of_a_person_opens_a_page(system: System) -> None:
     path = credentials.create(system.data_dir, kind="agent", name="i-9")
     agent_key, agent_secret = credentials.signing_key(path, kind="agent", name="i-9")
-    refused = {
+    rejected = {
         "no token": "none",
-        "the secret itself": secret_of(system),
-        "another secret": token_of(system, "another"),
-        "an unknown key": token_of(system, access_key="nobody"),
-        "a ticket": token_of(system, purpose="ticket"),
-        "expired": token_of(system, age_s=tokens.LIFETIME_S["session"] + 1),
-        "from the future": token_of(system, age_s=-3600),
-        "an id that is no id": token_of(system, id="a/b"),
-        "an instance": token_of(system, agent_secret, access_key=agent_key),
+        "the secret itself": read_secret(system),
+        "another secret": sign_token(system, "another"),
+        "an unknown key": sign_token(system, access_key="nobody"),
+        "a ticket": sign_token(system, purpose="ticket"),
+        "expired": sign_token(system, age_s=tokens.LIFETIME_S["session"] + 1),
+        "from the future": sign_token(system, age_s=-3600),
+        "an id that is no id": sign_token(system, id="a/b"),
+        "an instance": sign_token(system, agent_secret, access_key=agent_key),
     }
-    for why, token in refused.items():
-        assert await look(system, "overview", token) == 401, why
-        assert (await send(system, "POST", "pages/overview", token, {"action": ""})).status_code == 401, why
-    session = token_of(system)
-    assert (await look(system, "overview", session))["user"] == "operator"
+    for reason, token in rejected.items():
+        assert await fetch_page(system, "overview", token) == 401, reason
+        assert (await send(system, "POST", "pages/overview", token, {"action": ""})).status_code == 401, reason
+    session = sign_token(system)
+    assert (await fetch_page(system, "overview", session))["user"] == "operator"
     async with system.http() as http:
         assert (await http.get("/functions", headers={"Authorization": f"Bearer {session}"})).status_code == 401
 
@@ -113,40 +120,40 @@ async def test_only_a_current_session_of_a_person_opens_a_page(system: System) -
 async def test_the_command_opens_a_link_that_works_once_and_shows_no_secret(
     system: System, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    opened: list[str] = []
-    monkeypatch.setattr("webbrowser.open", opened.append)
+    opened_urls: list[str] = []
+    monkeypatch.setattr("webbrowser.open", opened_urls.append)
     monkeypatch.setenv("BROWSER", "any")
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "alone")
     monkeypatch.delenv("AWS_SECRET_ACCESS_KEY", raising=False)
     assert "--operator" in (await asyncio.to_thread(Sixfold(system.data_dir).run, "dashboard")).stderr
     monkeypatch.delenv("AWS_ACCESS_KEY_ID")
-    done = await asyncio.to_thread(Sixfold(system.data_dir).run, "dashboard")
-    ticket = done.stdout.partition("#ticket=")[2].split()[0]  # the system may log to the same output
+    result = await asyncio.to_thread(Sixfold(system.data_dir).run, "dashboard")
+    ticket = result.stdout.partition("#ticket=")[2].split()[0]  # the system may log to the same output
     page = tmp_path / "sixfold" / "dashboard" / "open.html"
-    assert opened == [page.as_uri()], "other users can read the arguments of a browser"
+    assert opened_urls == [page.as_uri()], "other users can read the arguments of a browser"
     assert (page.stat().st_mode & 0o777, ticket in page.read_text()) == (0o600, True)
-    assert secret_of(system) not in done.stdout + repr(tokens.parse(ticket))
-    answers = await asyncio.gather(*(send(system, "POST", "session", ticket) for _ in range(3)))
-    [session] = [each.json()["token"] for each in answers if each.status_code == 200]
-    late = token_of(system, purpose="ticket", age_s=tokens.LIFETIME_S["ticket"] + 1)
-    assert [(await send(system, "POST", "session", each)).status_code for each in (late, session)] == [401, 401]
-    assert "Hello, bootstrap" in str(await look(system, "greeting", session))
+    assert read_secret(system) not in result.stdout + repr(tokens.parse(ticket))
+    responses = await asyncio.gather(*(send(system, "POST", "session", ticket) for _ in range(3)))
+    [session] = [response.json()["token"] for response in responses if response.status_code == 200]
+    late = sign_token(system, purpose="ticket", age_s=tokens.LIFETIME_S["ticket"] + 1)
+    assert [(await send(system, "POST", "session", token)).status_code for token in (late, session)] == [401, 401]
+    assert "Hello, bootstrap" in str(await fetch_page(system, "greeting", session))
 
 
 async def test_signing_out_ends_the_session_and_its_live_pages(system: System) -> None:
-    session = token_of(system)
+    session = sign_token(system)
     headers = {"Authorization": f"Bearer {session}"}
     async with system.http() as http, http.stream("GET", "/dashboard/api/pages/greeting", headers=headers) as live:
         assert (await send(system, "DELETE", "session", session)).status_code == 204
         assert (await live.aread()).count(b"Hello") == 1, "what has not changed is not sent again"
-    assert await look(system, "greeting", session) == 401
+    assert await fetch_page(system, "greeting", session) == 401
 
 
 async def test_no_policy_lets_a_role_read_events_logs_or_the_audit_trail(system: System) -> None:
     everything = await as_role(system, "everything", ["*"])
-    overview = await look(system, "overview", everything)
-    assert {each["panel"] for each in overview["menu"]} == {
+    overview = await fetch_page(system, "overview", everything)
+    assert {menu_entry["panel"] for menu_entry in overview["menu"]} == {
         "overview",
         "repositories",
         "pull-requests",
@@ -155,51 +162,55 @@ async def test_no_policy_lets_a_role_read_events_logs_or_the_audit_trail(system:
     }
     assert "charge" not in str(overview)
     for page in FOR_THE_OPERATOR:
-        assert await look(system, page, everything) == 403, page
+        assert await fetch_page(system, page, everything) == 403, page
         assert (await send(system, "POST", f"pages/{page}", everything, {"action": ""})).status_code == 403, page
-        assert "page" in await look(system, page, token_of(system))
-    assert "Trust policy" in str(await look(system, "roles?role=everything", everything))
+        assert "page" in await fetch_page(system, page, sign_token(system))
+    assert "Trust policy" in str(await fetch_page(system, "roles?role=everything", everything))
 
 
 async def test_a_role_sees_only_what_its_policies_allow(system: System) -> None:
-    (shown, source), (hidden, _) = await pull_request(system, "shown"), await pull_request(system, "hidden")
+    (visible, source), (hidden, _) = await pull_request(system, "shown"), await pull_request(system, "hidden")
     denied = {"Effect": "Deny", "Action": "*", "Resource": "arn:aws:codecommit:*:*:hidden"}
-    reader, nobody = await as_role(system, "reader", READING, denied), await as_role(system, "nobody", ["sts:*"])
+    reader, unprivileged = await as_role(system, "reader", READING, denied), await as_role(system, "nobody", ["sts:*"])
     for page in ("overview", "repositories", "pull-requests"):
-        text = str(await look(system, page, reader))
+        text = str(await fetch_page(system, page, reader))
         assert ("shown" in text, "hidden" in text) == (True, False), page
     history = ("repositories?name=shown&tab=commits", f"repositories?name=shown&commit={source}")
     for page in (hidden, "repositories?name=hidden", *history, "keys", "roles", "roles?role=reader"):
-        assert await look(system, page, reader) == 403, page
-    page = await look(system, shown, reader)
-    assert (offered(page), "diff --git" in str(page)) == ({}, False), "a diff needs the permission to clone"
-    assert [each["panel"] for each in (await look(system, "overview", nobody))["menu"]] == ["overview"]
-    assert "shown" not in str(await look(system, "pull-requests", nobody))
-    merge = {"action": offered(await look(system, shown, token_of(system)))["Merge"]}
-    assert (await send(system, "POST", f"pages/{shown}", reader, merge)).status_code == 409
+        assert await fetch_page(system, page, reader) == 403, page
+    page = await fetch_page(system, visible, reader)
+    assert (find_actions(page), "diff --git" in str(page)) == ({}, False), "a diff needs the permission to clone"
+    assert [menu_entry["panel"] for menu_entry in (await fetch_page(system, "overview", unprivileged))["menu"]] == [
+        "overview"
+    ]
+    assert "shown" not in str(await fetch_page(system, "pull-requests", unprivileged))
+    merge = {"action": find_actions(await fetch_page(system, visible, sign_token(system)))["Merge"]}
+    assert (await send(system, "POST", f"pages/{visible}", reader, merge)).status_code == 409
 
 
 async def test_a_protected_branch_needs_an_approval_of_the_commit_that_was_seen(system: System) -> None:
     page, source = await pull_request(system, "protected")
-    operator, reviewer = token_of(system), await as_role(system, "reviewer", ["codecommit:*"])
-    merge = {"action": offered(await look(system, page, operator))["Merge"]}
+    operator, reviewer = sign_token(system), await as_role(system, "reviewer", ["codecommit:*"])
+    merge = {"action": find_actions(await fetch_page(system, page, operator))["Merge"]}
     async with system.http(operator=True) as http:
         (
             await http.put("/git/protected/protections", json={"pattern": "refs/heads/main", "approvals": 1})
         ).raise_for_status()
-    assert offered(await look(system, page, operator)).keys() == {"Comment", "Close"}
+    assert find_actions(await fetch_page(system, page, operator)).keys() == {"Comment", "Close"}
     assert (await send(system, "POST", f"pages/{page}", operator, merge)).status_code == 409
-    read = await look(system, page, reviewer)
+    read = await fetch_page(system, page, reviewer)
     assert ("+text" in str(read), read["page"]["refresh_s"]) == (True, None), "no update moves the buttons"
-    seen = {"action": offered(read)["Approve"]}
+    stale_click = {"action": find_actions(read)["Approve"]}
     await commit(system, "protected", "topic", parentCommitId=source)
-    assert (await send(system, "POST", f"pages/{page}", reviewer, seen)).status_code == 409
+    assert (await send(system, "POST", f"pages/{page}", reviewer, stale_click)).status_code == 409
     for label in ("Comment", "Approve", "Squash and merge"):
-        click = {"action": offered(await look(system, page, reviewer))[label], "text": "Looks right"}
+        click = {"action": find_actions(await fetch_page(system, page, reviewer))[label], "text": "Looks right"}
         (await send(system, "POST", f"pages/{page}", reviewer, click)).raise_for_status()
-    merged = await look(system, page, operator)
+    merged = await fetch_page(system, page, operator)
     assert (merged["page"]["status"]["text"], "Looks right" in str(merged)) == ("merged", True)
-    assert "assumed-role/reviewer" in str((await system.audited("MergePullRequestBySquash"))["userIdentity"])
+    assert "assumed-role/reviewer" in str(
+        (await system.wait_for_audit_record("MergePullRequestBySquash"))["userIdentity"]
+    )
 
 
 async def test_a_caller_has_a_limited_number_of_live_pages(system: System, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -210,49 +221,49 @@ async def test_a_caller_has_a_limited_number_of_live_pages(system: System, monke
         lines = live.aiter_lines()
         while '"page"' not in await anext(lines):
             pass
-        assert (await look(system, "overview", watcher))["page"]["refresh_s"] is None
+        assert (await fetch_page(system, "overview", watcher))["page"]["refresh_s"] is None
 
     async def is_live() -> bool:
-        return "refresh_s" not in (await look(system, "overview", watcher))["page"]
+        return "refresh_s" not in (await fetch_page(system, "overview", watcher))["page"]
 
     await eventually(is_live, "a closed page makes room")
 
 
 async def test_a_pull_request_can_be_closed(system: System) -> None:
-    (page, _), operator = await pull_request(system, "unwanted"), token_of(system)
-    click = {"action": offered(await look(system, page, operator))["Close"]}
+    (page, _), operator = await pull_request(system, "unwanted"), sign_token(system)
+    click = {"action": find_actions(await fetch_page(system, page, operator))["Close"]}
     (await send(system, "POST", f"pages/{page}", operator, click)).raise_for_status()
-    closed = await look(system, page, operator)
-    assert (closed["page"]["status"]["text"], offered(closed)) == ("closed", {})
+    closed = await fetch_page(system, page, operator)
+    assert (closed["page"]["status"]["text"], find_actions(closed)) == ("closed", {})
     await codecommit(system, "CreateRepository", repositoryName="empty")
-    assert await look(system, "repositories?name=empty&commit=HEAD", operator) == 404
+    assert await fetch_page(system, "repositories?name=empty&commit=HEAD", operator) == 404
 
 
 async def test_a_caller_cannot_fill_the_disk_with_spent_tokens(system: System, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server, "SPENT_OF_CALLER_MAX", 1)
+    monkeypatch.setattr(server, "REVOKED_PER_CALLER_MAX", 1)
     closed = [await as_role(system, name, ["sts:*"]) for name in ("flooder", "bystander")]
-    closed.insert(1, await session_of(system, "flooder"))
-    assert [(await send(system, "DELETE", "session", each)).status_code for each in closed] == [204, 429, 204]
+    closed.insert(1, await create_session(system, "flooder"))
+    assert [(await send(system, "DELETE", "session", token)).status_code for token in closed] == [204, 429, 204]
 
 
 async def test_a_caller_waits_for_its_own_pages_only(system: System, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "BUILDS_OF_CALLER_MAX", 1)
     greedy, other = await as_role(system, "greedy", ["sts:*"]), await as_role(system, "modest", ["sts:*"])
-    building, go_on, notices = list[str](), asyncio.Event(), panels._notices
+    building, release, notices = list[str](), asyncio.Event(), panels._collect_notices
 
-    async def held(view: View, panel: Panel) -> Any:
+    async def blocked_notices(view: View, panel: Panel) -> Any:
         if panel is greeting and view.principal.name.startswith("greedy/"):
             building.append(view.principal.name)
-            await go_on.wait()
+            await release.wait()
         return await notices(view, panel)
 
-    monkeypatch.setattr(panels, "_notices", held)
-    pages = asyncio.gather(*(look(system, "overview", greedy) for _ in range(3)))
+    monkeypatch.setattr(panels, "_collect_notices", blocked_notices)
+    pages = asyncio.gather(*(fetch_page(system, "overview", greedy) for _ in range(3)))
     await eventually(lambda: building, "the first page is being built")
-    assert "page" in await look(system, "overview", other)
+    assert "page" in await fetch_page(system, "overview", other)
     assert len(building) == 1
-    go_on.set()
-    assert all("page" in each for each in await pages)
+    release.set()
+    assert all("page" in page for page in await pages)
 
 
 @pytest.mark.slow
@@ -260,30 +271,30 @@ async def test_a_caller_waits_for_its_own_pages_only(system: System, monkeypatch
 async def test_the_overview_leads_to_the_processes_when_the_functions_cannot_be_read(
     system: System, monkeypatch: pytest.MonkeyPatch, error: Exception
 ) -> None:
-    monkeypatch.setattr(panels, "inventory_of", mock.AsyncMock(side_effect=error))
-    page = await look(system, "overview", token_of(system))
+    monkeypatch.setattr(panels, "read_inventory", mock.AsyncMock(side_effect=error))
+    page = await fetch_page(system, "overview", sign_token(system))
     assert (page["blocks"][0]["text"][1]["panel"], len(page["menu"]) > 5) == ("processes", True)
 
 
 async def test_only_the_end_of_a_log_is_read(tmp_path: Path) -> None:
     run = str(uuid.UUID(int=1))
-    assert logs.end_of(tmp_path, run, 3) == b""
-    folders.of_run(tmp_path, run).mkdir(parents=True)
-    (folders.of_run(tmp_path, run) / folders.LOG).write_bytes(b"the end")
-    assert [logs.end_of(tmp_path, run, size) for size in (3, 100)] == [b"end", b"the end"]
+    assert logs.read_tail(tmp_path, run, 3) == b""
+    directories.run_directory(tmp_path, run).mkdir(parents=True)
+    (directories.run_directory(tmp_path, run) / directories.LOG).write_bytes(b"the end")
+    assert [logs.read_tail(tmp_path, run, size) for size in (3, 100)] == [b"end", b"the end"]
 
 
-async def test_a_database_without_servers_says_so_and_offers_no_promotion(system: System) -> None:
+async def test_a_database_without_servers_shows_no_quorum_and_offers_no_promotion(system: System) -> None:
     defined = DatabaseDefined(
         name="shop", volume="shop", kms_key="", data_key=b"", origin="shop", servers=["one", "two"]
     )
     await databases.define(system.process, defined)
     listed, page = await asyncio.gather(
-        *(look(system, each, token_of(system)) for each in ("databases", "databases?name=shop"))
+        *(fetch_page(system, path, sign_token(system)) for path in ("databases", "databases?name=shop"))
     )
     assert "no quorum" in str(listed)
-    [_, servers, copies] = page["blocks"]
-    assert ([row[1]["text"] for row in servers["rows"]], len(copies["copies"]), offered(page)) == (
+    [_, servers, quorum] = page["blocks"]
+    assert ([row[1]["text"] for row in servers["rows"]], len(quorum["nodes"]), find_actions(page)) == (
         ["silent"] * 2,
         6,
         {},

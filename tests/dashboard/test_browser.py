@@ -42,9 +42,9 @@ class Visit(NamedTuple):
     async def task(self, *clicks: str | tuple[str, str], shows: str, picture: str = "") -> None:
         """Does something from the overview. A click is the text of a link or a button, and maybe of its row."""
         await self.browser.click("Overview")
-        for each in clicks:
-            await self.browser.click(*((each,) if isinstance(each, str) else each))
-        await self.browser.shows(shows)
+        for click in clicks:
+            await self.browser.click(*((click,) if isinstance(click, str) else click))
+        await self.browser.wait_for_text(shows)
         if picture:
             await self.browser.run("document.querySelector('#toast').replaceChildren(), scrollTo(0, 0)")
             await self.browser.screenshot(self.pictures / f"dashboard-{picture}.webp")
@@ -59,18 +59,18 @@ class Visit(NamedTuple):
 async def visit(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Visit]:
     if browsers.program() is None:
         missing("Chromium is missing; install the package chromium")
-    folder = tmp_path_factory.mktemp("dashboard")
-    scene = Scene(folder)
+    directory = tmp_path_factory.mktemp("dashboard")
+    scene = Scene(directory)
     await scene.start()
     try:
         await scene.fill()
-        async with browsers.opened(folder / "browser") as browser:
+        async with browsers.open_browser(directory / "browser") as browser:
             for domain in ("Network", "Runtime", "Log"):
                 await browser.send(f"{domain}.enable")
             link = (await scene.sixfold("dashboard"))["url"]
             await browser.load(link)
-            await browser.shows("Functions and topics")
-            yield Visit(scene, browser, link.partition("#")[0], Path(os.environ.get("SCREENSHOTS", folder)))
+            await browser.wait_for_text("Functions and topics")
+            yield Visit(scene, browser, link.partition("#")[0], Path(os.environ.get("SCREENSHOTS", directory)))
     finally:
         await scene.tree.stop()
         await system.stop_deployed_services(scene.tree.data_dir)
@@ -87,7 +87,7 @@ async def test_six_frequent_tasks_that_read_take_three_clicks(visit: Visit) -> N
     await visit.frequent(("charge", "payment.taken"), shows='"customer": "alan"', picture="function")
     await visit.frequent("charge", "Attempts and logs", shows="the bank did not confirm 120000 cents")
     await visit.frequent("ship", "Tables and timers", shows='"spent_cents": 165800')
-    await visit.browser.shows("review.wanted")
+    await visit.browser.wait_for_text("review.wanted")
     await visit.frequent("Dead letters", "#0", shows="raise TemporaryError")
     await visit.frequent("Pipelines", "web", "web-service", shows="Log of web-service")
     await visit.scene.sixfold("stop", "volume.storage.c2")
@@ -99,7 +99,7 @@ async def test_six_frequent_tasks_that_read_take_three_clicks(visit: Visit) -> N
 async def test_an_open_page_shows_new_events_as_text(visit: Visit) -> None:
     await visit.task("Topics", "order.placed", shows="Last events")
     await visit.scene.order((MARKUP, MARKUP, -1))
-    await visit.browser.shows(MARKUP)
+    await visit.browser.wait_for_text(MARKUP)
     for clicks in (("charge", "Events"), ("Dead letters",), ("Dead letters", "#2"), ("charge", "Attempts and logs")):
         await visit.task(*clicks, shows=MARKUP)
         assert await visit.browser.run("document.querySelectorAll('#injected, main img').length") == 0
@@ -112,12 +112,12 @@ async def test_the_keyboard_is_enough(visit: Visit) -> None:
     await visit.task("Functions", shows="Failed attempts")
     await browser.press("/", 191)
     await browser.send("Input.insertText", text="charge")
-    await browser.until("document.querySelectorAll('tbody tr').length === 1")
+    await browser.wait_until("document.querySelectorAll('tbody tr').length === 1")
     for _ in range(20):
         if await browser.run("document.activeElement.textContent") != "charge":
             await browser.press("Tab", 9)
     await browser.press("Enter", 13)
-    await browser.shows("Last events")
+    await browser.wait_for_text("Last events")
     assert await browser.run("document.activeElement.tagName") == "MAIN"
 
 
@@ -150,30 +150,33 @@ async def test_every_kind_of_page_is_accessible_in_light_and_dark_and_on_a_phone
 
     async def faults(**options: object) -> list[str]:
         script = f"axe.run({json.dumps({'preload': False, 'resultTypes': ['violations'], **options})})"
-        found = await browser.run(f"{script}.then((result) => result.violations)")
-        serious = [each for each in found if each["impact"] in ("serious", "critical")]
-        return [f"{each['id']}: {each['nodes'][0]['html']} {each['nodes'][0]['failureSummary']}" for each in serious]
+        violations = await browser.run(f"{script}.then((result) => result.violations)")
+        serious = [violation for violation in violations if violation["impact"] in ("serious", "critical")]
+        return [
+            f"{violation['id']}: {violation['nodes'][0]['html']} {violation['nodes'][0]['failureSummary']}"
+            for violation in serious
+        ]
 
-    found = {}
+    faults_by_page = {}
     for clicks, text in TOUR:
         await visit.task(*clicks, shows=text)
         await browser.run("document.querySelector('#live.good')?.click()")  # axe needs a page that holds still
-        found[clicks] = await faults()
+        faults_by_page[clicks] = await faults()
         await browser.show_as(390, 760, "dark")
-        found[clicks] += await faults(runOnly=["color-contrast", "target-size"])
-        await browser.until("document.documentElement.scrollWidth <= innerWidth")
+        faults_by_page[clicks] += await faults(runOnly=["color-contrast", "target-size"])
+        await browser.wait_until("document.documentElement.scrollWidth <= innerWidth")
         if not clicks:
             await browser.run("scrollTo(0, 0)")
             await browser.screenshot(visit.pictures / "dashboard-phone.webp")
         await browser.show_as(1280, 800)
         await browser.run("document.querySelector('#live.warning')?.click()")
     await browser.click("Cancel")
-    assert {clicks: each for clicks, each in found.items() if each} == {}
+    assert {clicks: page_faults for clicks, page_faults in faults_by_page.items() if page_faults} == {}
 
 
 async def test_four_frequent_tasks_that_change_something_take_three_clicks(visit: Visit) -> None:
     scene, browser = visit.scene, visit.browser
-    (scene.tree.data_dir / shop.MENDED).touch()
+    (scene.tree.data_dir / shop.FIXED_MARKER).touch()
     await visit.frequent("Dead letters", ("Redrive", "120000"), shows="Sent 1 back to charge")
     await visit.task("Topics", "order.shipped", shows="o-2001")
 
@@ -192,10 +195,10 @@ async def test_four_frequent_tasks_that_change_something_take_three_clicks(visit
     await visit.task("Pipelines", shows="review: Succeeded")
 
     await visit.frequent("Deployments", "Roll back", "Roll back", shows="Roll back: done")
-    await browser.until("document.body.innerText.split('3 succeeded').length === 4")
+    await browser.wait_until("document.body.innerText.split('3 succeeded').length === 4")
     assert [
-        each.read_text().strip()
-        for each in scene.tree.data_dir.glob("deploy/instances/*/root/srv/web-service/REVISION")
+        path.read_text().strip()
+        for path in scene.tree.data_dir.glob("deploy/instances/*/root/srv/web-service/REVISION")
     ] == [first] * 3
 
 
@@ -216,23 +219,25 @@ async def test_a_pipeline_and_a_running_deployment_can_be_stopped(visit: Visit) 
 
 async def test_the_form_signs_in_without_sending_the_secret(visit: Visit) -> None:
     browser = visit.browser
-    secret = credentials.token(visit.scene.tree.data_dir / credentials.FOLDER / credentials.BOOTSTRAP)
+    secret = credentials.read_token(visit.scene.tree.data_dir / credentials.DIRECTORY / credentials.BOOTSTRAP)
     await browser.click("Sign out")
-    await browser.shows("Access key id")
+    await browser.wait_for_text("Access key id")
     await browser.run(
         f"Object.assign(document.forms[0].key, {{value: 'bootstrap'}}).form.secret.value = {json.dumps(secret)}"
     )
     await browser.click("Sign in")
-    await browser.shows("operator")
+    await browser.wait_for_text("operator")
     assert secret not in json.dumps(browser.events)
 
 
 async def test_no_request_has_left_the_gateway_and_nothing_has_violated_the_policy(visit: Visit) -> None:
     events = visit.browser.events
-    urls = {each["params"]["request"]["url"] for each in events if each["method"] == "Network.requestWillBeSent"}
+    urls = {event["params"]["request"]["url"] for event in events if event["method"] == "Network.requestWillBeSent"}
     assert urls
-    assert [each for each in urls if not each.startswith(visit.url)] == []
-    assert [each for each in events if each["method"] == "Runtime.exceptionThrown"] == []
-    logged = [each["params"]["entry"] for each in events if each["method"] == "Log.entryAdded"]
-    errors = [each["text"] for each in logged if each["level"] == "error" and each["source"] != "network"]
-    assert [each for each in errors if "TrustedHTML" not in each] == [], "a test above has tried that one"
+    assert [url for url in urls if not url.startswith(visit.url)] == []
+    assert [event for event in events if event["method"] == "Runtime.exceptionThrown"] == []
+    logged = [event["params"]["entry"] for event in events if event["method"] == "Log.entryAdded"]
+    errors = [
+        log_entry["text"] for log_entry in logged if log_entry["level"] == "error" and log_entry["source"] != "network"
+    ]
+    assert [error for error in errors if "TrustedHTML" not in error] == [], "a test above has tried that one"

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from tests.dashboard.pages import look, offered, send, token_of
+from tests.dashboard.pages import fetch_page, find_actions, send, sign_token
 from tests.functions.kms.local_system import running_system
 from tests.support import buses
 
@@ -28,10 +28,10 @@ RUNNING: list[tuple[str, dict[str, Any], dict[str, tuple[str, bool | None]]]] = 
 
 
 async def test_the_buttons_of_deployments_do_what_they_say(tmp_path: Path) -> None:
-    async with running_system(buses.Place("embedded:", tmp_path), more=[capability]) as system:
-        operator, publisher = token_of(system), Publisher(system.process.require_bus(), source="/test")
+    async with running_system(buses.BusLocation("embedded:", tmp_path), extra_capabilities=[capability]) as system:
+        operator, publisher = sign_token(system), Publisher(system.process.require_bus(), source="/test")
 
-        async def page_of(number: int, status: str, **fields: Any) -> str:
+        async def publish_deployment(number: int, status: str, **fields: Any) -> str:
             usual = {"group_id": "old", "application": "web", "group": "live", "revision": "good", "creator": "user"}
             times = {"created_at_ms": number, "changed_at_ms": number}
             await publisher.publish(
@@ -40,8 +40,8 @@ async def test_the_buttons_of_deployments_do_what_they_say(tmp_path: Path) -> No
             return f"deployments?id=d-{number}"
 
         for number, (status, fields, signals) in enumerate(RUNNING, 1):
-            page = await page_of(number, status, group_id="busy", **fields)
-            buttons = offered(await look(system, page, operator))
+            page = await publish_deployment(number, status, group_id="busy", **fields)
+            buttons = find_actions(await fetch_page(system, page, operator))
             assert buttons.keys() == signals.keys(), (status, fields)
             for label, action in buttons.items():
                 (await send(system, "POST", f"pages/{page}", operator, {"action": action})).raise_for_status()
@@ -51,15 +51,15 @@ async def test_the_buttons_of_deployments_do_what_they_say(tmp_path: Path) -> No
         application = ("application", "web", catalog.new_application("web", "web", 0))
         await catalog.write(system.process, application, ("group", "old", catalog.new_group("web", "live", "old")))
         overwritten = '{"revisionType": "S3", "s3Location": {"bucket": "b", "key": "web.zip", "bundleType": "zip"}}'
-        await page_of(10, "Succeeded", artifact="a" * 64, appspec="web.yml", location=overwritten)
-        page = await page_of(11, "Succeeded", artifact="b" * 64, location=overwritten)
-        await page_of(12, "Succeeded", artifact="b" * 64, creator="join")
-        click = {"action": offered(await look(system, page, operator))["Roll back"]}
+        await publish_deployment(10, "Succeeded", artifact="a" * 64, appspec="web.yml", location=overwritten)
+        page = await publish_deployment(11, "Succeeded", artifact="b" * 64, location=overwritten)
+        await publish_deployment(12, "Succeeded", artifact="b" * 64, creator="join")
+        click = {"action": find_actions(await fetch_page(system, page, operator))["Roll back"]}
         with mock.patch.object(client, "create") as create:
             (await send(system, "POST", f"pages/{page}", operator, click)).raise_for_status()
-        wanted = create.call_args.args[1]
-        assert (wanted.artifact, wanted.revision, wanted.appspec) == ("a" * 64, "good", "web.yml")
-        assert wanted.location == overwritten
+        request = create.call_args.args[1]
+        assert (request.artifact, request.revision, request.appspec) == ("a" * 64, "good", "web.yml")
+        assert request.location == overwritten
         await catalog.write(
             system.process, ("group", "old", None), ("group", "new", catalog.new_group("web", "live", "new"))
         )

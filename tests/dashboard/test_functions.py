@@ -8,10 +8,10 @@ from unittest import mock
 
 import pytest
 from tests.dashboard import shop
-from tests.dashboard.pages import look, offered, send, token_of
-from tests.functions.kms.local_system import running_system, working
+from tests.dashboard.pages import fetch_page, find_actions, send, sign_token
+from tests.functions.kms.local_system import run_workers, running_system
 from tests.support import buses, naming
-from tests.support.records import make
+from tests.support.records import create_topic
 from tests.support.waiting import eventually
 
 from sixfold import Context, PermanentError
@@ -31,41 +31,46 @@ async def count(record: Record, ctx: Context) -> None:
 
 @pytest.mark.slow
 async def test_its_events_rows_and_timers_are_shown_and_clicks_redrive_once(
-    place: buses.Place, bus: Bus, names: naming.Names
+    sandbox: buses.BusLocation, bus: Bus, names: naming.Names
 ) -> None:
-    topic, name = await make(bus, names("visits")), names("count")
+    topic, name = await create_topic(bus, names("visits")), names("count")
     function: AnyFunction = Function(
         name=name, handler=count, on=(), raw_topics=(topic,), tables=("visits",), emits=(shop.ReviewWanted,)
     )
     await bus.publish([NewRecord(topic, value, b"ada") for value in (b"welcome", b"unwelcome")])
-    own = Process(name=name, data_dir=place.data_dir, registry=TypeRegistry([shop.ReviewWanted]), bus=bus)
-    async with running_system(place) as system, working(own, [function]):
-        operator = token_of(system)
+    own = Process(name=name, data_dir=sandbox.data_dir, registry=TypeRegistry([shop.ReviewWanted]), bus=bus)
+    async with running_system(sandbox) as system, run_workers(own, [function]):
+        operator = sign_token(system)
 
-        async def shown(page: str, *texts: str) -> object:
-            async def found() -> object:
-                seen = await look(system, page, operator)
-                return seen if all(each in str(seen) for each in texts) else None
+        async def wait_for_page(page: str, *texts: str) -> object:
+            async def check_page() -> object:
+                content = await fetch_page(system, page, operator)
+                return content if all(text in str(content) for text in texts) else None
 
-            return await eventually(found, f"{page} shows {texts}", 90)
+            return await eventually(check_page, f"{page} shows {texts}", 90)
 
-        await shown(f"functions?name={name}", topic, "review.wanted", "unwelcome", "Events per second")
-        await shown(f"functions?name={name}&tab=state", '{"visits": 7}', "tomorrow")
-        await shown("overview", name, "1 could not be handled")
+        await wait_for_page(f"functions?name={name}", topic, "review.wanted", "unwelcome", "Events per second")
+        await wait_for_page(f"functions?name={name}&tab=state", '{"visits": 7}', "tomorrow")
+        await wait_for_page("overview", name, "1 could not be handled")
         page = f"functions?name={name}&tab=dead-letters"
-        click = {"action": offered(await shown(page, "not this one"))["Redrive"]}
-        answers = await asyncio.gather(*(send(system, "POST", f"pages/{page}", operator, click) for _ in range(3)))
-        assert sum("Sent 1 back" in each.text for each in answers) == 1, [each.text for each in answers]
+        click = {"action": find_actions(await wait_for_page(page, "not this one"))["Redrive"]}
+        responses = await asyncio.gather(*(send(system, "POST", f"pages/{page}", operator, click) for _ in range(3)))
+        assert sum("Sent 1 back" in response.text for response in responses) == 1, [
+            response.text for response in responses
+        ]
         await eventually(lambda: system.records(f"{name}.retry"), "it is sent again")
         assert len(await system.records(f"{name}.retry")) == 1
-        discard = {"action": offered(await shown(page, "#1"))["Discard all"]}
+        discard = {"action": find_actions(await wait_for_page(page, "#1"))["Discard all"]}
         (await send(system, "POST", f"pages/{page}", operator, discard)).raise_for_status()
-        await shown(page, "'rows': []")
+        await wait_for_page(page, "'rows': []")
 
 
-async def test_an_old_reading_is_not_shown_for_ever_while_the_bus_is_down(monkeypatch: pytest.MonkeyPatch) -> None:
-    process, context = mock.MagicMock(), mock.Mock(**{"monitor.now": mock.AsyncMock(return_value=([], {}))})
-    inventory, readings = panels.Inventory(process), [panels.Reading({}, {}, {}), *[BusUnavailableError("down")] * 3]
+async def test_an_old_snapshot_expires_while_the_bus_is_down(monkeypatch: pytest.MonkeyPatch) -> None:
+    process, context = mock.MagicMock(), mock.Mock(**{"monitor.get_statuses": mock.AsyncMock(return_value=([], {}))})
+    inventory, readings = (
+        panels.Inventory(process),
+        [panels.SystemSnapshot({}, {}, {}), *[BusUnavailableError("down")] * 3],
+    )
     monkeypatch.setattr(inventory, "_read", mock.AsyncMock(side_effect=readings))
     for now_s in (0, 40):
         process.clock.monotonic.return_value = now_s

@@ -37,7 +37,7 @@ NODE = record(field("value", "long"), field("next", ["null", "Node"], default=No
 
 
 @pytest.mark.parametrize(
-    ("reader", "writer", "said"),
+    ("reader", "writer", "message"),
     [
         ("int", "long", "is long, but the reader expects int"),
         (["null", "string"], "string", None),
@@ -79,9 +79,9 @@ NODE = record(field("value", "long"), field("next", ["null", "Node"], default=No
         ({"type": "array", "items": COLOURS}, "string", "array of Colour"),
     ],
 )
-def test_schemas_are_resolved_as_avro_specifies(reader: Any, writer: Any, said: str | None) -> None:
-    found = compatibility.unreadable(reader, writer)
-    assert (not found) if said is None else any(said in each for each in found), found
+def test_schemas_are_resolved_as_avro_specifies(reader: Any, writer: Any, message: str | None) -> None:
+    problems = compatibility.explain_incompatibilities(reader, writer)
+    assert (not problems) if message is None else any(message in problem for problem in problems), problems
 
 
 @pytest.mark.parametrize(
@@ -93,8 +93,8 @@ def test_schemas_are_resolved_as_avro_specifies(reader: Any, writer: Any, said: 
     ],
 )
 def test_json_and_other_registries_have_other_rules(reader: Any, writer: Any, option: Any, readable: bool) -> None:
-    assert bool(compatibility.unreadable(reader, writer)) == readable
-    assert bool(compatibility.unreadable(reader, writer, **option)) != readable
+    assert bool(compatibility.explain_incompatibilities(reader, writer)) == readable
+    assert bool(compatibility.explain_incompatibilities(reader, writer, **option)) != readable
 
 
 @pytest.mark.parametrize("wrap", [lambda kind: kind, lambda kind: ["null", {"type": "array", "items": kind}]])
@@ -103,7 +103,7 @@ def test_primitive_types_are_promoted_as_fastavro_does(wrap: Any) -> None:
     for reader, writer in itertools.product(values, repeat=2):
         data = io.BytesIO()
         fastavro.schemaless_writer(data, writer, values[writer])
-        problems = compatibility.unreadable(wrap(reader), wrap(writer))
+        problems = compatibility.explain_incompatibilities(wrap(reader), wrap(writer))
         with pytest.raises(fastavro.read.SchemaResolutionError) if problems else contextlib.nullcontext():
             fastavro.schemaless_reader(io.BytesIO(data.getvalue()), writer, reader)
 
@@ -115,7 +115,7 @@ def test_changes_are_listed_by_field() -> None:
 
     old = record(A, field("id", ["null", "string"]), lines(), field("gone", "int"))
     new = record(field("id", ["null", "long"]), A, lines(default=""), field("fresh", "double"), doc="Words.")
-    assert [(each.place, each.what, each.before, each.after) for each in compatibility.changes(old, new)] == [
+    assert [(change.place, change.what, change.before, change.after) for change in compatibility.diff(old, new)] == [
         ("", "doc", "", '"Words."'),
         ("id", "type", "string", "long"),
         ("lines{}[].sku", "default", "", '""'),
@@ -123,7 +123,7 @@ def test_changes_are_listed_by_field() -> None:
         ("gone", "removed", "int", ""),
         ("", "order", "a, id, lines", "id, a, lines"),
     ]
-    assert compatibility.changes(NODE, NODE) == []
+    assert compatibility.diff(NODE, NODE) == []
 
 
 V1 = record(A)
@@ -151,10 +151,10 @@ NEEDS_C = record(A, field("c", "int"))
 def test_a_level_selects_versions_and_direction(
     level: Level, new: Any, older: list[Any], against: list[tuple[int, str]]
 ) -> None:
-    found = compatibility.violations(level, new, list(enumerate(older, 1)))
-    assert [(each.version, each.direction) for each in found] == against
-    for each in found:
-        assert f"version {each.version}" in str(each)
+    violations = compatibility.find_violations(level, new, list(enumerate(older, 1)))
+    assert [(violation.version, violation.direction) for violation in violations] == against
+    for violation in violations:
+        assert f"version {violation.version}" in str(violation)
 
 
 @pytest.mark.parametrize(
@@ -166,19 +166,25 @@ def test_a_level_selects_versions_and_direction(
     ],
 )
 def test_equal_schemas_have_one_canonical_text(spelled: str) -> None:
-    one = '{"type":"record","name":"R","namespace":"n","fields":[{"name":"a","type":"string"}]}'
-    assert canonical.text(canonical.parse(spelled)) == one
+    expected = '{"type":"record","name":"R","namespace":"n","fields":[{"name":"a","type":"string"}]}'
+    assert canonical.to_text(canonical.parse(spelled)) == expected
     assert canonical.full_name(canonical.parse(spelled)) == "n.R"
 
 
 def test_a_nested_type_has_a_namespace_only_if_it_differs() -> None:
     inner = {"type": "enum", "name": "n.E", "symbols": ["A"]}
-    found = json.loads(canonical.text(record(field("a", inner), field("b", "n.E"), field("c", "m.F"), namespace="n")))
-    assert [each["type"] for each in found["fields"]] == [{"type": "enum", "name": "E", "symbols": ["A"]}, "E", "m.F"]
+    parsed = json.loads(
+        canonical.to_text(record(field("a", inner), field("b", "n.E"), field("c", "m.F"), namespace="n"))
+    )
+    assert [schema_field["type"] for schema_field in parsed["fields"]] == [
+        {"type": "enum", "name": "E", "symbols": ["A"]},
+        "E",
+        "m.F",
+    ]
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("{", "not JSON"),
         ("[[]]", "union"),
@@ -198,8 +204,8 @@ def test_a_nested_type_has_a_namespace_only_if_it_differs() -> None:
         ('{"type":"array","items":' * 100 + '"int"' + "}" * 100, "nested"),
     ],
 )
-def test_an_invalid_schema_is_rejected_with_a_reason(text: str, said: str) -> None:
-    with pytest.raises(canonical.InvalidSchemaError, match=said):
+def test_an_invalid_schema_is_rejected_with_a_reason(text: str, message: str) -> None:
+    with pytest.raises(canonical.InvalidSchemaError, match=message):
         canonical.parse(text)
 
 
@@ -217,7 +223,7 @@ TwoOrOther, ThreeOrOther = (
 )
 
 
-def painted(colour: Any, version: int = 1, compatibility: str = "FULL") -> Any:
+def make_painted_class(colour: Any, version: int = 1, compatibility: str = "FULL") -> Any:
     body = {"__annotations__": {"colour": colour}, "__module__": __name__}
     return type("Painted", (Event,), body, version=version, compatibility=compatibility)
 
@@ -243,37 +249,37 @@ def painted(colour: Any, version: int = 1, compatibility: str = "FULL") -> Any:
 def test_check_reports_a_symbol_that_a_reader_would_reject(
     tmp_path: Path, old: Any, new: Any, level: str, problem: str | None
 ) -> None:
-    compatibility.freeze(tmp_path, [painted(old)])
-    cls = painted(new, version=2, compatibility=level)
+    compatibility.freeze(tmp_path, [make_painted_class(old)])
+    cls = make_painted_class(new, version=2, compatibility=level)
     compatibility.freeze(tmp_path, [cls])
-    problems = [each.message for each in compatibility.check(tmp_path, [cls])]
-    assert (not problems) if problem is None else any(problem in each for each in problems), problems
+    problems = [finding.message for finding in compatibility.check(tmp_path, [cls])]
+    assert (not problems) if problem is None else any(problem in message for message in problems), problems
 
 
 def test_check_reports_a_class_that_is_gone_or_differs_from_its_frozen_version(tmp_path: Path) -> None:
-    assert compatibility.freeze(tmp_path, [painted(Two)]) == [tmp_path / "painted" / "v1.avsc"]
+    assert compatibility.freeze(tmp_path, [make_painted_class(Two)]) == [tmp_path / "painted" / "v1.avsc"]
     path = tmp_path / "painted" / "v1.avsc"
     path.write_text(json.dumps({**json.loads(path.read_text()), "doc": "Other words."}))
-    assert compatibility.check(tmp_path, [painted(Two)]) == []
+    assert compatibility.check(tmp_path, [make_painted_class(Two)]) == []
     assert "restore the class" in compatibility.check(tmp_path, [])[0].message
     for new in (int, Three, str, TwoOrOther):
-        assert "declare version=2" in compatibility.check(tmp_path, [painted(new)])[0].message
+        assert "declare version=2" in compatibility.check(tmp_path, [make_painted_class(new)])[0].message
 
 
 def test_symbols_show_in_a_diff_but_change_neither_the_encoding_nor_the_schema_id() -> None:
     """To other Avro libraries the field is a plain string."""
-    ids = {avro.codec(painted(kind)).id for kind in (str, Two, Three, TwoOrOther, Literal["red"])}
-    assert ids == {avro.fingerprint({**avro.schema_of(painted(str)), "doc": "words"})}
-    data = avro.codec(painted(Two)).encode(painted(Two)(colour=Two.BLUE))
-    plain = fastavro.parse_schema(avro.schema_of(painted(str)))
+    ids = {avro.codec(make_painted_class(kind)).id for kind in (str, Two, Three, TwoOrOther, Literal["red"])}
+    assert ids == {avro.fingerprint({**avro.build_schema(make_painted_class(str)), "doc": "words"})}
+    data = avro.codec(make_painted_class(Two)).encode(make_painted_class(Two)(colour=Two.BLUE))
+    plain = fastavro.parse_schema(avro.build_schema(make_painted_class(str)))
     assert fastavro.schemaless_reader(io.BytesIO(data[5:]), plain, None) == {"colour": "dark blue"}
-    two, three = avro.schema_of(painted(Two)), avro.schema_of(painted(Three))
-    assert not compatibility.unreadable(two, three, logical=False)
-    assert [(each.place, each.what) for each in compatibility.changes(two, three)] == [("colour", "symbols")]
+    two, three = avro.build_schema(make_painted_class(Two)), avro.build_schema(make_painted_class(Three))
+    assert not compatibility.explain_incompatibilities(two, three, logical=False)
+    assert [(change.place, change.what) for change in compatibility.diff(two, three)] == [("colour", "symbols")]
 
 
 def test_an_unknown_symbol_is_replaced_by_missing_or_rejected() -> None:
-    newer, tolerant, strict = painted(ThreeOrOther), painted(TwoOrOther), painted(Two)
+    newer, tolerant, strict = make_painted_class(ThreeOrOther), make_painted_class(TwoOrOther), make_painted_class(Two)
     data = avro.codec(newer).encode(newer(colour=ThreeOrOther.GREEN))
     read = TypeRegistry([tolerant]).decode_as(tolerant, data)
     assert read == tolerant(colour=TwoOrOther.OTHER)

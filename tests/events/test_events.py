@@ -58,7 +58,7 @@ class Order(Event, type="wire.order", key="order_id"):
     total_cents: int = 1
 
 
-def odd(hint: Any, *default: Any, **options: Any) -> Any:
+def make_event_class(hint: Any, *default: Any, **options: Any) -> Any:
     """A class with one field."""
     body = {"__annotations__": {"odd": hint}, "__module__": __name__, **({"odd": default[0]} if default else {})}
     return type("Odd", (Event,), body, **options)
@@ -89,53 +89,55 @@ def odd(hint: Any, *default: Any, **options: Any) -> Any:
     ],
 )
 def test_each_kind_of_field_is_read_as_it_was_written_or_as_its_default(hint: Any, value: Any) -> None:
-    cls = odd(hint, msgspec.field(default_factory=lambda: value))
+    cls = make_event_class(hint, msgspec.field(default_factory=lambda: value))
     registry = TypeRegistry([cls])
     assert registry.decode_as(cls, avro.codec(cls).encode(cls())) == cls()
-    registry.learn(7, {**json.loads(json.dumps(avro.codec(cls).schema)), "fields": []})
-    assert registry.decode_as(cls, avro.by_id(7).prefix) == cls()
+    registry.add_schema(7, {**json.loads(json.dumps(avro.codec(cls).schema)), "fields": []})
+    assert registry.decode_as(cls, avro.prefix_for_id(7).prefix) == cls()
 
 
 def test_a_decimal_inside_a_default_is_written_with_its_scale() -> None:
-    cls = odd(dict[str, tuple[Price, ...]], msgspec.field(default_factory=lambda: {"a": (Price(Decimal("0.65")),)}))
+    cls = make_event_class(
+        dict[str, tuple[Price, ...]], msgspec.field(default_factory=lambda: {"a": (Price(Decimal("0.65")),)})
+    )
     assert json.loads(json.dumps(avro.codec(cls).schema))["fields"][0]["default"] == {"a": [{"NET": "A"}]}
 
 
 @pytest.mark.parametrize("value", [(), ("a",), ("null", "b")])
 def test_an_optional_tuple_is_read_as_it_was_written(value: tuple[str, ...]) -> None:
-    cls = odd(tuple[str, ...] | None)
+    cls = make_event_class(tuple[str, ...] | None)
     assert avro.codec(cls).decode(avro.codec(cls).encode(cls(odd=value))) == cls(odd=value)
 
 
 def test_a_default_that_differs_each_time_is_not_in_the_schema() -> None:
-    cls = odd(uuid.UUID, msgspec.field(default_factory=uuid.uuid4))
+    cls = make_event_class(uuid.UUID, msgspec.field(default_factory=uuid.uuid4))
     codec = avro.codec(cls)
     assert "default" not in codec.schema["fields"][0]
-    older = codec.decode(codec.prefix, codec.resolved({**codec.schema, "fields": []}))
+    older = codec.decode(codec.prefix, codec.resolve_schemas({**codec.schema, "fields": []}))
     assert isinstance(msgspec.structs.astuple(older)[0], uuid.UUID), "an event from before the field is still read"
 
 
 def test_an_alias_can_stand_inside_an_optional_type() -> None:
-    cls = odd(Annotated[str, RENAMED] | None, None)
-    assert avro.schema_of(cls)["fields"][0].get("aliases") == ["old"]
+    cls = make_event_class(Annotated[str, RENAMED] | None, None)
+    assert avro.build_schema(cls)["fields"][0].get("aliases") == ["old"]
     assert TypeRegistry([cls]).decode_as(cls, b'{"old": "a"}') == cls(odd="a")
 
 
 def test_the_key_of_an_enum_is_its_value_and_none_is_no_key() -> None:
-    cls = odd(Colour | None, key="odd")
-    assert [event.key_of(cls(odd=each)) for each in (Colour.RED, None)] == [b"red", None]
+    cls = make_event_class(Colour | None, key="odd")
+    assert [event.get_key(cls(odd=colour)) for colour in (Colour.RED, None)] == [b"red", None]
 
 
 def test_a_named_type_can_be_used_twice() -> None:
-    named = Annotated[Colour, Field(name="Colour")]
-    cls = odd(msgspec.defstruct("Pair", [("before", named), ("after", named)]))
+    named_type = Annotated[Colour, Field(name="Colour")]
+    cls = make_event_class(msgspec.defstruct("Pair", [("before", named_type), ("after", named_type)]))
     event = msgspec.convert({"odd": {"before": "red", "after": "blue"}}, cls)
     assert avro.codec(cls).decode(avro.codec(cls).encode(event)) == event
 
 
 def test_a_key_must_be_a_field() -> None:
     with pytest.raises(EventDefinitionError, match="key='missing' is not one of its fields: odd"):
-        odd(str, key="missing")
+        make_event_class(str, key="missing")
 
 
 SECRET = Field(encrypted=True, labels={"purpose": "card"})
@@ -149,22 +151,25 @@ class Card(msgspec.Struct):
 @pytest.mark.parametrize(
     ("cls", "message"),
     [
-        (odd(complex), r"Odd\.odd"),
-        (odd(tuple[int, str]), "is not supported"),
-        (odd(enum.Enum("Number", {"ONE": 1, "TWO": 2})), r"must be text, found \[1, 2\]"),
-        (odd(Literal["a", 1]), "must be text"),
-        (odd(Decimal), r"Annotated\[Decimal, Field\(precision=12, scale=2\)\]"),
-        (odd(Annotated[bytes, Field(size=2)]), "name of the Avro type"),
-        (odd(datetime.datetime, datetime.datetime(2014, 11, 12)), "has no time zone"),  # noqa: DTZ001
-        (odd(float, float("nan")), "nan cannot be written in a schema"),  # Avro's Java library could not parse it
-        (odd(GenericAlias(list, (Card,))), "only top-level fields of an event"),
-        (odd(Annotated[str, SECRET], key="odd"), "key is never encrypted"),
-        (odd(Annotated[str, Field(encrypted=True, labels={"sixfold:topic": "x"})]), "none starting"),
-        (odd(Annotated[str, Field(encrypted=True, aliases=("old",))]), "cannot be renamed"),
-        (odd(Annotated[list[Annotated[str, RENAMED]], SECRET]), "cannot be renamed"),
+        (make_event_class(complex), r"Odd\.odd"),
+        (make_event_class(tuple[int, str]), "is not supported"),
+        (make_event_class(enum.Enum("Number", {"ONE": 1, "TWO": 2})), r"must be text, found \[1, 2\]"),
+        (make_event_class(Literal["a", 1]), "must be text"),
+        (make_event_class(Decimal), r"Annotated\[Decimal, Field\(precision=12, scale=2\)\]"),
+        (make_event_class(Annotated[bytes, Field(size=2)]), "name of the Avro type"),
+        (make_event_class(datetime.datetime, datetime.datetime(2014, 11, 12)), "has no time zone"),  # noqa: DTZ001
+        (
+            make_event_class(float, float("nan")),
+            "nan cannot be written in a schema",
+        ),  # Avro's Java library could not parse it
+        (make_event_class(GenericAlias(list, (Card,))), "only top-level fields of an event"),
+        (make_event_class(Annotated[str, SECRET], key="odd"), "key is never encrypted"),
+        (make_event_class(Annotated[str, Field(encrypted=True, labels={"sixfold:topic": "x"})]), "none starting"),
+        (make_event_class(Annotated[str, Field(encrypted=True, aliases=("old",))]), "cannot be renamed"),
+        (make_event_class(Annotated[list[Annotated[str, RENAMED]], SECRET]), "cannot be renamed"),
     ],
 )
-def test_a_field_that_avro_cannot_hold_is_refused_with_the_fix(cls: type[Event], message: str) -> None:
+def test_a_field_that_avro_cannot_hold_is_rejected_with_the_fix(cls: type[Event], message: str) -> None:
     """At the first use of the class. So is an encrypted field that would leak."""
     with pytest.raises(EventDefinitionError, match=message):
         avro.codec(cls)
@@ -196,13 +201,17 @@ def test_a_value_that_is_not_an_event_is_rejected_with_a_reason(value: bytes | N
 
 def test_invalid_json_of_an_unknown_type_raises_only_decode_errors(monkeypatch: pytest.MonkeyPatch) -> None:
     headers = [("content-type", b"application/cloudevents+json")]
-    whole = b'{"specversion": "1.0", "id": "1", "type": "t", "source": "/", "data": %b}'
-    for value, given_headers in ((whole % b"1e999", headers), (whole % b'"\xe9"', headers), (b'{"\xe9": "\xe9"}', [])):
+    template = b'{"specversion": "1.0", "id": "1", "type": "t", "source": "/", "data": %b}'
+    for value, record_headers in (
+        (template % b"1e999", headers),
+        (template % b'"\xe9"', headers),
+        (b'{"\xe9": "\xe9"}', []),
+    ):
         with pytest.raises(DecodeError):
-            TypeRegistry().data_of(value, given_headers)
+            TypeRegistry().decode_any(value, record_headers)
     monkeypatch.setattr(msgspec.json, "decode", mock.Mock(side_effect=RecursionError))
     with pytest.raises(DecodeError, match="not a CloudEvent"):
-        cloudevents.structured_of(b"{}", headers)
+        cloudevents.parse_structured(b"{}", headers)
 
 
 def test_two_schemas_with_the_same_id_are_a_conflict() -> None:
@@ -214,17 +223,17 @@ def test_two_schemas_with_the_same_id_are_a_conflict() -> None:
     assert avro.codec(collide[0]).id == avro.codec(collide[1]).id
     with pytest.raises(SchemaConflictError, match=r"Collide61082 and Collide59046 .* same id 211481793"):
         TypeRegistry(collide)
-    schemas = [avro.schema_of(cls) for cls in collide]
+    schemas = [avro.build_schema(cls) for cls in collide]
     registry = TypeRegistry([Order])
     registry.add(Order)  # the same again is no conflict
-    registry.learn(7, schemas[0])
+    registry.add_schema(7, schemas[0])
     with pytest.raises(SchemaConflictError, match="schema 7"):
-        registry.learn(7, schemas[1])
+        registry.add_schema(7, schemas[1])
 
 
 def test_headers_follow_the_cloudevents_binding_for_kafka() -> None:
     attributes = cloudevents.Attributes(id="1", type="flat", source="/x", time_ms=1415811600123, causation_id="0")
-    headers = dict(cloudevents.headers_of(attributes))
+    headers = dict(cloudevents.to_headers(attributes))
     assert headers == {
         "ce_specversion": b"1.0",
         "ce_id": b"1",
@@ -235,36 +244,36 @@ def test_headers_follow_the_cloudevents_binding_for_kafka() -> None:
         "ce_correlationid": b"1",
         "ce_causationid": b"0",
     }
-    read = cloudevents.attributes_of(list(headers.items()), 1415811600123)
+    read = cloudevents.parse_attributes(list(headers.items()), 1415811600123)
     assert read == msgspec.structs.replace(attributes, correlation_id="1")
 
 
 def test_an_emitted_event_has_the_same_id_at_each_delivery() -> None:
     events = [cloudevents.Attributes(id=event_id, type="t", source=source) for event_id in "01" for source in "01"]
-    places = [(topic, partition, offset) for topic in ("t", "u") for partition in range(2) for offset in range(3)]
+    positions = [(topic, partition, offset) for topic in ("t", "u") for partition in range(2) for offset in range(3)]
     causes = {
-        *(cloudevents.source_key(*place) for place in places),
-        *(cloudevents.source_key(topic, 0, 1, each) for topic in ("t", "u") for each in events),
+        *(cloudevents.source_key(*position) for position in positions),
+        *(cloudevents.source_key(topic, 0, 1, attributes) for topic in ("t", "u") for attributes in events),
     }
     assert len(causes) == 20
-    ids = {cloudevents.deterministic_id(*each) for each in itertools.product("fg", causes, (0, 1))}
+    ids = {cloudevents.deterministic_id(*arguments) for arguments in itertools.product("fg", causes, (0, 1))}
     assert len(ids) == 80
     assert cloudevents.source_key("t", 0, 1, events[0]) == cloudevents.source_key("t", 1, 7, events[0])
     nameless = msgspec.structs.replace(events[0], id="")
     assert cloudevents.source_key("t", 0, 1, nameless) == cloudevents.source_key("t", 0, 1)
-    assert cloudevents.identity_of([("ce_id", b"1"), ("ce_source", b"/a")]) == b"/a\x001"
-    assert cloudevents.identity_of([("ce_source", b"/a")]) is None
+    assert cloudevents.get_identity([("ce_id", b"1"), ("ce_source", b"/a")]) == b"/a\x001"
+    assert cloudevents.get_identity([("ce_source", b"/a")]) is None
 
 
 ORDER = Order(order_id="o-1", total_cents=1999)
 BODY = avro.codec(Order).encode(ORDER, b"")
-GUID = canonical.guid(canonical.text(avro.schema_of(Order)))
+GUID = canonical.guid(canonical.to_text(avro.build_schema(Order)))
 ATTRIBUTES = cloudevents.Attributes(id="1", type="wire.order", source="/test")
 
 
 @pytest.mark.parametrize(
     ("frame", "prefix", "header"),
-    [(avro.by_id(7), b"\x00\x00\x00\x00\x07", None), (avro.by_guid(GUID), b"", b"\x01" + GUID.bytes)],
+    [(avro.prefix_for_id(7), b"\x00\x00\x00\x00\x07", None), (avro.prefix_for_guid(GUID), b"", b"\x01" + GUID.bytes)],
 )
 def test_a_schema_is_named_as_confluent_does(frame: Any, prefix: bytes, header: bytes | None) -> None:
     message = cloudevents.encode(ORDER, ATTRIBUTES, frame)
@@ -274,30 +283,30 @@ def test_a_schema_is_named_as_confluent_does(frame: Any, prefix: bytes, header: 
 def test_a_schema_is_read_from_the_header_or_else_from_the_prefix() -> None:
     """The body may start with the same bytes as a prefix."""
     value = b"\x00\x00\x00\x00\x07rest"
-    assert avro.read(value, [(avro.HEADER, b"\x00\x00\x00\x00\x09")]) == (9, 0)
-    assert avro.read(value, [("other", b"x"), (avro.HEADER, None)]) == (7, 5)
-    assert avro.read(b"\x01" + GUID.bytes + b"body", []) == (GUID, 17)
+    assert avro.read_schema_id(value, [(avro.HEADER, b"\x00\x00\x00\x00\x09")]) == (9, 0)
+    assert avro.read_schema_id(value, [("other", b"x"), (avro.HEADER, None)]) == (7, 5)
+    assert avro.read_schema_id(b"\x01" + GUID.bytes + b"body", []) == (GUID, 17)
 
 
 @pytest.mark.parametrize("data", [b"", b"\x00\x00", b"\x01short", b"{json}"])
 def test_a_value_without_a_schema_id_is_rejected(data: bytes) -> None:
     with pytest.raises(DecodeError, match="Confluent-framed"):
-        avro.read(data, [])
+        avro.read_schema_id(data, [])
     with pytest.raises(DecodeError, match="header __value_schema_id"):
-        avro.read(b"\x00\x00\x00\x00\x07", [(avro.HEADER, data)])
+        avro.read_schema_id(b"\x00\x00\x00\x00\x07", [(avro.HEADER, data)])
 
 
 def test_a_current_or_frozen_schema_is_found_by_its_guid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys.modules[__name__], "__file__", str(tmp_path / "orders.py"))
-    frozen = {**avro.schema_of(Order), "fields": avro.schema_of(Order)["fields"][:1]}
+    frozen = {**avro.build_schema(Order), "fields": avro.build_schema(Order)["fields"][:1]}
     path = tmp_path / "schemas" / "wire.order" / "v1.avsc"
     path.parent.mkdir(parents=True)
     path.write_text(json.dumps(frozen))
     for guid, body, expected in (
         (GUID, BODY, ORDER),
-        (canonical.guid(canonical.text(frozen)), b"\x04ab", Order(order_id="ab")),
+        (canonical.guid(canonical.to_text(frozen)), b"\x04ab", Order(order_id="ab")),
     ):
-        headers = [("ce_type", b"wire.order"), *avro.by_guid(guid).headers]
+        headers = [("ce_type", b"wire.order"), *avro.prefix_for_guid(guid).headers]
         assert TypeRegistry([Order]).decode(body, headers) == expected
 
 
@@ -324,25 +333,32 @@ def test_an_encrypted_field_is_never_written_as_plaintext() -> None:
 
 
 def test_the_schema_marks_encrypted_fields_with_their_type() -> None:
-    card = avro.schema_of(Paid)["fields"][1]
+    card = avro.build_schema(Paid)["fields"][1]
     assert card == {"name": "card", "type": {"type": "bytes", "sixfold.encrypted": "string"}}
     assert SECRET.context(Paid) == {"sixfold:event": "paid", "sixfold:topic": "paid", "purpose": "card"}
 
 
 def test_a_field_cannot_change_between_encrypted_and_plaintext() -> None:
-    plain, secret, other = (avro.schema_of(odd(hint)) for hint in (str, Annotated[str, SECRET], Annotated[int, SECRET]))
+    plain, secret, other = (
+        avro.build_schema(make_event_class(hint)) for hint in (str, Annotated[str, SECRET], Annotated[int, SECRET])
+    )
     for reader, writer in ((plain, secret), (secret, plain)):
-        [reason] = compatibility.unreadable(reader, writer)
+        [reason] = compatibility.explain_incompatibilities(reader, writer)
         assert reason.startswith("odd is encrypted in only one of the versions")
-    assert compatibility.unreadable({**avro.schema_of(NewerPaid), "name": "Paid"}, avro.schema_of(Paid)) == []
-    assert compatibility.unreadable(other, secret) != []
+    assert (
+        compatibility.explain_incompatibilities(
+            {**avro.build_schema(NewerPaid), "name": "Paid"}, avro.build_schema(Paid)
+        )
+        == []
+    )
+    assert compatibility.explain_incompatibilities(other, secret) != []
 
 
 def test_a_missing_encrypted_field_has_its_default_after_decryption() -> None:
     """Its encoded value is empty, which no ciphertext is."""
     reader = TypeRegistry([NewerPaid])
-    reader.learn(avro.codec(Paid).id, {**avro.schema_of(Paid), "name": "NewerPaid"})
+    reader.add_schema(avro.codec(Paid).id, {**avro.build_schema(Paid), "name": "NewerPaid"})
     value = avro.codec(Paid).encode(Paid(order_id="1", card=EncryptedValue(b"x")))  # type: ignore[arg-type]
-    found = reader.decode_as(NewerPaid, value)
-    assert isinstance(found, NewerPaid)
-    assert msgspec.to_builtins([found.card, found.limit]) == [{"encrypted": "eA=="}, {"encrypted": ""}]
+    decoded = reader.decode_as(NewerPaid, value)
+    assert isinstance(decoded, NewerPaid)
+    assert msgspec.to_builtins([decoded.card, decoded.limit]) == [{"encrypted": "eA=="}, {"encrypted": ""}]

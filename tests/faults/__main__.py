@@ -29,11 +29,11 @@ TRACEBACK = b"Traceback (most recent call last)"
 
 def main() -> int:
     parser = _parser()
-    chosen = parser.parse_args()
-    if chosen.minutes <= 0 or (chosen.rounds is not None and chosen.rounds < 1):
+    args = parser.parse_args()
+    if args.minutes <= 0 or (args.rounds is not None and args.rounds < 1):
         parser.error("expected a run with faults in it: --minutes 10, or --rounds 3")
-    if not chosen.inside and not cell.refused():
-        if chosen.bus == "kafka":
+    if not args.inside and not cell.unavailable_reason():
+        if args.bus == "kafka":
             # What Kafka's start may have to fetch cannot be had from within.
             fetched = subprocess.run(
                 [brokers.LOCAL, "tool", "kafka.tools.StorageTool", "random-uuid"], capture_output=True
@@ -41,21 +41,21 @@ def main() -> int:
             if fetched.returncode:
                 parser.error(f"no Kafka: {fetched.stderr.decode().strip()}")
         return cell.run([sys.executable, "-m", "tests.faults", *sys.argv[1:], INSIDE])
-    chosen.folder = chosen.folder or Path(tempfile.mkdtemp(prefix="sixfold-faults-"))
-    chosen.rounds = chosen.rounds or sys.maxsize
-    options = runner.Options(**vars(chosen))
+    args.directory = args.directory or Path(tempfile.mkdtemp(prefix="sixfold-faults-"))
+    args.rounds = args.rounds or sys.maxsize
+    options = runner.Options(**vars(args))
     clock = clocks.SystemClock()
-    _say(f"seed {options.seed}, faults on {options.bus}, in {options.folder}")
+    _print_line(f"seed {options.seed}, faults on {options.bus}, in {options.directory}")
     try:
-        outcome = asyncio.run(runner.run(options, clock, _say))
+        outcome = asyncio.run(runner.run(options, clock, _print_line))
     except brokers.NoBrokerError as error:
         parser.error(f"no Kafka: {error}")
     except AssertionError as error:
-        _say(f"the volume does not come back: {error}")
+        _print_line(f"the volume does not come back: {error}")
         outcome = runner.Outcome([str(error)])
     else:
-        outcome.violations += _ended_badly(options.folder, outcome)
-    return _over(options, outcome)
+        outcome.violations += _find_crashes(options.directory, outcome)
+    return _report(options, outcome)
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -66,42 +66,48 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--minutes", type=float, default=10.0, help="no round of faults begins after that")
     parser.add_argument("--rounds", type=int, help="end after so many rounds of faults")
-    parser.add_argument("--folder", type=Path, help="a new folder for all of it, left where something does not hold")
+    parser.add_argument(
+        "--directory", type=Path, help="a new directory for all of it, left where something does not hold"
+    )
     parser.add_argument("--mutation", choices=sorted(MUTATIONS), default="", help="break the volume on purpose")
     parser.add_argument(INSIDE, action="store_true", help=argparse.SUPPRESS)
     return parser
 
 
-def _say(line: str) -> None:
+def _print_line(line: str) -> None:
     sys.stdout.write(line + "\n")
     sys.stdout.flush()
 
 
-def _ended_badly(folder: Path, outcome: runner.Outcome) -> list[str]:
+def _find_crashes(directory: Path, outcome: runner.Outcome) -> list[str]:
     # 1 is an error of which the last words tell.
-    ended = [each for each in outcome.ended if each.code != 1]
-    logs = [log for log in sorted((folder / "data" / "logs").glob("*.log")) if TRACEBACK in log.read_bytes()]
+    ended = [process_exit for process_exit in outcome.ended if process_exit.code != 1]
+    logs = [log for log in sorted((directory / "data" / "logs").glob("*.log")) if TRACEBACK in log.read_bytes()]
     return [
-        *(f"{each.name} ended by itself with {each.code}: {each.last_words}" for each in ended),
+        *(
+            f"{process_exit.name} ended by itself with {process_exit.code}: {process_exit.last_line}"
+            for process_exit in ended
+        ),
         *(f"{log.name} has a traceback" for log in logs),
     ]
 
 
-def _over(options: runner.Options, outcome: runner.Outcome) -> int:
+def _report(options: runner.Options, outcome: runner.Outcome) -> int:
     if outcome.operations:
-        _say("operations: " + ", ".join(f"{count:,} {how}" for how, count in outcome.operations.items()))
-        _say("faults that hit:")
+        _print_line("operations: " + ", ".join(f"{count:,} {kind}" for kind, count in outcome.operations.items()))
+        _print_line("faults that hit:")
         for fault, count in sorted(outcome.hits.items()):
-            _say(f"  {fault:<30} {count:>5}")
-        for (name, code, words), count in collections.Counter(
-            (each.name, each.code, _without_moment(each.last_words)) for each in outcome.ended
+            _print_line(f"  {fault:<30} {count:>5}")
+        for (name, code, last_line), count in collections.Counter(
+            (process_exit.name, process_exit.code, _strip_timestamp(process_exit.last_line))
+            for process_exit in outcome.ended
         ).items():
-            _say(f"  ended by itself {count} times: {name} with {code}: {words}")
+            _print_line(f"  ended by itself {count} times: {name} with {code}: {last_line}")
     for violation in outcome.violations[:20]:
-        _say(f"does not hold: {violation}")
+        _print_line(f"does not hold: {violation}")
     if outcome.violations:
-        _say(f"the history is kept: {options.history}")
-        _say(f"run it again: {_command(options)}")
+        _print_line(f"the history is kept: {options.history}")
+        _print_line(f"run it again: {_command(options)}")
     summary = {
         "bus": options.bus,
         "seed": options.seed,
@@ -112,21 +118,21 @@ def _over(options: runner.Options, outcome: runner.Outcome) -> int:
         "hits": dict(sorted(outcome.hits.items())),
         "left_out": outcome.left_out,
     }
-    _say(json.dumps(summary))
+    _print_line(json.dumps(summary))
     if not outcome.violations:
         runner.unmount(options)
-        shutil.rmtree(options.folder, ignore_errors=True)
+        shutil.rmtree(options.directory, ignore_errors=True)
     return int(bool(outcome.violations))
 
 
-def _without_moment(words: str) -> str:
-    return re.sub(r"\d{4}-\d\d-\d\d[T ]\S+ ?| \(epoch \S+\)|, which copy .*", "", words)
+def _strip_timestamp(line: str) -> str:
+    return re.sub(r"\d{4}-\d\d-\d\d[T ]\S+ ?| \(epoch \S+\)|, which node .*", "", line)
 
 
 def _command(options: runner.Options) -> str:
-    words = f"python -m tests.faults --bus {options.bus} --seed {options.seed} --minutes {options.minutes:g}"
-    words += f" --rounds {options.rounds}" if options.rounds < sys.maxsize else ""
-    return words + (f" --mutation {options.mutation}" if options.mutation else "")
+    command = f"python -m tests.faults --bus {options.bus} --seed {options.seed} --minutes {options.minutes:g}"
+    command += f" --rounds {options.rounds}" if options.rounds < sys.maxsize else ""
+    return command + (f" --mutation {options.mutation}" if options.mutation else "")
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """Processes of a volume that is broken on purpose: `python -m tests.faults.broken MUTATION …` in place of `python -m sixfold …`.
 
-What a bus that loses nothing hides is for the simulation: there a quorum of three, or copies that obey any writer, are
-found out; here every copy reads every record sooner or later, in the same order.
+What a bus that loses nothing hides is for the simulation: there a quorum of three, or nodes that obey any writer, are
+found out; here every node reads every record sooner or later, in the same order.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ def forget_requests() -> None:
     """A writer does not know of its predecessor's last requests, nor that their time is over: it appends them again."""
     succeed = takeover.announce_recovered_results
 
-    async def forgetting(writer: WriterState) -> int:
+    async def forget_recent(writer: WriterState) -> int:
         return max(await succeed(writer) - FORGOTTEN, 0)
 
-    takeover.announce_recovered_results = forgetting
+    takeover.announce_recovered_results = forget_recent
     vars(append_requests)["clocks"] = types.SimpleNamespace(now_ms=lambda clock: 0)
 
 

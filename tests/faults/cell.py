@@ -18,23 +18,23 @@ _INIT = '"$@"; exit $?'
 """Not `exec`: the shell must stay."""
 
 
-def refused() -> str:
+def unavailable_reason() -> str:
     """Why no cell can be had here; empty where one can."""
     missing = [tool for tool in ("unshare", "nsenter", "setpriv", "ip", "mount") if shutil.which(tool) is None]
     if missing:
         return f"{', '.join(missing)} is missing (on Debian: apt-get install util-linux iproute2)"
-    tried = subprocess.run(
+    probe = subprocess.run(
         [*_UNSHARE, "ip", "link", "add", "name", "tried", "type", "veth", "peer", "name", "other"],
         capture_output=True,
         text=True,
     )
-    return "" if tried.returncode == 0 else f"namespaces cannot be made: {tried.stderr.strip()}"
+    return "" if probe.returncode == 0 else f"namespaces cannot be made: {probe.stderr.strip()}"
 
 
 def run(command: Sequence[str]) -> int:
     """Run `command` in a cell; its exit code. Whatever ends this process ends all that is in it."""
-    words = ["setpriv", "--pdeathsig", "KILL", "--", *_UNSHARE, "sh", "-c", _INIT, "sh", *command]
-    return subprocess.run(words).returncode
+    argv = ["setpriv", "--pdeathsig", "KILL", "--", *_UNSHARE, "sh", "-c", _INIT, "sh", *command]
+    return subprocess.run(argv).returncode
 
 
 HUB = "10.11.0.1"
@@ -42,10 +42,10 @@ HUB = "10.11.0.1"
 _NUMBER = {zone: number for number, zone in enumerate(placement.ZONES, 1)}
 
 
-def ip(*words: str, inside: int | None = None) -> None:
+def ip(*args: str, inside: int | None = None) -> None:
     """`ip …`, in the namespace of process `inside` or here. Raises CalledProcessError with what it said."""
     enter = [] if inside is None else ["nsenter", f"--net=/proc/{inside}/ns/net"]
-    subprocess.run([*enter, "ip", *words], check=True, capture_output=True, text=True)
+    subprocess.run([*enter, "ip", *args], check=True, capture_output=True, text=True)
 
 
 class Zones:
@@ -77,7 +77,7 @@ class Zones:
         return ("nsenter", f"--net=/proc/{self._holders[zone].pid}/ns/net", "--")
 
     def cut(self, zone: str) -> None:
-        """Nothing goes in or out any more; connections stay as they are, and nobody is told."""
+        """Nothing goes in or out any more; connections stay as they are, and no process is notified."""
         ip("link", "set", f"zone-{zone}", "down")
 
     def join(self, zone: str) -> None:

@@ -1,4 +1,4 @@
-"""Clients as a process of their own: `python -m tests.faults.clients DATA_DIR BUS HISTORY SEED NAME`; SIGTERM lets each lane end its operation."""
+"""Clients as a process of their own: `python -m tests.faults.clients DATA_DIR BUS HISTORY SEED NAME`; SIGTERM lets each session end its operation."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from sixfold import capability
 from sixfold import clock as clocks
 from sixfold.bus import open_bus
 from sixfold.bus.base import BusError
-from sixfold_functions.volume.client import QuorumLostError, RequestRefusedError, VolumeClient
+from sixfold_functions.volume.client import QuorumLostError, RequestRejectedError, VolumeClient
 from sixfold_functions.volume.node_client import CorruptLogError, NodeUnavailableError
 from sixfold_functions.volume.protocol import placement
 
-LANES = 4
+SESSIONS = 4
 APPEND_TIMEOUT_S = 4.0
 PAUSE_S_MAX = 0.06
 PADS = (0, 0, 0, 40, 300, 3000)
 
 
 @dataclasses.dataclass
-class Lane:
+class Session:
     """Appends to the log and reads it in order, with one operation at a time, and records both."""
 
     name: str
@@ -45,8 +45,8 @@ class Lane:
         records = [self._record() for _ in range(self.rng.randint(1, 4))]
         invoked = self.recorder.invoke(self.name, "append", records)
         try:
-            result = await self.client.append([each.encode() for each in records], timeout_s=APPEND_TIMEOUT_S)
-        except RequestRefusedError:
+            result = await self.client.append([record.encode() for record in records], timeout_s=APPEND_TIMEOUT_S)
+        except RequestRejectedError:
             self.recorder.complete(invoked, "fail")
         except (QuorumLostError, BusError):
             self.recorder.complete(invoked, "info")
@@ -55,14 +55,14 @@ class Lane:
 
     async def read(self) -> None:
         invoked = self.recorder.invoke(self.name, "read")
-        copy = self.rng.choice(placement.COPIES)
+        node = self.rng.choice(placement.NODES)
         try:
-            found = await self.client.read(self.read_lsn + 1, 50, copy=copy, timeout_s=2.0)
+            reply = await self.client.read(self.read_lsn + 1, 50, node=node, timeout_s=2.0)
         except (NodeUnavailableError, CorruptLogError, BusError):
             self.recorder.complete(invoked, "fail")
             return
-        self.recorder.complete(invoked, "ok", self.read_lsn + 1, [each.decode() for each in found.payloads])
-        self.read_lsn += len(found.payloads)
+        self.recorder.complete(invoked, "ok", self.read_lsn + 1, [payload.decode() for payload in reply.payloads])
+        self.read_lsn += len(reply.payloads)
 
     def _record(self) -> str:
         self.count += 1
@@ -76,16 +76,18 @@ async def main(data_dir: str, bus_url: str, history: str, seed: str, name: str) 
     try:
         async with (
             open_bus(bus_url, data_dir=Path(data_dir)) as bus,
-            VolumeClient(bus, registry=capability.installed().registry) as client,
+            VolumeClient(bus, registry=capability.load_catalog().registry) as client,
         ):
             recorder = Recorder(Path(history), clock)
             async with asyncio.TaskGroup() as group:
-                for number in range(LANES):
-                    lane = f"{name}.{number}"
-                    work = Lane(lane, client, recorder, random.Random(f"{seed} {lane}")).run(stopping, clock)
+                for number in range(SESSIONS):
+                    session_name = f"{name}.{number}"
+                    work = Session(session_name, client, recorder, random.Random(f"{seed} {session_name}")).run(
+                        stopping, clock
+                    )
                     group.create_task(work)
     except BusError as error:
-        sys.exit(f"the bus is away: {error}")  # whoever started this starts it again
+        sys.exit(f"the bus is away: {error}")  # the runner starts it again
 
 
 if __name__ == "__main__":

@@ -16,8 +16,8 @@ from tests.support.checkout import ROOT
 from sixfold import clock as clocks
 from sixfold_functions.volume.protocol import placement
 
-LOOK_S = 0.2
-AGAIN_S = (0.5, 8.0)
+POLL_INTERVAL_S = 0.2
+RESTART_DELAY_S = (0.5, 8.0)
 """Between the end of a process and its next start: twice as long each time, at most so long, until one runs longer than that."""
 STOP_S = 60.0
 WRITERS = ("writer1", "writer2")
@@ -27,10 +27,10 @@ CLIENTS = ("clients1", "clients2")
 
 
 @dataclasses.dataclass(frozen=True)
-class Ended:
+class ProcessExit:
     name: str
     code: int
-    last_words: str
+    last_line: str
 
 
 @dataclasses.dataclass
@@ -49,9 +49,9 @@ class Crew:
     def __post_init__(self) -> None:
         self._running: dict[str, asyncio.subprocess.Process] = {}
         self._starts: collections.Counter[str] = collections.Counter()
-        self._held: collections.Counter[str] = collections.Counter()
+        self._start_blocks: collections.Counter[str] = collections.Counter()
         """Processes that a fault keeps from starting, by how many faults do."""
-        self._wanted: dict[str, None] = {}
+        self._desired: dict[str, None] = {}
         self._started_s: dict[str, float] = {}
         self._next_s: dict[str, float] = {}
         """When one that ended by itself may start again."""
@@ -59,32 +59,32 @@ class Crew:
         self._task: asyncio.Task[None] | None = None
         self._starting = asyncio.Lock()
         """No process is begun while another one is ended: it would not be found."""
-        self.ended: list[Ended] = []
+        self.ended: list[ProcessExit] = []
 
     def command(self, name: str) -> list[str]:
         """How the process `name` is started."""
         python = [sys.executable]
         sixfold = ["-m", "tests.faults.broken", self.mutation] if self.mutation else ["-m", "sixfold"]
-        place = ["--data-dir", str(self.data_dir), "--bus", self.bus_url]
-        if name in placement.COPIES:
-            zone = next(place.zone for place in placement.PLACES if place.copy == name)
-            return [*self.enter(zone), *python, *sixfold, *place, "run", "volume.storage", "--copy", name]
+        location_args = ["--data-dir", str(self.data_dir), "--bus", self.bus_url]
+        if name in placement.NODES:
+            zone = next(place.zone for place in placement.INITIAL_PLACEMENTS if place.node == name)
+            return [*self.enter(zone), *python, *sixfold, *location_args, "run", "volume.storage", "--node", name]
         if name in WRITERS:
-            # Two of one name do not run on one data folder; with its volume named the second has another name.
-            words = ["--volume", placement.DEFAULT_VOLUME] if name == WRITERS[1] else []
-            return [*python, *sixfold, *place, "run", "volume.writer", *words]
+            # Two of one name do not run on one data directory; with its volume named the second has another name.
+            args = ["--volume", placement.DEFAULT_VOLUME] if name == WRITERS[1] else []
+            return [*python, *sixfold, *location_args, "run", "volume.writer", *args]
         if name == TRACKER:
             # By its module it needs no topics of other capabilities, which a killed broker would have to recover.
-            return [*python, *sixfold, *place, "run", "sixfold_functions.volume.handlers:track"]
-        words = [str(self.data_dir), self.bus_url, str(self.history), self.seed, f"{name}-{self._starts[name]}"]
-        return [*python, "-m", "tests.faults.clients", *words]
+            return [*python, *sixfold, *location_args, "run", "sixfold_functions.volume.handlers:track"]
+        args = [str(self.data_dir), self.bus_url, str(self.history), self.seed, f"{name}-{self._starts[name]}"]
+        return [*python, "-m", "tests.faults.clients", *args]
 
     async def open(self) -> None:
         """Start all but the second writer. The tracker comes first: on the embedded bus it then owns the log."""
-        for name in (TRACKER, *placement.COPIES, WRITERS[0], *CLIENTS):
-            self._wanted[name] = None
+        for name in (TRACKER, *placement.NODES, WRITERS[0], *CLIENTS):
+            self._desired[name] = None
             await self._start(name)
-        self._task = asyncio.create_task(self._look_after(), name="crew")
+        self._task = asyncio.create_task(self._supervise(), name="crew")
 
     async def close(self) -> None:
         if self._task is not None:
@@ -114,68 +114,68 @@ class Crew:
                 start_new_session=True,  # Ctrl-C is for the runner
             )
 
-    async def _look_after(self) -> None:
+    async def _supervise(self) -> None:
         while True:
-            await self.clock.sleep(LOOK_S)
+            await self.clock.sleep(POLL_INTERVAL_S)
             for name in [name for name, process in self._running.items() if process.returncode is not None]:
                 process = self._running.pop(name)
-                self.ended.append(Ended(name, process.returncode or 0, self._last_words(name)))
-                self._wait(name)
-                if name in WRITERS and any(self.runs(other) for other in WRITERS):
-                    self._wanted.pop(name, None)  # it was followed
-            for name in list(self._wanted):
+                self.ended.append(ProcessExit(name, process.returncode or 0, self._read_last_line(name)))
+                self._schedule_restart(name)
+                if name in WRITERS and any(self.is_running(other) for other in WRITERS):
+                    self._desired.pop(name, None)  # it was followed
+            for name in list(self._desired):
                 async with self._starting:
                     if self._is_due(name):
                         await self._start(name)
 
-    def _wait(self, name: str) -> None:
+    def _schedule_restart(self, name: str) -> None:
         """A process that ends again and again, as while the bus is away, must not take the machine's time from the others."""
         now = self.clock.monotonic()
-        first, longest = AGAIN_S
-        ran = now - self._started_s[name] > longest
-        self._waits_s[name] = first if ran else min(2 * self._waits_s.get(name, first / 2), longest)
+        first, longest = RESTART_DELAY_S
+        ran_long = now - self._started_s[name] > longest
+        self._waits_s[name] = first if ran_long else min(2 * self._waits_s.get(name, first / 2), longest)
         self._next_s[name] = now + self._waits_s[name]
 
     def _is_due(self, name: str) -> bool:
-        wanted = name in self._wanted and name not in self._running and not self._held[name]
-        return wanted and self.clock.monotonic() >= self._next_s.get(name, 0.0)
+        should_start = name in self._desired and name not in self._running and not self._start_blocks[name]
+        return should_start and self.clock.monotonic() >= self._next_s.get(name, 0.0)
 
-    def _last_words(self, name: str) -> str:
+    def _read_last_line(self, name: str) -> str:
         lines = self.log_path(name).read_text(errors="replace").splitlines()
         return lines[-1].strip()[:300] if lines else ""
 
     # -- what happens to them --------------------------------------------------------------------------------------
 
-    def runs(self, name: str) -> bool:
+    def is_running(self, name: str) -> bool:
         """Whether it runs, or is paused."""
         process = self._running.get(name)
         return process is not None and process.returncode is None
 
-    def name_of(self, pid: int) -> str | None:
+    def find_name(self, pid: int) -> str | None:
         return next((name for name, process in self._running.items() if process.pid == pid), None)
 
     def hold(self, names: Iterable[str]) -> None:
         """Do not start these again until `release`."""
-        self._held.update(names)
+        self._start_blocks.update(names)
 
     def release(self, names: Iterable[str]) -> None:
         """Start them again, unless another fault holds them."""
-        self._held.subtract(names)
+        self._start_blocks.subtract(names)
 
-    def send(self, names: Iterable[str], how: signal.Signals) -> None:
+    def send(self, names: Iterable[str], signal_number: signal.Signals) -> None:
         """Send it to those that run."""
         for name in names:
-            if self.runs(name):
+            if self.is_running(name):
                 with contextlib.suppress(ProcessLookupError):
-                    self._running[name].send_signal(how)
+                    self._running[name].send_signal(signal_number)
 
-    async def end(self, names: Iterable[str], how: signal.Signals) -> None:
-        """Send `how` and wait until they are gone; what does not go is killed. They do not count as ended by themselves."""
+    async def end(self, names: Iterable[str], signal_number: signal.Signals) -> None:
+        """Send `signal_number` and wait until they are gone; what does not go is killed. They do not count as ended by themselves."""
         async with self._starting:
             ending = {name: self._running.pop(name) for name in names if name in self._running}
         for process in ending.values():
             with contextlib.suppress(ProcessLookupError):
-                process.send_signal(how)
+                process.send_signal(signal_number)
                 process.send_signal(signal.SIGCONT)  # one that is paused takes a kill, and nothing else
         for name, process in ending.items():
             try:
@@ -184,20 +184,22 @@ class Crew:
             except TimeoutError:
                 process.kill()
                 await process.wait()
-                self.ended.append(Ended(name, process.returncode or 0, f"did not end {STOP_S:g} s after {how.name}"))
+                self.ended.append(
+                    ProcessExit(name, process.returncode or 0, f"did not end {STOP_S:g} s after {signal_number.name}")
+                )
 
     def writers(self) -> list[str]:
-        return [name for name in WRITERS if name in self._wanted]
+        return [name for name in WRITERS if name in self._desired]
 
-    async def follow(self) -> None:
+    async def start_successor(self) -> None:
         """Start the writer that is not at work, if there is one, as the successor of the one that is."""
-        successor = next((name for name in WRITERS if name not in self._wanted), None)
+        successor = next((name for name in WRITERS if name not in self._desired), None)
         if successor is not None:
-            self._wanted[successor] = None
+            self._desired[successor] = None
             async with self._starting:
                 await self._start(successor)
 
     async def dismiss(self, names: Sequence[str]) -> None:
         for name in names:
-            self._wanted.pop(name, None)
+            self._desired.pop(name, None)
         await self.end(names, signal.SIGTERM)

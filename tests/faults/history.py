@@ -1,4 +1,4 @@
-"""The requests and answers of a volume's clients, and the check that the log can explain them.
+"""The requests and replies of a volume's clients, and the check that the log can explain them.
 
 Each event is one line of JSON, written with one `write` to a file that is opened for appending. So several processes can
 share the file, and a killed process cuts no line. Times are from the machine's monotonic clock, which all processes share.
@@ -78,56 +78,73 @@ class Recorder:
 
 def read(path: Path) -> list[Operation]:
     """Returns the operations in a file, without a last line that is not complete."""
-    found: dict[tuple[str, int], Operation] = {}
+    operations: dict[tuple[str, int], Operation] = {}
     for line in path.read_bytes().split(b"\n")[:-1]:
         event = msgspec.json.decode(line, type=Event)
-        place = event.process, event.number
-        found[place] = Operation(event) if event.type == "invoke" else Operation(found[place].invoked, event)
-    return list(found.values())
+        key = event.process, event.number
+        operations[key] = Operation(event) if event.type == "invoke" else Operation(operations[key].invoked, event)
+    return list(operations.values())
 
 
-def violations(copies: dict[str, list[bytes]], history: Sequence[Operation]) -> list[str]:
-    """Returns what contradicts the final log; `copies` has all records of each node."""
-    first, *others = copies
-    records = [record.decode() for record in copies[first]]
+def find_violations(records_by_node: dict[str, list[bytes]], history: Sequence[Operation]) -> list[str]:
+    """Returns what contradicts the final log; `records_by_node` has all records of each node."""
+    first, *others = records_by_node
+    records = [record.decode() for record in records_by_node[first]]
     lsns: dict[str, list[int]] = {}
     for lsn, record in enumerate(records, 1):
         lsns.setdefault(record, []).append(lsn)
-    found = [f"{record[:40]} is there {len(at)} times" for record, at in lsns.items() if len(at) > 1]
+    problems = [
+        f"{record[:40]} is there {len(record_lsns)} times"
+        for record, record_lsns in lsns.items()
+        if len(record_lsns) > 1
+    ]
     for other in others:
-        pairs = enumerate(zip(copies[first], copies[other], strict=True), 1)
-        found += [f"copies {first} and {other} differ at LSN {lsn}" for lsn, (one, two) in pairs if one != two][:3]
-    for each in history:
-        present = [lsns[record][0] for record in each.invoked.records if record in lsns]
-        if each.outcome == "fail" and present:
-            found.append(f"{each.name} was refused, but LSN {present[0]} has a record of it")
-        elif each.outcome == "info" and present:
-            found += _missing(each, present[0], each.invoked.records, records)
-        elif each.completed is not None and each.outcome == "ok":
-            found += _missing(each, each.completed.lsn, each.invoked.records or each.completed.records, records)
-    return [*found, *_out_of_order(history)]
+        pairs = enumerate(zip(records_by_node[first], records_by_node[other], strict=True), 1)
+        problems += [
+            f"nodes {first} and {other} differ at LSN {lsn}"
+            for lsn, (left_record, right_record) in pairs
+            if left_record != right_record
+        ][:3]
+    for operation in history:
+        present = [lsns[record][0] for record in operation.invoked.records if record in lsns]
+        if operation.outcome == "fail" and present:
+            problems.append(f"{operation.name} was rejected, but LSN {present[0]} has a record of it")
+        elif operation.outcome == "info" and present:
+            problems += _missing(operation, present[0], operation.invoked.records, records)
+        elif operation.completed is not None and operation.outcome == "ok":
+            problems += _missing(
+                operation, operation.completed.lsn, operation.invoked.records or operation.completed.records, records
+            )
+    return [*problems, *_out_of_order(history)]
 
 
 def _missing(operation: Operation, lsn: int, expected: Sequence[str], records: Sequence[str]) -> Iterator[str]:
-    held = records[lsn - 1 : lsn - 1 + len(expected)]
-    if held != list(expected):
-        yield f"{operation.name} expects {list(expected)} at LSN {lsn}, which has {held}"
+    actual = records[lsn - 1 : lsn - 1 + len(expected)]
+    if actual != list(expected):
+        yield f"{operation.name} expects {list(expected)} at LSN {lsn}, which has {actual}"
 
 
 def _out_of_order(history: Sequence[Operation]) -> Iterator[str]:
     """Finds appends whose LSN is lower than one that a client had seen before the append began."""
     ended = [
-        (each.completed.at_ns, each.completed.lsn + len(each.invoked.records or each.completed.records) - 1)
-        for each in history
-        if each.completed is not None and each.outcome == "ok"
+        (
+            operation.completed.at_ns,
+            operation.completed.lsn + len(operation.invoked.records or operation.completed.records) - 1,
+        )
+        for operation in history
+        if operation.completed is not None and operation.outcome == "ok"
     ]
     ended.sort(reverse=True)
-    seen = 0
-    for each in sorted(history, key=lambda each: each.invoked.at_ns):
-        while ended and ended[-1][0] < each.invoked.at_ns:
-            seen = max(seen, ended.pop()[1])
-        if each.completed is not None and each.invoked.f == "append" and 0 < each.completed.lsn <= seen:
-            yield f"{each.name} is at LSN {each.completed.lsn}, but a client had seen LSN {seen} before it began"
+    highest_lsn = 0
+    for operation in sorted(history, key=lambda operation: operation.invoked.at_ns):
+        while ended and ended[-1][0] < operation.invoked.at_ns:
+            highest_lsn = max(highest_lsn, ended.pop()[1])
+        if (
+            operation.completed is not None
+            and operation.invoked.f == "append"
+            and 0 < operation.completed.lsn <= highest_lsn
+        ):
+            yield f"{operation.name} is at LSN {operation.completed.lsn}, but a client had seen LSN {highest_lsn} before it began"
 
 
 class Progress:
@@ -138,51 +155,53 @@ class Progress:
         self._clock = clock
         self._offset = 0
         self._since_ns = 0
-        self._asked: dict[str, int] = {}
-        """When each lane began what it is at."""
+        self._invoked_ns: dict[str, int] = {}
+        """When each session started its current operation."""
         self._starts: dict[str, int] = {}
-        """The newest start of each client process; lanes of earlier ones are gone."""
-        self._lanes: dict[str, dict[str, int]] = {}
-        """When each lane began the append that was acknowledged last."""
+        """The newest start of each client process; sessions of earlier ones are gone."""
+        self._sessions: dict[str, dict[str, int]] = {}
+        """When each session started the append that was acknowledged last."""
         self.counts: collections.Counter[str] = collections.Counter()
         """Events by type."""
 
     def mark(self) -> None:
-        """From now on only answers count to questions that come now."""
-        self._read_on()
+        """From now on only replies to new requests count."""
+        self._read_new_events()
         self._since_ns = int(self._clock.monotonic() * 1e9)
 
-    def anybody(self) -> bool:
-        """Whether any lane had an answer since the mark."""
-        self._read_on()
-        return any(asked_ns > self._since_ns for lanes in self._lanes.values() for asked_ns in lanes.values())
+    def has_any_reply(self) -> bool:
+        """Whether any session had a reply since the mark."""
+        self._read_new_events()
+        return any(
+            invoked_ns > self._since_ns for sessions in self._sessions.values() for invoked_ns in sessions.values()
+        )
 
-    def everybody(self, names: Iterable[str]) -> bool:
-        """Whether all lanes of these processes, as they run now, had one."""
-        self._read_on()
-        return all(min(self._lanes.get(name, {}).values(), default=0) > self._since_ns for name in names)
+    def has_all_replies(self, names: Iterable[str]) -> bool:
+        """Whether all sessions of these processes, as they run now, had one."""
+        self._read_new_events()
+        return all(min(self._sessions.get(name, {}).values(), default=0) > self._since_ns for name in names)
 
-    def _read_on(self) -> None:
+    def _read_new_events(self) -> None:
         if not self._history.exists():
             return
         with self._history.open("rb") as file:
             file.seek(self._offset)
             data = file.read()
-        whole = data[: data.rfind(b"\n") + 1]
-        self._offset += len(whole)
-        for line in whole.splitlines():
-            self._take(msgspec.json.decode(line, type=Event))
+        complete_lines = data[: data.rfind(b"\n") + 1]
+        self._offset += len(complete_lines)
+        for line in complete_lines.splitlines():
+            self._apply(msgspec.json.decode(line, type=Event))
 
-    def _take(self, event: Event) -> None:
+    def _apply(self, event: Event) -> None:
         self.counts[event.type] += 1
-        process, _, lane = event.process.partition(".")
+        process, _, session = event.process.partition(".")
         name, _, start = process.rpartition("-")
         if int(start) > self._starts.get(name, 0):
-            self._starts[name], self._lanes[name] = int(start), {}
+            self._starts[name], self._sessions[name] = int(start), {}
         if int(start) < self._starts[name]:
             return
         if event.type == "invoke":
-            self._asked[event.process] = event.at_ns
-            self._lanes[name].setdefault(lane, 0)
+            self._invoked_ns[event.process] = event.at_ns
+            self._sessions[name].setdefault(session, 0)
         elif event.type == "ok" and event.f == "append":
-            self._lanes[name][lane] = self._asked[event.process]
+            self._sessions[name][session] = self._invoked_ns[event.process]

@@ -1,4 +1,4 @@
-"""Carries out a round: strikes, waits as long as the plan says, and mends."""
+"""Carries out a round: strikes, waits as long as the plan says, and recovers."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Nemesis:
     crew: Crew
     data_dir: Path
     clock: clocks.Clock
-    say: Callable[[str], None]
+    log: Callable[[str], None]
     left_out: Mapping[str, str]
     kafka: Path | None
     zones: Zones | None
@@ -41,44 +41,44 @@ class Nemesis:
     hits: collections.Counter[str] = dataclasses.field(default_factory=collections.Counter)
 
     async def strike(self, episodes: Sequence[Episode]) -> None:
-        """A round: all of these side by side. In the end all is mended."""
+        """A round: all of these side by side. In the end all is repaired."""
         async with asyncio.TaskGroup() as group:
             for episode in episodes:
                 group.create_task(self._episode(episode))
 
     async def _episode(self, episode: Episode) -> None:
         if reason := self.left_out.get(episode.fault):
-            self.say(f"    {episode.text()}: left out, {reason}")
+            self.log(f"    {episode.text()}: left out, {reason}")
             return
-        self.say(f"    {episode.text()}")
-        await self.clock.sleep(episode.begins_s)  # the moments are the seed's, not conditions
+        self.log(f"    {episode.text()}")
+        await self.clock.sleep(episode.start_s)  # the moments are the seed's, not conditions
         self.hits[episode.fault] += 1
-        async with contextlib.AsyncExitStack() as mending:
-            await self._strike(episode.fault, episode.victims, mending)
-            await self.clock.sleep(episode.lasts_s)
+        async with contextlib.AsyncExitStack() as recovery:
+            await self._strike(episode.fault, episode.victims, recovery)
+            await self.clock.sleep(episode.duration_s)
 
-    async def _strike(self, fault: str, victims: Sequence[str], mending: contextlib.AsyncExitStack) -> None:
+    async def _strike(self, fault: str, victims: Sequence[str], recovery: contextlib.AsyncExitStack) -> None:
         if fault.startswith("broker"):
-            await self._strike_broker(fault, mending)
+            await self._strike_broker(fault, recovery)
         elif fault == "zone cut off":
             assert self.zones is not None
-            [zone] = {place.zone for place in placement.PLACES if place.copy in victims}
+            [zone] = {place.zone for place in placement.INITIAL_PLACEMENTS if place.node in victims}
             self.zones.cut(zone)
-            mending.callback(self.zones.join, zone)
+            recovery.callback(self.zones.join, zone)
         elif fault == "disk full":
             ballast = self.small_disk / "ballast"
             await asyncio.to_thread(disks.fill, ballast)
-            mending.callback(ballast.unlink)
+            recovery.callback(ballast.unlink)
         else:
             victims = await self._processes(fault) or victims
             if fault.endswith("paused"):
                 self.crew.send(victims, STOP)
-                mending.callback(self.crew.send, victims, CONT)
+                recovery.callback(self.crew.send, victims, CONT)
                 if fault == "writer followed while paused":
-                    await self.crew.follow()
+                    await self.crew.start_successor()
             else:
                 self.crew.hold(victims)
-                mending.callback(self.crew.release, victims)
+                recovery.callback(self.crew.release, victims)
                 await self.crew.end(victims, TERM if fault.endswith("in order") else KILL)
 
     async def _processes(self, fault: str) -> list[str]:
@@ -88,35 +88,35 @@ class Nemesis:
             return await eventually(self._owner, "somebody owns the log", OWNER_S)
         if fault.startswith("writer"):
             return self.crew.writers()
-        everybody = [*placement.COPIES, *WRITERS, TRACKER, *CLIENTS]
-        return {"tracker killed": [TRACKER], "everything killed": everybody}.get(fault, [])
+        all_names = [*placement.NODES, *WRITERS, TRACKER, *CLIENTS]
+        return {"tracker killed": [TRACKER], "everything killed": all_names}.get(fault, [])
 
-    async def _strike_broker(self, fault: str, mending: contextlib.AsyncExitStack) -> None:
+    async def _strike_broker(self, fault: str, recovery: contextlib.AsyncExitStack) -> None:
         assert self.kafka is not None
         if fault == "broker paused":
             pid = int((self.kafka / "broker-1" / "pid").read_text())
             os.kill(pid, STOP)
-            mending.callback(os.kill, pid, CONT)
+            recovery.callback(os.kill, pid, CONT)
         else:
             end = brokers.kill_local if fault == "broker killed" else brokers.stop_local
             await asyncio.to_thread(end, self.kafka, 1)
-            mending.push_async_callback(self._start_broker, self.kafka)
+            recovery.push_async_callback(self._start_broker, self.kafka)
 
-    async def _start_broker(self, folder: Path) -> None:
+    async def _start_broker(self, directory: Path) -> None:
         """A busy machine may take longer than one attempt waits; the next one finds the broker on its way."""
         for _ in range(STARTS - 1):
             with contextlib.suppress(brokers.NoBrokerError):
-                await asyncio.to_thread(brokers.start_local, folder)
+                await asyncio.to_thread(brokers.start_local, directory)
                 return
-        await asyncio.to_thread(brokers.start_local, folder)
+        await asyncio.to_thread(brokers.start_local, directory)
 
     def _owner(self) -> list[str]:
         """Who holds the embedded bus's lock: by /proc/locks, whose sixth word is `major:minor:inode`."""
         path = self.data_dir / "bus" / "lock"
         inode = path.stat().st_ino
         for line in Path("/proc/locks").read_text().splitlines():
-            words = line.split()
-            if "FLOCK" in words and words[5].rpartition(":")[2] == str(inode):
-                name = self.crew.name_of(int(words[4]))
+            fields = line.split()
+            if "FLOCK" in fields and fields[5].rpartition(":")[2] == str(inode):
+                name = self.crew.find_name(int(fields[4]))
                 return [] if name is None else [name]
         return []

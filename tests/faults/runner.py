@@ -13,7 +13,7 @@ from pathlib import Path
 
 from tests.faults import cell, history, nemesis, plan
 from tests.faults.cell import HUB, Zones
-from tests.faults.crew import CLIENTS, Crew, Ended
+from tests.faults.crew import CLIENTS, Crew, ProcessExit
 from tests.faults.history import Progress
 from tests.support import brokers, disks
 from tests.support.waiting import eventually
@@ -30,53 +30,53 @@ READ_RECORDS = 2_000
 
 
 async def read_all(data_dir: Path, bus_url: str) -> dict[str, list[bytes]]:
-    """Each copy's records up to one last append, once all six have that.
+    """Each node's records up to one last append, once all six have that.
 
     Raises AssertionError where they do not become level, or the tracker does not hear of it.
     """
-    registry = capability.installed().registry
+    registry = capability.load_catalog().registry
     async with open_bus(bus_url, data_dir=data_dir) as bus, VolumeClient(bus, registry=registry) as client:
         last_lsn = (await client.append([b"last"], timeout_s=LEVEL_S)).last_lsn
 
-        async def level() -> bool:
-            found = await client.status()
-            levels = [copy.complete_lsn for copy in found.copies]
-            return found.answering == len(placement.COPIES) and min(levels) >= last_lsn
+        async def is_synced() -> bool:
+            volume_status = await client.status()
+            levels = [node.complete_lsn for node in volume_status.nodes]
+            return volume_status.responding_nodes == len(placement.NODES) and min(levels) >= last_lsn
 
-        await eventually(level, f"all six copies have everything up to LSN {last_lsn}", LEVEL_S)
+        await eventually(is_synced, f"all six copies have everything up to LSN {last_lsn}", LEVEL_S)
 
-        async def tracked() -> bool:
+        async def is_tracked() -> bool:
             newest = await topics.last_records(bus, placement.topics(placement.DEFAULT_VOLUME).status, 1)
             events = [registry.decode(record.value, record.headers) for record in newest]
             return any(isinstance(event, status.Tracked) and event.durable_lsn >= last_lsn for event in events)
 
-        await eventually(tracked, f"the tracker knows LSN {last_lsn} for durable", LEVEL_S)
-        return {copy: await _records(client, copy, last_lsn) for copy in placement.COPIES}
+        await eventually(is_tracked, f"the tracker knows LSN {last_lsn} for durable", LEVEL_S)
+        return {node: await _records(client, node, last_lsn) for node in placement.NODES}
 
 
-async def _records(client: VolumeClient, copy: str, last_lsn: int) -> list[bytes]:
+async def _records(client: VolumeClient, node: str, last_lsn: int) -> list[bytes]:
     records: list[bytes] = []
 
     async def read_on() -> bool:
         while len(records) < last_lsn:
             count = min(last_lsn - len(records), READ_RECORDS)
-            payloads = (await client.read(len(records) + 1, count, copy=copy, timeout_s=30.0)).payloads
+            payloads = (await client.read(len(records) + 1, count, node=node, timeout_s=30.0)).payloads
             if not payloads:
                 return False  # level already; that all of it is durable it may hear a moment later
             records.extend(payloads)
         return True
 
-    await eventually(read_on, f"{copy} gives everything up to LSN {last_lsn}", LEVEL_S)
+    await eventually(read_on, f"{node} gives everything up to LSN {last_lsn}", LEVEL_S)
     return records
 
 
-SMALL_COPY = "c1"
+SMALL_NODE = "c1"
 SMALL_DISK = "64m"
 KAFKA_DISK = "2g"
 WARM_S = 120.0
-"""Until clients have their first answers, on a busy machine."""
+"""Until clients have their first replies, on a busy machine."""
 HEALED_S = 180.0
-"""Until clients have answers again once all is mended."""
+"""Until clients have replies again once all faults are repaired."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -87,7 +87,7 @@ class Options:
     """No round of faults begins after that."""
     rounds: int
     """There are no more than these."""
-    folder: Path
+    directory: Path
     """Everything lies there, the history too; what is on disks of the run's own ends with its cell."""
     inside: bool
     """In a cell."""
@@ -96,7 +96,7 @@ class Options:
     @property
     def history(self) -> Path:
         """What clients saw."""
-        return self.folder / "history.jsonl"
+        return self.directory / "history.jsonl"
 
 
 @dataclasses.dataclass
@@ -106,102 +106,102 @@ class Outcome:
     """How many ended how."""
     hits: Mapping[str, int] = dataclasses.field(default_factory=dict)
     left_out: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    ended: Sequence[Ended] = ()
+    ended: Sequence[ProcessExit] = ()
     records: int = 0
     rounds: int = 0
 
 
-async def run(options: Options, clock: clocks.Clock, say: Callable[[str], None]) -> Outcome:
-    """Run it. Raises AssertionError where the volume does not come back once all is mended."""
-    data_dir = options.folder / "data"
+async def run(options: Options, clock: clocks.Clock, log: Callable[[str], None]) -> Outcome:
+    """Run it. Raises AssertionError where the volume does not come back once all faults are repaired."""
+    data_dir = options.directory / "data"
     data_dir.mkdir(parents=True)
-    refusal = "" if options.inside else cell.refused() or "the run is not in a cell"
-    left_out = {fault.name: refusal for fault in plan.FAULTS if fault.needs_cell and refusal}
-    if options.inside and (refusal := _small_disk(options.folder, data_dir)):
-        left_out["disk full"] = refusal
+    rejection = "" if options.inside else cell.unavailable_reason() or "the run is not in a cell"
+    left_out = {fault.name: rejection for fault in plan.FAULTS if fault.needs_cell and rejection}
+    if options.inside and (rejection := _small_disk(options.directory, data_dir)):
+        left_out["disk full"] = rejection
     async with _bus(options) as (url, kafka, zones):
         enter = zones.enter if zones is not None else lambda zone: ()
         crew = Crew(data_dir, url, options.history, str(options.seed), clock, options.mutation, enter)
-        harm = nemesis.Nemesis(crew, data_dir, clock, say, left_out, kafka, zones, options.folder / "small")
+        injector = nemesis.Nemesis(crew, data_dir, clock, log, left_out, kafka, zones, options.directory / "small")
         try:
             await crew.open()
             progress = Progress(options.history, clock)
-            await eventually(lambda: progress.everybody(CLIENTS), "all clients have answers", WARM_S)
-            done = await _rounds(options, harm, progress, clock, say)
+            await eventually(lambda: progress.has_all_replies(CLIENTS), "all clients have answers", WARM_S)
+            round_count = await _rounds(options, injector, progress, clock, log)
             progress.mark()
-            await eventually(lambda: progress.everybody(CLIENTS), "all clients have answers again", HEALED_S)
+            await eventually(lambda: progress.has_all_replies(CLIENTS), "all clients have answers again", HEALED_S)
             await crew.dismiss(CLIENTS)
-            copies = await read_all(data_dir, url)
+            records_by_node = await read_all(data_dir, url)
         finally:
             await crew.close()
     operations = history.read(options.history)
     return Outcome(
-        violations=history.violations(copies, operations),
-        operations=collections.Counter(each.outcome for each in operations),
-        hits=harm.hits,
+        violations=history.find_violations(records_by_node, operations),
+        operations=collections.Counter(operation.outcome for operation in operations),
+        hits=injector.hits,
         left_out=left_out,
         ended=crew.ended,
-        records=len(copies[placement.COPIES[0]]),
-        rounds=done,
+        records=len(records_by_node[placement.NODES[0]]),
+        rounds=round_count,
     )
 
 
 async def _rounds(
-    options: Options, harm: nemesis.Nemesis, progress: Progress, clock: clocks.Clock, say: Callable[[str], None]
+    options: Options, injector: nemesis.Nemesis, progress: Progress, clock: clocks.Clock, log: Callable[[str], None]
 ) -> int:
     """Strike again and again; between two rounds there is an answer. How many there were."""
-    begun_s = clock.monotonic()
+    started_at_s = clock.monotonic()
     for number, episodes in enumerate(plan.rounds(options.seed, options.bus), 1):
-        past_s, counts = clock.monotonic() - begun_s, progress.counts
+        past_s, counts = clock.monotonic() - started_at_s, progress.counts
         if number > options.rounds or past_s > 60 * options.minutes:
             return number - 1
-        told = f"{counts['ok']:,} ok, {counts['info']:,} not known, {counts['fail']:,} failed"
-        say(f"  round {number}, {past_s:.0f} s of {60 * options.minutes:.0f}: {told}")
-        await harm.strike(episodes)
+        summary = f"{counts['ok']:,} ok, {counts['info']:,} not known, {counts['fail']:,} failed"
+        log(f"  round {number}, {past_s:.0f} s of {60 * options.minutes:.0f}: {summary}")
+        await injector.strike(episodes)
         progress.mark()
-        await eventually(progress.anybody, f"somebody has an answer after round {number}", HEALED_S)
+        await eventually(progress.has_any_reply, f"somebody has an answer after round {number}", HEALED_S)
     raise AssertionError("rounds have no end")
 
 
 def unmount(options: Options) -> None:
-    """Take the run's own disks away, so that its folder can be removed; what lies on them is gone."""
+    """Take the run's own disks away, so that its directory can be removed; what lies on them is gone."""
     if options.inside:
         for name in ("small", "kafka"):
-            subprocess.run(["umount", "-l", options.folder / name], check=False, capture_output=True)
+            subprocess.run(["umount", "-l", options.directory / name], check=False, capture_output=True)
 
 
-def _small_disk(folder: Path, data_dir: Path) -> str:
-    """Put one copy's folder on a small disk. Why not; empty where it was done."""
-    small = folder / "small"
+def _small_disk(directory: Path, data_dir: Path) -> str:
+    """Put one node's directory on a small disk. Why not; empty where it was done."""
+    small = directory / "small"
     small.mkdir()
-    if refusal := disks.mount(small, size=SMALL_DISK):
-        return refusal
-    (small / SMALL_COPY).mkdir()
+    if rejection := disks.mount(small, size=SMALL_DISK):
+        return rejection
+    (small / SMALL_NODE).mkdir()
     volume = data_dir / "volume" / placement.DEFAULT_VOLUME
     volume.mkdir(parents=True)
-    (volume / SMALL_COPY).symlink_to(small / SMALL_COPY)
+    (volume / SMALL_NODE).symlink_to(small / SMALL_NODE)
     return ""
 
 
 @contextlib.asynccontextmanager
 async def _bus(options: Options) -> AsyncIterator[tuple[str, Path | None, Zones | None]]:
-    """The bus's URL; of a Kafka of the run's own its folder, and in a cell the zones."""
+    """The bus's URL; of a Kafka of the run's own its directory, and in a cell the zones."""
     if options.bus == "embedded":
         yield "embedded:", None, None
         return
     zones = Zones() if options.inside else None
-    folder = options.folder / "kafka"
-    folder.mkdir()
+    directory = options.directory / "kafka"
+    directory.mkdir()
     if options.inside:
-        disks.mount(folder, size=KAFKA_DISK)  # in memory: a killed broker finds there what it would find on a disk
+        disks.mount(directory, size=KAFKA_DISK)  # in memory: a killed broker finds there what it would find on a disk
     try:
         if zones is not None:
             await zones.open()
             os.environ["KAFKA_HOST"] = HUB
-        bootstrap = await asyncio.to_thread(brokers.start_local, folder)
-        yield f"kafka://{bootstrap}", folder, zones
+        bootstrap = await asyncio.to_thread(brokers.start_local, directory)
+        yield f"kafka://{bootstrap}", directory, zones
     finally:
         os.environ.pop("KAFKA_HOST", None)
-        await asyncio.to_thread(brokers.kill_local, folder)
+        await asyncio.to_thread(brokers.kill_local, directory)
         if zones is not None:
             await zones.close()

@@ -16,33 +16,33 @@ from tests.support.checkout import ROOT
 pytestmark = [pytest.mark.timeout(600), pytest.mark.slow]
 
 
-def run(folder: Path, *words: str) -> tuple[int, dict[str, Any], str]:
+def run(directory: Path, *args: str) -> tuple[int, dict[str, Any], str]:
     """`python -m tests.faults …`: its exit code, its summary and all that it said."""
-    command = [sys.executable, "-m", "tests.faults", "--folder", str(folder / "run"), *words]
-    done = subprocess.run(command, cwd=ROOT, env=os.environ, capture_output=True, text=True, timeout=580, check=False)
-    assert done.stdout.endswith("}\n"), done.stdout + done.stderr
-    return done.returncode, json.loads(done.stdout.splitlines()[-1]), done.stdout + done.stderr
+    command = [sys.executable, "-m", "tests.faults", "--directory", str(directory / "run"), *args]
+    result = subprocess.run(command, cwd=ROOT, env=os.environ, capture_output=True, text=True, timeout=580, check=False)
+    assert result.stdout.endswith("}\n"), result.stdout + result.stderr
+    return result.returncode, json.loads(result.stdout.splitlines()[-1]), result.stdout + result.stderr
 
 
-def check(folder: Path, faults: set[str], code: int, summary: dict[str, Any], said: str) -> None:
+def check(directory: Path, faults: set[str], code: int, summary: dict[str, Any], output: str) -> None:
     """Everything held, these faults hit, and each client had answers before and after them."""
-    assert code == 0, said
+    assert code == 0, output
     assert summary["violations"] == 0
-    assert faults <= {*summary["hits"], *summary["left_out"]}, said
-    assert summary["operations"]["ok"] >= 16, said
-    assert not (folder / "run").exists(), "nothing is kept of a run in which all held"
+    assert faults <= {*summary["hits"], *summary["left_out"]}, output
+    assert summary["operations"]["ok"] >= 16, output
+    assert not (directory / "run").exists(), "nothing is kept of a run in which all held"
     if summary["left_out"]:
         missing(f"some faults were left out: {summary['left_out']}")
 
 
-def test_a_volume_keeps_its_word_through_faults_on_the_embedded_bus(tmp_path: Path) -> None:
+def test_a_volume_keeps_its_guarantees_through_faults_on_the_embedded_bus(tmp_path: Path) -> None:
     """The log's owner is killed, a paused writer is followed and wakes up, a disk is full, the quorum is lost."""
     faults = {"owner of the log killed", "writer followed while paused", "writer killed", "disk full", "quorum lost"}
     check(tmp_path, faults, *run(tmp_path, "--bus", "embedded", "--rounds", "4", "--seed", "2566"))
 
 
 @pytest.mark.kafka
-def test_a_volume_keeps_its_word_through_faults_on_kafka(java: None, tmp_path: Path) -> None:
+def test_a_volume_keeps_its_guarantees_through_faults_on_kafka(java: None, tmp_path: Path) -> None:
     """The broker is killed too, and a zone's network is cut."""
     faults = {
         "broker killed",
@@ -55,8 +55,8 @@ def test_a_volume_keeps_its_word_through_faults_on_kafka(java: None, tmp_path: P
     check(tmp_path, faults, *run(tmp_path, "--bus", "kafka", "--rounds", "4", "--seed", "3980"))
 
 
-def test_a_writer_that_forgets_what_its_predecessor_took_is_found_out(tmp_path: Path) -> None:
-    code, summary, said = run(tmp_path, "--rounds", "1", "--seed", "3668", "--mutation", "forget-requests")
-    assert code == 1, said
+def test_a_writer_that_forgets_its_predecessors_requests_is_detected(tmp_path: Path) -> None:
+    code, summary, output = run(tmp_path, "--rounds", "1", "--seed", "3668", "--mutation", "forget-requests")
+    assert code == 1, output
     assert summary["hits"]["writer killed"] == 1
-    assert "is there 2 times" in said
+    assert "is there 2 times" in output

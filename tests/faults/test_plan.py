@@ -45,24 +45,24 @@ asyncio.run(main())
 @pytest.mark.slow
 @pytest.mark.needs("ip")
 def test_a_zone_that_is_cut_off_reaches_nothing_until_it_is_joined_again() -> None:
-    if refusal := cell.refused():
-        missing(refusal)
+    if rejection := cell.unavailable_reason():
+        missing(rejection)
     command = [sys.executable, "-c", IN_A_CELL, sys.executable, "-c", ZONES]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
-    assert done.stdout.split() == ["+++", "+-+", "+++"], done.stderr
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    assert result.stdout.split() == ["+++", "+-+", "+++"], result.stderr
 
 
-def test_only_answers_to_questions_since_the_mark_count(tmp_path: Path) -> None:
+def test_only_replies_to_requests_since_the_mark_count(tmp_path: Path) -> None:
     path, clock = tmp_path / "history", clocks.SystemClock()
     progress, recorder = Progress(path, clock), Recorder(path, clock)
     early = recorder.invoke("one-1.0", "append")
     progress.mark()
     recorder.complete(early, "ok")
     recorder.complete(recorder.invoke("one-1.1", "append"), "fail")
-    assert not progress.anybody()
+    assert not progress.has_any_reply()
     recorder.complete(recorder.invoke("one-1.0", "append"), "ok")
-    assert progress.anybody()
-    assert not progress.everybody(["one"])
+    assert progress.has_any_reply()
+    assert not progress.has_all_replies(["one"])
 
 
 def operation(
@@ -70,8 +70,8 @@ def operation(
 ) -> Operation:
     """Returns an operation that lasted from `at[0]` to `at[1]`."""
     invoked = Event(type="invoke", process=name, number=1, at_ns=at[0], f=f, records=records if f == "append" else ())
-    answer = replace(invoked, type=outcome, at_ns=at[1], lsn=lsn, records=records if f == "read" else ())
-    return Operation(invoked, answer)
+    completed = replace(invoked, type=outcome, at_ns=at[1], lsn=lsn, records=records if f == "read" else ())
+    return Operation(invoked, completed)
 
 
 @pytest.mark.parametrize(
@@ -85,16 +85,16 @@ def operation(
         ("ab", [operation("p", (0, 1), 1, "a", "b", f="read")], ""),
         ("ab", [operation("p", (0, 1), 1, "a", "c", f="read")], "which has ['a', 'b']"),
         ("aba", [operation("p", (0, 1), 1, "a")], "a is there 2 times"),
-        ("a", [operation("p", (0, 1), 0, "a", outcome="fail")], "p#1 was refused"),
+        ("a", [operation("p", (0, 1), 0, "a", outcome="fail")], "p#1 was rejected"),
         ("ab", [operation("p", (0, 1), 0, "a", "b", outcome="info")], ""),
         ("b", [operation("p", (0, 1), 0, "a", outcome="info")], ""),
         ("ab", [operation("p", (0, 1), 0, "a", "c", outcome="info")], "expects ['a', 'c'] at LSN 1"),
     ],
 )
 def test_a_history_that_contradicts_the_log_is_found(log: str, history_: list[Operation], violation: str) -> None:
-    found = history.violations({copy: [each.encode() for each in log] for copy in ("a1", "b1")}, history_)
-    assert any(violation in each for each in found) if violation else found == []
+    violations = history.find_violations({node: [record.encode() for record in log] for node in ("a1", "b1")}, history_)
+    assert any(violation in message for message in violations) if violation else violations == []
 
 
 def test_nodes_with_different_records_are_found() -> None:
-    assert history.violations({"a1": [b"a", b"b"], "b1": [b"a", b"c"]}, []) == ["copies a1 and b1 differ at LSN 2"]
+    assert history.find_violations({"a1": [b"a", b"b"], "b1": [b"a", b"c"]}, []) == ["nodes a1 and b1 differ at LSN 2"]

@@ -26,8 +26,8 @@ def s3_url() -> Iterator[str]:
         assert server.stderr is not None
         draining = threading.Thread(target=server.stderr.read)  # it logs each request, and would block on a full pipe
         try:
-            said = (re.search(r"http://127\.0\.0\.1:(\d+)", line) for line in server.stderr)
-            url = next(f"http://127.0.0.1:{match.group(1)}" for match in said if match)
+            matches = (re.search(r"http://127\.0\.0\.1:(\d+)", line) for line in server.stderr)
+            url = next(f"http://127.0.0.1:{match.group(1)}" for match in matches if match)
             draining.start()
             yield url
         finally:
@@ -40,13 +40,13 @@ def s3_url() -> Iterator[str]:
 def bucket(s3_url: str, monkeypatch: pytest.MonkeyPatch) -> str:
     """A new bucket, and what the environment must say to reach it."""
     name = f"bucket-{uuid.uuid4().hex}"
-    said = {
+    environment = {
         "AWS_ENDPOINT_URL": s3_url,
         "AWS_ACCESS_KEY_ID": "somebody",
         "AWS_SECRET_ACCESS_KEY": "secret",
         "AWS_REGION": "us-east-1",
     }
-    for key, value in said.items():
+    for key, value in environment.items():
         monkeypatch.setenv(key, value)
     httpx.put(f"{s3_url}/{name}", trust_env=False).raise_for_status()
     return name
@@ -55,7 +55,7 @@ def bucket(s3_url: str, monkeypatch: pytest.MonkeyPatch) -> str:
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def system(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[System]:
     """The key service, IAM and a gateway that commands find, with an issuer. A module's tests share it: each uses names of its own."""
-    async with running_system(buses.Place("embedded:", tmp_path_factory.mktemp("system"))) as running:
-        await running.issuer()
+    async with running_system(buses.BusLocation("embedded:", tmp_path_factory.mktemp("system"))) as running:
+        await running.create_issuer()
         system_file.write(running.data_dir, system_file.System(pid=1, bus_url="embedded:", gateway_url=running.url))
         yield running

@@ -16,7 +16,7 @@ import sys
 from pathlib import Path
 
 CORPUS = Path(__file__).with_name("corpus")
-FOUND = Path(".fuzz")
+OUTPUT_DIRECTORY = Path(".fuzz")
 INPUT_BYTES_MAX, INPUT_S_MAX, MEMORY_MB_MAX = 4096, 10, 2048
 INSTRUMENTED = ["sixfold_functions", "sixfold.gateway", "joserfc"]
 
@@ -24,45 +24,45 @@ INSTRUMENTED = ["sixfold_functions", "sixfold.gateway", "joserfc"]
 def main() -> int:
     """The command."""
     names = sorted(path.name for path in CORPUS.iterdir())
-    arguments = argparse.ArgumentParser(prog="python -m tests.fuzz", description=__doc__)
-    arguments.add_argument("targets", nargs="*", choices=[[], *names], metavar="TARGET", help=", ".join(names))
-    arguments.add_argument("--minutes", type=float, default=10.0, help="of all targets together")
-    arguments.add_argument("--child", help=argparse.SUPPRESS)
-    chosen = arguments.parse_args()
-    if chosen.child:
-        return fuzz(chosen.child, chosen.minutes)
+    parser = argparse.ArgumentParser(prog="python -m tests.fuzz", description=__doc__)
+    parser.add_argument("targets", nargs="*", choices=[[], *names], metavar="TARGET", help=", ".join(names))
+    parser.add_argument("--minutes", type=float, default=10.0, help="of all targets together")
+    parser.add_argument("--child", help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    if options.child:
+        return fuzz(options.child, options.minutes)
     try:
         importlib.import_module("atheris")
     except ImportError:
-        arguments.error("atheris is missing; install it: pip install -e '.[fuzz]'")
-    targets = chosen.targets or names
+        parser.error("atheris is missing; install it: pip install -e '.[fuzz]'")
+    targets = options.targets or names
     outcomes = {}
     for name in targets:
-        seconds = max(1, round(60 * chosen.minutes / len(targets)))
+        seconds = max(1, round(60 * options.minutes / len(targets)))
         sys.stderr.write(f"{name}: {seconds} s\n")
         outcomes[name] = run(name, seconds)
     sys.stdout.write(json.dumps(outcomes) + "\n")
-    return 1 if any(each["crashes"] for each in outcomes.values()) else 0
+    return 1 if any(outcome["crashes"] for outcome in outcomes.values()) else 0
 
 
 def run(name: str, seconds: int) -> dict[str, object]:
     """Fuzz one target in a process of its own; how many inputs it had, and which were too much for it."""
-    folder = FOUND / name
-    (folder / "corpus").mkdir(parents=True, exist_ok=True)
-    before = set(folder.glob("crash-*")) | set(folder.glob("timeout-*")) | set(folder.glob("oom-*"))
+    directory = OUTPUT_DIRECTORY / name
+    (directory / "corpus").mkdir(parents=True, exist_ok=True)
+    before = set(directory.glob("crash-*")) | set(directory.glob("timeout-*")) | set(directory.glob("oom-*"))
     command = [sys.executable, "-m", "tests.fuzz", "--child", name, "--minutes", str(seconds / 60)]
-    ran = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
-    (folder / "log").write_text(ran.stdout)
-    found = {*folder.glob("crash-*"), *folder.glob("timeout-*"), *folder.glob("oom-*")} - before
-    inputs = re.findall(r"#(\d+)\s+DONE.*cov: (\d+)", ran.stdout)
-    if ran.returncode and not found:
-        found = {folder / "log"}
-    for path in sorted(found):
-        sys.stderr.write(f"{name}: see {path}\n{ran.stdout[-3000:]}\n")
+    completed = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
+    (directory / "log").write_text(completed.stdout)
+    artifacts = {*directory.glob("crash-*"), *directory.glob("timeout-*"), *directory.glob("oom-*")} - before
+    inputs = re.findall(r"#(\d+)\s+DONE.*cov: (\d+)", completed.stdout)
+    if completed.returncode and not artifacts:
+        artifacts = {directory / "log"}
+    for path in sorted(artifacts):
+        sys.stderr.write(f"{name}: see {path}\n{completed.stdout[-3000:]}\n")
     return {
         "inputs": int(inputs[-1][0]) if inputs else None,
         "coverage": int(inputs[-1][1]) if inputs else None,
-        "crashes": sorted(str(path) for path in found),
+        "crashes": sorted(str(path) for path in artifacts),
     }
 
 
@@ -72,15 +72,15 @@ def fuzz(name: str, minutes: float) -> int:
 
     with atheris.instrument_imports(include=INSTRUMENTED):
         targets = importlib.import_module("tests.fuzz.targets")
-    folder = FOUND / name
+    directory = OUTPUT_DIRECTORY / name
     options = [
         f"-max_total_time={max(1, round(60 * minutes))}",
         f"-max_len={INPUT_BYTES_MAX}",
         f"-timeout={INPUT_S_MAX}",
         f"-rss_limit_mb={MEMORY_MB_MAX}",
-        f"-artifact_prefix={folder}/",
+        f"-artifact_prefix={directory}/",
         f"-dict={Path(__file__).with_name('words.txt')}",
-        str(folder / "corpus"),
+        str(directory / "corpus"),
         str(CORPUS / name),
     ]
     atheris.Setup(["fuzz", *options], targets.TARGETS[name])

@@ -26,7 +26,7 @@ CONTEXT = {"topic": "payments"}
 ISSUER_URL = "https://login.example.com"
 JWK = {"kty": "OKP", "crv": "Ed25519", "x": "11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo", "kid": "k1"}
 """The public key of RFC 8037's example."""
-ISSUER = oidc.Issuer(ISSUER_URL, ("sixfold",), oidc.parse(json.dumps({"keys": [JWK]})))
+ISSUER = oidc.Issuer(ISSUER_URL, ("sixfold",), oidc.parse_jwks(json.dumps({"keys": [JWK]})))
 REQUESTS = (
     document.Request("kms:Decrypt", "arn:aws:kms:local:000000000000:key/1", {}, (document.EVERYONE,)),
     document.Request(
@@ -43,7 +43,7 @@ REQUESTS = (
 VERIFIER = checkpoints.Signer("sixfold.audit/00", bytes(32)).verifier
 
 
-def text_of(data: bytes) -> str:
+def decode_text(data: bytes) -> str:
     """Text, halves of surrogate pairs included: JSON's escapes can make them."""
     with contextlib.suppress(UnicodeDecodeError):
         return data.decode("utf-8", "surrogatepass")
@@ -59,8 +59,8 @@ def ciphertext(data: bytes) -> None:
 
 def policies(data: bytes) -> None:
     """A policy of each kind: what is read can be asked, and read again from its own text."""
-    text = text_of(data)
-    for parse in (document.permission, document.of_key, trust_policy.parse):
+    text = decode_text(data)
+    for parse in (document.parse_permission_policy, document.parse_key_policy, trust_policy.parse):
         try:
             read = parse(text)
         except document.MalformedPolicyError:
@@ -85,7 +85,7 @@ def signature(data: bytes) -> None:
 
 def web_identity(data: bytes) -> None:
     """A web identity token: read, and held to its issuer's key."""
-    text = text_of(data)
+    text = decode_text(data)
     with contextlib.suppress(IamApiError):
         oidc.verify(text, {ISSUER_URL: ISSUER}, float(NOW_S))
         raise AssertionError("a token was found right that its issuer did not sign")
@@ -94,15 +94,15 @@ def web_identity(data: bytes) -> None:
 def claims(data: bytes) -> None:
     """The payload of a token whose signature is right: its issuer may write anything."""
     with contextlib.suppress(IamApiError):
-        oidc._identity(ISSUER, oidc._object(data, "payload"), float(NOW_S))
+        oidc._verify_claims(ISSUER, oidc._parse_object(data, "payload"), float(NOW_S))
 
 
 def key_set(data: bytes) -> None:
     """An issuer's JWKS: what is read has public keys that can be found."""
-    text = text_of(data)
+    text = decode_text(data)
     with contextlib.suppress(oidc.MalformedKeySetError):
-        found = oidc.parse(text)
-        assert all(found.find(each.key_id, each.algorithm) is not None for each in found.keys)
+        keys = oidc.parse_jwks(text)
+        assert all(keys.find(key.key_id, key.algorithm) is not None for key in keys.keys)
 
 
 def request(data: bytes) -> None:
@@ -110,21 +110,26 @@ def request(data: bytes) -> None:
     name, _, body = data.partition(b"\n")
     operation = name.decode("ascii", "replace")
     with contextlib.suppress(KmsApiError, encryption_context.InvalidContextError, document.MalformedPolicyError):
-        found = aws_json.parameters(operation, body)
-        encryption_context.context(found.get("EncryptionContext") or {})
+        parameters = aws_json.parse_parameters(operation, body)
+        encryption_context.encode(parameters.get("EncryptionContext") or {})
         if operation == "PutKeyPolicy":
-            document.of_key(str(found.get("Policy", "")))
-        aws_json.encoded(operation, found)
+            document.parse_key_policy(str(parameters.get("Policy", "")))
+        aws_json.encode_parameters(operation, parameters)
 
 
 def note(data: bytes) -> None:
     """Signed notes, checkpoints, verifier keys and proofs of the audit trail, as files that somebody hands over."""
-    text = text_of(data)
-    for parse in (checkpoints.several, checkpoints.checkpoint_of, checkpoints.verifier_of, _opened):
+    text = decode_text(data)
+    for parse in (
+        checkpoints.split_checkpoints,
+        checkpoints.parse_checkpoint,
+        checkpoints.parse_verifier,
+        _open_checkpoint,
+    ):
         with contextlib.suppress(checkpoints.NoteError):
             parse(text)
     with contextlib.suppress(proofs.ProofError):
-        proofs.check(proofs.read(data), [VERIFIER])
+        proofs.check(proofs.parse(data), [VERIFIER])
         raise AssertionError("a proof was found right that nobody made")
 
 
@@ -132,12 +137,12 @@ def trail(data: bytes) -> None:
     """Lines of entries, as `sixfold audit verify --file` reads them."""
     links = []
     for line in data.splitlines():
-        with contextlib.suppress(entries.NoLinkError):
+        with contextlib.suppress(entries.InvalidAuditEntryError):
             links.append(entries.parse(line))
     checkpoints.check(links, (), [VERIFIER])
 
 
-def _opened(text: str) -> None:
+def _open_checkpoint(text: str) -> None:
     checkpoints.open_checkpoint(text, [VERIFIER])
     raise AssertionError("a note was found right that nobody signed")
 

@@ -13,25 +13,25 @@ SEEDS = sorted(path for path in CORPUS.rglob("*") if path.is_file())
 MUTATIONS = 40
 
 
-def mutated(data: bytes, rng: random.Random) -> bytes:
+def mutate(data: bytes, rng: random.Random) -> bytes:
     """One to four bytes changed, dropped, doubled or cut off."""
     changed = bytearray(data)
     for _ in range(rng.randint(1, 4)):
-        at = rng.randrange(len(changed) + 1)
+        position = rng.randrange(len(changed) + 1)
         match rng.randrange(4):
             case 0:
-                changed[at : at + 1] = bytes([rng.randrange(256)])
+                changed[position : position + 1] = bytes([rng.randrange(256)])
             case 1:
-                del changed[at : at + rng.randint(1, 8)]
+                del changed[position : position + rng.randint(1, 8)]
             case 2:
-                changed[at:at] = changed[at : at + rng.randint(1, 16)]
+                changed[position:position] = changed[position : position + rng.randint(1, 16)]
             case _:
                 del changed[rng.randrange(len(changed) + 1) :]
     return bytes(changed)
 
 
 def test_every_target_has_seeds_and_every_seed_a_target() -> None:
-    """The folders of the corpus are the targets' names."""
+    """The directories of the corpus are the targets' names."""
     assert {path.parent.name for path in SEEDS} == set(targets.TARGETS)
 
 
@@ -42,4 +42,4 @@ def test_a_parser_raises_only_what_it_declares(seed: Path) -> None:
     target(data)
     rng = random.Random(seed.name)
     for _ in range(MUTATIONS):
-        target(mutated(data, rng))
+        target(mutate(data, rng))

@@ -35,12 +35,12 @@ async def working(
 
 
 @pytest.fixture
-def cluster(kafka_bootstrap: str, tmp_path: Path) -> buses.Place:
-    return buses.Place(f"kafka://{kafka_bootstrap}", tmp_path)
+def cluster(kafka_bootstrap: str, tmp_path: Path) -> buses.BusLocation:
+    return buses.BusLocation(f"kafka://{kafka_bootstrap}", tmp_path)
 
 
 @pytest.fixture
-async def kafka(cluster: buses.Place, names: naming.Names) -> AsyncIterator[Bus]:
+async def kafka(cluster: buses.BusLocation, names: naming.Names) -> AsyncIterator[Bus]:
     async with buses.open_bus(cluster) as bus:
         yield bus
         await names.delete_all(cluster)

@@ -1,4 +1,4 @@
-"""The data folder and the bus of a system under load are deleted. One command brings back all that it had acknowledged."""
+"""The data directory and the bus of a system under load are deleted. One command brings back all that it had acknowledged."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import pytest
 from examples.demo import system
 from tests.functions.backup.test_backup import AUTHOR, PASSPHRASE, records
 from tests.support import brokers, leftovers
-from tests.support.tree import Tree
+from tests.support.tree import ProcessTree
 from tests.support.waiting import CLOCK, eventually
 
 from sixfold import capability
@@ -33,7 +33,7 @@ from sixfold_functions.volume.client import VolumeClient
 
 TOPIC = TopicSpec(name="test.written", partitions=3)
 ONLY = "backup,git"
-REGISTRY = capability.installed().events_only.registry
+REGISTRY = capability.load_catalog().events_only.registry
 KINDS = ("event", "push", "key", "record", "artifact")
 Acknowledged = dict[str, list[tuple[int, Any]]]
 """By kind: when it was acknowledged, and what."""
@@ -52,7 +52,9 @@ async def kms_client(data_dir: Path, bus: Bus) -> KmsClient:
 async def load(shell: system.Shell, acknowledged: Acknowledged) -> None:
     """Writes each kind of data until cancelled."""
     url = (await shell.call("git", "create", "web"))["clone_url"]
-    helper = [word for each in (await shell.call("git", "setup"))["commands"] for word in ("-c", "=".join(each[-2:]))]
+    helper = [
+        arg for command in (await shell.call("git", "setup"))["commands"] for arg in ("-c", "=".join(command[-2:]))
+    ]
     await shell.git("init", "--quiet")
 
     async def push(data: bytes) -> str:
@@ -84,32 +86,34 @@ async def load(shell: system.Shell, acknowledged: Acknowledged) -> None:
         asyncio.TaskGroup() as group,
     ):
         await bus.create_topics([TOPIC])
-        artifact = content_store.FolderObjects(shell.data_dir / "artifacts").put
+        artifact = content_store.DirectoryObjects(shell.data_dir / "artifacts").put
         writes: list[Callable[[bytes], Awaitable[Any]]] = [event, push, key, record, artifact]
         for kind, write in zip(KINDS, writes, strict=True):
             group.create_task(repeat(kind, write))
 
 
 async def check(shell: system.Shell, acknowledged: Acknowledged, until_ms: int) -> None:
-    due = {kind: [what for at_ms, what in each if at_ms < until_ms] for kind, each in acknowledged.items()}
+    due = {kind: [written for at_ms, written in writes if at_ms < until_ms] for kind, writes in acknowledged.items()}
     path = GitRepositories(shell.data_dir).path("web")
     await shell.run("git", "-C", str(path), "fsck", "--full")
     commits = set((await shell.run("git", "-C", str(path), "rev-list", "main")).split())
     assert set(due["push"]) <= commits
     for digest in due["artifact"]:
-        await content_store.FolderObjects(shell.data_dir / "artifacts").get(digest)
+        await content_store.DirectoryObjects(shell.data_dir / "artifacts").get(digest)
     async with (
         open_bus(shell.bus_url, data_dir=shell.data_dir) as bus,
         VolumeClient(bus, registry=REGISTRY) as volume,
         await kms_client(shell.data_dir, bus) as kms,
     ):
         assert set(due["event"]) <= {
-            (each.partition, each.offset, each.value) for each in await records(bus, TOPIC.name)
+            (bus_record.partition, bus_record.offset, bus_record.value) for bus_record in await records(bus, TOPIC.name)
         }
 
         async def has_an_event_for_each_commit_and_no_other() -> bool:
-            events: list[Any] = [REGISTRY.decode(each.value, each.headers) for each in await records(bus, "git.pushed")]
-            return {each.new for each in events} == commits
+            events: list[Any] = [
+                REGISTRY.decode(bus_record.value, bus_record.headers) for bus_record in await records(bus, "git.pushed")
+            ]
+            return {event.new for event in events} == commits
 
         await eventually(has_an_event_for_each_commit_and_no_other, "the events match the commits")
         for key in due["key"]:
@@ -139,8 +143,11 @@ async def test_a_deleted_system_comes_back_with_all_that_it_acknowledged(
     tmp_path: Path, new_bus: Callable[[], str]
 ) -> None:
     store, secret, work = tmp_path / "store", tmp_path / "passphrase", tmp_path / "work"
-    lost, heir = Tree(tmp_path / "lost", bus_url=new_bus(), only=ONLY), Tree(tmp_path / "heir", only=ONLY)
-    before, after = (system.Shell(tree.data_dir, tree.bus_url, work) for tree in (lost, heir))
+    lost, successor = (
+        ProcessTree(tmp_path / "lost", bus_url=new_bus(), only=ONLY),
+        ProcessTree(tmp_path / "heir", only=ONLY),
+    )
+    before, after = (system.Shell(tree.data_dir, tree.bus_url, work) for tree in (lost, successor))
     work.mkdir()
     secret.touch(0o600)
     secret.write_text(PASSPHRASE)
@@ -153,12 +160,12 @@ async def test_a_deleted_system_comes_back_with_all_that_it_acknowledged(
         if loading.done():
             loading.result()
         latest_ms = settings.read_status(lost.data_dir).latest_ms
-        return all(len(each) >= 5 and each[4][0] < latest_ms for each in acknowledged.values())
+        return all(len(writes) >= 5 and writes[4][0] < latest_ms for writes in acknowledged.values())
 
     try:
         await before.call("kms", "unseal", "--passphrase-file", str(secret))
         await lost.start()
-        assert "backup" not in {each["name"] for each in (await before.call("status"))["processes"]}
+        assert "backup" not in {process["name"] for process in (await before.call("status"))["processes"]}
         await before.call("backup", "start", str(store))
         loading = asyncio.create_task(load(before, acknowledged))
         await eventually(has_some_of_each, "the backup has some of each kind", 120)
@@ -172,25 +179,27 @@ async def test_a_deleted_system_comes_back_with_all_that_it_acknowledged(
         loading.cancel()
         await asyncio.gather(loading, return_exceptions=True)
         latest_ms = settings.read_status(lost.data_dir).latest_ms
-        system.kill_processes(leftovers.processes_of(lost.data_dir))
-        await eventually(lambda: not leftovers.holders_of(lost.data_dir), "nobody holds the folder open")
+        system.kill_processes(leftovers.find_processes(lost.data_dir))
+        await eventually(lambda: not leftovers.find_file_holders(lost.data_dir), "nobody holds the directory open")
         shutil.rmtree(lost.data_dir)
-        after.bus_url = heir.bus_url = new_bus()
+        after.bus_url = successor.bus_url = new_bus()
 
         assert not (await after.call("backup", "verify", str(store), "--passphrase-file", str(secret)))["findings"]
-        restored = await after.call("--bus", heir.bus_url, "restore", str(store), "--passphrase-file", str(secret))
+        restored = await after.call("--bus", successor.bus_url, "restore", str(store), "--passphrase-file", str(secret))
         assert restored["at_ms"] >= latest_ms
-        await heir.start()
+        await successor.start()
         await check(after, acknowledged, restored["at_ms"])
         checked_ms = clocks.now_ms(CLOCK)
-        await eventually(lambda: settings.read_status(heir.data_dir).latest_ms > checked_ms, "the backup goes on", 120)
+        await eventually(
+            lambda: settings.read_status(successor.data_dir).latest_ms > checked_ms, "the backup goes on", 120
+        )
         await after.call("backup", "stop")
         assert not (await after.call("backup", "verify", str(store)))["findings"]
-        assert await heir.stop() == 0
+        assert await successor.stop() == 0
     finally:
         if loading is not None:
             loading.cancel()
             await asyncio.gather(loading, return_exceptions=True)
-        for tree in (lost, heir):
-            system.kill_processes(leftovers.processes_of(tree.data_dir))
+        for tree in (lost, successor):
+            system.kill_processes(leftovers.find_processes(tree.data_dir))
             unseal_secrets.drop(tree.data_dir)

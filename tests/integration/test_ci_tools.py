@@ -1,4 +1,4 @@
-"""Other tools with a running system: a real Gitea in the place of GitHub, and the example for CI tools."""
+"""Other tools with a running system: a real Gitea instead of GitHub, and the example for CI tools."""
 
 from __future__ import annotations
 
@@ -39,51 +39,53 @@ async def test_pushes_and_pull_requests_at_gitea_start_pipelines_and_get_their_s
 ) -> None:
     """Gitea sends GitHub's webhooks and has GitHub's API for statuses. The repository is private."""
     async with gitea.running(tmp_path / "gitea") as host:
-        copy, api = await sides.working_copy(host, "web"), f"/repos/{gitea.USER}/web"
+        working_copy, api = await sides.create_working_copy(host, "web"), f"/repos/{gitea.USER}/web"
         await host.call("PATCH", api, private=True)
         (tmp_path / "token.txt").write_text(host.token + "\n")
         options = ("--token-file", str(tmp_path / "token.txt"), "--url", host.url, "--api-url", f"{host.url}/api/v1")
-        made = await system.run("pipeline", "connect", "github", f"{gitea.USER}/web", *options)
-        config = {"url": made["webhook_url"], "secret": made.pop("webhook_secret"), "content_type": "json"}
-        assert await system.run("pipeline", "connections") == [made]
+        connection = await system.run("pipeline", "connect", "github", f"{gitea.USER}/web", *options)
+        config = {"url": connection["webhook_url"], "secret": connection.pop("webhook_secret"), "content_type": "json"}
+        assert await system.run("pipeline", "connections") == [connection]
         await host.call(
             "POST", f"{api}/hooks", type="gitea", active=True, config=config, events=["push", "pull_request"]
         )
 
-        async def shows(commit: str, state: str) -> None:
-            async def is_shown() -> bool:
-                found = (await host.call("GET", f"{api}/commits/{commit}/status"))["statuses"] or []
-                return [(each["context"], each["status"]) for each in found] == [("pipeline/web", state)]
+        async def wait_for_status(commit: str, state: str) -> None:
+            async def has_status() -> bool:
+                statuses = (await host.call("GET", f"{api}/commits/{commit}/status"))["statuses"] or []
+                return [(status["context"], status["status"]) for status in statuses] == [("pipeline/web", state)]
 
-            await eventually(is_shown, f"Gitea shows {state} for {commit}", 120)
+            await eventually(has_status, f"Gitea shows {state} for {commit}", 120)
 
-        first = await copy.commit({"pipeline.yaml": PIPELINE})
-        await copy.push()
-        await shows(first, "success")
-        broken = await copy.commit({"broken": ""})
-        await copy.push("feature")
+        first = await working_copy.commit({"pipeline.yaml": PIPELINE})
+        await working_copy.push()
+        await wait_for_status(first, "success")
+        broken = await working_copy.commit({"broken": ""})
+        await working_copy.push("feature")
         await host.call("POST", f"{api}/pulls", title="A feature", head="feature", base="main")
-        await shows(broken, "failure")
-        (copy.folder / "broken").unlink()
-        mended = await copy.commit()
-        await copy.push("feature")
-        await shows(mended, "success")
-    assert await system.run("pipeline", "disconnect", "web") == made
+        await wait_for_status(broken, "failure")
+        (working_copy.directory / "broken").unlink()
+        fixed = await working_copy.commit()
+        await working_copy.push("feature")
+        await wait_for_status(fixed, "success")
+    assert await system.run("pipeline", "disconnect", "web") == connection
     assert await system.run("pipeline", "connections") == []
 
 
 async def test_the_example_takes_a_push_through_travis_jenkins_and_teamcity(system: System, tmp_path: Path) -> None:
     """The commands are those of its README."""
-    folder = shutil.copytree(EXAMPLE, tmp_path / "example")
+    directory = shutil.copytree(EXAMPLE, tmp_path / "example")
     variables, prepare, tools, push = (block.text for block in Page(EXAMPLE / "README.md").blocks)
-    for shown, real in (("../../.sixfold", system.data_dir), ("6480", system.port), ("8800", free_ports(1)[0])):
-        variables = variables.replace(shown, str(real))
+    for documented, real in (("../../.sixfold", system.data_dir), ("6480", system.port), ("8800", free_ports(1)[0])):
+        variables = variables.replace(documented, str(real))
     (tmp_path / ".gitconfig").write_text("[user]\nname = Ada\nemail = ada@example.org\n")
     environment = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "HOME": str(tmp_path)}
 
     def shell(script: str, stack: contextlib.ExitStack, output: int | None = None) -> subprocess.Popen[str]:
         command = ["bash", "-euc", variables + script]
-        process = stack.enter_context(subprocess.Popen(command, cwd=folder, env=environment, stdout=output, text=True))
+        process = stack.enter_context(
+            subprocess.Popen(command, cwd=directory, env=environment, stdout=output, text=True)
+        )
         stack.callback(process.terminate)
         return process
 
@@ -92,8 +94,8 @@ async def test_the_example_takes_a_push_through_travis_jenkins_and_teamcity(syst
         for line in tools.splitlines():
             shell(f"exec {line}", stack)
         pushing = shell(push, stack, subprocess.PIPE)
-        printed, _ = await asyncio.to_thread(pushing.communicate)
-    assert pushing.returncode == 0, printed
+        output, _ = await asyncio.to_thread(pushing.communicate)
+    assert pushing.returncode == 0, output
     assert [
-        text for text in ("built ", "1 test passed", "ci/travis", "index.html is there") if text not in printed
+        text for text in ("built ", "1 test passed", "ci/travis", "index.html is there") if text not in output
     ] == []

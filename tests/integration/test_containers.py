@@ -83,10 +83,10 @@ def compose_tool() -> list[str]:
     if shutil.which("docker") and not subprocess.run(["docker", "compose", "version"], capture_output=True).returncode:
         return ["docker", "compose"]
     beside = Path(sys.executable).with_name("podman-compose")
-    found = shutil.which("podman-compose") or (str(beside) if beside.exists() else None)
-    if found is None or shutil.which("podman") is None:
+    program = shutil.which("podman-compose") or (str(beside) if beside.exists() else None)
+    if program is None or shutil.which("podman") is None:
         missing("neither docker with its compose plugin nor podman with podman-compose")
-    return [found]
+    return [program]
 
 
 @pytest.fixture(scope="module")
@@ -114,58 +114,58 @@ class FailedError(Exception):
     """A command in a container has failed."""
 
 
-async def until(check: Callable[[], Any], what: str) -> Any:
-    """The first true answer of `check`. While a zone comes or goes, calls fail, and clients repeat them."""
+async def until(check: Callable[[], Any], description: str) -> Any:
+    """The first true result of `check`. While a zone comes or goes, calls fail, and clients repeat them."""
 
-    def tried() -> Any:
+    def try_check() -> Any:
         try:
             return check()
         except (FailedError, httpx.HTTPError, BotoCoreError, ClientError) as error:
-            LOG.warning("not yet: %s: %s", what, error)
+            LOG.warning("not yet: %s: %s", description, error)
             return None
 
-    found = await waiting.eventually(tried, what, WAIT_S, every_s=5.0)
-    LOG.warning("now: %s", what)
-    return found
+    result = await waiting.eventually(try_check, description, WAIT_S, every_s=5.0)
+    LOG.warning("now: %s", description)
+    return result
 
 
 class Stack:
     """The services of compose.yaml under a project name of their own, with an app in each zone."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self._project = f"sixfold-test-{os.getpid()}"
-        app = Path(shutil.copy(counting_app.__file__, folder))
+        app = Path(shutil.copy(counting_app.__file__, directory))
         app.chmod(0o644)
         added = {"environment": {"SIXFOLD_APP": f"/app/{app.name}"}, "volumes": [f"{app}:/app/{app.name}:ro"]}
-        (folder / "app.yaml").write_text(json.dumps({"services": {f"functions-{zone}": added for zone in ZONES}}))
-        files = ("--file", "compose.yaml", "--file", str(folder / "app.yaml"))
+        (directory / "app.yaml").write_text(json.dumps({"services": {f"functions-{zone}": added for zone in ZONES}}))
+        files = ("--file", "compose.yaml", "--file", str(directory / "app.yaml"))
         self._compose = [*compose_tool(), "--project-name", self._project, *files]
         self.ports = {zone: brokers.free_port() for zone in ZONES}
         self._engine = docker.from_env(timeout=600)
 
-    def compose(self, *words: str) -> None:
+    def compose(self, *args: str) -> None:
         ports = dict(
             zip(("SIXFOLD_PORT", "SIXFOLD_PORT_B", "SIXFOLD_PORT_C"), map(str, self.ports.values()), strict=True)
         )
-        subprocess.run([*self._compose, *words], cwd=ROOT, env={**os.environ, **ports}, check=True)
+        subprocess.run([*self._compose, *args], cwd=ROOT, env={**os.environ, **ports}, check=True)
 
     def _container(self, service: str) -> Any:
         labels = [f"com.docker.compose.project={self._project}", f"com.docker.compose.service={service}"]
-        [found] = self._engine.containers.list(all=True, filters={"label": labels})
-        return found
+        [container] = self._engine.containers.list(all=True, filters={"label": labels})
+        return container
 
-    def run(self, service: str, *words: str) -> str:
+    def run(self, service: str, *args: str) -> str:
         """What a command prints in a container. Raises FailedError."""
         engine = "docker" if self._compose[0] == "docker" else "podman"
-        command = [engine, "exec", self._container(service).id, "timeout", str(WAIT_S), *words]
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-        if done.returncode:
-            raise FailedError(f"{done.returncode} {done.stdout[-1000:]}{done.stderr[-1000:]}")
-        return done.stdout
+        command = [engine, "exec", self._container(service).id, "timeout", str(WAIT_S), *args]
+        result = subprocess.run(command, capture_output=True, text=True, check=False)
+        if result.returncode:
+            raise FailedError(f"{result.returncode} {result.stdout[-1000:]}{result.stderr[-1000:]}")
+        return result.stdout
 
-    def sixfold(self, zone: str, *words: str) -> list[Any]:
+    def sixfold(self, zone: str, *args: str) -> list[Any]:
         """The lines of JSON that `sixfold` prints in a zone. Raises FailedError."""
-        return [json.loads(line) for line in self.run(f"functions-{zone}", "sixfold", *words, "--json").splitlines()]
+        return [json.loads(line) for line in self.run(f"functions-{zone}", "sixfold", *args, "--json").splitlines()]
 
     async def start(self, services: Sequence[str]) -> None:
         """Starts these, and returns once each passes its own health check, whatever the engine makes of it."""
@@ -203,11 +203,11 @@ def stack(image: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stac
     """All of compose.yaml, healthy. In the end it is taken away with its volumes."""
     if os.geteuid() != 0:
         missing("only root can cut the network of a container")
-    with contextlib.closing(Stack(tmp_path_factory.mktemp("stack"))) as made:
-        asyncio.run(made.start(BROKERS))
-        asyncio.run(made.start(["functions-a"]))
-        asyncio.run(made.start([name for name in SERVICES if name not in (*BROKERS, "functions-a")]))
-        yield made
+    with contextlib.closing(Stack(tmp_path_factory.mktemp("stack"))) as stack:
+        asyncio.run(stack.start(BROKERS))
+        asyncio.run(stack.start(["functions-a"]))
+        asyncio.run(stack.start([name for name in SERVICES if name not in (*BROKERS, "functions-a")]))
+        yield stack
 
 
 class Client:
@@ -230,56 +230,56 @@ class Client:
         url, once = f"http://127.0.0.1:{self._stack.ports[zone]}", Config(retries={"total_max_attempts": 1})
         return contextlib.closing(boto3.client("kms", endpoint_url=url, region_name="local", config=once, **key))
 
-    async def use(self, one: str, other: str) -> None:
-        """Writes through zone `one`, and reads through `other`."""
+    async def use(self, write_zone: str, read_zone: str) -> None:
+        """Writes through zone `write_zone`, and reads through `read_zone`."""
         self._rounds += 1
         number, stack = self._rounds, self._stack
         visit = {"specversion": "1.0", "type": "page.visited", "source": "/test"}
         events = [{**visit, "id": f"{page}-{number}", "data": {"page": page}} for page in counting_app.PAGES]
-        await until(lambda: self._http(one, "POST", "/events", json=events), f"{one} takes events")
+        await until(lambda: self._http(write_zone, "POST", "/events", json=events), f"{write_zone} takes events")
 
-        with self._kms(one) as writing, self._kms(other) as reading:
-            key = (await until(writing.create_key, f"{one} creates a key"))["KeyMetadata"]["KeyId"]
-            made = await until(lambda: writing.encrypt(KeyId=key, Plaintext=b"secret"), f"{one} encrypts")
-            self._ciphertexts.append(made["CiphertextBlob"])
-            opened = await until(
-                lambda: {reading.decrypt(CiphertextBlob=each)["Plaintext"] for each in self._ciphertexts},
-                f"{other} decrypts all",
+        with self._kms(write_zone) as writing, self._kms(read_zone) as reading:
+            key = (await until(writing.create_key, f"{write_zone} creates a key"))["KeyMetadata"]["KeyId"]
+            response = await until(lambda: writing.encrypt(KeyId=key, Plaintext=b"secret"), f"{write_zone} encrypts")
+            self._ciphertexts.append(response["CiphertextBlob"])
+            plaintexts = await until(
+                lambda: {reading.decrypt(CiphertextBlob=ciphertext)["Plaintext"] for ciphertext in self._ciphertexts},
+                f"{read_zone} decrypts all",
             )
-            assert opened == {b"secret"}
+            assert plaintexts == {b"secret"}
 
         text = f"round {number}"
         append = ("volume", "append", "--data", text, "--timeout", "60")
-        [done] = await until(lambda: stack.sixfold(one, *append), f"{one} appends")
-        assert done["last_lsn"] not in self.appended
-        self.appended[done["last_lsn"]] = text
+        [appended] = await until(lambda: stack.sixfold(write_zone, *append), f"{write_zone} appends")
+        assert appended["last_lsn"] not in self.appended
+        self.appended[appended["last_lsn"]] = text
 
-        def counted() -> bool:
-            found = stack.sixfold(other, "tail", "visits.counted")
-            return counting_app.totals(found) == dict.fromkeys(counting_app.PAGES, number)
+        def is_counted() -> bool:
+            events = stack.sixfold(read_zone, "tail", "visits.counted")
+            return counting_app.totals(events) == dict.fromkeys(counting_app.PAGES, number)
 
-        await until(counted, f"each page has {number} visits")
-        await until(lambda: self._http(other, "GET", "/health"), f"{other} is healthy")
+        await until(is_counted, f"each page has {number} visits")
+        await until(lambda: self._http(read_zone, "GET", "/health"), f"{read_zone} is healthy")
 
 
-async def test_events_keys_and_the_volume_go_on_while_each_zone_in_turn_is_cut_off(stack: Stack) -> None:
+async def test_events_keys_and_the_volume_continue_while_each_zone_in_turn_is_cut_off(stack: Stack) -> None:
     """Each round needs what the last one wrote, and the zone that was away then."""
     client = Client(stack)
     await client.use("b", "c")
-    for lost, one, other in ("abc", "bca", "cab"):
+    for lost, write_zone, read_zone in ("abc", "bca", "cab"):
         with stack.cut_off(lost):
-            await client.use(one, other)
+            await client.use(write_zone, read_zone)
 
         def is_level(zone: str = lost) -> bool:
             [status] = stack.sixfold(zone, "volume", "status")
             return all(
-                copy["state"] == "up" and copy["complete_lsn"] >= max(client.appended) for copy in status["copies"]
+                node["state"] == "up" and node["complete_lsn"] >= max(client.appended) for node in status["nodes"]
             )
 
-        await until(is_level, f"zone {lost} is back, and all copies have all records")
+        await until(is_level, f"zone {lost} is back, and all nodes have all records")
     [read] = await until(lambda: stack.sixfold("c", "volume", "read", "--from", "1", "--count", "1000"), "it is read")
-    found = {each["lsn"]: base64.b64decode(each["data"]).decode() for each in read["records"]}
-    assert client.appended.items() <= found.items()
+    payloads = {record["lsn"]: base64.b64decode(record["data"]).decode() for record in read["records"]}
+    assert client.appended.items() <= payloads.items()
 
 
 PUSH = """\
@@ -302,8 +302,8 @@ async def test_a_pushed_build_runs_in_a_sandbox_where_no_secret_is(stack: Stack)
     stack.run("functions-a", "sh", "-c", PUSH)
 
     def has_ended() -> Any:
-        shown = json.loads(stack.run("functions-a", "sixfold", "pipeline", "list", "--json"))
-        return next((each for each in shown if each["status"] in ("Succeeded", "Failed")), None)
+        executions = json.loads(stack.run("functions-a", "sixfold", "pipeline", "list", "--json"))
+        return next((execution for execution in executions if execution["status"] in ("Succeeded", "Failed")), None)
 
     ended = await until(has_ended, "the build has ended")
     log = stack.run("functions-a", "sixfold", "pipeline", "logs", "web")

@@ -22,7 +22,7 @@ from examples.demo import context, data_directory, steps, system
 from tests.conftest import missing
 from tests.support import leftovers
 from tests.support.checkout import ROOT, Checkout
-from tests.support.tree import Tree
+from tests.support.tree import ProcessTree
 from tests.support.waiting import eventually
 
 from sixfold.bus import BusUnavailableError
@@ -117,7 +117,7 @@ class Machine:
             await shell.communicate()
 
     async def assert_no_process_is_left(self, deadline_s: float = 0.0) -> None:
-        await leftovers.none_left(self.directory, deadline_s)
+        await leftovers.wait_until_none_left(self.directory, deadline_s)
 
 
 async def wait_for_text(dashboard: httpx.AsyncClient, page: str, text: str) -> None:
@@ -138,7 +138,7 @@ def machine(tmp_path: Path) -> Iterator[Machine]:
     with tempfile.TemporaryDirectory() as bin_directory:
         os.chmod(bin_directory, 0o755)
         yield Machine(tmp_path, Path(bin_directory))
-    system.kill_processes(leftovers.processes_of(tmp_path))
+    system.kill_processes(leftovers.find_processes(tmp_path))
 
 
 @pytest.fixture
@@ -220,14 +220,14 @@ async def test_ctrl_c_stops_every_process_even_if_it_is_pressed_twice(machine: M
 async def test_a_running_system_is_neither_replaced_nor_stopped(machine: Machine) -> None:
     machine.data_dir.mkdir(parents=True)
     (machine.data_dir / data_directory.MARKER).touch()
-    tree = Tree(machine.data_dir, only="iam")
+    tree = ProcessTree(machine.data_dir, only="iam")
     await tree.start()
     try:
         run = await machine.run()
         assert run.exit_code == 2
         assert f"a system is running on {machine.data_dir} (pid {tree.pid})" in run.last_line
         assert run.last_line.endswith(f"sixfold --data-dir '{machine.data_dir}' down")
-        assert leftovers.lives(tree.pid)
+        assert leftovers.is_alive(tree.pid)
         assert (machine.data_dir / "system.json").exists()
     finally:
         assert await tree.stop() == 0

@@ -35,27 +35,27 @@ pytestmark = pytest.mark.kafka
 async def system(
     kafka: Bus, names: naming.Names, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[System]:
-    monkeypatch.setattr(volumes, "LEFT_OUT", (f"(?!.*{names('')}).*",))
+    monkeypatch.setattr(volumes, "EXCLUDED_PATTERNS", (f"(?!.*{names('')}).*",))
     monkeypatch.setattr(volumes, "_DURABLE", names("durable"))
     monkeypatch.setattr(keys, "TOPIC", names("keys"))
     process = Process(
         name="test", data_dir=set_up(tmp_path, monkeypatch), registry=REGISTRY, bus=kafka, clock=ShiftedClock()
     )
     assert isinstance(process.clock, ShiftedClock)
-    made = System(process, process.clock, tmp_path / "store")
-    yield made
-    await made.backup.close()
+    system = System(process, process.clock, tmp_path / "store")
+    yield system
+    await system.backup.close()
 
 
 @pytest.fixture
 async def producer(kafka_bootstrap: str, names: naming.Names) -> AsyncIterator[Any]:
-    async with AIOKafkaProducer(bootstrap_servers=kafka_bootstrap, transactional_id=names("producer")) as made:
-        yield made
+    async with AIOKafkaProducer(bootstrap_servers=kafka_bootstrap, transactional_id=names("producer")) as producer:
+        yield producer
 
 
 @pytest.mark.slow
 async def test_records_come_back_at_their_offsets_with_commits_and_tables(
-    system: System, cluster: buses.Place, names: naming.Names, producer: Any, monkeypatch: pytest.MonkeyPatch
+    system: System, cluster: buses.BusLocation, names: naming.Names, producer: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With gaps from retention, compaction and transactions, and with a table that is ahead of its group's offset."""
     monkeypatch.setattr(changes, "PAGE_BYTES", 300)
@@ -64,7 +64,9 @@ async def test_records_come_back_at_their_offsets_with_commits_and_tables(
     bus, group, orders = system.bus, names("billing"), TopicPartition(names("orders"), 0)
     compacted = TopicSpec(name=names("latest"), partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None)
     await bus.create_topics([TopicSpec(name=orders.topic, partitions=2, record_bytes_max=5000), compacted])
-    await bus.publish([NewRecord(orders.topic, b"%d" % each, headers=[("h", None)], partition=0) for each in range(20)])
+    await bus.publish(
+        [NewRecord(orders.topic, b"%d" % number, headers=[("h", None)], partition=0) for number in range(20)]
+    )
     async with brokers.administrator(bus.url) as admin:
         await admin.delete_records({KafkaPartition(*orders): RecordsToDelete(16)})
 
@@ -87,47 +89,47 @@ async def test_records_come_back_at_their_offsets_with_commits_and_tables(
         await consumer.commit(offsets={orders: 19}, metadata={orders: "gaps:AQE"})
 
     async def content() -> list[object]:
-        found: list[object] = [[spec for name, spec in (await bus.topics()).items() if names("") in name]]
-        found += [await records(bus, orders.topic), await bus.offsets(orders), await bus.committed(group)]
-        found += [{each.key: each for each in await records(bus, compacted.name)}]
+        state: list[object] = [[spec for name, spec in (await bus.topics()).items() if names("") in name]]
+        state += [await records(bus, orders.topic), await bus.offsets(orders), await bus.committed(group)]
+        state += [{record.key: record for record in await records(bus, compacted.name)}]
         for name in (group, names("audit")):
             async with bus.assign([orders], group=name) as consumer:
-                found += [
+                state += [
                     consumer.position(orders),
                     await consumer.metadata(orders),
                     await consumer.scan_rows("totals", 0),
                 ]
-        return found
+        return state
 
     async def has_all_markers() -> bool:
         return not await bus.in_transaction([orders.topic])
 
     async def has_its_settings() -> bool:
-        return (await content())[0] == then[0]
+        return (await content())[0] == expected_state[0]
 
     await eventually(has_all_markers, "the transactions have ended")
     await system.restart()
-    then_ms, then = await system.step(), await content()
-    assert then[-6:] == [22, "", [(b"a", b"2")], 19, "gaps:AQE", []]
+    then_ms, expected_state = await system.step(), await content()
+    assert expected_state[-6:] == [22, "", [(b"a", b"2")], 19, "gaps:AQE", []]
     await bus.publish([NewRecord(orders.topic, b"later", partition=0)])
     await system.step()
-    assert not (await restore.verify(system.opened())).findings
+    assert not (await restore.verify(system.open_backup())).findings
     await names.delete_all(cluster)
-    target = await system.restored(then_ms, bus_url=bus.url)
+    target = await system.run_restore(then_ms, bus_url=bus.url)
     await eventually(has_its_settings, "the broker has applied the settings")
-    assert await content() == then
+    assert await content() == expected_state
     assert not (target / system_file.RESTORING_FILE).exists()
 
 
 @pytest.mark.slow
 async def test_a_restore_deletes_only_the_topics_of_its_own_last_attempt(
-    system: System, cluster: buses.Place, names: naming.Names, monkeypatch: pytest.MonkeyPatch
+    system: System, cluster: buses.BusLocation, names: naming.Names, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bus, topic, target = system.bus, names("orders"), system.store.with_name("target")
 
-    async def restored(**how: Any) -> list[bytes]:
-        await restore.restore(system.opened(), None, target, registry=REGISTRY, clock=system.clock, **how)
-        return [each.value for each in await records(bus, topic)]
+    async def restore_and_read(**options: Any) -> list[bytes]:
+        await restore.restore(system.open_backup(), None, target, registry=REGISTRY, clock=system.clock, **options)
+        return [record.value for record in await records(bus, topic)]
 
     await bus.create_topics([TopicSpec(name=topic, partitions=1)])
     await bus.publish([NewRecord(topic, b"backed up")])
@@ -135,21 +137,21 @@ async def test_a_restore_deletes_only_the_topics_of_its_own_last_attempt(
     await system.step()
     await bus.publish([NewRecord(topic, b"only in the cluster")])
     with pytest.raises(errors.UsageError, match="--bus kafka"):
-        await restored()
+        await restore_and_read()
     with pytest.raises(BackupError, match="--keep-topics"):
-        await restored(bus_url=bus.url)
-    assert await restored(keeps_topics=True) == [b"backed up", b"only in the cluster"]
+        await restore_and_read(bus_url=bus.url)
+    assert await restore_and_read(keeps_topics=True) == [b"backed up", b"only in the cluster"]
     assert sorted(os.listdir(target)) == ["artifacts", "backup", "kms"]
     await names.delete_all(cluster)
     target = target.with_name("again")
     with monkeypatch.context() as patched, pytest.raises(TypeError):  # noqa: PT012 - stands for a crash
         patched.setattr(importer.KafkaImporter, "_commit_offsets", None)
-        await restored(bus_url=bus.url)
-    assert await restored(bus_url=bus.url) == [b"backed up"]
+        await restore_and_read(bus_url=bus.url)
+    assert await restore_and_read(bus_url=bus.url) == [b"backed up"]
 
 
 async def test_a_destroyed_domain_key_is_in_no_restore_and_the_other_keys_are(
-    system: System, cluster: buses.Place, names: naming.Names, monkeypatch: pytest.MonkeyPatch
+    system: System, cluster: buses.BusLocation, names: naming.Names, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bus, log, group = system.bus, TopicPartition(keys.TOPIC, 0), names("kms.serve")
     monkeypatch.setattr(keys, "_RECENT_CHANGELOG", keys._RECENT_CHANGELOG.replace("kms.serve", group))
@@ -158,12 +160,12 @@ async def test_a_destroyed_domain_key_is_in_no_restore_and_the_other_keys_are(
         new, state = [NewRecord(log.topic, b"epoch 1", key=b"kept")], {("state", 0): {b"recent/kept": b"epoch 1"}}
         await consumer.commit(records=new, state=state, offsets={log: 0}, atomic=True)
     then_ms = await system.step()
-    root_key.edit(system.data_dir, lambda root, clear: (file_format.begun(root, os.urandom), clear))
+    root_key.edit(system.data_dir, lambda root, clear: (file_format.start_epoch(root, os.urandom), clear))
     await bus.publish([NewRecord(log.topic, b"epoch 2", key=b"kept")])
     root_key.edit(system.data_dir, lambda root, clear: (file_format.without_old_epochs(root), clear))
     await system.step()
     await names.delete_all(cluster)
-    assert list(root_key.open_root(await system.restored(then_ms, bus_url=bus.url)).epochs) == [2]
+    assert list(root_key.open_root(await system.run_restore(then_ms, bus_url=bus.url)).epochs) == [2]
     assert (await records(bus, log.topic))[-1].value == b"epoch 2"
     async with bus.assign([log], group=group) as consumer:
         assert await consumer.scan_rows("state", 0) == []
@@ -179,18 +181,18 @@ async def test_a_page_has_a_transaction_in_all_of_its_tables_or_in_none(
     async def write(log: str, stamp: int) -> None:
         await producer.send_and_wait(log, b"", key=b"row", partition=0, timestamp_ms=stamp)
 
-    async def written(client: Any, places: Any, real: Any = offsets.written) -> Any:
+    async def read_ends_mid_transaction(client: Any, partitions: Any, real: Any = offsets.fetch_high_watermarks) -> Any:
         async def here(step: Any) -> None:
             await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(step, loop))
 
         await here(producer.begin_transaction())
         await here(write(logs[0], stamp := next(stamps)))
-        ends = await real(client, places)
+        ends = await real(client, partitions)
         await here(write(logs[1], stamp))
         await here(producer.commit_transaction())
         return ends
 
-    monkeypatch.setattr(offsets, "written", written)
+    monkeypatch.setattr(offsets, "fetch_high_watermarks", read_ends_mid_transaction)
     page = await open_exporter(kafka, without=[f"(?!.*{names('')}).*"]).read({})
-    found = [[entry[2] for _, entry in record_batch.entries(each.payload, 0)] for each in page.batches]
-    assert (page.complete, found) == (True, [[1], [1]])
+    timestamps = [[entry[2] for _, entry in record_batch.decode_entries(batch.payload, 0)] for batch in page.batches]
+    assert (page.complete, timestamps) == (True, [[1], [1]])

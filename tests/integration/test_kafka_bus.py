@@ -18,13 +18,13 @@ import pytest
 from aiokafka.admin import AIOKafkaAdminClient
 from aiokafka.errors import GroupAuthorizationFailedError
 from tests.support import brokers, buses, members, naming, waiting
-from tests.support.records import contents, make, numbered, of_changelogs, values
+from tests.support.records import build_changelog_records, create_topic, publish_numbers, read_values, values
 
 from sixfold import clock as clocks
 from sixfold.bus.base import (
     Bus,
     BusError,
-    BusRefusedError,
+    BusRejectedError,
     BusUnavailableError,
     NewRecord,
     PartialWriteError,
@@ -46,15 +46,15 @@ def _kafka(address: str, data_dir: Path, **settings: Any) -> KafkaBus:
     return KafkaBus(address, data_dir=data_dir, clock=clocks.SystemClock(), settings=KafkaSettings(**settings))
 
 
-async def test_an_address_that_never_answers_is_given_up(tmp_path: Path) -> None:
+async def test_an_address_that_never_responds_times_out(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = "{}:{}".format(*silent.getsockname())
         with pytest.raises(BusUnavailableError, match=f"{address} accepts connections but does not respond in time"):
-            await _kafka(address, tmp_path, connect_timeout_s=0.3, answer_timeout_s=1.0).__aenter__()
+            await _kafka(address, tmp_path, connect_timeout_s=0.3, response_timeout_s=1.0).__aenter__()
 
 
 @pytest.mark.slow
-async def test_a_broker_that_takes_connections_may_be_slow_to_answer(
+async def test_a_broker_that_accepts_connections_may_be_slow_to_respond(
     kafka_bootstrap: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     start, delays_s = AIOKafkaAdminClient.start, [3600]
@@ -64,14 +64,16 @@ async def test_a_broker_that_takes_connections_may_be_slow_to_answer(
         await start(client)
 
     monkeypatch.setattr(AIOKafkaAdminClient, "start", late)
-    async with _kafka(kafka_bootstrap, tmp_path, connect_timeout_s=0.3, answer_timeout_s=60.0) as bus:
+    async with _kafka(kafka_bootstrap, tmp_path, connect_timeout_s=0.3, response_timeout_s=60.0) as bus:
         await bus.topics()
     assert "does not respond yet; waiting" in capsys.readouterr().out
 
 
 @pytest.mark.slow
-async def test_a_deleted_topic_can_cause_a_partial_write(cluster: buses.Place, kafka: Bus, names: naming.Names) -> None:
-    stays, goes = await make(kafka, names("stays")), await make(kafka, names("goes"))
+async def test_a_deleted_topic_can_cause_a_partial_write(
+    cluster: buses.BusLocation, kafka: Bus, names: naming.Names
+) -> None:
+    stays, goes = await create_topic(kafka, names("stays")), await create_topic(kafka, names("goes"))
     both = [NewRecord(stays, b"x"), NewRecord(goes, b"x")]
     bootstrap = cluster.url.removeprefix("kafka://")
     async with _kafka(bootstrap, cluster.data_dir, topic_age_s_max=3600) as bus:  # does not look before it sends
@@ -85,33 +87,35 @@ async def test_a_deleted_topic_can_cause_a_partial_write(cluster: buses.Place, k
         assert await bus.offsets(TopicPartition(stays, 0)) == (0, 2)
 
 
-async def test_a_lowered_limit_can_cause_a_partial_write(cluster: buses.Place, kafka: Bus, names: naming.Names) -> None:
-    topic = await make(kafka, names("t"), 2)
+async def test_a_lowered_limit_can_cause_a_partial_write(
+    cluster: buses.BusLocation, kafka: Bus, names: naming.Names
+) -> None:
+    topic = await create_topic(kafka, names("t"), 2)
     records = [NewRecord(topic, b"x", partition=0), NewRecord(topic, bytes(200_000), partition=1)]
     await kafka.publish(records)
     await brokers.configure(cluster.url, topic, {"max.message.bytes": "100000"})
 
-    async def is_refused() -> bool:
+    async def is_rejected() -> bool:
         return not await asyncio.wait_for(kafka.publish(records), 30)
 
     with pytest.raises(PartialWriteError, match=topic):  # a broker applies a setting some time after it confirms it
-        await waiting.eventually(is_refused, "the broker applies the limit")
+        await waiting.eventually(is_rejected, "the broker applies the limit")
     with pytest.raises(RecordTooLargeError):
         await kafka.publish(records)
 
 
 async def test_a_consumer_starts_after_what_its_state_reflects(kafka: Bus, names: naming.Names) -> None:
     """As after a crash between the changelog and the commit."""
-    topic, group = await make(kafka, names("t")), names("g")
+    topic, group = await create_topic(kafka, names("t")), names("g")
     partition = TopicPartition(topic, 0)
-    await numbered(kafka, topic, 0, 10)
+    await publish_numbers(kafka, topic, 0, 10)
     async with kafka.subscribe(group, [topic]) as consumer:
         await waiting.collect(consumer, 10)
         await consumer.commit(state={("table", 0): {b"sum": b"1"}}, offsets={partition: 2})
     # A commit writes its rows first; then the process is gone.
-    rows = await of_changelogs(kafka, group, {("table", 0): {b"sum": b"15"}}, {partition: 6})
+    rows = await build_changelog_records(kafka, group, {("table", 0): {b"sum": b"15"}}, {partition: 6})
     # A real member first waits for the transaction marker after the rows of its predecessor.
-    await waiting.becomes(lambda: kafka.offsets(TopicPartition(rows[0].topic, 0)), (0, 2))
+    await waiting.wait_until_equal(lambda: kafka.offsets(TopicPartition(rows[0].topic, 0)), (0, 2))
     await kafka.publish(rows)
     async with kafka.subscribe(group, [topic]) as consumer:
         assert values(await waiting.collect(consumer, 4)) == [6, 7, 8, 9]
@@ -120,33 +124,35 @@ async def test_a_consumer_starts_after_what_its_state_reflects(kafka: Bus, names
 
 @pytest.mark.slow
 @pytest.mark.parametrize("atomic", [False, True])
-async def test_a_late_member_is_fenced(cluster: buses.Place, kafka: Bus, names: naming.Names, *, atomic: bool) -> None:
-    topic, output, group = await make(kafka, names("t")), await make(kafka, names("out")), names("g")
+async def test_a_late_member_is_fenced(
+    cluster: buses.BusLocation, kafka: Bus, names: naming.Names, *, atomic: bool
+) -> None:
+    topic, output, group = await create_topic(kafka, names("t")), await create_topic(kafka, names("out")), names("g")
     partition = TopicPartition(topic, 0)
-    await numbered(kafka, topic, 0, 5)
-    async with members.joined(cluster, group, [topic]) as sleeper:
+    await publish_numbers(kafka, topic, 0, 5)
+    async with members.join_group(cluster, group, [topic]) as sleeper:
         await sleeper.fetch(5)
         await sleeper.commit(
             {partition: 1}, records=[(output, "before")], state=[("table", 0, "k", "before")], atomic=atomic
         )
         os.kill(sleeper.pid, signal.SIGSTOP)
-        async with kafka.subscribe(group, [topic]) as heir:
-            assert values(await waiting.collect(heir, 4)) == [1, 2, 3, 4]
+        async with kafka.subscribe(group, [topic]) as successor:
+            assert values(await waiting.collect(successor, 4)) == [1, 2, 3, 4]
             os.kill(sleeper.pid, signal.SIGCONT)
             with pytest.raises(AssertionError, match="FencedError"):
                 await sleeper.commit(
                     {partition: 5}, records=[(output, "after")], state=[("table", 0, "k", "after")], atomic=atomic
                 )
             await sleeper.kill()
-            assert await heir.get_row("table", 0, b"k") == b"before"
+            assert await successor.get_row("table", 0, b"k") == b"before"
         assert await kafka.committed(group) == {partition: 1}
-        assert await contents(kafka, output) == [b"before"]
+        assert await read_values(kafka, output) == [b"before"]
 
 
 @pytest.mark.slow
 async def test_a_consumer_that_lost_its_group_must_be_opened_again(kafka: Bus, names: naming.Names) -> None:
-    topic, group = await make(kafka, names("t")), names("group")
-    await numbered(kafka, topic, 0, 1)
+    topic, group = await create_topic(kafka, names("t")), names("group")
+    await publish_numbers(kafka, topic, 0, 1)
     closed = RuntimeError("unforeseen")
 
     async def lost() -> None:
@@ -160,82 +166,86 @@ async def test_a_consumer_that_lost_its_group_must_be_opened_again(kafka: Bus, n
 
     with pytest.raises(BusError, match="open the consumer again") as caught:
         await asyncio.wait_for(lost(), 60)
-    assert not isinstance(caught.value, BusUnavailableError), "a caller that waits for the bus would wait for ever"
-    async with kafka.subscribe(group, [topic]) as heir:
-        await waiting.collect(heir, 1)
+    assert not isinstance(caught.value, BusUnavailableError), "a caller that waits for the bus would wait forever"
+    async with kafka.subscribe(group, [topic]) as successor:
+        await waiting.collect(successor, 1)
 
 
 async def test_an_error_of_a_later_join_is_raised(kafka: Bus, names: naming.Names) -> None:
-    async with waiting.member(kafka, names("g"), [await make(kafka, names("t"))], 1) as consumer:
+    async with waiting.member(kafka, names("g"), [await create_topic(kafka, names("t"))], 1) as consumer:
         coordinator = consumer._client._coordinator  # type: ignore[attr-defined]
         with mock.patch.object(coordinator, "_do_rejoin_group", side_effect=GroupAuthorizationFailedError) as join:
             coordinator.request_rejoin()
             await waiting.eventually(lambda: join.called, "it joins again")
-        with pytest.raises(BusRefusedError):
+        with pytest.raises(BusRejectedError):
             await consumer.fetch(wait_s=0)
-        await waiting.assigned(consumer, 1)
+        await waiting.wait_for_assignment(consumer, 1)
 
 
 async def test_dead_letters_from_transactions_leave_no_lag_when_handled(kafka: Bus, names: naming.Names) -> None:
     """A marker follows each transaction, and has an offset."""
-    source, topic = TopicPartition(await make(kafka, names("t")), 0), await make(kafka, names("dlq"))
+    source, topic = TopicPartition(await create_topic(kafka, names("t")), 0), await create_topic(kafka, names("dlq"))
     async with kafka.assign([source], group=names("g")) as consumer:
         for offset in (1, 2):
             await consumer.commit(records=[NewRecord(topic, b"x")], offsets={source: offset}, atomic=True)
-    await waiting.becomes(lambda: kafka.offsets(TopicPartition(topic, 0)), (0, 4))
-    async with dead_letters.DeadLetters(kafka, dead_letters.placeholder("f", (), topic)) as letters:
+    await waiting.wait_until_equal(lambda: kafka.offsets(TopicPartition(topic, 0)), (0, 4))
+    async with dead_letters.DeadLetters(kafka, dead_letters.create_placeholder("f", (), topic)) as letters:
         assert await letters.drop(None) == [0, 2]
-    await waiting.becomes(lambda: kafka.committed(f"{topic}.handled"), {TopicPartition(topic, 0): 4})
+    await waiting.wait_until_equal(lambda: kafka.committed(f"{topic}.handled"), {TopicPartition(topic, 0): 4})
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(240)
 async def test_clients_wait_for_a_killed_broker_and_lose_nothing(java: None, tmp_path: Path) -> None:
     """For longer than the timeout of a request, and also for a topic that the producer has not used yet."""
-    with brokers.local_folder() as (bootstrap, folder):
-        patience = {"publish_timeout_s": 120, "leader_timeout_s": 120}
+    with brokers.local_directory() as (bootstrap, directory):
+        timeouts = {"publish_timeout_s": 120, "leader_timeout_s": 120}
         async with (
-            _kafka(bootstrap, tmp_path, request_timeout_s=0.5, **patience) as hasty,
-            _kafka(bootstrap, tmp_path, request_timeout_s=120, **patience) as bus,
+            _kafka(bootstrap, tmp_path, request_timeout_s=0.5, **timeouts) as hasty,
+            _kafka(bootstrap, tmp_path, request_timeout_s=120, **timeouts) as bus,
         ):
-            old = TopicPartition(await make(bus, "old"), 0)
-            for number, each in enumerate((bus, hasty)):
-                await numbered(each, "old", number, 1)
+            old = TopicPartition(await create_topic(bus, "old"), 0)
+            for number, publishing_bus in enumerate((bus, hasty)):
+                await publish_numbers(publishing_bus, "old", number, 1)
             assert await hasty.offsets(old) == (0, 2)
-            await bus.offsets(TopicPartition(await make(bus, "new"), 0))  # so that publishing need not describe it
+            await bus.offsets(
+                TopicPartition(await create_topic(bus, "new"), 0)
+            )  # so that publishing need not describe it
             async with waiting.member(bus, "g", ["old"], 1) as consumer:
                 assert values(await waiting.collect(consumer, 2)) == [0, 1]
-                await asyncio.to_thread(brokers.kill_local, folder)
-                calls = asyncio.gather(numbered(hasty, "old", 2, 1), hasty.offsets(old), numbered(bus, "new", 0, 1))
-                assert not (await asyncio.wait({calls}, timeout=producer.CHECK_S + 2))[0]
-                await asyncio.to_thread(brokers.start_local, folder)
+                await asyncio.to_thread(brokers.kill_local, directory)
+                calls = asyncio.gather(
+                    publish_numbers(hasty, "old", 2, 1), hasty.offsets(old), publish_numbers(bus, "new", 0, 1)
+                )
+                assert not (await asyncio.wait({calls}, timeout=producer.CHECK_INTERVAL_S + 2))[0]
+                await asyncio.to_thread(brokers.start_local, directory)
                 await calls
                 while 2 not in values(await waiting.collect(consumer, 1, 60)):
                     pass  # after a rebalance, the uncommitted records come again
-            assert [await contents(bus, topic) for topic in ("old", "new")] == [[b"0", b"1", b"2"], [b"0"]]
+            assert [await read_values(bus, topic) for topic in ("old", "new")] == [[b"0", b"1", b"2"], [b"0"]]
 
 
 TURNS_MAX = 1000
-Begin = Callable[[], Coroutine[Any, Any, object]]
+Opener = Callable[[], Coroutine[Any, Any, object]]
 
 
 @contextlib.asynccontextmanager
-async def client(what: str, cluster: buses.Place, partition: TopicPartition) -> AsyncIterator[Begin]:
+async def client(kind: str, cluster: buses.BusLocation, partition: TopicPartition) -> AsyncIterator[Opener]:
     """Yields what opens it."""
     bootstrap, settings = cluster.url.removeprefix("kafka://"), KafkaSettings()
-    match what:
+    match kind:
         case "administrator":
             admin = TopicAdmin(bootstrap, clocks.SystemClock(), settings)
             yield admin.open
             await admin.close()
         case "transaction":
-            opened = transactions.Transactions("g", bootstrap, settings)
-            yield lambda: opened.open([partition])
-            await opened.close()
+            transaction_manager = transactions.Transactions("g", bootstrap, settings)
+            yield lambda: transaction_manager.open([partition])
+            await transaction_manager.close()
         case "offsets":
-            asking = OffsetReader(bootstrap, settings)
-            yield lambda: asking.ranges([partition])
-            await asking.close()
+            offset_reader = OffsetReader(bootstrap, settings)
+            yield lambda: offset_reader.fetch_ranges([partition])
+            await offset_reader.close()
         case _:
             async with buses.open_bus(cluster) as bus:
 
@@ -246,21 +256,23 @@ async def client(what: str, cluster: buses.Place, partition: TopicPartition) -> 
                 yield read
 
 
-@pytest.mark.parametrize("what", ["administrator", "transaction", "offsets", "reader"])
-async def test_cancelling_leaks_no_connection(cluster: buses.Place, kafka: Bus, names: naming.Names, what: str) -> None:
-    partition = TopicPartition(await make(kafka, names("t")), 0)
+@pytest.mark.parametrize("kind", ["administrator", "transaction", "offsets", "reader"])
+async def test_cancelling_leaks_no_connection(
+    cluster: buses.BusLocation, kafka: Bus, names: naming.Names, kind: str
+) -> None:
+    partition = TopicPartition(await create_topic(kafka, names("t")), 0)
     steps, over = 0, False
-    with warnings.catch_warnings(record=True) as found:
+    with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         while not over:
-            async with client(what, cluster, partition) as begin:
-                task = asyncio.ensure_future(begin())
+            async with client(kind, cluster, partition) as open_client:
+                task = asyncio.ensure_future(open_client())
                 for _ in range(steps):
                     await asyncio.sleep(0)
                 over = task.done() or steps > TURNS_MAX
                 task.cancel()
                 await asyncio.wait({task})
-            del task, begin
+            del task, open_client
             gc.collect()
             steps += 1 + steps // 15
-    assert not [str(each.message) for each in found]
+    assert not [str(warning.message) for warning in caught]

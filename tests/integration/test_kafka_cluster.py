@@ -12,10 +12,10 @@ from unittest import mock
 
 import pytest
 from aiokafka.conn import AIOKafkaConnection
-from tests.functions.volume.in_process_cluster import InsideVolume
+from tests.functions.volume.in_process_cluster import InProcessVolume
 from tests.integration.conftest import working
 from tests.support import brokers, buses, naming, waiting
-from tests.support.records import contents, everything, make, numbered
+from tests.support.records import create_topic, publish_numbers, read_records, read_values
 
 from sixfold import Context, function
 from sixfold.bus import open_bus
@@ -24,7 +24,7 @@ from sixfold.bus.kafka import offsets
 from sixfold.bus.kafka.bus import KafkaBus
 from sixfold.bus.kafka.settings import KafkaSettings
 from sixfold.function import AnyFunction
-from sixfold.publisher import record_of
+from sixfold.publisher import create_record
 from sixfold_events import Event
 from sixfold_events.type_registry import TypeRegistry
 
@@ -38,38 +38,40 @@ class Cluster(NamedTuple):
     """Three brokers, and where they keep their data."""
 
     bootstrap: str
-    folder: Path
+    directory: Path
 
 
 @pytest.fixture(scope="module")
 def cluster3(java: None) -> Iterator[Cluster]:
-    with brokers.local_folder(3) as (bootstrap, folder):
-        yield Cluster(bootstrap, folder)
+    with brokers.local_directory(3) as (bootstrap, directory):
+        yield Cluster(bootstrap, directory)
 
 
 async def test_a_consumer_reads_from_the_replica_in_its_zone(
     cluster3: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SIXFOLD_ZONE", "b")
-    ports = [int(each.rpartition(":")[2]) for each in cluster3.bootstrap.split(",")]
-    asked: list[int] = []
+    ports = [int(address.rpartition(":")[2]) for address in cluster3.bootstrap.split(",")]
+    fetch_ports: list[int] = []
     send = AIOKafkaConnection.send
 
-    def noting(self: Any, request: Any, *arguments: Any, **named: Any) -> Any:
+    def record_send(self: Any, request: Any, *arguments: Any, **kwargs: Any) -> Any:
         if type(request).__name__.startswith("FetchRequest"):
-            asked.append(self.port)
-        return send(self, request, *arguments, **named)
+            fetch_ports.append(self.port)
+        return send(self, request, *arguments, **kwargs)
 
-    monkeypatch.setattr(AIOKafkaConnection, "send", noting)
+    monkeypatch.setattr(AIOKafkaConnection, "send", record_send)
     async with open_bus(f"kafka://{cluster3.bootstrap}", data_dir=tmp_path) as bus:
-        topic = await make(bus, naming.Names()("t"), 3)  # each broker leads one
+        topic = await create_topic(bus, naming.Names()("t"), 3)  # each broker leads one
         async with bus.assign([TopicPartition(topic, number) for number in range(3)]) as consumer:
             for number in range(3):
-                await numbered(bus, topic, 0, 10, partition=number)
+                await publish_numbers(bus, topic, 0, 10, partition=number)
             await waiting.collect(consumer, 30)
-            goal = len(asked) + 6
-            await waiting.eventually(lambda: len(asked) >= goal and len({*asked[-3:]}) == 1, "fetches go to one broker")
-            assert asked[-1] == ports[1]
+            goal = len(fetch_ports) + 6
+            await waiting.eventually(
+                lambda: len(fetch_ports) >= goal and len({*fetch_ports[-3:]}) == 1, "fetches go to one broker"
+            )
+            assert fetch_ports[-1] == ports[1]
 
 
 async def test_a_position_beyond_the_end_of_a_replicated_partition_is_kept_for_a_while(
@@ -77,11 +79,13 @@ async def test_a_position_beyond_the_end_of_a_replicated_partition_is_kept_for_a
 ) -> None:
     """A broker that was cut off reports that too, until it has caught up. Later the consumer begins again."""
     monkeypatch.setattr(offsets, "LOST_AFTER_S", math.inf)
-    is_lost = mock.create_autospec(offsets.BeyondTheEnd.is_lost, side_effect=offsets.BeyondTheEnd.is_lost)
-    monkeypatch.setattr(offsets.BeyondTheEnd, "is_lost", is_lost)
+    is_lost = mock.create_autospec(
+        offsets.LogTruncationDetector.is_lost, side_effect=offsets.LogTruncationDetector.is_lost
+    )
+    monkeypatch.setattr(offsets.LogTruncationDetector, "is_lost", is_lost)
     async with open_bus(f"kafka://{cluster3.bootstrap}", data_dir=tmp_path) as bus:
-        partition = TopicPartition(await make(bus, naming.Names()("t")), 0)
-        await numbered(bus, partition.topic, 0, 3, partition=0)
+        partition = TopicPartition(await create_topic(bus, naming.Names()("t")), 0)
+        await publish_numbers(bus, partition.topic, 0, 3, partition=0)
         async with bus.assign([partition]) as consumer:
             await consumer.seek(partition, 5)
 
@@ -90,7 +94,7 @@ async def test_a_position_beyond_the_end_of_a_replicated_partition_is_kept_for_a
                 return bool(is_lost.call_count >= 2)
 
             await waiting.eventually(was_reported_twice, "the position is beyond the end")
-            await numbered(bus, partition.topic, 3, 7, partition=0)
+            await publish_numbers(bus, partition.topic, 3, 7, partition=0)
             assert (await waiting.collect(consumer, 1))[0].offset == 5
             monkeypatch.setattr(offsets, "LOST_AFTER_S", 0.0)
             await consumer.seek(partition, 50)
@@ -101,10 +105,10 @@ async def test_a_table_is_restored_wholly_although_a_former_leader_reports_an_ol
     cluster3: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A broker that was cut off does so for its first seconds back."""
-    url, group, ranges = f"kafka://{cluster3.bootstrap}", naming.Names()("g"), offsets.OffsetReader.ranges
+    url, group, ranges = f"kafka://{cluster3.bootstrap}", naming.Names()("g"), offsets.OffsetReader.fetch_ranges
     async with open_bus(url, data_dir=tmp_path / "first") as bus:
-        partition = TopicPartition(await make(bus, naming.Names()("t")), 0)
-        await numbered(bus, partition.topic, 0, 3, partition=0)
+        partition = TopicPartition(await create_topic(bus, naming.Names()("t")), 0)
+        await publish_numbers(bus, partition.topic, 0, 3, partition=0)
         async with bus.subscribe(group, [partition.topic]) as consumer:
             await waiting.collect(consumer, 3)
             for offset in (1, 2):
@@ -112,15 +116,15 @@ async def test_a_table_is_restored_wholly_although_a_former_leader_reports_an_ol
     old_ends = [Offsets(0, 2)] * 3  # the first row and its marker
 
     async def at_first_old(self: Any, partitions: Any) -> Any:
-        is_changelog = all(each.topic.startswith(group) for each in partitions)
+        is_changelog = all(topic_partition.topic.startswith(group) for topic_partition in partitions)
         return (
             dict.fromkeys(partitions, old_ends.pop()) if is_changelog and old_ends else await ranges(self, partitions)
         )
 
-    monkeypatch.setattr(offsets.OffsetReader, "ranges", at_first_old)
-    async with open_bus(url, data_dir=tmp_path / "second") as bus, bus.subscribe(group, [partition.topic]) as heir:
-        assert (await waiting.collect(heir, 1))[0].offset == 2
-        assert await heir.scan_rows("table", 0) == [(b"count", b"2")]
+    monkeypatch.setattr(offsets.OffsetReader, "fetch_ranges", at_first_old)
+    async with open_bus(url, data_dir=tmp_path / "second") as bus, bus.subscribe(group, [partition.topic]) as successor:
+        assert (await waiting.collect(successor, 1))[0].offset == 2
+        assert await successor.scan_rows("table", 0) == [(b"count", b"2")]
 
 
 @pytest.mark.parametrize("name", ["gzip", "snappy", "lz4", "zstd"])
@@ -130,15 +134,15 @@ async def test_published_and_committed_records_are_compressed_as_set(
     monkeypatch.setenv("SIXFOLD_KAFKA_COMPRESSION", name)
     names = naming.Names()
     async with open_bus(f"kafka://{cluster3.bootstrap}", data_dir=tmp_path) as bus:
-        topic, output = await make(bus, names("in")), await make(bus, names("out"))
+        topic, output = await create_topic(bus, names("in")), await create_topic(bus, names("out"))
         values = [b"%04d" % number + b"x" * 2000 for number in range(100)]
         await bus.publish([NewRecord(topic, value) for value in values])
         async with bus.subscribe(names("g"), [topic]) as consumer:
-            copies = [NewRecord(output, record.value) for record in await waiting.collect(consumer, 100)]
-            await consumer.commit(records=copies, offsets={TopicPartition(topic, 0): 100}, atomic=True)
-        assert [record.value for record in await everything(bus, output, 100)] == values
-    for each in (topic, output):
-        sizes = [path.stat().st_size for path in cluster3.folder.glob(f"broker-*/data/{each}-0/*.log")]
+            outputs = [NewRecord(output, record.value) for record in await waiting.collect(consumer, 100)]
+            await consumer.commit(records=outputs, offsets={TopicPartition(topic, 0): 100}, atomic=True)
+        assert [record.value for record in await read_records(bus, output, 100)] == values
+    for topic_name in (topic, output):
+        sizes = [path.stat().st_size for path in cluster3.directory.glob(f"broker-*/data/{topic_name}-0/*.log")]
         assert sizes
         assert max(sizes) < 50_000
 
@@ -149,8 +153,8 @@ async def test_a_partition_without_replicas_is_away_with_its_zone_and_comes_back
     """Publishes that were given up meanwhile do not block later ones."""
     settings = KafkaSettings(publish_timeout_s=2)
     async with KafkaBus(cluster3.bootstrap, data_dir=tmp_path, clock=waiting.CLOCK, settings=settings) as bus:
-        await make(bus, "zoned", 3, replication=1, replica_zones=("b", "a", "c"))
-        await make(bus, "spread")
+        await create_topic(bus, "zoned", 3, replication=1, replica_zones=("b", "a", "c"))
+        await create_topic(bus, "spread")
         assert [(await bus.topics())[topic].replication for topic in ("zoned", "spread")] == [1, 3]
 
         async def is_stored(value: bytes, partition: int = 0) -> bool:
@@ -159,15 +163,15 @@ async def test_a_partition_without_replicas_is_away_with_its_zone_and_comes_back
             return False
 
         await waiting.eventually(lambda: is_stored(b"before"), "zone b stores records")
-        await asyncio.to_thread(brokers.kill_local, cluster3.folder, 2)
+        await asyncio.to_thread(brokers.kill_local, cluster3.directory, 2)
         for _ in range(4):  # until the brokers have noticed (4 s), and aiokafka gives a batch up
             assert not await is_stored(b"meanwhile")
         await waiting.eventually(lambda: is_stored(b"x", 1), "zone a stores records")
         await waiting.eventually(lambda: is_stored(b"x", 2), "zone c stores records")
-        await asyncio.to_thread(brokers.start_local, cluster3.folder, 3)
+        await asyncio.to_thread(brokers.start_local, cluster3.directory, 3)
         await waiting.eventually(lambda: is_stored(b"after"), "zone b stores records again", MOVED_S)
-        found = await contents(bus, "zoned")
-    assert (found[0], found[-1]) == (b"before", b"after")
+        values = await read_values(bus, "zoned")
+    assert (values[0], values[-1]) == (b"before", b"after")
 
 
 class Counted(Event, type="cluster.counted", key="name"):
@@ -211,13 +215,13 @@ class Load:
         self._bus = bus
         self.numbers: list[int] = []
         self.appended: list[bytes] = []
-        self.outputs: dict[str, list[Any]] = {each.__event__.topic: [] for each in (Summed, SummedOnce)}
+        self.outputs: dict[str, list[Any]] = {event_type.__event__.topic: [] for event_type in (Summed, SummedOnce)}
         self.ending = asyncio.Event()
 
     async def publish(self) -> None:
         while not self.ending.is_set():
             event = Counted(name=f"n{len(self.numbers) % 4}", number=len(self.numbers))
-            await self._bus.publish([record_of(event, source="/test", clock=waiting.CLOCK)])
+            await self._bus.publish([create_record(event, source="/test", clock=waiting.CLOCK)])
             self.numbers.append(event.number)
 
     async def append(self, writer: Any) -> None:
@@ -230,27 +234,27 @@ class Load:
         async with self._bus.assign([TopicPartition(topic, number) for number in range(PARTITIONS)]) as consumer:
             while True:
                 for records in (await consumer.fetch(wait_s=0.2)).values():
-                    self.outputs[topic] += [REGISTRY.decode(each.value or b"", each.headers) for each in records]
+                    self.outputs[topic] += [REGISTRY.decode(record.value or b"", record.headers) for record in records]
 
-    async def grown(self) -> None:
+    async def wait_for_progress(self) -> None:
         """Return once more went in and came out everywhere: nobody is stuck."""
         lists: dict[str, list[Any]] = {"publishing": self.numbers, "the volume": self.appended, **self.outputs}
-        for name, found in lists.items():
-            goal = len(found) + 5
-            await waiting.eventually(lambda: len(found) >= goal, f"{name} goes on", MOVED_S)  # noqa: B023 - awaited here
+        for name, entries in lists.items():
+            goal = len(entries) + 5
+            await waiting.eventually(lambda: len(entries) >= goal, f"{name} goes on", MOVED_S)  # noqa: B023 - awaited here
 
 
 async def test_restarted_brokers_lose_nothing_and_stop_no_client(cluster3: Cluster, tmp_path: Path) -> None:
     functions = [summing(Summed, "cluster-sum"), summing(SummedOnce, "cluster-sum-once", delivery="exactly-once")]
     faults: list[tuple[Callable[[Path, int], object], int]]
     faults = [(brokers.kill_local, 1), (brokers.start_local, 3), (brokers.stop_local, 2), (brokers.start_local, 3)]
-    async with buses.open_bus(buses.Place(f"kafka://{cluster3.bootstrap}", tmp_path)) as bus:
+    async with buses.open_bus(buses.BusLocation(f"kafka://{cluster3.bootstrap}", tmp_path)) as bus:
         for event in EVENTS:
-            await make(bus, event.__event__.topic, PARTITIONS)
-        volume, load = InsideVolume(bus, tmp_path), Load(bus)
+            await create_topic(bus, event.__event__.topic, PARTITIONS)
+        volume, load = InProcessVolume(bus, tmp_path), Load(bus)
 
         def all_handled() -> bool:
-            return all(set(load.numbers) <= {each.number for each in found} for found in load.outputs.values())
+            return all(set(load.numbers) <= {output.number for output in outputs} for outputs in load.outputs.values())
 
         try:
             await volume.start("a1", "a2", "b1", "b2", "c1", "c2")
@@ -259,13 +263,13 @@ async def test_restarted_brokers_lose_nothing_and_stop_no_client(cluster3: Clust
                 working(bus, tmp_path, *functions, events=EVENTS),
                 asyncio.TaskGroup() as tasks,
             ):
-                await writer.established()
+                await writer.wait_until_ready()
                 readers = [tasks.create_task(load.read(topic)) for topic in load.outputs]
-                writers = [tasks.create_task(each) for each in (load.publish(), load.append(writer))]
-                await load.grown()
+                writers = [tasks.create_task(coroutine) for coroutine in (load.publish(), load.append(writer))]
+                await load.wait_for_progress()
                 for fault, argument in faults:
-                    await asyncio.to_thread(fault, cluster3.folder, argument)
-                    await load.grown()
+                    await asyncio.to_thread(fault, cluster3.directory, argument)
+                    await load.wait_for_progress()
                 load.ending.set()
                 await asyncio.wait(writers)
                 await waiting.eventually(all_handled, "every acknowledged event is handled", MOVED_S)
@@ -276,8 +280,8 @@ async def test_restarted_brokers_lose_nothing_and_stop_no_client(cluster3: Clust
         finally:
             await volume.close()
     once = load.outputs[SummedOnce.__event__.topic]
-    assert sorted(each.number for each in once) == sorted(load.numbers)
+    assert sorted(output.number for output in once) == sorted(load.numbers)
     for name in ("n0", "n1", "n2", "n3"):
-        times = [each.times for each in once if each.name == name]
+        times = [output.times for output in once if output.name == name]
         assert times == list(range(1, len(times) + 1)), "a table that lost or repeated an update"
     assert read.payloads[: len(load.appended)] == load.appended

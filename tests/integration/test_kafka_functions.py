@@ -17,7 +17,7 @@ from structlog.testing import capture_logs
 from tests.integration.conftest import working
 from tests.runtime.cli.commands import Sixfold
 from tests.support import brokers, buses, lambda_handlers, naming
-from tests.support.told import FILE, told
+from tests.support.handler_messages import FILE, read_messages
 from tests.support.waiting import CLOCK, eventually
 
 from sixfold import Context, Event, Publisher, function
@@ -26,7 +26,7 @@ from sixfold.bus import LATEST, Bus, NewRecord, TopicPartition, TopicSpec
 from sixfold.errors import UsageError
 from sixfold.function import AnyFunction, Delivery
 from sixfold.process import Process
-from sixfold.publisher import record_of
+from sixfold.publisher import create_record
 from sixfold.testing import Harness
 from sixfold.worker import runner
 from sixfold_events.type_registry import TypeRegistry
@@ -64,7 +64,7 @@ async def topics(kafka: Bus) -> AsyncIterator[None]:
 async def running(bus: Bus, tmp_path: Path, *functions: AnyFunction) -> AsyncIterator[Sequence[runner.FunctionRunner]]:
     process = Process(name="test", data_dir=tmp_path, registry=TypeRegistry([Order, Bill]), bus=bus)
     await runner.create_topics(bus, functions)
-    runs = [runner.FunctionRunner(each, process) for each in functions]
+    runs = [runner.FunctionRunner(declared, process) for declared in functions]
     tasks = [asyncio.create_task(run.run(process.stopping)) for run in runs]
     try:
         yield runs
@@ -73,7 +73,7 @@ async def running(bus: Bus, tmp_path: Path, *functions: AnyFunction) -> AsyncIte
         await asyncio.gather(*tasks)
 
 
-def taking(name: str, handled: list[int], **options: Any) -> AnyFunction:
+def recording_function(name: str, handled: list[int], **options: Any) -> AnyFunction:
     """A function that notes the orders that it gets."""
 
     @function(on=Order, name=f"lag-{RUN}.{name}", **options)
@@ -84,11 +84,11 @@ def taking(name: str, handled: list[int], **options: Any) -> AnyFunction:
 
 
 def order(number: int, *, partition: int) -> NewRecord:
-    return record_of(Order(number=number), source="/test", clock=CLOCK, partition=partition)
+    return create_record(Order(number=number), source="/test", clock=CLOCK, partition=partition)
 
 
-async def nothing_left(bus: Bus, of: AnyFunction) -> bool:
-    return not any((await bus.lag(of.name, of.topics)).values())
+async def has_no_lag(bus: Bus, declared: AnyFunction) -> bool:
+    return not any((await bus.lag(declared.name, declared.topics)).values())
 
 
 async def _publish(bus: Bus, numbers: Sequence[int], *, partitions: int) -> None:
@@ -96,7 +96,7 @@ async def _publish(bus: Bus, numbers: Sequence[int], *, partitions: int) -> None
 
 
 @contextlib.asynccontextmanager
-async def transaction(place: buses.Place) -> AsyncIterator[AIOKafkaProducer]:
+async def transaction(place: buses.BusLocation) -> AsyncIterator[AIOKafkaProducer]:
     bootstrap = place.url.removeprefix("kafka://")
     async with AIOKafkaProducer(bootstrap_servers=bootstrap, transactional_id=f"lag-{uuid.uuid4().hex}") as producer:
         await producer.begin_transaction()
@@ -104,7 +104,7 @@ async def transaction(place: buses.Place) -> AsyncIterator[AIOKafkaProducer]:
 
 
 @pytest.mark.slow
-async def test_transaction_markers_are_no_lag(kafka: Bus, cluster: buses.Place, tmp_path: Path) -> None:
+async def test_transaction_markers_are_no_lag(kafka: Bus, cluster: buses.BusLocation, tmp_path: Path) -> None:
     handled: list[int] = []
 
     @function(on=Order, emits=[Bill], name=f"lag-{RUN}.bill", delivery="exactly-once")
@@ -112,29 +112,29 @@ async def test_transaction_markers_are_no_lag(kafka: Bus, cluster: buses.Place, 
         ctx.emit(Bill(number=order.number, customer=order.customer))
 
     @function(on=Bill, name=f"lag-{RUN}.post")
-    async def post(each: Bill, ctx: Context) -> None:
-        handled.append(each.number)
+    async def post(posted_bill: Bill, ctx: Context) -> None:
+        handled.append(posted_bill.number)
 
     async with running(kafka, tmp_path, bill, post) as (_, posting):
         await Publisher(kafka, source="/test").publish(*(Order(number=n, customer=f"c{n}") for n in range(8)))
         await eventually(lambda: sorted(handled) == list(range(8)), "all are handled", 60)
-        await eventually(lambda: nothing_left(kafka, post), "nothing is left behind the exactly-once function", SOON_S)
+        await eventually(lambda: has_no_lag(kafka, post), "nothing is left behind the exactly-once function", SOON_S)
         async with transaction(cluster) as producer:
             await producer.send_and_wait(Bill.__event__.topic, b"never committed", partition=0)
             await producer.abort_transaction()
-        await eventually(lambda: nothing_left(kafka, post), "nothing is left behind an aborted transaction", SOON_S)
+        await eventually(lambda: has_no_lag(kafka, post), "nothing is left behind an aborted transaction", SOON_S)
         worker = posting.worker
         assert worker is not None
-        before = worker.sight()
-        await eventually(lambda: worker.sight().fetches >= before.fetches + 5, "it looked for more")
-        assert worker.sight().moved == before.moved, "an idle function commits"
+        before = worker.snapshot()
+        await eventually(lambda: worker.snapshot().fetches >= before.fetches + 5, "it looked for more")
+        assert worker.snapshot().progress_counters == before.progress_counters, "an idle function commits"
     assert sorted(handled) == list(range(8))
 
 
 @pytest.mark.slow
-async def test_records_in_an_open_transaction_are_lag(kafka: Bus, cluster: buses.Place, tmp_path: Path) -> None:
+async def test_records_in_an_open_transaction_are_lag(kafka: Bus, cluster: buses.BusLocation, tmp_path: Path) -> None:
     handled: list[int] = []
-    take = taking("take", handled)
+    take = recording_function("take", handled)
     with capture_logs() as logs:
         async with running(kafka, tmp_path, take), transaction(cluster) as producer:
             for number in range(3):
@@ -142,22 +142,22 @@ async def test_records_in_an_open_transaction_are_lag(kafka: Bus, cluster: buses
                 await producer.send_and_wait(ORDERS, record.value, partition=1, headers=list(record.headers))
             assert await kafka.lag(take.name, [ORDERS]) == {TopicPartition(ORDERS, 0): 0, TopicPartition(ORDERS, 1): 3}
             assert await kafka.in_transaction([ORDERS]) == {TopicPartition(ORDERS, 1): 3}
-            shown = await asyncio.to_thread(Sixfold(tmp_path / "data").good, "--bus", cluster.url, "topics")
-            said = "3 records wait for an open transaction"
-            assert said in " ".join(shown.split())
-            await eventually(lambda: [each for each in logs if each["event"] == said], "the log says so", SOON_S)
+            output = await asyncio.to_thread(Sixfold(tmp_path / "data").run_ok, "--bus", cluster.url, "topics")
+            message = "3 records wait for an open transaction"
+            assert message in " ".join(output.split())
+            await eventually(lambda: [log for log in logs if log["event"] == message], "the log says so", SOON_S)
             assert handled == []
             await producer.commit_transaction()
             await eventually(lambda: handled == [0, 1, 2], "they are handled", SOON_S)
-            await eventually(lambda: nothing_left(kafka, take), "nothing is left", SOON_S)
+            await eventually(lambda: has_no_lag(kafka, take), "nothing is left", SOON_S)
 
 
 async def test_a_function_with_standby_gets_standby_copies(kafka: Bus, tmp_path: Path) -> None:
-    async with running(kafka, tmp_path, taking("warm", [], tables=["sums"], standby=True)) as (run,):
+    async with running(kafka, tmp_path, recording_function("warm", [], tables=["sums"], standby=True)) as (run,):
 
         def lag() -> int | None:
             if run.worker is not None:
-                run.worker.count()
+                run.worker.update_gauges()
             return run.counters.standby_lag
 
         await eventually(lambda: lag() == 0, "it counts what its copies lack", 60)
@@ -166,13 +166,13 @@ async def test_a_function_with_standby_gets_standby_copies(kafka: Bus, tmp_path:
 @pytest.mark.slow
 async def test_new_partitions_are_read_soon_and_from_their_beginning(kafka: Bus, tmp_path: Path) -> None:
     handled: list[int] = []
-    take = taking("grow", handled, start=LATEST)
+    take = recording_function("grow", handled, start=LATEST)
     async with running(kafka, tmp_path, take) as (run,):
         await eventually(lambda: run.worker is not None and len(run.worker.backlog()) == 2, "it reads both", 60)
         await kafka.alter_topic(TopicSpec(name=ORDERS, partitions=5))
         await _publish(kafka, range(5), partitions=5)
         await eventually(lambda: sorted(handled) == list(range(5)), "all partitions are read", SOON_S)
-        await eventually(lambda: nothing_left(kafka, take), "nothing is left", SOON_S)
+        await eventually(lambda: has_no_lag(kafka, take), "nothing is left", SOON_S)
 
 
 @pytest.mark.parametrize("is_running", [True, False], ids=["while the function runs", "while it is stopped"])
@@ -192,7 +192,7 @@ async def test_a_recreated_topic_is_read_from_its_beginning(kafka: Bus, tmp_path
 
     async with running(kafka, tmp_path, take):
         await Publisher(kafka, source="/test").publish(*(Order(number=number) for number in range(6)))
-        await eventually(lambda: nothing_left(kafka, take), "the old ones are committed", 60)
+        await eventually(lambda: has_no_lag(kafka, take), "the old ones are committed", 60)
         if is_running:
             await recreate()
             await eventually(lambda: len(handled) >= 20, "the new ones are handled", SOON_S)
@@ -208,18 +208,18 @@ async def test_a_recreated_topic_is_read_from_its_beginning(kafka: Bus, tmp_path
 @pytest.mark.parametrize("delivery", ["at-least-once", "exactly-once"])
 async def test_a_busy_function_reads_a_recreated_topic(kafka: Bus, tmp_path: Path, delivery: Delivery) -> None:
     handled: list[int] = []
-    gone = asyncio.Event()
+    deleted = asyncio.Event()
 
     @function(on=Order, name=f"lag-{RUN}.busy.{delivery}", delivery=delivery)
     async def take(order: Order, ctx: Context) -> None:
         handled.append(order.number)
-        await gone.wait()
+        await deleted.wait()
 
     async with running(kafka, tmp_path, take) as (run,):
         await _publish(kafka, range(4), partitions=2)
         await eventually(lambda: handled, "it is at work", 60)
         await kafka.delete_topic(ORDERS)
-        gone.set()
+        deleted.set()
         await eventually(lambda: run.worker is None or not run.worker.backlog(), "its partitions are gone", SOON_S)
         await kafka.create_topics([TopicSpec(name=ORDERS, partitions=2)])
         await _publish(kafka, range(100, 120), partitions=2)
@@ -237,7 +237,7 @@ async def test_a_handler_that_blocks_longer_than_the_session_keeps_its_partition
 
     async with running(kafka, tmp_path, blocks):
         await _publish(kafka, range(3), partitions=1)
-        await eventually(lambda: nothing_left(kafka, blocks), "all are committed", 60)
+        await eventually(lambda: has_no_lag(kafka, blocks), "all are committed", 60)
     assert calls == [(0, 0), (1, 1), (2, 2)]
 
 
@@ -250,11 +250,11 @@ async def test_a_lambda_handler_learns_the_brokers_and_that_they_stamp_a_topic(
         config = {"message.timestamp.type": "LogAppendTime"}
         await admin.create_topics([NewTopic(topic, 1, 1, topic_configs=config)])
     await kafka.publish([NewRecord(topic=topic, value=b"", timestamp_ms=7)])
-    made = lambda_function(lambda_handlers.given, topics=[topic], name=names("group"))
-    async with working(kafka, tmp_path, made, events=[]):
-        [found] = await eventually(told, "the handler is called", 60)
-    assert found["event"]["bootstrapServers"] == kafka.url.removeprefix("kafka://")
-    [record] = found["event"]["records"][f"{topic}-0"]
+    handler = lambda_function(lambda_handlers.report_arguments, topics=[topic], name=names("group"))
+    async with working(kafka, tmp_path, handler, events=[]):
+        [invocation] = await eventually(read_messages, "the handler is called", 60)
+    assert invocation["event"]["bootstrapServers"] == kafka.url.removeprefix("kafka://")
+    [record] = invocation["event"]["records"][f"{topic}-0"]
     assert record["timestampType"] == "LOG_APPEND_TIME"
     assert record["timestamp"] > 7
 
@@ -268,11 +268,11 @@ async def test_a_codec_that_is_missing_is_named_and_not_taken_for_the_network(
         await producer.send_and_wait(ORDERS, record.value, headers=list(record.headers))
 
     def reasons() -> list[str]:
-        return [log["why"] for log in logs if log.get("action") in ("restart", "fetch.waiting")]
+        return [log["reason"] for log in logs if log.get("action") in ("restart", "fetch.waiting")]
 
     with capture_logs() as logs, monkeypatch.context() as changed:
         changed.setattr(codec, "has_snappy", lambda: False)
-        async with running(kafka, tmp_path, taking("unpack", handled)):
+        async with running(kafka, tmp_path, recording_function("unpack", handled)):
             await eventually(reasons, "the log says why nothing is handled")
             assert "snappy" in reasons()[0]
             assert "pip install cramjam" in reasons()[0]
@@ -292,9 +292,9 @@ class FlightFull(Event, key="flight"):
 @function(on=SeatBooked, emits=FlightFull, tables="seats")
 async def count_seats(event: SeatBooked, ctx: Context) -> None:
     seats = ctx.table("seats")
-    taken = await seats.get(event.flight, 0) + 1
-    seats.put(event.flight, taken)
-    if taken == 2:
+    booked = await seats.get(event.flight, 0) + 1
+    seats.put(event.flight, booked)
+    if booked == 2:
         ctx.emit(FlightFull(flight=event.flight))
 
 
@@ -311,8 +311,8 @@ async def test_a_harness_on_kafka_sees_only_what_its_own_test_did(kafka: Bus) ->
 
 
 async def test_a_harness_neither_uses_nor_deletes_a_topic_with_records(kafka: Bus) -> None:
-    """It may belong to somebody."""
+    """It may belong to another application."""
     await _publish(kafka, [1], partitions=1)
     with pytest.raises(UsageError, match=f"have records: {ORDERS}"):
-        await Harness(taking("theirs", []), bus=kafka.url).__aenter__()
+        await Harness(recording_function("theirs", []), bus=kafka.url).__aenter__()
     assert await kafka.offsets(TopicPartition(ORDERS, 0)) == (0, 1)

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 from tests.support import brokers, buses, disks, members, naming, waiting
-from tests.support.records import make, numbered, of_changelogs, values
+from tests.support.records import build_changelog_records, create_topic, publish_numbers, values
 
 import sixfold.bus
 from sixfold.bus.base import Bus, BusUnavailableError, Consumer, FencedError, Offsets, TopicPartition
@@ -27,38 +27,40 @@ FORTY: dict[bytes, bytes | None] = {b"%02d" % number: b"old" for number in range
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", [True, False])
-async def test_a_late_row_is_not_used(cluster: buses.Place, kafka: Bus, names: naming.Names, *, first: bool) -> None:
+async def test_a_late_row_is_not_used(
+    cluster: buses.BusLocation, kafka: Bus, names: naming.Names, *, first: bool
+) -> None:
     """The member sleeps between its last check and the broker."""
-    topic, group = await make(kafka, names("t")), names("g")
+    topic, group = await create_topic(kafka, names("t")), names("g")
     partition = TopicPartition(topic, 0)
-    await numbered(kafka, topic, 0, 10)
-    async with members.joined(cluster, group, [topic]) as sleeper:
+    await publish_numbers(kafka, topic, 0, 10)
+    async with members.join_group(cluster, group, [topic]) as sleeper:
         await sleeper.fetch(10)
         if not first:
             await sleeper.commit({partition: 2}, state=[("table", 0, "k", "early")])
         await sleeper.call("stop_at_next_row")
-        settling = asyncio.create_task(sleeper.commit({partition: 4}, state=[("table", 0, "k", "late")]))
-        await sleeper.stopped()
-        async with kafka.subscribe(group, [topic]) as heir:
+        commit_task = asyncio.create_task(sleeper.commit({partition: 4}, state=[("table", 0, "k", "late")]))
+        await sleeper.wait_until_stopped()
+        async with kafka.subscribe(group, [topic]) as successor:
             start = 0 if first else 2
-            assert values(await waiting.collect(heir, 10 - start)) == list(range(start, 10))
-            await heir.commit(state={("table", 0): {b"k": b"new"}}, offsets={partition: 8})
+            assert values(await waiting.collect(successor, 10 - start)) == list(range(start, 10))
+            await successor.commit(state={("table", 0): {b"k": b"new"}}, offsets={partition: 8})
             os.kill(sleeper.pid, signal.SIGCONT)
             with pytest.raises(AssertionError, match="FencedError"):
-                await settling
+                await commit_task
             await sleeper.kill()
-            await heir.commit(state={("table", 0): {b"other": b"x"}}, offsets={partition: 9})
+            await successor.commit(state={("table", 0): {b"other": b"x"}}, offsets={partition: 9})
     async with kafka.subscribe(group, [topic]) as third:
-        await waiting.assigned(third, 1)
+        await waiting.wait_for_assignment(third, 1)
         assert await third.scan_rows("table", 0) == [(b"k", b"new"), (b"other", b"x")]
         assert values(await waiting.collect(third, 1)) == [9]
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-async def test_a_table_can_be_larger_than_memory(cluster: buses.Place, kafka: Bus, names: naming.Names) -> None:
-    topic, other, group = await make(kafka, names("t")), await make(kafka, names("u")), names("g")
-    await numbered(kafka, topic, 0, 2)
+async def test_a_table_can_be_larger_than_memory(cluster: buses.BusLocation, kafka: Bus, names: naming.Names) -> None:
+    topic, other, group = await create_topic(kafka, names("t")), await create_topic(kafka, names("u")), names("g")
+    await publish_numbers(kafka, topic, 0, 2)
     async with kafka.subscribe(group, [topic]) as consumer:
         await waiting.collect(consumer, 2)
         row = {("table", 0): {b"000000": b"first"}}
@@ -66,62 +68,68 @@ async def test_a_table_can_be_larger_than_memory(cluster: buses.Place, kafka: Bu
     for first in range(0, ROWS, 10_000):
         numbers = range(first, first + 10_000)
         rows = {b"%06d" % (number * 7919 % ROWS): b"%06d" % number + b"." * 594 for number in numbers}
-        await kafka.publish(await of_changelogs(kafka, group, {("table", 0): rows}, {TopicPartition(topic, 0): 1}))
-    async with members.joined(cluster, names("h"), [other]) as idle:
+        await kafka.publish(
+            await build_changelog_records(kafka, group, {("table", 0): rows}, {TopicPartition(topic, 0): 1})
+        )
+    async with members.join_group(cluster, names("h"), [other]) as idle:
         plain_bytes = await idle.call("own_bytes")
     limit = plain_bytes + ROWS * 600 // 2
-    async with members.joined(cluster, group, [topic], own_bytes_max=limit) as member:
+    async with members.join_group(cluster, group, [topic], own_bytes_max=limit) as member:
         keys = [*range(0, ROWS, 997), ROWS - 1]
-        found = await member.call("get", table="table", partition=0, keys=[f"{key * 7919 % ROWS:06}" for key in keys])
-        assert [int(value[:6]) for value in found] == keys
+        row_values = await member.call(
+            "get", table="table", partition=0, keys=[f"{key * 7919 % ROWS:06}" for key in keys]
+        )
+        assert [int(value[:6]) for value in row_values] == keys
 
 
 async def test_a_new_partition_is_independent(kafka: Bus, names: naming.Names, monkeypatch: pytest.MonkeyPatch) -> None:
     """A busy broker may not show the end of the others' changelog yet."""
-    topic, group = await make(kafka, names("t"), 2), names("g")
+    topic, group = await create_topic(kafka, names("t"), 2), names("g")
     zero, one = (TopicPartition(topic, number) for number in range(2))
     async with kafka.subscribe(group, [topic]) as consumer:
-        await waiting.assigned(consumer, 2)
+        await waiting.wait_for_assignment(consumer, 2)
         for offset in (1, 2):
             row = {("table", 0): {b"k": b"%d" % offset}}
             await consumer.commit(state=row, offsets={zero: offset})
-        ranges = offsets.OffsetReader.ranges
+        ranges = offsets.OffsetReader.fetch_ranges
 
         async def late(
             self: offsets.OffsetReader, partitions: Collection[TopicPartition]
         ) -> dict[TopicPartition, Offsets]:
-            found = await ranges(self, partitions)
-            return {each: offsets._replace(end=max(0, offsets.end - 2)) for each, offsets in found.items()}
+            real_ranges = await ranges(self, partitions)
+            return {
+                partition: offsets._replace(end=max(0, offsets.end - 2)) for partition, offsets in real_ranges.items()
+            }
 
-        monkeypatch.setattr(offsets.OffsetReader, "ranges", late)
+        monkeypatch.setattr(offsets.OffsetReader, "fetch_ranges", late)
         rows = {("table", number): {b"k": b"3"} for number in range(2)}
         await consumer.commit(state=rows, offsets={zero: 3, one: 1})
         assert [await consumer.get_row("table", number, b"k") for number in range(2)] == [b"3", b"3"]
 
 
 class Counting:
-    """Members of one group on several machines, each with the data folder of its own, and a table that they fill."""
+    """Members of one group on several machines, each with the data directory of its own, and a table that they fill."""
 
-    def __init__(self, cluster: buses.Place, group: str, topic: str) -> None:
+    def __init__(self, cluster: buses.BusLocation, group: str, topic: str) -> None:
         self._cluster = cluster
         self.group = group
         self._topic = topic
-        self.changelog = TopicPartition(changelog.topic_of(group, "table"), 0)
+        self.changelog = TopicPartition(changelog.topic_name(group, "table"), 0)
 
-    def folder(self, machine: str) -> Path:
+    def directory(self, machine: str) -> Path:
         return self._cluster.data_dir / machine
 
     @contextlib.asynccontextmanager
     async def member(self, machine: str, *, short: bool = False) -> AsyncIterator[Consumer]:
         """The group's member, as in production, or with `short` with the tests' short intervals."""
-        folder = self.folder(machine)
+        directory = self.directory(machine)
         opening = (
-            buses.open_bus(buses.Place(self._cluster.url, folder))
+            buses.open_bus(buses.BusLocation(self._cluster.url, directory))
             if short
-            else sixfold.bus.open_bus(self._cluster.url, data_dir=folder)
+            else sixfold.bus.open_bus(self._cluster.url, data_dir=directory)
         )
         async with opening as bus, bus.subscribe(self.group, [self._topic]) as consumer:
-            await waiting.assigned(consumer, 1)
+            await waiting.wait_for_assignment(consumer, 1)
             yield consumer
 
     async def put(self, consumer: Consumer, rows: Mapping[bytes, bytes | None], offset: int) -> None:
@@ -136,12 +144,12 @@ class Counting:
 
 
 @pytest.fixture
-async def counting(cluster: buses.Place, kafka: Bus, names: naming.Names) -> Counting:
+async def counting(cluster: buses.BusLocation, kafka: Bus, names: naming.Names) -> Counting:
     """A group with forty rows, of which machine `one` has a copy."""
-    found = Counting(cluster, names("g"), await make(kafka, names("t")))
-    async with found.member("one") as consumer:
-        await found.put(consumer, FORTY, 1)
-    return found
+    group = Counting(cluster, names("g"), await create_topic(kafka, names("t")))
+    async with group.member("one") as consumer:
+        await group.put(consumer, FORTY, 1)
+    return group
 
 
 async def test_a_restart_reads_only_what_was_added_since(counting: Counting) -> None:
@@ -160,7 +168,7 @@ async def test_a_copy_that_missed_tombstones_is_not_used(counting: Counting, kaf
     async with counting.member("two", short=True) as consumer:
         await counting.put(consumer, {b"00": None}, 2)
 
-        async def gone() -> bool:
+        async def is_tombstone_deleted() -> bool:
             await counting.put(consumer, {b"tick": b"x"}, 2)
             async with kafka.assign([counting.changelog]) as reader:
                 batches = read_to_end(reader, await end_offsets(kafka, [counting.changelog]))
@@ -169,17 +177,17 @@ async def test_a_copy_that_missed_tombstones_is_not_used(counting: Counting, kaf
         # Made with a production's intervals, so compaction is told to hurry.
         hurried = {"segment.ms": "1000", "min.cleanable.dirty.ratio": "0.01", "delete.retention.ms": "500"}
         await brokers.configure(kafka.url, counting.changelog.topic, {"cleanup.policy": "compact", **hurried})
-        await waiting.eventually(gone, "the tombstone is gone", 60)
+        await waiting.eventually(is_tombstone_deleted, "the tombstone is gone", 60)
     async with counting.member("one", short=True) as consumer:
         assert await consumer.get_row("table", 0, b"00") is None
         assert await consumer.get_row("table", 0, b"39") == b"old"
 
 
-async def test_a_full_disk_under_the_copies_is_said_and_nothing_is_lost(counting: Counting, kafka: Bus) -> None:
-    with disks.small(counting.folder("small"), size="1m") as folder:
+async def test_a_full_disk_under_the_copies_is_reported_and_nothing_is_lost(counting: Counting, kafka: Bus) -> None:
+    with disks.small(counting.directory("small"), size="1m") as directory:
         async with counting.member("small") as consumer:
             await counting.put(consumer, {b"00": b"1"}, 2)
-            disks.fill(folder / "ballast")
+            disks.fill(directory / "ballast")
             last = 0
 
             async def until_full() -> None:
@@ -187,19 +195,19 @@ async def test_a_full_disk_under_the_copies_is_said_and_nothing_is_lost(counting
                 for last in range(1, 1_000):  # what the disk did not take shows at the next commit
                     await counting.put(consumer, {b"00": b"%d" % last + bytes(10_000)}, 2 + last)
 
-            with pytest.raises(BusUnavailableError, match=str(folder)):
+            with pytest.raises(BusUnavailableError, match=str(directory)):
                 await until_full()
             with pytest.raises((BusUnavailableError, FencedError)):
                 await consumer.get_row("table", 0, b"00")
-            (folder / "ballast").unlink()
+            (directory / "ballast").unlink()
 
-            async def healed() -> bool:
+            async def is_restored() -> bool:
                 await consumer.fetch(wait_s=0.1)
                 with contextlib.suppress(BusUnavailableError, FencedError):
                     return await consumer.get_row("table", 0, b"00") is not None
                 return False
 
-            await waiting.eventually(healed, "the tables are restored")
-            found = await consumer.get_row("table", 0, b"00")
-            assert found is not None
-            assert int(found.rstrip(b"\0")) == last
+            await waiting.eventually(is_restored, "the tables are restored")
+            row = await consumer.get_row("table", 0, b"00")
+            assert row is not None
+            assert int(row.rstrip(b"\0")) == last

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 from tests.conftest import missing
-from tests.runtime.cli.commands import until
+from tests.runtime.cli.commands import read_until
 from tests.support.pages import ROOT, Page
 
 PAGES = [
@@ -37,7 +37,7 @@ PAGES = [
 RUNNING = {"sixfold run app.py": "ready", "sixfold up": "Next"}
 """Commands that run until they are stopped, and what they print when the reader goes on in another terminal."""
 GATEWAY = "http://127.0.0.1:6480"
-SEEN = (
+EXPECTED_OUTPUT = (
     '{"customer":"ada"}',
     '"bus":"up"',
     "1000 records durable",
@@ -58,14 +58,14 @@ SEEN = (
 class Reader:
     """Somebody with a clone, and with `sixfold` on the path."""
 
-    def __init__(self, folder: Path) -> None:
-        self.clone = folder / "clone"
-        home = folder / "home"
+    def __init__(self, directory: Path) -> None:
+        self.clone = directory / "clone"
+        home = directory / "home"
         home.mkdir()
-        kept = {name: value for name, value in os.environ.items() if not name.startswith(("SIXFOLD_", "GIT_"))}
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith(("SIXFOLD_", "GIT_"))}
         self.environment = {
-            **kept,
-            "PATH": f"{Path(sys.executable).parent}:{kept['PATH']}",
+            **inherited,
+            "PATH": f"{Path(sys.executable).parent}:{inherited['PATH']}",
             "HOME": str(home),
             "GIT_TERMINAL_PROMPT": "0",
         }
@@ -82,32 +82,32 @@ class Reader:
             text=True,
         )
         self.started.append(process)
-        until(process, RUNNING[line])
+        read_until(process, RUNNING[line])
 
     def run(self, block: str) -> str:
         system = self.clone / ".sixfold" / "system.json"
         if GATEWAY in block:  # the tests' gateway has another port
             block = block.replace(GATEWAY, json.loads(system.read_bytes())["gateway_url"])
         command = ["bash", "-euo", "pipefail", "-c", block]
-        done = subprocess.run(
+        result = subprocess.run(
             command, cwd=self.clone, env=self.environment, capture_output=True, text=True, check=False
         )
-        assert done.returncode == 0, f"{block}\n{done.stdout}\n{done.stderr}"
-        return done.stdout
+        assert result.returncode == 0, f"{block}\n{result.stdout}\n{result.stderr}"
+        return result.stdout
 
 
 @pytest.fixture
 def reader(tmp_path: Path) -> Iterator[Reader]:
     if shutil.which("git") is None or not (ROOT / ".git").exists():
         missing("the documentation is followed in a clone, and this is no working copy of git")
-    made = Reader(tmp_path)
-    subprocess.run(["git", "clone", "--quiet", "--no-hardlinks", str(ROOT), str(made.clone)], check=True)
-    yield made
-    for process in reversed(made.started):
+    reader = Reader(tmp_path)
+    subprocess.run(["git", "clone", "--quiet", "--no-hardlinks", str(ROOT), str(reader.clone)], check=True)
+    yield reader
+    for process in reversed(reader.started):
         process.send_signal(signal.SIGINT)
         process.communicate(timeout=60)
     # What was deployed belongs to the instances, which outlive the system as machines do.
-    for state in made.clone.glob(".sixfold/deploy/instances/*/root/run/web.json"):
+    for state in reader.clone.glob(".sixfold/deploy/instances/*/root/run/web.json"):
         with contextlib.suppress(ProcessLookupError):
             os.kill(json.loads(state.read_bytes())["pid"], signal.SIGKILL)
 
@@ -116,17 +116,17 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
 @pytest.mark.timeout(900)
 def test_a_reader_who_types_what_the_documentation_shows_sees_it_work(reader: Reader) -> None:
     """No command fails, nothing is missing between two of them, and each prints what the text says."""
-    seen = ""
+    output = ""
     for block in (block for page in PAGES for block in page.blocks):
         if block.file:
             (reader.clone / block.file).write_text(block.text)
         elif block.text.strip() in RUNNING:
             reader.start(block.text.strip())
         elif block.kind == "bash" and not block.text.startswith("make "):
-            seen += reader.run(block.text)
+            output += reader.run(block.text)
     assert len(reader.started) == len(RUNNING)
     at = 0
-    for words in SEEN:
-        at = seen.find(words, at)
-        assert at >= 0, f"nothing says {words!r} where it should:\n{seen}"
+    for fragment in EXPECTED_OUTPUT:
+        at = output.find(fragment, at)
+        assert at >= 0, f"nothing says {fragment!r} where it should:\n{output}"
     assert reader.run("sixfold down").strip() == "the system is stopped"

@@ -1,4 +1,4 @@
-"""The tutorial as a newcomer follows it: with the installed wheel, in an empty folder, in one shell."""
+"""The tutorial as a newcomer follows it: with the installed wheel, in an empty directory, in one shell."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ import pytest
 from tests.support import releases
 from tests.support.pages import ROOT, Page
 
-SEEN = (
+EXPECTED_OUTPUT = (
     "faults: 0",
     "the test passed",
     "Sixfold is up",
     "8 seats are held for ada",
-    "refused; 2 seats are free",
+    "rejected; 2 seats are free",
     '{"concert":"jazz","order":"ada","seats":8}',
     "FileNotFoundError",
     "Ticket: 8 seats for jazz",
     "Sixfold is up",
-    "refused; 2 seats are free",
+    "rejected; 2 seats are free",
     "2 seats are held for carol",
     "office",
     "the system is stopped",
@@ -35,9 +35,11 @@ GATEWAY = """"$(python -c "import json; print(json.load(open('.sixfold/gateway.j
 @pytest.mark.timeout(600)
 def test_a_reader_with_the_wheel_ends_the_tutorial_with_a_working_application(tmp_path: Path) -> None:
     """Only the port differs from the page, and the environment has only what the extra `gateway` installs."""
-    folder = tmp_path / "box-office"
-    folder.mkdir()
-    releases.install_with(releases.wheel(ROOT, tmp_path / "dist"), folder / ".venv", releases.requirements("gateway"))
+    directory = tmp_path / "box-office"
+    directory.mkdir()
+    releases.install_with(
+        releases.build_wheel(ROOT, tmp_path / "dist"), directory / ".venv", releases.requirements("gateway")
+    )
     script = ["source .venv/bin/activate"]
     for block in Page(ROOT / "docs" / "tutorial.md").blocks:
         if block.file:
@@ -46,11 +48,11 @@ def test_a_reader_with_the_wheel_ends_the_tutorial_with_a_working_application(tm
             text = re.sub(r"^sixfold (up|doctor)", r"\g<0> --port 0", block.text, flags=re.MULTILINE)
             script.append(text.replace("http://127.0.0.1:6480", GATEWAY))
     try:
-        seen = releases.run("bash", "-euo", "pipefail", "-c", "\n".join(script), cwd=folder)
+        output = releases.run("bash", "-euo", "pipefail", "-c", "\n".join(script), cwd=directory)
     finally:
-        subprocess.run([sys.executable, "-m", "sixfold", "down"], cwd=folder, capture_output=True, check=False)
+        subprocess.run([sys.executable, "-m", "sixfold", "down"], cwd=directory, capture_output=True, check=False)
     at = 0
-    for words in SEEN:
-        at = seen.find(words, at)
-        assert at >= 0, f"nothing says {words!r} where it should:\n{seen}"
-        at += len(words)
+    for fragment in EXPECTED_OUTPUT:
+        at = output.find(fragment, at)
+        assert at >= 0, f"nothing says {fragment!r} where it should:\n{output}"
+        at += len(fragment)

@@ -26,16 +26,16 @@ esac
 """
 
 
-def ci(folder: Path, **variables: str) -> tuple[int, list[str]]:
+def run_ci(directory: Path, **variables: str) -> tuple[int, list[str]]:
     """The exit code of `.ci/run` with every tool of it replaced, and the calls that it made.
 
     The tool whose call begins with `FAILS` prints `SAYS` and fails.
     """
-    tools, clone = folder / "bin", folder / "clone"
-    ours = ("tests/kafka/containers", "tests/kafka/local", ".venv/bin/python", ".venv/bin/uv")
+    tools, clone = directory / "bin", directory / "clone"
+    project_tools = ("tests/kafka/containers", "tests/kafka/local", ".venv/bin/python", ".venv/bin/uv")
     for path in (
         *(tools / name for name in ("make", "apt-get", "git", "micromamba", "setpriv")),
-        *(clone / name for name in ours),
+        *(clone / name for name in project_tools),
     ):
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(TOOL)
@@ -43,15 +43,15 @@ def ci(folder: Path, **variables: str) -> tuple[int, list[str]]:
     (clone / ".ci").mkdir()
     shutil.copy(ROOT / ".ci" / "run", clone / ".ci" / "run")
     shutil.copy(ROOT / "requirements-dev.lock", clone)
-    calls = folder / "calls"
+    calls = directory / "calls"
     environment = {"PATH": f"{tools}:{os.environ['PATH']}", "CALLS": str(calls), **variables}
-    done = subprocess.run([clone / ".ci" / "run"], env=environment, capture_output=True, check=False)
-    return done.returncode, calls.read_text().splitlines()
+    result = subprocess.run([clone / ".ci" / "run"], env=environment, capture_output=True, check=False)
+    return result.returncode, calls.read_text().splitlines()
 
 
-def test_a_known_flaw_of_a_locked_package_fails_the_checks(tmp_path: Path) -> None:
+def test_a_known_vulnerability_of_a_locked_package_fails_the_checks(tmp_path: Path) -> None:
     """No test is run then."""
-    code, calls = ci(tmp_path, FAILS="uv audit", SAYS="h11 0.16.0 has 1 known vulnerability")
+    code, calls = run_ci(tmp_path, FAILS="uv audit", SAYS="h11 0.16.0 has 1 known vulnerability")
     assert code == 1
     assert not [call for call in calls if call.startswith("make test")]
 
@@ -60,12 +60,12 @@ def test_a_known_flaw_of_a_locked_package_fails_the_checks(tmp_path: Path) -> No
     "fails", ["make demo", "make test ", "micromamba", "make test-slow", "make simulate SEEDS=500"]
 )
 def test_a_step_that_fails_fails_the_checks(tmp_path: Path, fails: str) -> None:
-    code, calls = ci(tmp_path, FAILS=fails)
+    code, calls = run_ci(tmp_path, FAILS=fails)
     assert (code, calls[-1]) == (7, "containers stop")
 
 
 def test_the_readmes_commands_run_first_with_the_default_python_and_fetched_programs(tmp_path: Path) -> None:
-    code, calls = ci(tmp_path, PYTHON="/usr/bin/python3")
+    code, calls = run_ci(tmp_path, PYTHON="/usr/bin/python3")
     demo, test, *_ = (call for call in calls if call.startswith("make "))
     assert (code, demo) == (0, "make demo (fetched programs)")
     assert re.fullmatch(r"make test REPORTS=\S+ \(fetched programs\)", test)

@@ -25,7 +25,7 @@ DIRECT = {IMAGE: NEEDED, TEST: FOR_TESTS, DEV: [*FOR_TESTS, *GROUPS["dev"][1:]]}
 PACKAGE = re.compile(r"^([a-z0-9-]+)==(\S+)(?: ; .+)? \\\n(?:    --hash=sha256:[0-9a-f]{64}(?: \\)?\n)+", re.MULTILINE)
 
 
-def text_of(lock: str) -> str:
+def read_lock(lock: str) -> str:
     """The lock file without its comments; empty where there is none."""
     path = ROOT / lock
     return re.sub(r"^ *#.*\n", "", path.read_text(), flags=re.MULTILINE) if path.is_file() else ""
@@ -33,10 +33,10 @@ def text_of(lock: str) -> str:
 
 def versions(lock: str) -> dict[str, set[str]]:
     """The versions of each package; one may have several, for different Pythons."""
-    found: dict[str, set[str]] = {}
-    for name, version in PACKAGE.findall(text_of(lock)):
-        found.setdefault(name, set()).add(version)
-    return found
+    versions_by_package: dict[str, set[str]] = {}
+    for name, version in PACKAGE.findall(read_lock(lock)):
+        versions_by_package.setdefault(name, set()).add(version)
+    return versions_by_package
 
 
 @pytest.mark.parametrize("lock", DIRECT)
@@ -44,31 +44,35 @@ def test_every_direct_dependency_is_locked_within_its_bounds(lock: str) -> None:
     """Who changes a bound renews the lock with it."""
     locked = versions(lock)
     for text in DIRECT[lock]:
-        wanted = Requirement(text)
-        found = locked.get(canonicalize_name(wanted.name), set())
-        fits = found and all(version in wanted.specifier for version in found)
-        assert fits, f"{lock}: expected {text}, found {found or 'none'}; run make lock"
+        requirement = Requirement(text)
+        locked_versions = locked.get(canonicalize_name(requirement.name), set())
+        fits = locked_versions and all(version in requirement.specifier for version in locked_versions)
+        assert fits, f"{lock}: expected {text}, found {locked_versions or 'none'}; run make lock"
 
 
 @pytest.mark.parametrize("lock", DIRECT)
 def test_a_lock_holds_versions_with_their_hashes_and_nothing_else(lock: str) -> None:
-    """No address of an index: that is the matter of whoever installs."""
+    """No address of an index: the user chooses it."""
     assert versions(lock)
-    assert PACKAGE.sub("", text_of(lock)) == ""
+    assert PACKAGE.sub("", read_lock(lock)) == ""
 
 
 @pytest.mark.parametrize("lock", [IMAGE, TEST])
 def test_the_image_has_the_versions_that_the_tests_run_with(lock: str) -> None:
     """Each package of a smaller lock is in the largest one, in the same version."""
     tested = versions(DEV)
-    assert {name: each for name, each in versions(lock).items() if tested.get(name) != each} == {}
+    assert {
+        name: package_versions
+        for name, package_versions in versions(lock).items()
+        if tested.get(name) != package_versions
+    } == {}
 
 
 def test_the_image_installs_by_hash() -> None:
     """What is locked first, then Sixfold itself, for which nothing more is fetched, not even what builds it."""
-    locked, ours = re.findall(r"pip install (.*)", (ROOT / "packaging" / "Containerfile").read_text())
+    locked, own_install = re.findall(r"pip install (.*)", (ROOT / "packaging" / "Containerfile").read_text())
     assert f"--require-hashes --requirement /{IMAGE}" in locked
-    assert "--no-deps --no-build-isolation" in ours
+    assert "--no-deps --no-build-isolation" in own_install
 
 
 @pytest.mark.slow

@@ -23,7 +23,7 @@ def assert_named_tests_exist(text: str, page: Path) -> None:
     names = TEST.findall(text)
     assert files, text
     assert names, text
-    assert [name for name in names if not any(f"def {name}(" in each for each in files)] == [], text
+    assert [name for name in names if not any(f"def {name}(" in source for source in files)] == [], text
 
 
 def test_every_promise_of_the_security_page_names_tests_that_exist() -> None:
@@ -34,17 +34,17 @@ def test_every_promise_of_the_security_page_names_tests_that_exist() -> None:
         assert_named_tests_exist(row, PROMISES)
 
 
-def test_whatever_somebody_cannot_do_names_tests_that_exist() -> None:
+def test_every_restriction_names_tests_that_exist() -> None:
     """In the table of rights, all but `yes` and `as policies allow` has the number of a note, and each note its tests."""
     text = RIGHTS.read_text()
     head, *rights = ([cell.strip() for cell in row.strip("|").split("|")] for row in rows(RIGHTS))
     assert [f"- **{name.capitalize()}**: " in text for name in head[1:]] == [True] * 7
     used = set()
-    for what, *cells in rights:
-        assert len(cells) == 7, what
-        for who, cell in zip(head[1:], cells, strict=True):
+    for right, *cells in rights:
+        assert len(cells) == 7, right
+        for actor, cell in zip(head[1:], cells, strict=True):
             numbers = NOTE.findall(cell)
-            assert numbers or re.match(r"yes\b|as policies allow$", cell), f"{what}, {who}: {cell!r} names no test"
+            assert numbers or re.match(r"yes\b|as policies allow$", cell), f"{right}, {actor}: {cell!r} names no test"
             used.update(numbers)
     notes = dict(re.findall(rf"^- ({NOTE.pattern}) (.*(?:\n  .*)*)", text, re.MULTILINE))
     assert set(notes) == used

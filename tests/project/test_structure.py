@@ -18,8 +18,8 @@ from sixfold import capability
 ROOT = Path(__file__).parents[2]
 SOURCES = sorted(
     path
-    for folder in ("events", "runtime", "functions", "tests", "bench", "examples", "docs")
-    for path in (ROOT / folder).rglob("*.py")
+    for directory in ("events", "runtime", "functions", "tests", "bench", "examples", "docs")
+    for path in (ROOT / directory).rglob("*.py")
     if "node_modules" not in path.parts
 )
 PACKAGES = ("sixfold", "sixfold_events", "sixfold_functions")
@@ -41,14 +41,16 @@ def test_a_capability_names_those_whose_clients_it_calls() -> None:
     called: dict[str, set[str]] = collections.defaultdict(set)
     for module in graph.modules:
         for imported in graph.find_modules_directly_imported_by(module):
-            ours, theirs = module.split(".")[1:2], imported.split(".")[1:]
-            if theirs[1:] == ["client"] and ours != theirs[:1]:
-                called[ours[0]].add(theirs[0])
+            importer, target = module.split(".")[1:2], imported.split(".")[1:]
+            if target[1:] == ["client"] and importer != target[:1]:
+                called[importer[0]].add(target[0])
     called["pipeline"].remove("deploy")  # it only reads topics of `deploy`, and builds work without agents
-    named = {
-        each.name: set(each.needs) for each in capability.discover() if each.functions or each.routes or each.services
+    declared = {
+        installed_capability.name: set(installed_capability.needs)
+        for installed_capability in capability.discover()
+        if installed_capability.functions or installed_capability.routes or installed_capability.services
     }
-    assert {name: needs for name, needs in named.items() if needs} == called
+    assert {name: needs for name, needs in declared.items() if needs} == called
 
 
 def test_a_test_is_left_out_by_one_function_alone() -> None:
@@ -60,8 +62,8 @@ def test_a_test_is_left_out_by_one_function_alone() -> None:
 
 def test_no_pipe_is_given_to_the_event_loop() -> None:
     """uvloop 0.24 closes its descriptor twice (findings/uvloop-closes-pipes-twice.sh)."""
-    ours = [path for path in SOURCES if path.relative_to(ROOT).parts[0] in ("runtime", "functions")]
-    assert [path for path in ours if re.search(r"\.connect_(read|write)_pipe\(", path.read_text())] == []
+    paths = [path for path in SOURCES if path.relative_to(ROOT).parts[0] in ("runtime", "functions")]
+    assert [path for path in paths if re.search(r"\.connect_(read|write)_pipe\(", path.read_text())] == []
 
 
 PLATFORM_SPECIFIC = re.compile(
@@ -123,7 +125,7 @@ def test_platform_specific_calls_are_in_one_module() -> None:
 def test_a_plain_install_reads_records_of_every_codec() -> None:
     """Other producers choose the codec, so what aiokafka needs for any is a dependency of ours and no extra."""
     codecs = re.compile(r"(\w+).*extra == \W(snappy|lz4|zstd)\W")
-    needed = {found[1] for each in metadata.requires("aiokafka") or () if (found := codecs.match(each))}
+    needed = {match[1] for requirement in metadata.requires("aiokafka") or () if (match := codecs.match(requirement))}
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     assert needed
-    assert needed <= {re.split(r"\W", each)[0] for each in project["dependencies"]}
+    assert needed <= {re.split(r"\W", requirement)[0] for requirement in project["dependencies"]}

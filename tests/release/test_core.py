@@ -46,7 +46,7 @@ class Installation:
 
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return releases.wheel(ROOT, tmp_path_factory.mktemp("dist"))
+    return releases.build_wheel(ROOT, tmp_path_factory.mktemp("dist"))
 
 
 @pytest.fixture(scope="module")
@@ -77,7 +77,7 @@ def test_every_command_works_or_names_its_extra(core: Installation) -> None:
 import sixfold.bus.kafka.bus, sixfold.testing
 from sixfold import extras
 from sixfold.cli import main
-for name, verb in main.Root().verbs().items():
+for name, verb in main.Root().get_entries().items():
     try:
         main.load(name, verb)
     except extras.MissingExtraError as error:
@@ -96,7 +96,7 @@ for name, verb in main.Root().verbs().items():
         ("up", "gateway"),
         ("dashboard", "gateway"),
         ("run gateway", "gateway"),
-        ("run volume.storage --copy a1", "services"),
+        ("run volume.storage --node a1", "services"),
         ("mysql up a", "services"),
     ],
 )
@@ -107,7 +107,7 @@ def test_a_command_that_needs_an_extra_names_it(core: Installation, command: str
 
 
 @pytest.mark.parametrize("command", ["schema check", "schema freeze", "kafka-acls", "asyncapi"])
-def test_a_command_that_describes_functions_asks_for_the_app(core: Installation, command: str) -> None:
+def test_a_command_that_describes_functions_requires_the_app(core: Installation, command: str) -> None:
     result = core.call(*command.split())
     assert (result.returncode, result.stdout) == (2, "")
     assert "--app FILE" in result.stderr

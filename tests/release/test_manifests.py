@@ -22,8 +22,8 @@ from sixfold_functions.volume.protocol import placement
 PACKAGING = Path(__file__).parents[2] / "packaging"
 UNITS = sorted((PACKAGING / "systemd").iterdir())
 ITEMS: list[dict[str, Any]] = yaml.safe_load((PACKAGING / "kubernetes.yaml").read_text())["items"]
-[SETTINGS] = [each["data"] for each in ITEMS if each["kind"] == "ConfigMap"]
-SETS = {each["metadata"]["name"]: each["spec"] for each in ITEMS if each["kind"] == "StatefulSet"}
+[SETTINGS] = [manifest["data"] for manifest in ITEMS if manifest["kind"] == "ConfigMap"]
+SETS = {manifest["metadata"]["name"]: manifest["spec"] for manifest in ITEMS if manifest["kind"] == "StatefulSet"}
 OLDEST_KUBERNETES = "1.31"
 
 
@@ -34,19 +34,19 @@ def test_systemd_accepts_a_unit_and_sixfold_its_command(unit: Path, tmp_path: Pa
         missing("systemd-analyze is missing; install the package systemd")
     text, name = unit.read_text(), unit.name.replace("@", "@a1")
     (tmp_path / name).write_text(text.replace("/opt/sixfold/bin", str(Path(sys.executable).parent)))
-    done = subprocess.run(["systemd-analyze", "verify", tmp_path / name], capture_output=True, text=True, check=False)
-    assert (done.returncode, [line for line in done.stderr.splitlines() if "sixfold" in line]) == (0, [])
+    result = subprocess.run(["systemd-analyze", "verify", tmp_path / name], capture_output=True, text=True, check=False)
+    assert (result.returncode, [line for line in result.stderr.splitlines() if "sixfold" in line]) == (0, [])
     [command] = re.findall(r"^ExecStart=(.*)", text, re.MULTILINE)
     commandline.check_line(command.replace("%i", "a1").replace("$OPTIONS", ""))
 
 
 def test_the_documented_docker_commands_fit_the_image() -> None:
-    """Its file, its port on loopback, its data folder, and the command that `SixfoldContainer` runs in the tests."""
+    """Its file, its port on loopback, its data directory, and the command that `SixfoldContainer` runs in the tests."""
     page = (PACKAGING.parent / "docs" / "operations" / "install.md").read_text()
     [file] = re.findall(r"^docker build --file (\S+) --tag sixfold:local \.$", page, re.MULTILINE)
-    [(port, folder)] = re.findall(r" -p 127\.0\.0\.1:6480:(\d+) -v sixfold:(\S+) sixfold:local$", page, re.MULTILINE)
+    [(port, directory)] = re.findall(r" -p 127\.0\.0\.1:6480:(\d+) -v sixfold:(\S+) sixfold:local$", page, re.MULTILINE)
     lines = (PACKAGING.parent / file).read_text().splitlines()
-    assert {f"EXPOSE {port}", f"ENV SIXFOLD_DATA_DIR={folder}", 'CMD ["up", "--host", "0.0.0.0"]'} <= set(lines)
+    assert {f"EXPOSE {port}", f"ENV SIXFOLD_DATA_DIR={directory}", 'CMD ["up", "--host", "0.0.0.0"]'} <= set(lines)
 
 
 @pytest.mark.slow
@@ -63,7 +63,7 @@ def test_a_pod_runs_a_command_of_sixfold_in_its_zone(name: str, monkeypatch: pyt
     first, *_ = containers = template["spec"]["containers"]
     for container in containers:
         commandline.check(container["args"])
-    variables = {**SETTINGS, **{each["name"]: each.get("value", "") for each in first["env"]}}
+    variables = {**SETTINGS, **{setting["name"]: setting.get("value", "") for setting in first["env"]}}
     assert variables["SIXFOLD_ZONE"] == template["spec"]["nodeSelector"]["sixfold.zone"] == name[-1]
     for variable, value in variables.items():
         monkeypatch.setenv(variable, value)
@@ -71,13 +71,13 @@ def test_a_pod_runs_a_command_of_sixfold_in_its_zone(name: str, monkeypatch: pyt
     assert bool(zones.home_url()) == (name in ("sixfold-functions-b", "sixfold-functions-c"))
 
 
-def test_the_pods_are_the_six_copies_and_the_services_lead_to_their_gateways() -> None:
-    copies = [
+def test_the_pods_are_the_six_storage_nodes_and_the_services_lead_to_their_gateways() -> None:
+    nodes = [
         f"{name[-1]}{spec['ordinals']['start'] + number}"
         for name, spec in SETS.items()
         for number in range(spec.get("replicas", 0))
     ]
-    assert copies == list(placement.COPIES)
+    assert nodes == list(placement.NODES)
     reached = {
         service["metadata"]["name"]: [
             name.removeprefix("sixfold-")

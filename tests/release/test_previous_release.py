@@ -24,41 +24,44 @@ WAIT_S = 180
 
 @pytest.mark.slow
 def test_each_of_the_two_releases_reads_the_events_of_the_other(tmp_path: Path) -> None:
-    """All event types, by their newest schemas. A folder of schemas that is deleted and frozen again hides no break."""
+    """All event types, by their newest schemas. A directory of schemas that is deleted and frozen again hides no break."""
     schemas = str(capability.SCHEMAS.relative_to(releases.ROOT))
     problems = {}
-    for folder in (releases.previous(tmp_path / "previous", schemas) / schemas).iterdir():
-        old, new = (_newest(each) for each in (folder, capability.SCHEMAS / folder.name))
+    for directory in (releases.unpack_previous(tmp_path / "previous", schemas) / schemas).iterdir():
+        old, new = (_newest(schema_dir) for schema_dir in (directory, capability.SCHEMAS / directory.name))
         if new is None:
-            problems[folder.name] = ["it is gone"]
-        elif old != new and (found := compatibility.unreadable(old, new) + compatibility.unreadable(new, old)):
-            problems[folder.name] = found
+            problems[directory.name] = ["it is gone"]
+        elif old != new and (
+            reasons := compatibility.explain_incompatibilities(old, new)
+            + compatibility.explain_incompatibilities(new, old)
+        ):
+            problems[directory.name] = reasons
     assert problems == {}
 
 
-def _newest(folder: Path) -> Any:
-    path = max(folder.glob("v*.avsc"), key=lambda each: int(each.stem[1:]), default=None)
+def _newest(directory: Path) -> Any:
+    path = max(directory.glob("v*.avsc"), key=lambda schema_path: int(schema_path.stem[1:]), default=None)
     return path and json.loads(path.read_bytes())
 
 
 class Machine:
-    """One release with its own data folder: a gateway, functions and some copies of the volume."""
+    """One release with its own data directory: a gateway, functions and some copies of the volume."""
 
-    def __init__(self, source: Path, folder: Path, bus: str, without: tuple[str, ...]) -> None:
-        self.folder = folder
-        self._sixfold = releases.install(releases.wheel(source, folder / "wheel"), folder / "venv")
-        self._options = ("--bus", bus, "--app", shutil.copy(counting_app.__file__, folder))
+    def __init__(self, source: Path, directory: Path, bus: str, without: tuple[str, ...]) -> None:
+        self.directory = directory
+        self._sixfold = releases.install(releases.build_wheel(source, directory / "wheel"), directory / "venv")
+        self._options = ("--bus", bus, "--app", shutil.copy(counting_app.__file__, directory))
         self._without = [word for name in (*without, "volume.backup") for word in ("--without", name)]
         self._url = ""
 
-    def __call__(self, *words: str) -> list[Any]:
-        printed = releases.run(self._sixfold, *self._options, *words, "--json", cwd=self.folder)
+    def __call__(self, *args: str) -> list[Any]:
+        printed = releases.run(self._sixfold, *self._options, *args, "--json", cwd=self.directory)
         return [json.loads(line) for line in printed.splitlines()]
 
     def up(self) -> None:
         [status] = self("up", "--detach", "--port", "0", "--only", "volume", *self._without)
         self._url = status["gateway_url"]
-        self("start", *(each["name"] for each in status["processes"]))  # waits for each
+        self("start", *(process["name"] for process in status["processes"]))  # waits for each
 
     def down(self) -> None:
         if self._url:
@@ -67,7 +70,7 @@ class Machine:
 
     async def kms(self, operation: str, **parameters: Any) -> Any:
         """Calls KMS. A call can time out while the partitions of its function move, and is repeated then."""
-        token = (self.folder / ".sixfold/credentials/bootstrap.token").read_text().strip()
+        token = (self.directory / ".sixfold/credentials/bootstrap.token").read_text().strip()
         key = {"aws_access_key_id": "bootstrap", "aws_secret_access_key": token, "region_name": "local"}
 
         def call() -> Any:
@@ -85,7 +88,7 @@ class Machine:
 @pytest.fixture
 def machines(java: None, tmp_path: Path) -> Iterator[tuple[Machine, Machine]]:
     """The previous release and this one, on a broker of their own. A write quorum needs copies of both."""
-    source = releases.previous(
+    source = releases.unpack_previous(
         tmp_path / "source", "runtime", "events", "functions", "pyproject.toml", "README.md", "LICENSE"
     )
     with brokers.local() as bootstrap, contextlib.ExitStack() as stack:
@@ -108,13 +111,13 @@ async def test_the_previous_release_and_this_one_take_over_each_others_work(mach
     ciphertexts: list[bytes] = []
 
     async def use(writing: Machine, reading: Machine) -> None:
-        visits = writing.folder / "visits.json"
+        visits = writing.directory / "visits.json"
         visits.write_text("".join(f"{json.dumps({'page': page})}\n" for page in counting_app.PAGES))
         writing("publish", "page.visited", "--file", str(visits))
         key = (await writing.kms("create_key"))["KeyMetadata"]["KeyId"]
         ciphertexts.append((await writing.kms("encrypt", KeyId=key, Plaintext=b"secret"))["CiphertextBlob"])
-        for each in ciphertexts:
-            assert (await reading.kms("decrypt", CiphertextBlob=each))["Plaintext"] == b"secret"
+        for ciphertext in ciphertexts:
+            assert (await reading.kms("decrypt", CiphertextBlob=ciphertext))["Plaintext"] == b"secret"
         expected = dict.fromkeys(counting_app.PAGES, len(ciphertexts))
         await waiting.eventually(
             lambda: counting_app.totals(reading("tail", "visits.counted")) == expected,
@@ -127,7 +130,7 @@ async def test_the_previous_release_and_this_one_take_over_each_others_work(mach
     await use(old, old)
     old("stop", "volume.writer")
     for name in ("kms", "credentials"):
-        shutil.copytree(old.folder / ".sixfold" / name, new.folder / ".sixfold" / name)
+        shutil.copytree(old.directory / ".sixfold" / name, new.directory / ".sixfold" / name)
     new.up()
     await use(new, old)
     for number, (leaving, staying) in enumerate(((old, new), (new, old)), 1):

@@ -1,4 +1,4 @@
-"""The wheel has everything, and is the same whoever builds it. The test of the tutorial installs and runs it."""
+"""The wheel has everything, and is reproducible. The test of the tutorial installs and runs it."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_the_wheel_has_every_file_of_the_three_packages_the_pytest_plugin_and_no
         for path in package.rglob("*")
         if path.is_file() and "__pycache__" not in path.parts
     }
-    with zipfile.ZipFile(releases.wheel(ROOT, tmp_path)) as archive:
+    with zipfile.ZipFile(releases.build_wheel(ROOT, tmp_path)) as archive:
         assert {name for name in archive.namelist() if ".dist-info/" not in name} == {*expected, "pytest_sixfold.py"}
     assert {f"{package.name}/py.typed" for package in PACKAGES} <= expected
 
@@ -38,26 +38,26 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
     """What `make release` builds in two clones, with another path, umask, time zone and locale, and a stray file."""
     if not (ROOT / ".git").exists():
         missing("a release is built from a commit, and this is no working copy of git")
-    folder, commit = tmp_path_factory.mktemp("release"), run("git", "rev-parse", "HEAD").strip()
+    directory, commit = tmp_path_factory.mktemp("release"), run("git", "rev-parse", "HEAD").strip()
     others = {"TZ": "Asia/Tokyo", "LC_ALL": "C", "SOURCE_DATE_EPOCH": "1000000000"}
     for name, umask, variables in (("one", "022", {}), ("another one", "077", others)):
-        clone = folder / name
+        clone = directory / name
         run("git", "clone", "--quiet", "--shared", "--no-checkout", ROOT, clone)
         run("git", "update-ref", "HEAD", commit, cwd=clone)
         shutil.copytree(ROOT / "packaging", clone / "packaging")
         (clone / "runtime" / "sixfold").mkdir(parents=True)
         (clone / "runtime" / "sixfold" / "stray.py").write_text(f"# {name}")
         run("sh", "-c", f'umask {umask}; "$0" packaging/release.py dist', sys.executable, cwd=clone, **variables)
-    return [folder / "one" / "dist", folder / "another one" / "dist"]
+    return [directory / "one" / "dist", directory / "another one" / "dist"]
 
 
 @pytest.mark.slow
 def test_two_builds_of_a_commit_are_the_same_bytes(built: list[Path]) -> None:
-    one, other = ((folder / "SHA256SUMS").read_text() for folder in built)
-    assert one == other
-    assert sorted(Path(name).suffix for name in one.split()[1::2]) == [".gz", ".json", ".lock", ".whl"]
-    for folder in built:
-        run("sha256sum", "--check", "--strict", "SHA256SUMS", cwd=folder)
+    first, other = ((directory / "SHA256SUMS").read_text() for directory in built)
+    assert first == other
+    assert sorted(Path(name).suffix for name in first.split()[1::2]) == [".gz", ".json", ".lock", ".whl"]
+    for directory in built:
+        run("sha256sum", "--check", "--strict", "SHA256SUMS", cwd=directory)
 
 
 @pytest.mark.slow
@@ -67,18 +67,24 @@ def test_the_sbom_is_valid_cyclonedx_and_names_the_wheel_and_every_locked_packag
     except npm.NoPackageError as error:
         missing(str(error))
     parts = {path.name: json.loads(path.read_bytes()) for path in schemas.glob("*.schema.json")}
-    known: Registry[object] = Registry().with_resources(
+    registry: Registry[object] = Registry().with_resources(
         (f"http://cyclonedx.org/schema/{name}", Resource.from_contents(schema)) for name, schema in parts.items()
     )
     [bill], [wheel] = (built[0].glob(pattern) for pattern in ("*.cdx.json", "*.whl"))
     sbom = json.loads(bill.read_bytes())
-    jsonschema.Draft7Validator(parts["bom-1.6.SNAPSHOT.schema.json"], registry=known).validate(sbom)
+    jsonschema.Draft7Validator(parts["bom-1.6.SNAPSHOT.schema.json"], registry=registry).validate(sbom)
     assert sbom["metadata"]["component"]["hashes"][0]["content"] == hashlib.sha256(wheel.read_bytes()).hexdigest()
     locked = versions(str(built[0] / IMAGE))
-    scripts = {each["purl"].rpartition("@")[0] for each in sbom["components"] if each["purl"].startswith("pkg:npm/")}
+    scripts = {
+        component["purl"].rpartition("@")[0]
+        for component in sbom["components"]
+        if component["purl"].startswith("pkg:npm/")
+    }
     assert scripts == {"pkg:npm/%40dagrejs/dagre", "pkg:npm/uplot"}
     assert len(scripts) == sum(len(list(package.rglob("vendor/*.js"))) for package in PACKAGES)
-    assert {(each["name"], each["version"]) for each in sbom["components"] if each["purl"].startswith("pkg:pypi/")} == {
-        (name, version) for name, found in locked.items() for version in found
-    }
+    assert {
+        (component["name"], component["version"])
+        for component in sbom["components"]
+        if component["purl"].startswith("pkg:pypi/")
+    } == {(name, version) for name, locked_versions in locked.items() for version in locked_versions}
     assert len(sbom["dependencies"][0]["dependsOn"]) > 20

@@ -8,7 +8,7 @@ import dataclasses
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any, cast
 
-from tests.support.waiting import becomes
+from tests.support.waiting import wait_until_equal
 
 from sixfold import Batch, BatchContext, Context, Event, PermanentError, TemporaryError, function
 from sixfold.bus import Bus, NewRecord, TopicSpec
@@ -43,7 +43,7 @@ def orders(*bounds: int) -> list[Order]:
     return [Order(number=number) for number in range(*bounds)]
 
 
-def record_of(
+def create_record(
     event: Event,
     *,
     event_id: str = "",
@@ -60,7 +60,7 @@ def record_of(
     return NewRecord(topic or message.topic, message.value, message.key, headers, partition, timestamp_ms)
 
 
-def noting(handled: list[int], **options: Any) -> AnyFunction:
+def recording_function(handled: list[int], **options: Any) -> AnyFunction:
     """A function that appends the number of each order to `handled`."""
 
     async def note(order: Any, ctx: Context) -> None:
@@ -90,22 +90,22 @@ def batched(single: AnyFunction, size: int = 10, window_s: float = 0) -> AnyFunc
     return dataclasses.replace(single, handler=handle, batch=Batch(size=size, window_s=window_s))
 
 
-async def billed(harness: Harness) -> list[int]:
+async def read_billed_numbers(harness: Harness) -> list[int]:
     """Sorted numbers of all bills."""
     return sorted(bill.number for bill in await harness.emitted(Bill))
 
 
-def logged(logs: Sequence[Any], action: str) -> list[Any]:
+def filter_logs(logs: Sequence[Any], action: str) -> list[Any]:
     return [log for log in logs if log.get("action") == action]
 
 
 class StoredRows:
-    """Committed rows of one table and partition. `meanwhile` is called during each read."""
+    """Committed rows of one table and partition. `on_read` is called during each read."""
 
     def __init__(self, *, now: bool = False) -> None:
         self.rows: dict[bytes, bytes | None] = {}
         self.reads = 0
-        self.meanwhile: Callable[[], object] = lambda: None
+        self.on_read: Callable[[], object] = lambda: None
         self.get_row_nowait = self._now if now else None
 
     def _now(self, table: str, partition: int, key: bytes) -> bytes | None:
@@ -113,22 +113,22 @@ class StoredRows:
 
     async def get_row(self, table: str, partition: int, key: bytes) -> bytes | None:
         self.reads += 1
-        found = self.rows.get(key)
-        self.meanwhile()
-        return found
+        value = self.rows.get(key)
+        self.on_read()
+        return value
 
     async def scan_rows(self, table: str, partition: int) -> list[tuple[bytes, bytes]]:
-        found = [(key, value) for key, value in sorted(self.rows.items()) if value is not None]
-        self.meanwhile()
-        return found
+        rows = [(key, value) for key, value in sorted(self.rows.items()) if value is not None]
+        self.on_read()
+        return rows
 
 
 @contextlib.asynccontextmanager
-async def beside(
-    harness: Harness, each: AnyFunction, bus: Any = None, clock: Clock | None = None, **options: Any
+async def run_second_worker(
+    harness: Harness, tested_function: AnyFunction, bus: Any = None, clock: Clock | None = None, **options: Any
 ) -> AsyncIterator[runner.FunctionRunner]:
-    """Run `each` in another process, on the bus of the harness or on `bus`."""
-    await runner.create_topics(harness.bus, [each])
+    """Run `tested_function` in another process, on the bus of the harness or on `bus`."""
+    await runner.create_topics(harness.bus, [tested_function])
     process = Process(
         name="beside",
         data_dir=harness.data_dir,
@@ -136,7 +136,7 @@ async def beside(
         clock=clock or SystemClock(),
         bus=cast("Bus", bus or harness.bus),
     )
-    run = runner.FunctionRunner(each, process, **{"limits": LIMITS, **options})
+    run = runner.FunctionRunner(tested_function, process, **{"settings": LIMITS, **options})
     task = asyncio.create_task(run.run(process.stopping))
     try:
         yield run
@@ -145,10 +145,10 @@ async def beside(
         await task
 
 
-async def until_committed(harness: Harness, group: str, count: int) -> None:
+async def wait_until_committed(harness: Harness, group: str, count: int) -> None:
     """Wait until a group has committed `count` records."""
 
     async def committed() -> int:
         return sum((await harness.bus.committed(group)).values())
 
-    await becomes(committed, count)
+    await wait_until_equal(committed, count)

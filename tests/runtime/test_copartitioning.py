@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from tests.runtime.sample_events import Bill, Order, Payment, batched, orders, record_of
+from tests.runtime.sample_events import Bill, Order, Payment, batched, create_record, orders
 from tests.support.pages import ROOT, Page
 from tests.support.waiting import deliver, eventually
 
@@ -26,7 +26,7 @@ from sixfold.state.windows import Tumbling
 from sixfold.testing import Harness
 
 
-def pair(orders: int, payments: int) -> list[TopicSpec]:
+def topic_pair(orders: int, payments: int) -> list[TopicSpec]:
     return [TopicSpec(name="shop.orders", partitions=orders), TopicSpec(name="shop.payments", partitions=payments)]
 
 
@@ -62,10 +62,10 @@ keyed = pytest.mark.parametrize("make", KEYED.values(), ids=KEYED)
 @keyed
 @pytest.mark.parametrize("source", [{}, {"topics": ["shop.orders", "*pay*"]}])
 async def test_keyed_state_needs_topics_of_equal_size(make: Callable[..., AnyFunction], source: dict[str, Any]) -> None:
-    async with Harness(make(name="both", on=[Order, Payment], **source), topics=pair(3, 4)) as harness:
+    async with Harness(make(name="both", on=[Order, Payment], **source), topics=topic_pair(3, 4)) as harness:
         await harness.publish(Order(number=1), Payment(number=1))
-        said = r"both: shop.orders has 3 partitions, shop.payments 4: .*Give them the same number"
-        with pytest.raises(DeclarationError, match=said):
+        expected_message = r"both: shop.orders has 3 partitions, shop.payments 4: .*Give them the same number"
+        with pytest.raises(DeclarationError, match=expected_message):
             await harness.until_idle()
 
 
@@ -73,10 +73,10 @@ async def test_keyed_state_needs_topics_of_equal_size(make: Callable[..., AnyFun
 async def test_added_partitions_stop_a_running_function_with_keyed_state(make: Callable[..., AnyFunction]) -> None:
     moved = Order(number=next(number for number in range(99) if partition_for(b"%d" % number, 4) == 3))
     other = function(on=Order)(note)
-    async with Harness(make(name="grown", on=Order), other, topics=pair(3, 3)) as harness:
+    async with Harness(make(name="grown", on=Order), other, topics=topic_pair(3, 3)) as harness:
         await deliver(harness, moved)
         await harness.bus.alter_topic(TopicSpec(name="shop.orders", partitions=4))
-        await harness.publish_records(record_of(moved, partition=3))
+        await harness.publish_records(create_record(moved, partition=3))
         with pytest.raises(DeclarationError, match=r"grown: shop.orders has 4 partitions, but had 3 .*orders:3:0"):
             await harness.until_idle()
         await eventually(lambda: harness.worker(other).counters.records == 2, "the other function goes on")
@@ -85,14 +85,14 @@ async def test_added_partitions_stop_a_running_function_with_keyed_state(make: C
 @pytest.mark.parametrize("name", ["join", "window", "named timer", "deduplication"])
 async def test_partitions_added_while_a_function_was_down_are_noticed(name: str) -> None:
     """Ids of handled events are an exception: they are forgotten after `dedupe_s` anyway."""
-    refused = pytest.raises(DeclarationError, match=r"shop.orders has 6 partitions, but had 3 .*under another name=")
-    async with Harness(KEYED[name](name="down", on=Order), topics=pair(3, 3)) as harness:
+    rejected = pytest.raises(DeclarationError, match=r"shop.orders has 6 partitions, but had 3 .*under another name=")
+    async with Harness(KEYED[name](name="down", on=Order), topics=topic_pair(3, 3)) as harness:
         await deliver(harness, Order(number=1))
         await harness.stop()
         await harness.bus.alter_topic(TopicSpec(name="shop.orders", partitions=6))
         await harness.publish(Order(number=1))
         harness.start()
-        with refused if name != "deduplication" else contextlib.nullcontext():
+        with rejected if name != "deduplication" else contextlib.nullcontext():
             await harness.until_idle()
 
 
@@ -101,10 +101,10 @@ async def test_without_keyed_state_topics_may_differ_in_size_and_grow() -> None:
     async def free(event: Order | Payment, ctx: Context) -> None:
         ctx.schedule(datetime.timedelta(days=1), Bill(number=event.number))  # no name, so no key finds it
 
-    async with Harness(free, topics=pair(3, 4)) as harness:
+    async with Harness(free, topics=topic_pair(3, 4)) as harness:
         await deliver(harness, Order(number=1), Payment(number=2))
         await harness.bus.alter_topic(TopicSpec(name="shop.orders", partitions=5))
-        await deliver(harness, record_of(Order(number=3), partition=4))
+        await deliver(harness, create_record(Order(number=3), partition=4))
         assert (harness.worker(free).counters.records, await harness.dead_letters(free)) == (3, [])
 
 
@@ -119,25 +119,25 @@ async def test_without_keyed_state_topics_may_differ_in_size_and_grow() -> None:
 async def test_a_record_in_the_wrong_partition_for_its_key_stops_the_function(
     make: Callable[..., AnyFunction], partitioner: Callable[[bytes], int], advice: str
 ) -> None:
-    stray = record_of(Order(number=4), partition=partitioner(b"4"))  # each partitioner has another one
-    taking = make(name="stray", on=Order)
-    async with Harness(taking, topics=pair(7, 7)) as harness:
+    stray = create_record(Order(number=4), partition=partitioner(b"4"))  # each partitioner has another one
+    consumer = make(name="stray", on=Order)
+    async with Harness(consumer, topics=topic_pair(7, 7)) as harness:
         await deliver(harness, *orders(20))
-        [place] = await harness.publish_records(stray)
+        [position] = await harness.publish_records(stray)
         with pytest.raises(DeclarationError) as caught:
             await harness.until_idle()
-        assert f"stray: shop.orders:{place.partition}:{place.offset} has the key '4'" in str(caught.value)
+        assert f"stray: shop.orders:{position.partition}:{position.offset} has the key '4'" in str(caught.value)
         assert advice in str(caught.value)
-        assert not await harness.dead_letters(taking)
+        assert not await harness.dead_letters(consumer)
 
 
 async def test_the_documented_solution_for_co_partitioning_works(tmp_path: Path) -> None:
     path = tmp_path / "placed_by_customer.py"
     path.write_text(Page(ROOT / "docs" / "guides" / "co-partitioning.md").blocks[0].text)
-    module = base.value_of(str(path))
+    module = base.resolve_reference(str(path))
     placed = [module.OrderPlaced(customer="ada", cents=10**number) for number in range(6)]
     async with Harness(module.place_by_customer, module.balance) as harness:
-        await deliver(harness, *(record_of(order, partition=number) for number, order in enumerate(placed)))
+        await deliver(harness, *(create_record(order, partition=number) for number, order in enumerate(placed)))
         assert await harness.table(module.balance, "balances") == {"ada": 111_111}
 
 
@@ -145,11 +145,11 @@ async def test_skipped_records_may_be_in_any_partition() -> None:
     class Cancelled(Event, topic="shop.orders", key="number"):
         number: int
 
-    taking = KEYED["join"](name="taking", on=Order)
-    async with Harness(taking, events=[Cancelled], topics=pair(6, 6)) as harness:
-        keyless = msgspec.structs.replace(record_of(Order(number=1), partition=5), key=None)
-        await deliver(harness, keyless, *(record_of(Cancelled(number=1), partition=number) for number in range(6)))
-        assert await harness.table(taking, "rows") == {"1": "Order"}
+    consumer = KEYED["join"](name="taking", on=Order)
+    async with Harness(consumer, events=[Cancelled], topics=topic_pair(6, 6)) as harness:
+        keyless = msgspec.structs.replace(create_record(Order(number=1), partition=5), key=None)
+        await deliver(harness, keyless, *(create_record(Cancelled(number=1), partition=number) for number in range(6)))
+        assert await harness.table(consumer, "rows") == {"1": "Order"}
 
 
 def spec(name: str = "t", **settings: Any) -> TopicSpec:
@@ -157,7 +157,7 @@ def spec(name: str = "t", **settings: Any) -> TopicSpec:
 
 
 @pytest.mark.parametrize(
-    ("declared", "there", "allowed", "expected"),
+    ("declared", "current", "allowed", "expected"),
     [
         (spec(), None, False, [("create", {})]),
         (spec(), spec(), False, []),
@@ -178,21 +178,21 @@ def spec(name: str = "t", **settings: Any) -> TopicSpec:
     ],
 )
 def test_the_plan_contains_the_necessary_steps(
-    declared: TopicSpec, there: TopicSpec | None, allowed: bool, expected: list[Any]
+    declared: TopicSpec, current: TopicSpec | None, allowed: bool, expected: list[Any]
 ) -> None:
-    plan = topics.plan([declared], {"t": there} if there else {}, allow_partitions=allowed)
+    plan = topics.plan([declared], {"t": current} if current else {}, allow_partitions=allowed)
     assert [(step.action, step.changes) for step in plan.steps] == expected
     assert plan.unchanged == (not expected)
-    assert all(step.why for step in plan.conflicts)
+    assert all(step.reason for step in plan.conflicts)
     for step in plan.todo:
-        if step.action == "change" and there is not None:
-            assert step.spec.partitions == there.partitions, "a change of settings moves no keys"
+        if step.action == "change" and current is not None:
+            assert step.spec.partitions == current.partitions, "a change of settings moves no keys"
 
 
 def test_a_function_requires_topics_for_retries_and_dead_letters() -> None:
-    made = function(name="f", on=Order, emits=Bill, retry=Retry(mode="topic"))(note)
+    declared = function(name="f", on=Order, emits=Bill, retry=Retry(mode="topic"))(note)
     source = spec("shop.orders", partitions=12, record_bytes_max=5_000_000)
-    required = topics.required_topics([made], {"shop.orders": source, "of.others": spec("of.others")}, {})
+    required = topics.required_topics([declared], {"shop.orders": source, "of.others": spec("of.others")}, {})
     assert required["shop.orders"] == source
     assert required["shop.bills"] == spec("shop.bills")
     assert required["f.retry"].partitions == 12
@@ -200,10 +200,12 @@ def test_a_function_requires_topics_for_retries_and_dead_letters() -> None:
     assert (required["f.dlq"].partitions, required["f.dlq"].retention_ms) == (1, None)
     assert required["f.dlq"].record_bytes_max > 5_000_000
     assert "of.others" not in required
-    known, existing = capability.Catalog((), [made]), {"shop.orders": source}
-    assert {each.name: each for each in known.topics_on(existing)} == topics.required_topics([made], {}, existing)
-    assert required["f.retry"] in known.topics_to_make(existing)
-    assert required["f.retry"] not in known.topics_to_make({**existing, "f.retry": spec("f.retry")})
+    catalog, existing = capability.Catalog((), [declared]), {"shop.orders": source}
+    assert {topic_spec.name: topic_spec for topic_spec in catalog.topics_on(existing)} == topics.required_topics(
+        [declared], {}, existing
+    )
+    assert required["f.retry"] in catalog.topics_to_create(existing)
+    assert required["f.retry"] not in catalog.topics_to_create({**existing, "f.retry": spec("f.retry")})
 
 
 def test_a_dead_letter_topic_keeps_its_settings_if_functions_share_and_read_it() -> None:

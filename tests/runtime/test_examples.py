@@ -20,14 +20,14 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
 def load(path: str) -> Any:
-    return base.value_of(str(EXAMPLES / path))
+    return base.resolve_reference(str(EXAMPLES / path))
 
 
 async def test_the_minimal_example_accepts_an_order() -> None:
     example = load("01-minimal/orders.py")
     async with Harness(example.accept) as harness:
         await deliver(harness, example.OrderPlaced(order_id="o-1", amount_cents=5))
-        assert [each.order_id for each in await harness.emitted(example.OrderAccepted)] == ["o-1"]
+        assert [event.order_id for event in await harness.emitted(example.OrderAccepted)] == ["o-1"]
 
 
 async def test_the_state_example_sums_up_and_rejects_an_overdraft() -> None:
@@ -38,7 +38,7 @@ async def test_the_state_example_sums_up_and_rejects_an_overdraft() -> None:
         assert await harness.table(example.balance, "balances") == {"ada": 300, "bob": 0}
         (letter,) = await harness.dead_letters(example.balance)
         assert letter.error_message == "bob has 100 cents, 101 were asked for"
-        changes = [(each.account, each.balance_cents) for each in await harness.emitted(example.BalanceChanged)]
+        changes = [(event.account, event.balance_cents) for event in await harness.emitted(example.BalanceChanged)]
         assert sorted(changes) == [("ada", 300), ("ada", 500), ("bob", 0), ("bob", 100)]
 
 
@@ -66,17 +66,17 @@ async def test_the_encryption_example_needs_access_to_its_key() -> None:
         assert await harness.emitted(example.PaymentTaken) == [example.PaymentTaken(payment_id="p-1", card_ends="1234")]
         [record] = await harness.records("payment.requested")
         assert card.encode() not in (record.value or b"")
-        harness.keys.refused.add("alias/cards")
+        harness.keys.rejected.add("alias/cards")
         await deliver(harness, NewRecord("payment.requested", record.value, record.key, record.headers))
         [letter] = await harness.dead_letters(example.take_payment)
         assert "denies the use of alias/cards" in letter.error_message
         assert await harness.dead_letters(example.count_payments) == []
 
 
-async def test_the_shop_example_stores_sums_reminds_and_answers() -> None:
+async def test_the_shop_example_stores_sums_reminds_and_replies() -> None:
     shop = load("04-batches-and-time/shop.py")
     minute = 1415811600000
-    functions = base.functions_in(str(EXAMPLES / "04-batches-and-time/shop.py"))
+    functions = base.load_functions(str(EXAMPLES / "04-batches-and-time/shop.py"))
     assert len(functions) == len(shop.app.functions), "each is found once, though the app names it too"
     async with Harness(*shop.app.functions, events=[RequestFailed]) as harness:
         orders = [
@@ -86,19 +86,21 @@ async def test_the_shop_example_stores_sums_reminds_and_answers() -> None:
             )
         ]
         await deliver(harness, *orders)
-        assert {each.order_id for each in await harness.emitted(shop.OrderStored)} == {"o-0", "o-1", "o-2", "o-4"}
+        assert {event.order_id for event in await harness.emitted(shop.OrderStored)} == {"o-0", "o-1", "o-2", "o-4"}
         (letter,) = await harness.dead_letters(shop.store)
         assert letter.error_message == "o-3 has a negative amount"
         (closed,) = await harness.emitted(shop.TakingsClosed)
         assert (closed.shop, closed.minute_ms, closed.total_cents) == ("oslo", minute, 800)
-        await deliver(harness, *(shop.OrderPaid(order_id=each) for each in ("o-0", "o-2")))
+        await deliver(harness, *(shop.OrderPaid(order_id=order_id) for order_id in ("o-0", "o-2")))
         await harness.advance(86_401)
-        assert {each.order_id for each in await harness.emitted(shop.PaymentMissing)} == {"o-1", "o-4"}
-        assert len(await harness.emitted(shop.PriceAsked)) == 1, "the night came once in that day"
+        assert {event.order_id for event in await harness.emitted(shop.PaymentMissing)} == {"o-1", "o-4"}
+        assert len(await harness.emitted(shop.PriceRequested)) == 1, "the night came once in that day"
         async with Client(harness.bus, harness.process.registry) as client:
-            assert await client.request(shop.PriceAsked(sku="milk")) == shop.PriceTold(sku="milk", amount_cents=119)
+            assert await client.request(shop.PriceRequested(sku="milk")) == shop.PriceQuoted(
+                sku="milk", amount_cents=119
+            )
             with pytest.raises(RequestFailedError, match="nobody sells gold"):
-                await client.request(shop.PriceAsked(sku="gold"))
+                await client.request(shop.PriceRequested(sku="gold"))
         await harness.until_idle()
         [replier] = [function for function in functions if function.replies]
         assert len(await harness.dead_letters(replier)) == 1
@@ -106,5 +108,5 @@ async def test_the_shop_example_stores_sums_reminds_and_answers() -> None:
 
 def test_the_lambda_example_names_an_invalid_order() -> None:
     event = {"records": {"orders-0": [{"offset": 4, "value": base64.b64encode(b'{"amount_cents": -1}')}]}}
-    answer = load("06-lambda/app.py").handler(event, None)
-    assert answer == {"batchItemFailures": [{"itemIdentifier": {"partition": "orders-0", "offset": 4}}]}
+    response = load("06-lambda/app.py").handler(event, None)
+    assert response == {"batchItemFailures": [{"itemIdentifier": {"partition": "orders-0", "offset": 4}}]}

@@ -38,15 +38,15 @@ def test_a_private_file_has_mode_0600(tmp_path: Path, umask: int) -> None:
         private_files.replace(old, b"secret")
     finally:
         os.umask(before)
-    assert [(mode(each), each.read_bytes()) for each in (new, old)] == [(0o600, b"secret")] * 2
+    assert [(mode(path), path.read_bytes()) for path in (new, old)] == [(0o600, b"secret")] * 2
     assert sorted(tmp_path.iterdir()) == [new, old]
 
 
-def test_a_private_folder_has_mode_0700(tmp_path: Path) -> None:
+def test_a_private_directory_has_mode_0700(tmp_path: Path) -> None:
     (tmp_path / "old").mkdir(0o755)
-    for folder in (tmp_path / "old", tmp_path / "a" / "new"):
-        private_files.make_folder(folder)
-        assert mode(folder) == 0o700
+    for directory in (tmp_path / "old", tmp_path / "a" / "new"):
+        private_files.make_directory(directory)
+        assert mode(directory) == 0o700
 
 
 def test_only_one_of_several_writers_creates_a_file(tmp_path: Path) -> None:
@@ -79,21 +79,21 @@ def test_only_regular_files_are_replaced(tmp_path: Path) -> None:
     assert not private_files.write_new(link, b"secret")
     assert target.read_bytes() == b"of somebody else"
     with pytest.raises(PrivateFileError, match="cannot be written"):
-        private_files.make_folder(target)
+        private_files.make_directory(target)
     assert link.is_symlink()
     assert pipe.is_fifo()
 
 
 def test_on_a_full_disk_the_old_file_is_kept_and_a_lock_works(tmp_path: Path) -> None:
-    with disks.small(tmp_path / "disk", size="64k") as folder:
-        path, lock = folder / "key", FileLock(folder / "lock")
+    with disks.small(tmp_path / "disk", size="64k") as directory:
+        path, lock = directory / "key", FileLock(directory / "lock")
         private_files.replace(path, b"old")
         lock.path.touch()
-        disks.fill(folder / "ballast")
+        disks.fill(directory / "ballast")
         with pytest.raises(PrivateFileError, match="No space left"):
             private_files.replace(path, b"new" * 10_000)
         assert path.read_bytes() == b"old"
-        assert sorted(folder.iterdir()) == [folder / "ballast", path, lock.path]
+        assert sorted(directory.iterdir()) == [directory / "ballast", path, lock.path]
         lock.acquire()
         with pytest.raises(LockHeldError, match=f"locked by process ({os.getpid()}|unknown);"):
             FileLock(lock.path).acquire()
@@ -110,14 +110,14 @@ def test_a_write_is_atomic_and_durable(
         path.write_bytes(old)
 
     def fsync(descriptor: int) -> None:
-        found = os.fstat(descriptor)
-        what = "folder" if stat.S_ISDIR(found.st_mode) else found.st_size
-        synced.append((what, path.read_bytes() if path.exists() else None))
+        status = os.fstat(descriptor)
+        kind_or_size = "directory" if stat.S_ISDIR(status.st_mode) else status.st_size
+        synced.append((kind_or_size, path.read_bytes() if path.exists() else None))
 
     monkeypatch.setattr(os, "fsync", fsync)
     inode = path.stat().st_ino if old else None
     write(path, b"secret")
-    assert synced == [(len(b"secret"), old), ("folder", b"secret")]
+    assert synced == [(len(b"secret"), old), ("directory", b"secret")]
     assert path.stat().st_ino != inode, "it was not written in place"
 
 
@@ -141,7 +141,7 @@ async def test_only_one_holder_has_the_lock(tmp_path: Path) -> None:
     shared, steps = [FileLock(tmp_path / "run" / "a.lock") for _ in range(3)], []
 
     async def take(lock: FileLock) -> None:
-        async with lock.held(clocks.SystemClock()):
+        async with lock.hold(clocks.SystemClock()):
             steps.append("in")
             await asyncio.sleep(0)
             steps.append("out")
@@ -154,7 +154,7 @@ async def test_a_wait_for_a_lock_ends_at_its_timeout_or_with_the_release(tmp_pat
     holder, other, clock = FileLock(tmp_path / "a.lock"), FileLock(tmp_path / "a.lock"), ManualClock()
     holder.acquire()
     thread = asyncio.create_task(asyncio.to_thread(other.acquire, wait=True))
-    waiting = asyncio.create_task(other.held(clock, timeout_s=10).__aenter__())
+    waiting = asyncio.create_task(other.hold(clock, timeout_s=10).__aenter__())
     while not waiting.done():
         clock.advance(0.1)
         await asyncio.sleep(0)
@@ -166,7 +166,7 @@ async def test_a_wait_for_a_lock_ends_at_its_timeout_or_with_the_release(tmp_pat
     other.release()
 
 
-def make(root: Path, *paths: str) -> Path:
+def create_files(root: Path, *paths: str) -> Path:
     for path in paths:
         (root / path).parent.mkdir(parents=True, exist_ok=True)
         (root / path).write_text(path)
@@ -174,13 +174,13 @@ def make(root: Path, *paths: str) -> Path:
 
 
 def pack(root: Path, target: Path) -> int:
-    return archive.pack_files(root, target, bytes_max=10_000, files_max=10, chosen=lambda path: "no" not in path)
+    return archive.pack_files(root, target, bytes_max=10_000, files_max=10, is_selected=lambda path: "no" not in path)
 
 
 def test_equal_files_make_equal_archives(tmp_path: Path) -> None:
     digests = []
     for number, names in enumerate([("a", "b/c"), ("b/c", "a")]):
-        root = make(tmp_path / str(number), *names, f".git/{number}", f"no{number}")
+        root = create_files(tmp_path / str(number), *names, f".git/{number}", f"no{number}")
         os.utime(root / "a", (number, number))
         (root / "a").chmod(0o640 if number else 0o600)
         assert pack(root, tmp_path / "out") == 2
@@ -189,12 +189,12 @@ def test_equal_files_make_equal_archives(tmp_path: Path) -> None:
 
 
 def test_an_archive_keeps_links_and_the_right_to_execute(tmp_path: Path) -> None:
-    root = make(tmp_path / "root", "a/b", "run")
+    root = create_files(tmp_path / "root", "a/b", "run")
     (root / "link").symlink_to("a")
     (root / "run").chmod(0o755)
     assert pack(root, tmp_path / "out") == 3
     with tarfile.open(tmp_path / "out") as packed:
-        assert [(each.name, each.linkname) for each in packed] == [("a/b", ""), ("link", "a"), ("run", "")]
+        assert [(member.name, member.linkname) for member in packed] == [("a/b", ""), ("link", "a"), ("run", "")]
         assert [packed.getmember(name).mode & 0o100 for name in ("a/b", "run")] == [0, 0o100]
 
 
@@ -204,16 +204,16 @@ def test_an_archive_keeps_links_and_the_right_to_execute(tmp_path: Path) -> None
         (lambda root: (root / "link").symlink_to("/etc/passwd"), "the link link points outside"),
         (lambda root: (root / "link").symlink_to("../../root/a"), "the link link points outside"),
         (lambda root: (root / "link").symlink_to(".."), "the link link points outside"),
-        (lambda root: os.mkfifo(root / "pipe"), "pipe: it is not a file, folder or link"),
-        (lambda root: make(root, *map(str, range(10))), "more than 10000 bytes or 10 files"),
+        (lambda root: os.mkfifo(root / "pipe"), "pipe: it is not a file, directory or link"),
+        (lambda root: create_files(root, *map(str, range(10))), "more than 10000 bytes or 10 files"),
         (lambda root: os.truncate(root / "a", 1 << 40), "more than 10000 bytes"),
     ],
     ids=["link to the root", "link to its sibling", "link to its parent", "pipe", "too many files", "too large"],
 )
-def test_a_folder_that_cannot_be_packed_is_an_error(
+def test_a_directory_that_cannot_be_packed_is_an_error(
     tmp_path: Path, spoil: Callable[[Path], object], reason: str
 ) -> None:
-    root = make(tmp_path / "root", "a")
+    root = create_files(tmp_path / "root", "a")
     os.mkfifo(root / "no-pipe")  # not chosen
     assert pack(root, tmp_path / "good") == 1
     spoil(root)
@@ -227,8 +227,8 @@ BIG = bytes(range(256)) * 4096  # 1 MiB: several chunks
 
 
 @pytest.fixture
-def store(tmp_path: Path) -> content_store.FolderObjects:
-    return content_store.FolderObjects(tmp_path / "artifacts")
+def store(tmp_path: Path) -> content_store.DirectoryObjects:
+    return content_store.DirectoryObjects(tmp_path / "artifacts")
 
 
 async def stream(data: bytes) -> AsyncIterator[bytes]:
@@ -237,7 +237,9 @@ async def stream(data: bytes) -> AsyncIterator[bytes]:
 
 
 @pytest.mark.parametrize("data", [b"", b"x", BIG], ids=["empty", "small", "big"])
-async def test_equal_contents_are_one_object(store: content_store.FolderObjects, tmp_path: Path, data: bytes) -> None:
+async def test_equal_contents_are_one_object(
+    store: content_store.DirectoryObjects, tmp_path: Path, data: bytes
+) -> None:
     file = tmp_path / "source"
     file.write_bytes(data)
     at_once = await asyncio.gather(*(store.put(data) for _ in range(8)))
@@ -248,39 +250,39 @@ async def test_equal_contents_are_one_object(store: content_store.FolderObjects,
     assert b"".join([chunk async for chunk in store.open(digest)]) == data
     assert await store.save(digest, tmp_path / "copy") == len(data)
     assert (tmp_path / "copy").read_bytes() == data
-    assert [path.name for path in store.folder.iterdir()] == [digest]
+    assert [path.name for path in store.directory.iterdir()] == [digest]
 
 
-async def test_a_changed_object_is_never_returned(store: content_store.FolderObjects, tmp_path: Path) -> None:
+async def test_a_changed_object_is_never_returned(store: content_store.DirectoryObjects, tmp_path: Path) -> None:
     digest = await store.put(BIG)
-    (store.folder / digest).write_bytes(BIG[:-1] + b"!")
+    (store.directory / digest).write_bytes(BIG[:-1] + b"!")
     with pytest.raises(content_store.CorruptObjectError, match="changed or damaged"):
         await store.get(digest)
-    given = bytearray()
+    received = bytearray()
     with pytest.raises(content_store.CorruptObjectError):  # noqa: PT012 (the chunks before the error count)
         async for chunk in store.open(digest):
-            given += chunk
-    assert 0 < len(given) < len(BIG)
+            received += chunk
+    assert 0 < len(received) < len(BIG)
     with pytest.raises(content_store.CorruptObjectError):
         await store.save(digest, tmp_path / "copy")
     assert not (tmp_path / "copy").exists()
 
 
-async def test_a_broken_stream_stores_nothing(store: content_store.FolderObjects) -> None:
+async def test_a_broken_stream_stores_nothing(store: content_store.DirectoryObjects) -> None:
     async def broken() -> AsyncIterator[bytes]:
         yield b"half"
         raise ConnectionError("gone")
 
     with pytest.raises(ConnectionError):
         await store.put(broken())
-    assert list(store.folder.iterdir()) == []
+    assert list(store.directory.iterdir()) == []
 
 
-async def test_objects_have_a_size_limit(store: content_store.FolderObjects) -> None:
+async def test_objects_have_a_size_limit(store: content_store.DirectoryObjects) -> None:
     for content in (stream(BIG), BIG):
         with pytest.raises(content_store.ObjectTooLargeError):
             await store.put(content, bytes_max=10)
-    assert list(store.folder.iterdir()) == []
+    assert list(store.directory.iterdir()) == []
     digest = await store.put(BIG)
     with pytest.raises(content_store.ObjectTooLargeError):
         await store.get(digest, bytes_max=10)
@@ -294,7 +296,7 @@ async def test_objects_have_a_size_limit(store: content_store.FolderObjects) -> 
     ],
 )
 async def test_an_unknown_object_or_name_is_reported(
-    store: content_store.FolderObjects, name: str, reason: str
+    store: content_store.DirectoryObjects, name: str, reason: str
 ) -> None:
     with pytest.raises(content_store.ObjectNotFoundError, match=reason):
         await store.get(name)
@@ -307,18 +309,19 @@ def test_leading_zeros_do_not_hide_a_number_that_is_too_large() -> None:
 
 
 @pytest.mark.parametrize(
-    ("limit", "said"), [("_METADATA_BYTES_MAX", "names and attributes"), ("_READ_BYTES_MAX", "a header .* is larger")]
+    ("limit", "expected_message"),
+    [("_METADATA_BYTES_MAX", "names and attributes"), ("_READ_BYTES_MAX", "a header .* is larger")],
 )
-def test_the_headers_of_an_archive_have_limits(tmp_path: Path, limit: str, said: str) -> None:
+def test_the_headers_of_an_archive_have_limits(tmp_path: Path, limit: str, expected_message: str) -> None:
     """Ordinary names with special spaces and joiners are accepted."""
     names = [f"{number}\u202fPM\u3000\u200d" + "x" * 150 for number in range(5)]
     with tarfile.open(path := tmp_path / "a.tar", "w") as tar:
         for name in names:
             tar.addfile(tarfile.TarInfo(name))
-    with archive.members_of(path) as members:
+    with archive.open_members(path) as members:
         assert [name for _, name, _ in members] == names
     lowered = mock.patch.object(archive, limit, 1000)
-    with lowered, pytest.raises(archive.ArchiveError, match=said), archive.members_of(path) as members:
+    with lowered, pytest.raises(archive.ArchiveError, match=expected_message), archive.open_members(path) as members:
         list(members)
 
 
@@ -326,4 +329,4 @@ def test_a_member_of_an_archive_has_no_negative_size() -> None:
     member = tarfile.TarInfo("a")
     member.size = -1
     with pytest.raises(archive.ArchiveError, match="negative size"):
-        list(archive._checked(iter([(member, mock.Mock())])))
+        list(archive._check_members(iter([(member, mock.Mock())])))

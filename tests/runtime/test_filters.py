@@ -53,8 +53,8 @@ ROWS: list[tuple[dict[str, Any], list[Any], list[Any]]] = [
 
 @pytest.mark.parametrize(("pattern", "right", "wrong"), ROWS)
 def test_a_pattern_matches_what_eventbridge_says(pattern: dict[str, Any], right: list[Any], wrong: list[Any]) -> None:
-    found = [compile_pattern(pattern)({} if value is ... else {"f": value}) for value in right + wrong]
-    assert found == [True] * len(right) + [False] * len(wrong)
+    matches = [compile_pattern(pattern)({} if value is ... else {"f": value}) for value in right + wrong]
+    assert matches == [True] * len(right) + [False] * len(wrong)
 
 
 AWS = [
@@ -67,7 +67,7 @@ AWS = [
 @pytest.mark.parametrize("case", AWS)
 def test_a_pattern_does_what_it_does_on_aws(case: dict[str, Any]) -> None:
     """But for the differences that `filters.py` and the guide name."""
-    if case["expected"] == "refused":
+    if case["expected"] == "rejected":
         with pytest.raises(PatternError):
             compile_pattern(case["pattern"])
     else:
@@ -103,7 +103,7 @@ def test_a_pattern_does_what_it_does_on_aws(case: dict[str, Any]) -> None:
         (functools.reduce(lambda inner, name: {name: inner}, "f" * 5000, dict[str, Any]()), "nested deeper than 32"),
     ],
 )
-def test_a_malformed_pattern_is_refused_with_its_place(pattern: Any, message: str) -> None:
+def test_a_malformed_pattern_is_rejected_with_its_path(pattern: Any, message: str) -> None:
     """PatternError says where, what was expected and what was found."""
     with pytest.raises(PatternError) as raised:
         compile_pattern(pattern)
@@ -119,12 +119,12 @@ JSON = st.recursive(
 
 @example(event={"f": [None, []]})
 @given(event=JSON)
-def test_any_event_has_an_answer_and_existence_has_two_sides(event: Any) -> None:
+def test_no_event_raises_and_exists_true_and_false_are_opposites(event: Any) -> None:
     """No event makes a test raise, and `exists` true and false part all events between them."""
     for pattern, _, _ in ROWS:
         compile_pattern(pattern)(event)
-    there, absent = (compile_pattern({"f": [{"exists": side}]})(event) for side in (True, False))
-    assert there is not absent
+    present, absent = (compile_pattern({"f": [{"exists": side}]})(event) for side in (True, False))
+    assert present is not absent
 
 
 @given(wildcard=st.text(alphabet="ab*", min_size=1, max_size=9), text=st.text(alphabet="ab", max_size=9))

@@ -30,7 +30,7 @@ class Copied(Event, topic="shop.copies", key="number"):
 
 
 @pytest.mark.parametrize(
-    ("use", "batch", "said"),
+    ("use", "batch", "expected_message"),
     [
         (lambda ctx: ctx.emit(Bill(number=1)), None, "add it to emits="),
         (lambda ctx: ctx[0].emit(Bill(number=1)), Batch(size=1, window_s=0), "add it to emits="),
@@ -41,7 +41,7 @@ class Copied(Event, topic="shop.copies", key="number"):
     ],
 )
 async def test_a_handler_that_emits_what_it_did_not_declare_stops_its_function_and_loses_nothing(
-    use: Callable[[Any], object], batch: Batch | None, said: str
+    use: Callable[[Any], object], batch: Batch | None, expected_message: str
 ) -> None:
     """So does one that uses a table which it did not declare."""
 
@@ -51,7 +51,7 @@ async def test_a_handler_that_emits_what_it_did_not_declare_stops_its_function_a
     declared: AnyFunction = function(on=Order, emits=Order, batch=batch)(undeclared)
     async with Harness(declared, events=[Bill]) as harness:
         await harness.publish(Order(number=1))
-        with pytest.raises(DeclarationError, match=said):
+        with pytest.raises(DeclarationError, match=expected_message):
             await harness.until_idle()
         assert await harness.dead_letters(declared) == []
         assert sum((await harness.bus.lag("undeclared", ["shop.orders"])).values()) == 1
@@ -131,25 +131,25 @@ async def test_results_are_exact_under_all_faults(seed: int, first: AnyFunction)
         for start in range(0, 120, 30):
             await deliver(harness, *(Order(number=n % 7, text=str(n)) for n in range(start, start + 30)))
         expected = {str(key): [str(n) for n in range(key, 120, 7)] for key in range(7)}
-        for made in (await harness.emitted(Bill), await harness.emitted(Copied)):
-            assert {key: [each.text for each in made if str(each.number) == key] for key in expected} == expected
+        for events in (await harness.emitted(Bill), await harness.emitted(Copied)):
+            assert {key: [event.text for event in events if str(event.number) == key] for key in expected} == expected
         assert await harness.table(first, "texts") == expected
-    kinds = {kind for kind, *_ in harness.chaos.met}
+    kinds = {kind for kind, *_ in harness.chaos.injected}
     assert kinds == {"duplicate", "crash_before_commit", "rebalance", "slow_handler"}, "each fault happened"
 
 
 async def test_a_seed_repeats_its_faults_and_an_unprotected_function_shows_them() -> None:
-    met = []
+    injected = []
     for seed in (7, 7, 8):
         async with Harness(billing, faults=dataclasses.replace(ALL, seed=seed)) as harness:
             await deliver(harness, *orders(30))
             assert len(await harness.emitted(Bill)) > 30
-        met.append(harness.chaos.met)
-    assert met[0] == met[1] != met[2]
+        injected.append(harness.chaos.injected)
+    assert injected[0] == injected[1] != injected[2]
 
 
 async def test_a_view_waits_for_a_stalled_bus_but_not_for_ever() -> None:
-    known: list[Any] = []
+    applied: list[Any] = []
     empty_fetches = 10**9
 
     async def stalling(fetch: Callable[..., Awaitable[Any]], **options: Any) -> Any:
@@ -159,12 +159,12 @@ async def test_a_view_waits_for_a_stalled_bus_but_not_for_ever() -> None:
 
     async with Harness(events=[Bill], topics=[TopicSpec(name="shop.bills", partitions=1)]) as harness:
         bus = cast("Bus", WrappedBus(harness.bus, fetch=stalling))
-        view = TopicView(bus, harness.process.registry, harness.clock, "shop.bills", known.append, stalled_s=0.05)
+        view = TopicView(bus, harness.process.registry, harness.clock, "shop.bills", applied.append, stalled_s=0.05)
         await harness.publish(Bill(number=1))
         for _ in range(2):
             with pytest.raises(BusUnavailableError, match=r"shop\.bills:0 at 0 of 1"):
                 await view.catch_up(age_s_max=1e9)
         empty_fetches = 3
         await view.catch_up(age_s_max=1e9)
-        assert known == [Bill(number=1)]
+        assert applied == [Bill(number=1)]
         await view.close()

@@ -25,7 +25,7 @@ from sixfold.process import Process
 from sixfold.request_reply import Client, RequestFailedError, RequestTimeoutError
 from sixfold.testing import Harness
 from sixfold_events import avro
-from sixfold_events.cloudevents import attributes_of
+from sixfold_events.cloudevents import parse_attributes
 from sixfold_events.json_format import EventDataError
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.system import RequestFailed
@@ -59,22 +59,26 @@ def either(event: Event, ctx: Context) -> str:
     return type(event).__name__
 
 
-def offline() -> Process:
+def create_offline_process() -> Process:
     return Process(name="offline", data_dir=Path("/nonexistent"), registry=TypeRegistry([Bought, Returned, Thanked]))
 
 
 async def test_invoke_returns_the_result_the_outputs_and_the_rows() -> None:
-    done = await invoke(thank, '{"who": "ada", "cents": 250}', process=offline())
-    assert (done.result, done.verdict, done.tables) == ({"total": 250}, "ack", {"totals": {"ada": 250}})
-    (output,) = done.outputs
+    invocation = await invoke(thank, '{"who": "ada", "cents": 250}', process=create_offline_process())
+    assert (invocation.result, invocation.verdict, invocation.tables) == (
+        {"total": 250},
+        "ack",
+        {"totals": {"ada": 250}},
+    )
+    (output,) = invocation.outputs
     assert (output["data"], output["source"]) == ({"who": "ada", "total_cents": 250}, "/functions/thank")
-    assert (output["partitionkey"], output["causationid"]) == ("ada", done.event_id)
+    assert (output["partitionkey"], output["causationid"]) == ("ada", invocation.event_id)
     with pytest.raises(UsageError, match="needs a bus"):
-        await invoke(thank, Bought(who="ada", cents=1), process=offline(), emit=True)
+        await invoke(thank, Bought(who="ada", cents=1), process=create_offline_process(), emit=True)
 
 
 @pytest.mark.parametrize(
-    ("data", "says"),
+    ("data", "expected_message"),
     [
         ("[]", "expected a JSON object"),
         ('{"who": "ada", "cents": 1, "cent": 1}', "field cent: .*did you mean cents"),
@@ -82,9 +86,9 @@ async def test_invoke_returns_the_result_the_outputs_and_the_rows() -> None:
         ('{"specversion": "1.0", "type": "bought", "data_base64": "?"}', "not an Avro body in base64"),
     ],
 )
-async def test_invalid_json_is_reported_with_its_field(data: str, says: str) -> None:
-    with pytest.raises(EventDataError, match=says):
-        await invoke(thank, data, process=offline())
+async def test_invalid_json_is_reported_with_its_field(data: str, expected_message: str) -> None:
+    with pytest.raises(EventDataError, match=expected_message):
+        await invoke(thank, data, process=create_offline_process())
 
 
 class Charged(Event):
@@ -99,30 +103,30 @@ def charge(event: Charged, ctx: Context) -> list[str]:
 
 async def test_invoke_takes_encrypted_fields_shows_binary_headers_and_has_its_own_threads() -> None:
     """A handler that hangs must not keep one of the threads that the rest of the gateway needs."""
-    done = await invoke(charge, {"card": "4111"}, process=offline())
-    assert (done.result, done.outputs[0]["binary"]) == (["4111", "dry-run"], "\\xff")
+    invocation = await invoke(charge, {"card": "4111"}, process=create_offline_process())
+    assert (invocation.result, invocation.outputs[0]["binary"]) == (["4111", "dry-run"], "\\xff")
 
 
 async def test_the_event_type_is_taken_from_the_envelope_or_the_caller() -> None:
     plain: dict[str, Any] = {"who": "ada"}
     envelope = {"specversion": "1.0", "id": "e-1", "source": "/x", "type": "returned", "data": plain}
-    done = await invoke(either, envelope, process=offline())
-    assert (done.result, done.event_id) == ("Returned", "e-1")
-    assert (await invoke(either, plain, process=offline(), event_type="returned")).result == "Returned"
+    invocation = await invoke(either, envelope, process=create_offline_process())
+    assert (invocation.result, invocation.event_id) == ("Returned", "e-1")
+    assert (await invoke(either, plain, process=create_offline_process(), event_type="returned")).result == "Returned"
     body = base64.b64encode(avro.codec(Bought).encode(Bought(who="ada", cents=1))).decode()
     binary = {"specversion": "1.0", "type": "bought", "data_base64": body}
-    assert (await invoke(either, binary, process=offline())).result == "Bought"
+    assert (await invoke(either, binary, process=create_offline_process())).result == "Bought"
     with pytest.raises(UsageError, match="select one: bought, returned"):
-        await invoke(either, plain, process=offline())
+        await invoke(either, plain, process=create_offline_process())
     with pytest.raises(UsageError, match="does not consume thanked"):
-        await invoke(either, plain, process=offline(), event_type="thanked")
+        await invoke(either, plain, process=create_offline_process(), event_type="thanked")
 
 
 @pytest.mark.parametrize(
     ("error", "verdict"),
     [
         (TemporaryError("later"), "retry"),
-        (PermanentError("never"), "park"),
+        (PermanentError("never"), "dead_letter"),
         (UndeclaredEmitError("add it to emits="), "halt"),
     ],
 )
@@ -131,11 +135,11 @@ async def test_an_error_has_the_format_of_lambda_and_the_verdict_of_a_worker(err
     async def failing(event: Bought, ctx: Context) -> None:
         raise error
 
-    done = await invoke(failing, Bought(who="ada", cents=1), process=offline())
-    assert done.error is not None
-    assert (done.error.errorType, done.error.errorMessage) == (type(error).__name__, str(error))
-    assert "raise error" in done.error.stackTrace[-1]
-    assert (done.verdict, done.outputs) == (verdict, [])
+    invocation = await invoke(failing, Bought(who="ada", cents=1), process=create_offline_process())
+    assert invocation.error is not None
+    assert (invocation.error.errorType, invocation.error.errorMessage) == (type(error).__name__, str(error))
+    assert "raise error" in invocation.error.stackTrace[-1]
+    assert (invocation.verdict, invocation.outputs) == (verdict, [])
 
 
 async def test_invoke_enforces_the_time_limit() -> None:
@@ -143,11 +147,11 @@ async def test_invoke_enforces_the_time_limit() -> None:
     async def sleepy(event: Bought, ctx: Context) -> None:
         await asyncio.Event().wait()
 
-    process = offline()
+    process = create_offline_process()
     process.clock = SystemClock()
-    done = await invoke(sleepy, Bought(who="ada", cents=1), process=process)
-    assert done.error is not None
-    assert done.error.errorType == "AttemptTimeoutError"
+    invocation = await invoke(sleepy, Bought(who="ada", cents=1), process=process)
+    assert invocation.error is not None
+    assert invocation.error.errorType == "AttemptTimeoutError"
 
 
 async def test_invoke_handles_stored_records_like_a_worker_without_effects() -> None:
@@ -155,12 +159,18 @@ async def test_invoke_handles_stored_records_like_a_worker_without_effects() -> 
         await deliver(harness, Bought(who="ada", cents=100), Bought(who="ada", cents=20))
         first, second = await harness.records("invoking.bought")
         committed = await harness.bus.committed("thank")
-        real = [attributes_of(record.headers).id for record in await harness.records("invoking.thanked")]
-        told = await invoke_from(thank, [first, second], process=harness.process)
-        assert [each.position for each in told] == [f"invoking.bought:{first.partition}:{n}" for n in (0, 1)]
-        assert [each.outputs[0]["id"] for each in told] == real
-        assert [each.event_id for each in told] == [attributes_of(each.headers).id for each in (first, second)]
-        assert [each.tables["totals"]["ada"] for each in told] == [220, 240], "rows begin as stored, then add up"
+        real = [parse_attributes(record.headers).id for record in await harness.records("invoking.thanked")]
+        invocations = await invoke_from(thank, [first, second], process=harness.process)
+        assert [invocation.position for invocation in invocations] == [
+            f"invoking.bought:{first.partition}:{n}" for n in (0, 1)
+        ]
+        assert [invocation.outputs[0]["id"] for invocation in invocations] == real
+        assert [invocation.event_id for invocation in invocations] == [
+            parse_attributes(invocation.headers).id for invocation in (first, second)
+        ]
+        assert [invocation.tables["totals"]["ada"] for invocation in invocations] == [220, 240], (
+            "rows begin as stored, then add up"
+        )
         assert len(await harness.records("invoking.thanked")) == 2
         assert await harness.table(thank, "totals") == {"ada": 120}
         assert await harness.bus.committed("thank") == committed
@@ -177,9 +187,12 @@ async def test_invoke_passes_records_to_a_batch_function_as_one_batch() -> None:
 
     async with Harness(both, events=[Returned], allow_dead_letters=True) as harness:
         await deliver(harness, Bought(who="a", cents=1), Returned(who="a"), Bought(who="a", cents=-1))
-        told = await invoke_from(both, await harness.records("invoking.bought"), process=harness.process)
-        found = [(each.result, each.skipped, each.verdict, len(each.outputs)) for each in told]
-        assert found == [(2, False, "ack", 1), (None, True, "ack", 0), (None, False, "park", 0)]
+        invocations = await invoke_from(both, await harness.records("invoking.bought"), process=harness.process)
+        summaries = [
+            (invocation.result, invocation.skipped, invocation.verdict, len(invocation.outputs))
+            for invocation in invocations
+        ]
+        assert summaries == [(2, False, "ack", 1), (None, True, "ack", 0), (None, False, "dead_letter", 0)]
         with pytest.raises(UsageError, match=r"does not consume topic invoking.thanked; it consumes invoking.bought"):
             await invoke_from(both, await harness.records("invoking.thanked"), process=harness.process)
 
@@ -193,7 +206,7 @@ async def double(order: Order, ctx: Context) -> Bill | None:
     return None if order.number == 13 else Bill(number=order.number * 2)
 
 
-def client_of(harness: Harness) -> Client:
+def create_client(harness: Harness) -> Client:
     return Client(harness.bus, harness.process.registry)
 
 
@@ -201,17 +214,17 @@ async def test_each_client_gets_the_reply_to_its_own_request() -> None:
     async with Harness(double, events=[RequestFailed]) as harness:
         await deliver(harness, Order(number=1))
         assert await harness.records("system.replies") == [], "an event that is no request has no reply"
-        async with client_of(harness) as one, client_of(harness) as two:
-            asking = [client.request(Order(number=n), timeout_s=20) for n in range(12) for client in (one, two)]
-            replies = asyncio.gather(*asking)
+        async with create_client(harness) as first, create_client(harness) as second:
+            requests = [client.request(Order(number=n), timeout_s=20) for n in range(12) for client in (first, second)]
+            replies = asyncio.gather(*requests)
             while not replies.done():
                 await harness.until_idle()
-            assert await replies == [Bill(number=2 * n) for n in range(12) for _ in (one, two)]
-        assert await harness.emitted(Bill) == [], "answers go to whoever asked, not to the type's own topic"
+            assert await replies == [Bill(number=2 * n) for n in range(12) for _ in (first, second)]
+        assert await harness.emitted(Bill) == [], "replies go to the caller, not to the type's own topic"
 
 
-async def test_a_failed_request_raises_at_once_and_an_unanswered_one_times_out() -> None:
-    async with Harness(double, events=[RequestFailed]) as harness, client_of(harness) as client:
+async def test_a_failed_request_raises_immediately_and_one_without_a_reply_times_out() -> None:
+    async with Harness(double, events=[RequestFailed]) as harness, create_client(harness) as client:
         with pytest.raises(RequestFailedError, match="double failed: PermanentError: a negative number"):
             await client.request(Order(number=-1), timeout_s=20)
         with pytest.raises(RequestTimeoutError, match="may still be handled"):
@@ -231,7 +244,7 @@ async def test_a_batch_function_replies_to_each_record() -> None:
     async def echo(order: Order, ctx: Context) -> None:
         ctx.reply(Bill(number=order.number))
 
-    async with Harness(batched(echo)) as harness, client_of(harness) as client:
+    async with Harness(batched(echo)) as harness, create_client(harness) as client:
         replies = await asyncio.gather(*(client.request(Order(number=n), timeout_s=20) for n in range(5)))
         assert replies == [Bill(number=n) for n in range(5)]
 
@@ -245,10 +258,10 @@ async def test_a_reply_that_is_stored_while_the_client_reconnects_is_read(monkey
         yield []
         raise BusUnavailableError("the connection is lost")
 
-    monkeypatch.setattr("sixfold.request_reply.RETRY_S", 0.0)
+    monkeypatch.setattr("sixfold.request_reply.RETRY_DELAY_S", 0.0)
     async with Harness(double, events=[RequestFailed]) as harness:
         monkeypatch.setattr(reader, "follow", fail_once)
-        async with client_of(harness) as client:
+        async with create_client(harness) as client:
             assert await client.request(Order(number=1), timeout_s=20) == Bill(number=2)
 
 

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import httpx
 import pytest
-from tests.runtime.cli.commands import ORDER, Sixfold, end, eventually, until
+from tests.runtime.cli.commands import ORDER, Sixfold, eventually, read_until, terminate
 from tests.support import leftovers
 
 from sixfold import bus, platform
@@ -52,8 +52,8 @@ def run_python(*arguments: str) -> str:
     return result.stdout
 
 
-def succeed(sixfold: Sixfold, *words: str) -> str:
-    result = sixfold.spawn(*words, timeout_s=200)
+def succeed(sixfold: Sixfold, *args: str) -> str:
+    result = sixfold.spawn(*args, timeout_s=200)
     assert result.returncode == 0, result.stdout + result.stderr
     return result.stdout
 
@@ -154,17 +154,17 @@ def test_fallbacks_on_simulated_macos(tmp_path: Path) -> None:
 SERVICES = """
 from pathlib import Path
 from sixfold import platform
-from sixfold_functions.deploy.agent import state_folder
+from sixfold_functions.deploy.agent import state_directory
 from sixfold_functions.mysql import engine
 from sixfold_functions.pipeline.build import isolation
 from sixfold_functions.root_key import unseal_secrets
 
 here = Path()
 for start in (
-    engine.programs,
-    state_folder.pinned(here, here).__enter__,
+    engine.find_programs,
+    state_directory.open_pinned(here, here).__enter__,
     lambda: isolation.plan(here, "run", here, None, None, ()),
-    lambda: unseal_secrets.make_folder(here),
+    lambda: unseal_secrets.make_directory(here),
 ):
     try:
         start()
@@ -216,11 +216,11 @@ def test_a_busy_handler_ends_with_its_parent_on_simulated_macos(sixfold: Sixfold
     succeed(sixfold, "--app", str(sixfold.app), "publish", "job.started", "--data", '{"number": 1}')
     as_lambda = ("--lambda", f"{sixfold.app}:block", "--topic", "job.started")
     process = sixfold.start("run", *(as_lambda if kind == "lambda" else (str(sixfold.app),)))
-    handler = int(until(process, "handler is busy").split()[-1])
+    handler = int(read_until(process, "handler is busy").split()[-1])
     try:
-        for parent in leftovers.processes_of(sixfold.data_dir).keys() - {handler}:
+        for parent in leftovers.find_processes(sixfold.data_dir).keys() - {handler}:
             os.kill(parent, signal.SIGKILL)
-        eventually(lambda: not leftovers.lives(handler), "the handler's process has ended")
+        eventually(lambda: not leftovers.is_alive(handler), "the handler's process has ended")
     finally:
         platform.signal_group(handler, signal.SIGKILL)
 
@@ -229,10 +229,10 @@ def test_a_busy_handler_ends_with_its_parent_on_simulated_macos(sixfold: Sixfold
 def test_run_publish_and_tail_work_on_simulated_macos(sixfold: Sixfold) -> None:
     app = ("--app", str(sixfold.app))
     process = sixfold.start("run", str(sixfold.app))
-    until(process, "ready")
+    read_until(process, "ready")
     succeed(sixfold, *app, "publish", "order.placed", "--data", ORDER)
     eventually(lambda: "o-1" in succeed(sixfold, *app, "tail", "order.accepted", "--json"), "the order is accepted")
-    end(process)
+    terminate(process)
     succeed(sixfold, "run", "--detach", str(sixfold.app))
     succeed(sixfold, "down")
 
@@ -240,7 +240,7 @@ def test_run_publish_and_tail_work_on_simulated_macos(sixfold: Sixfold) -> None:
 @pytest.mark.slow
 def test_the_functions_end_if_reload_is_killed_on_simulated_macos(sixfold: Sixfold) -> None:
     process = sixfold.start("run", "--reload", str(sixfold.app))
-    until(process, "ready")
+    read_until(process, "ready")
     process.kill()
     assert "action=ended" in process.communicate(timeout=60)[0]
 
@@ -256,7 +256,7 @@ def test_up_serves_gateway_and_dashboard_on_simulated_macos(sixfold: Sixfold) ->
     assert "apt install" not in started.stderr
     system = system_file.read(sixfold.data_dir)
     assert system is not None
-    bearer = {"Authorization": f"Bearer {credentials.token(credentials.bootstrap(sixfold.data_dir))}"}
+    bearer = {"Authorization": f"Bearer {credentials.read_token(credentials.bootstrap(sixfold.data_dir))}"}
     event = {"ce-id": "e-1", "ce-source": "/tests", "ce-type": "order.placed", "ce-specversion": "1.0"}
     with httpx.Client(base_url=system.gateway_url, headers=bearer, trust_env=False, timeout=60) as client:
         client.post("/events", json=json.loads(ORDER), headers=event).raise_for_status()

@@ -66,21 +66,21 @@ SCHEMA_ID = b"\0\0\0\0\7"
 AVRO = avro.codec(Paid).encode(GOOD)
 
 
-async def handled(
+async def handle_records(
     *records: tuple[Sequence[tuple[str, bytes | None]], bytes], on: Sequence[type[Event]]
 ) -> tuple[list[Any], ...]:
     """Events of these types, ids of their records, and errors of dead letters, for records on their topic."""
-    seen, ids = [], []
+    events, ids = [], []
 
     @function(on=on)
     async def read(event: Event, ctx: Context) -> None:
-        seen.append(event)
+        events.append(event)
         ids.append(ctx.event_id)
 
     async with Harness(read) as harness:
         topic = on[0].__event__.topic
         await deliver(harness, *(NewRecord(topic, value, headers=headers, partition=0) for headers, value in records))
-        return seen, ids, [letter.error_message for letter in await harness.dead_letters(read)]
+        return events, ids, [letter.error_message for letter in await harness.dead_letters(read)]
 
 
 @pytest.mark.parametrize(
@@ -101,18 +101,18 @@ async def test_a_function_reads_what_other_programs_write(
     headers: list[tuple[str, bytes | None]], value: bytes
 ) -> None:
     """The type of the event is that of the topic if the record does not name it."""
-    seen, ids, errors = await handled((headers, value), on=[Paid])
-    assert (seen, errors) == ([GOOD], [])
-    named = len(headers) > 1 or headers == [STRUCTURED]
-    assert ids == ["e-1" if named else "payments-0-0"]
+    events, ids, errors = await handle_records((headers, value), on=[Paid])
+    assert (events, errors) == ([GOOD], [])
+    has_id = len(headers) > 1 or headers == [STRUCTURED]
+    assert ids == ["e-1" if has_id else "payments-0-0"]
 
 
 async def test_a_field_of_a_newer_producer_is_ignored_and_a_wrong_one_is_named() -> None:
     """One bad record becomes a dead letter with the reason; the next one is handled."""
     good, bad, short = {**PAID, "currency": "EUR"}, {**PAID, "cents": "250"}, {"cents": 1}
-    values = [json.dumps(each).encode() for each in (bad, short, good)]
-    seen, _, errors = await handled(*(([], value) for value in (*values, b"{")), on=[Paid])
-    assert seen == [GOOD]
+    values = [json.dumps(fields).encode() for fields in (bad, short, good)]
+    events, _, errors = await handle_records(*(([], value) for value in (*values, b"{")), on=[Paid])
+    assert events == [GOOD]
     assert "field cents: expected int, got str" in errors[0]
     assert "field order: is required but missing" in errors[1]
     assert "not valid JSON" in errors[2]
@@ -122,9 +122,9 @@ async def test_json_is_written_and_read_with_the_names_of_its_fields() -> None:
     """`rename=` and `aliases=` decide about names, and JSON with a schema id is read, too."""
     value = b'{"orderId":"o-1","parcels":[{"number":1}],"byDay":{"mon":{"number":2}},"proof":"AQI=","weightKg":1.5}'
     former = value.replace(b"orderId", b"order").replace(b"number", b"no")
-    seen, _, errors = await handled(([], value), ([], former), ([], SCHEMA_ID + value), on=[Delivered])
+    events, _, errors = await handle_records(([], value), ([], former), ([], SCHEMA_ID + value), on=[Delivered])
     expected = Delivered(order_id="o-1", parcels=(Parcel(1),), by_day={"mon": Parcel(2)}, proof=b"\1\2", weight_kg=1.5)
-    assert (seen, errors) == ([expected] * 3, [])
+    assert (events, errors) == ([expected] * 3, [])
     async with Harness(events=[Delivered]) as harness:
         await harness.publish(expected)
         (record,) = await harness.records("deliveries")
@@ -142,18 +142,18 @@ async def test_a_structured_event_is_written_with_its_attributes() -> None:
         await harness.publish(Noted(text="hello"))
         (record,) = await harness.records("noted")
         assert record.value is not None
-        found = json.loads(record.value)
-        assert found["data"] == {"text": "hello"}
-        assert (found["specversion"], found["type"], found["source"]) == ("1.0", "noted", "/test")
-        assert found["id"].encode() == dict(record.headers)["ce_id"]
+        envelope = json.loads(record.value)
+        assert envelope["data"] == {"text": "hello"}
+        assert (envelope["specversion"], envelope["type"], envelope["source"]) == ("1.0", "noted", "/test")
+        assert envelope["id"].encode() == dict(record.headers)["ce_id"]
         assert await harness.emitted(Noted) == [Noted(text="hello")]
 
 
 async def test_several_types_share_a_topic_without_cloudevents() -> None:
     """Avro records name their type. JSON does not, so it needs the header."""
     refund = avro.codec(Refunded).encode(Refunded(order="o-2"))
-    seen, _, (error,) = await handled(([], AVRO), ([], refund), ([], TEXT), on=[Paid, Refunded])
-    assert seen == [GOOD, Refunded(order="o-2")]
+    events, _, (error,) = await handle_records(([], AVRO), ([], refund), ([], TEXT), on=[Paid, Refunded])
+    assert events == [GOOD, Refunded(order="o-2")]
     assert "ce_type" in error
 
 
@@ -179,7 +179,7 @@ import os
 from sixfold import Event, clock, publisher
 class Ticked(Event, topic="ticks"): ...
 def ids(count):
-    records = [publisher.record_of(Ticked(), source="/test", clock=clock.SystemClock()) for _ in range(count)]
+    records = [publisher.create_record(Ticked(), source="/test", clock=clock.SystemClock()) for _ in range(count)]
     print(*(dict(record.headers)["ce_id"].decode() for record in records), flush=True)
 ids(1)
 if os.fork():
@@ -190,11 +190,11 @@ ids(100)
 
 def test_a_process_and_its_fork_never_give_an_event_the_same_id() -> None:
     ids = subprocess.run([sys.executable, "-c", FORKING], capture_output=True, text=True, check=True).stdout.split()
-    assert (len(set(ids)), {len(each) for each in ids}) == (201, {32})
+    assert (len(set(ids)), {len(event_id) for event_id in ids}) == (201, {32})
 
 
 async def test_an_event_can_have_headers_of_the_users_own() -> None:
-    """They reach the next function. Names that CloudEvents uses are refused."""
+    """They reach the next function. Names that CloudEvents uses are rejected."""
 
     @function(on=Order, emits=Bill)
     async def greet(event: Order, ctx: Context) -> None:
@@ -203,15 +203,15 @@ async def test_an_event_can_have_headers_of_the_users_own() -> None:
 
     async with Harness(greet) as harness:
         await deliver(harness, Order(number=1))
-        found = {record.key: dict(record.headers) for record in await harness.records("shop.bills")}
-        assert "tenant" not in found[b"1"]
-        assert (found[b"2"]["tenant"], found[b"2"]["raw"]) == (b"acme", b"\xff")
+        headers_by_key = {record.key: dict(record.headers) for record in await harness.records("shop.bills")}
+        assert "tenant" not in headers_by_key[b"1"]
+        assert (headers_by_key[b"2"]["tenant"], headers_by_key[b"2"]["raw"]) == (b"acme", b"\xff")
         with pytest.raises(UsageError, match="ce_type"):
             await Publisher(harness.bus, source="/test").publish(Bill(number=3), headers={"ce_type": "other"})
 
 
 def test_header_names_count_with_their_bytes() -> None:
-    sizes = [publisher.size_of(NewRecord("t", b"", headers=[(name, None)])) for name in ("ü", "ue")]
+    sizes = [publisher.estimate_size_bytes(NewRecord("t", b"", headers=[(name, None)])) for name in ("ü", "ue")]
     assert sizes[0] == sizes[1]
 
 
@@ -234,7 +234,7 @@ class Java(Event, topic="java"):
 
 
 def test_an_enum_and_a_fixed_of_another_producer_are_read() -> None:
-    """Avro itself would refuse them. The types are used twice, as schema registries return them."""
+    """Avro itself would reject them. The types are used twice, as schema registries return them."""
     status = {"type": "enum", "name": "com.acme.Status", "symbols": ["NEW", "PAID"]}
     writer = {
         "type": "record",
@@ -251,9 +251,9 @@ def test_an_enum_and_a_fixed_of_another_producer_are_read() -> None:
     ident = uuid.UUID(int=1)
     body = b"\0\2\2\1\2" + b"\2" + b"\x48" + str(ident).encode() + b"\2\x7d"
     registry = TypeRegistry([Java])
-    registry.learn(7, writer)
-    found = registry.decode_as(Java, SCHEMA_ID + body)
-    assert found == Java(status="PAID", digest=b"\1\2", day=datetime.date(1970, 1, 2), ident=ident, price="1.25")
+    registry.add_schema(7, writer)
+    event = registry.decode_as(Java, SCHEMA_ID + body)
+    assert event == Java(status="PAID", digest=b"\1\2", day=datetime.date(1970, 1, 2), ident=ident, price="1.25")
 
 
 class Line(msgspec.Struct, frozen=True):
@@ -273,7 +273,7 @@ class OrderPlaced(Event, topic="shop", key="order_id", format=orders_pb2.OrderPl
     labels: dict[str, str]
     coupon: str | None
     placed_at: datetime.datetime
-    patience: str | None
+    grace_period: str | None
     weight_g: int | None
     proof: bytes
     prices: list[float]
@@ -289,7 +289,7 @@ class OrderCancelled(Event, topic="shop", format=orders_pb2.OrderCancelled):
     order_id: str
 
 
-ALIKE: Any = {  # in the message and in the event
+COMMON_FIELDS: Any = {  # in the message and in the event
     "order_id": "o-1",
     "amount_cents": 2**40,
     "labels": {"shop": "oslo"},
@@ -305,23 +305,23 @@ FULL = orders_pb2.OrderPlaced(
     status="PAID",
     lines=[orders_pb2.Line(item="tea", count=2, note="")],
     gifts={"Ada": orders_pb2.Line(item="cup", count=1)},
-    patience=datetime.timedelta(seconds=1.5),
+    grace_period=datetime.timedelta(seconds=1.5),
     weight_g={"value": 250},
-    **ALIKE,
+    **COMMON_FIELDS,
 )
 FULL_EVENT = OrderPlaced(
     status=Status.PAID,
     lines=[Line("tea", 2, "")],
     gifts={"Ada": Line("cup", 1, None)},
-    patience="1.500s",
+    grace_period="1.500s",
     weight_g=250,
     paid_at=None,
     best=None,
-    **ALIKE,
+    **COMMON_FIELDS,
 )
 SHORT = orders_pb2.OrderPlaced(order_id="o-2", placed_at=MOMENT)
 EMPTY: Any = {"lines": [], "gifts": {}, "labels": {}, "proof": b"", "prices": [], "history": []}
-ABSENT: Any = dict.fromkeys(("coupon", "patience", "weight_g", "paid_at", "best"))
+ABSENT: Any = dict.fromkeys(("coupon", "grace_period", "weight_g", "paid_at", "best"))
 SHORT_EVENT = OrderPlaced(order_id="o-2", amount_cents=0, status=Status.NEW, placed_at=MOMENT, **EMPTY, **ABSENT)
 
 
@@ -338,11 +338,11 @@ def confluent(message: Any, schema_id: Any = schema_registry.prefix_schema_id_se
 @pytest.mark.parametrize(("message", "event"), [(FULL, FULL_EVENT), (SHORT, SHORT_EVENT)], ids=["full", "short"])
 async def test_a_protobuf_message_is_read_with_and_without_a_schema_id(message: Any, event: Event) -> None:
     """With Confluent's serializer, which writes the id to the value or a header, or without one."""
-    plain = message.SerializeToString()
-    records = [confluent(message), confluent(message, schema_registry.header_schema_id_serializer), ([], plain)]
-    assert [value == plain for _, value in records] == [False, True, True]
-    seen, _, errors = await handled(*records, on=[OrderPlaced])
-    assert (seen, errors) == ([event] * 3, [])
+    serialized = message.SerializeToString()
+    records = [confluent(message), confluent(message, schema_registry.header_schema_id_serializer), ([], serialized)]
+    assert [value == serialized for _, value in records] == [False, True, True]
+    events, _, errors = await handle_records(*records, on=[OrderPlaced])
+    assert (events, errors) == ([event] * 3, [])
 
 
 async def test_the_position_of_a_message_names_its_type() -> None:
@@ -350,8 +350,8 @@ async def test_the_position_of_a_message_names_its_type() -> None:
     cancelled = orders_pb2.OrderCancelled(order_id="o-3")
     body = cancelled.SerializeToString()
     records = [confluent(SHORT), confluent(cancelled), ([], SCHEMA_ID + b"\2\0" + body), ([], body)]
-    seen, _, (error,) = await handled(*records, on=[OrderPlaced, OrderCancelled])
-    assert seen == [SHORT_EVENT, *[OrderCancelled(order_id="o-3")] * 2]
+    events, _, (error,) = await handle_records(*records, on=[OrderPlaced, OrderCancelled])
+    assert events == [SHORT_EVENT, *[OrderCancelled(order_id="o-3")] * 2]
     assert "ce_type" in error
 
 
@@ -375,8 +375,8 @@ async def test_a_bad_protobuf_record_becomes_a_dead_letter_that_names_the_field(
         b"\0": "expected the message shop.OrderPlaced, found another message",
         b"\1" + bytes(16) + b"\2\2\xff": "not a valid Protobuf message shop.OrderPlaced",
     }
-    seen, _, errors = await handled(*(([], value) for value in (*cases, good.SerializeToString())), on=[Odd])
-    assert seen == [Odd(order_id="o-1", coupon="ten")]
+    events, _, errors = await handle_records(*(([], value) for value in (*cases, good.SerializeToString())), on=[Odd])
+    assert events == [Odd(order_id="o-1", coupon="ten")]
     for error, expected in zip(errors, cases.values(), strict=True):
         assert expected in error
         assert "secret" not in error
@@ -401,14 +401,16 @@ async def test_protobuf_is_written_as_the_message_alone_without_a_registry() -> 
     ],
     ids=["fastavro would write 1.9 as 1", "json", "protobuf", "oneof"],
 )
-async def test_a_value_that_its_format_cannot_hold_is_refused_before_it_is_written(event: Event, expected: str) -> None:
+async def test_a_value_that_its_format_cannot_hold_is_rejected_before_it_is_written(
+    event: Event, expected: str
+) -> None:
     async with Harness(events=[type(event)]) as harness:
         with pytest.raises(DecodeError, match=expected):
             await harness.publish(event)
         assert await harness.records(event.__event__.topic) == []
 
 
-def test_a_class_that_its_message_does_not_fit_is_refused_with_the_fix() -> None:
+def test_a_class_that_its_message_does_not_fit_is_rejected_with_the_fix() -> None:
     """A message without the field, an encrypted field, and the generated module instead of its class."""
 
     class Misspelt(Event, format=orders_pb2.OrderCancelled):

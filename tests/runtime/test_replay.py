@@ -57,13 +57,15 @@ def summing(*, factor: int = 1, limit: int = 0, delay_s: float = 60) -> Function
 REGISTRY = TypeRegistry([Paid, Summed, Bill])
 
 
-async def captured(harness: Harness, each: Function[..., Any] | None) -> recording.Recording:
-    starts = dict.fromkeys(await recording.sources_of(harness.bus, summing()), 0)
-    return await recording.capture(harness.process, each, starts)
+async def record_function(harness: Harness, version: Function[..., Any] | None) -> recording.Recording:
+    starts = dict.fromkeys(await recording.list_source_partitions(harness.bus, summing()), 0)
+    return await recording.capture(harness.process, version, starts)
 
 
-async def differ(found: recording.Recording, each: Function[..., Any]) -> tuple[list[replay.Difference], int]:
-    return replay.with_recorded(found, await replay.replay(found, each, REGISTRY), REGISTRY)
+async def compare_replay(
+    recorded: recording.Recording, version: Function[..., Any]
+) -> tuple[list[replay.Difference], int]:
+    return replay.compare_with_recorded(recorded, await replay.replay(recorded, version, REGISTRY), REGISTRY)
 
 
 async def test_replay_finds_no_difference_in_the_same_version_and_shows_changed_timers() -> None:
@@ -72,43 +74,43 @@ async def test_replay_finds_no_difference_in_the_same_version_and_shows_changed_
         await harness.advance(61)
         await deliver(harness, Paid(who="c", cents=5))
         assert await harness.emitted(Bill) == [Bill(number=5)]
-        found = await captured(harness, summing())
-    assert (len(found.records), len(found.outputs), len(found.letters)) == (4, 4, 1)
-    assert await differ(found, summing()) == ([], 4)
-    changed, _ = await differ(found, summing(delay_s=90))
-    assert {each.what for each in changed} == {"outputs", "timers"}
+        recorded = await record_function(harness, summing())
+    assert (len(recorded.records), len(recorded.outputs), len(recorded.letters)) == (4, 4, 1)
+    assert await compare_replay(recorded, summing()) == ([], 4)
+    changed, _ = await compare_replay(recorded, summing(delay_s=90))
+    assert {difference.what for difference in changed} == {"outputs", "timers"}
 
 
 async def test_replay_of_late_records_finds_no_difference() -> None:
     """Their producer's clock went back, and a timer was set long after the record's time."""
     async with Harness(summing()) as harness:
         for cents, at_ms in ((3, 2000), (5, 1000)):
-            record = publisher.record_of(Paid(who="a", cents=cents), source="/test", clock=harness.clock)
+            record = publisher.create_record(Paid(who="a", cents=cents), source="/test", clock=harness.clock)
             await deliver(harness, replace(record, timestamp_ms=clocks.now_ms(harness.clock) - 9000 + at_ms))
-        found = await captured(harness, summing())
-    assert await differ(found, summing()) == ([], 2)
+        recorded = await record_function(harness, summing())
+    assert await compare_replay(recorded, summing()) == ([], 2)
 
 
 def test_a_structured_cloudevent_has_the_id_in_its_body() -> None:
     value = json.dumps({"specversion": "1.0", "id": "e-1", "source": "/x", "type": "paid", "data": {}}).encode()
     headers: Any = [("content-type", b"application/cloudevents+json")]
-    assert recording.id_of(Record("paid", 0, 0, 0, None, value, headers)) == "e-1"
+    assert recording.get_event_id(Record("paid", 0, 0, 0, None, value, headers)) == "e-1"
 
 
 async def test_replay_shows_changed_outputs_rows_and_errors() -> None:
     async with Harness(summing(), allow_dead_letters=True) as harness:
         await deliver(harness, Paid(who="a", cents=3), Paid(who="a", cents=-1))
-        found = await captured(harness, summing())
-    number = found.records[0].partition
-    changed, _ = await differ(found, summing(factor=2))
-    assert [(each.where, each.what) for each in changed] == [
+        recorded = await record_function(harness, summing())
+    number = recorded.records[0].partition
+    changed, _ = await compare_replay(recorded, summing(factor=2))
+    assert [(difference.where, difference.what) for difference in changed] == [
         (f"replaying.paid:{number}:0", "outputs"),
         ("", f"rows sums/{number}"),
     ]
-    assert [each["data"]["cents"] for each in (*changed[0].expected, *changed[0].found)] == [3, 6]
-    assert (changed[1].expected, changed[1].found) == ([{"a": 3}], [{"a": 6}])
-    forgiving, _ = await differ(found, summing(limit=-9))
-    assert [each.what for each in forgiving] == ["error", "outputs", f"rows sums/{number}"]
+    assert [output["data"]["cents"] for output in (*changed[0].expected, *changed[0].actual)] == [3, 6]
+    assert (changed[1].expected, changed[1].actual) == ([{"a": 3}], [{"a": 6}])
+    forgiving, _ = await compare_replay(recorded, summing(limit=-9))
+    assert [difference.what for difference in forgiving] == ["error", "outputs", f"rows sums/{number}"]
     assert forgiving[0].expected == ["PermanentError: below the limit"]
 
 
@@ -117,31 +119,35 @@ async def test_replay_starts_unhandled_records_from_the_recorded_rows() -> None:
         await deliver(harness, Paid(who="a", cents=3))
         await harness.stop()
         await harness.publish(Paid(who="a", cents=4))
-        starts: dict[TopicPartition, int] = dict.fromkeys(await recording.sources_of(harness.bus, summing()), 0)
+        starts: dict[TopicPartition, int] = dict.fromkeys(
+            await recording.list_source_partitions(harness.bus, summing()), 0
+        )
         starts.update(await harness.bus.committed("summing"))
-        found = await recording.capture(harness.process, summing(), starts)
-    done = await replay.replay(found, summing(), REGISTRY)
-    [outcome] = done.outcomes.values()
+        recorded = await recording.capture(harness.process, summing(), starts)
+    result = await replay.replay(recorded, summing(), REGISTRY)
+    [outcome] = result.outcomes.values()
     assert outcome.tables == {"sums": {"a": 7}}
-    assert (replay.with_recorded(found, done, REGISTRY), done.notes) == (([], 0), [])
+    assert (replay.compare_with_recorded(recorded, result, REGISTRY), result.notes) == (([], 0), [])
 
 
 async def test_a_recording_of_a_topic_is_compared_with_a_file(tmp_path: Path) -> None:
     async with Harness(summing(), allow_dead_letters=True) as harness:
         await deliver(harness, Paid(who="a", cents=5), Paid(who="a", cents=-1))
-        found, path = await captured(harness, None), tmp_path / "expected.json"
+        recorded, path = await record_function(harness, None), tmp_path / "expected.json"
     with pytest.raises(replay.ExpectationError, match="--expect"):
-        await differ(found, summing())
-    done = await replay.replay(found, summing(), REGISTRY)
-    replay.write(path, replay.expectation("summing", done))
+        await compare_replay(recorded, summing())
+    result = await replay.replay(recorded, summing(), REGISTRY)
+    replay.write(path, replay.to_expectation("summing", result))
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     expected = replay.read(path)
-    assert replay.with_expected(expected, await replay.replay(found, summing(), REGISTRY)) == []
-    changed = replay.with_expected(expected, await replay.replay(found, summing(factor=2, delay_s=1), REGISTRY))
-    assert {each.what for each in changed if each.where} == {"outputs", "tables", "timers"}
-    done.rows["tuples/0"] = {"a": (1, 2)}
-    replay.write(path, replay.expectation("summing", done))
-    assert replay.with_expected(replay.read(path), done) == []
+    assert replay.compare_with_expected(expected, await replay.replay(recorded, summing(), REGISTRY)) == []
+    changed = replay.compare_with_expected(
+        expected, await replay.replay(recorded, summing(factor=2, delay_s=1), REGISTRY)
+    )
+    assert {difference.what for difference in changed if difference.where} == {"outputs", "tables", "timers"}
+    result.rows["tuples/0"] = {"a": (1, 2)}
+    replay.write(path, replay.to_expectation("summing", result))
+    assert replay.compare_with_expected(replay.read(path), result) == []
     path.write_text("{}")
     with pytest.raises(replay.ExpectationError, match="replace it with --update"):
         replay.read(path)
@@ -158,18 +164,18 @@ async def test_a_recording_with_its_schemas_can_be_written_and_read(tmp_path: Pa
         [record] = await harness.records("replaying.paid")
         headers = [*record.headers, ("empty", None)]  # as clients of Kafka may write them
         await deliver(harness, NewRecord(record.topic, record.value, record.key, headers))
-        found = await captured(harness, summing())
+        recorded = await record_function(harness, summing())
     path = tmp_path / "capture.ndjson"
-    assert recording.write(found, path) == path.stat().st_size
+    assert recording.write(recorded, path) == path.stat().st_size
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     again = recording.read(path)
-    assert list(again.lines()) == list(found.lines())
+    assert list(again.lines()) == list(recorded.lines())
     assert tuple(again.records[1].headers[-1]) == ("empty", None)
-    assert (await differ(again, summing()))[0] == []
+    assert (await compare_replay(again, summing()))[0] == []
     again.schemas = ()
     assert "unknown schema id" in str((await replay.replay(again, summing(), REGISTRY)).outcomes)
     with pytest.raises(recording.CaptureError, match="never overwritten"):
-        recording.write(found, path)
+        recording.write(recorded, path)
     lines = path.read_bytes().splitlines(keepends=True)
     path.write_bytes(b"".join(lines[:-2]))
     with pytest.raises(recording.CaptureError, match="truncated"):
@@ -181,14 +187,14 @@ async def test_a_recording_with_its_schemas_can_be_written_and_read(tmp_path: Pa
 
 async def test_a_recording_that_does_not_fit_on_the_disk_leaves_no_file(tmp_path: Path) -> None:
     async with Harness(summing()) as harness:
-        found, path = await captured(harness, summing()), tmp_path / "capture.ndjson"
+        recorded, path = await record_function(harness, summing()), tmp_path / "capture.ndjson"
 
     def on_full_disk(descriptor: int, mode: str) -> IO[Any]:
         os.close(descriptor)
         return Path("/dev/full").open(mode)
 
     with mock.patch("os.fdopen", on_full_disk), pytest.raises(recording.CaptureError, match="No space left"):
-        recording.write(found, path)
+        recording.write(recorded, path)
     assert not path.exists()
 
 
@@ -208,22 +214,22 @@ async def test_a_dry_run_of_a_retried_record_sees_its_attempt(in_batches: bool) 
     assert attempts == [1, 3]
 
 
-async def compared(harness: Harness, new: Function[..., Any], old: Function[..., Any], *events: Paid) -> Shadow:
+async def run_shadow(harness: Harness, new: Function[..., Any], old: Function[..., Any], *events: Paid) -> Shadow:
     """A shadow that has compared `events`."""
-    found: list[replay.Difference] = []
-    began = asyncio.Event()
-    shadow = Shadow(new, old, harness.process, identifier="t", begins=began.set, differs=found.append)
+    differences: list[replay.Difference] = []
+    started = asyncio.Event()
+    shadow = Shadow(new, old, harness.process, identifier="t", on_start=started.set, on_difference=differences.append)
     running = asyncio.create_task(shadow.run(asyncio.Event(), count=len(events)))
-    await began.wait()
+    await started.wait()
     await deliver(harness, *events)
 
-    def over() -> bool:
+    def is_finished() -> bool:
         harness.clock.advance(1)  # type: ignore[attr-defined]
         return running.done()
 
-    await eventually(over, "all are compared")
+    await eventually(is_finished, "all are compared")
     report = await running
-    assert report.differences == found
+    assert report.differences == differences
     return shadow
 
 
@@ -234,7 +240,7 @@ async def test_a_shadow_of_the_same_version_does_not_differ_and_leaves_nothing(i
     async with Harness(same, allow_dead_letters=True) as harness:
         await deliver(harness, Paid(who="a", cents=100))
         events = [Paid(who=who, cents=cents) for who, cents in (("a", 1), ("a", -1), ("b", 2), ("c", 5))]
-        shadow = await compared(harness, batched(same) if in_batches else same, same, *events)
+        shadow = await run_shadow(harness, batched(same) if in_batches else same, same, *events)
         assert (shadow.report.compared, shadow.report.differing) == (4, 0)
         assert shadow.group == "summing.shadow.t"
         assert await harness.bus.committed(shadow.group) == {}
@@ -243,20 +249,22 @@ async def test_a_shadow_of_the_same_version_does_not_differ_and_leaves_nothing(i
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "differences", "said"),
+    ("old", "new", "differences", "expected_text"),
     [
         ({}, {"factor": 2}, ["outputs"], "'cents': 106"),
-        ({}, {"limit": 10}, ["error", "outputs"], "found=['PermanentError: below the limit']"),
+        ({}, {"limit": 10}, ["error", "outputs"], "actual=['PermanentError: below the limit']"),
         ({"limit": 10}, {}, ["error", "outputs"], "expected=['PermanentError: below the limit']"),
         ({"limit": 10}, {"limit": 10}, [], ""),
     ],
 )
 async def test_a_shadow_reports_different_outputs_and_errors(
-    old: Any, new: Any, differences: list[str], said: str
+    old: Any, new: Any, differences: list[str], expected_text: str
 ) -> None:
     async with Harness(summing(**old), allow_dead_letters=True) as harness:
         await deliver(harness, Paid(who="a", cents=100))
-        report = (await compared(harness, summing(**new), summing(**old), Paid(who="a", cents=3))).report
+        report = (await run_shadow(harness, summing(**new), summing(**old), Paid(who="a", cents=3))).report
     assert (report.compared, report.differing) == (1, bool(differences))
-    assert [(each.what, each.where[-2:]) for each in report.differences] == [(what, ":1") for what in differences]
-    assert said in str(report.differences)
+    assert [(difference.what, difference.where[-2:]) for difference in report.differences] == [
+        (what, ":1") for what in differences
+    ]
+    assert expected_text in str(report.differences)

@@ -16,7 +16,7 @@ from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import SpanKind, StatusCode
-from tests.runtime.sample_events import Bill, Order, batched, billing, orders, record_of
+from tests.runtime.sample_events import Bill, Order, batched, billing, create_record, orders
 from tests.support.waiting import deliver
 
 from sixfold import Context, Publisher, function
@@ -30,9 +30,9 @@ PROVIDER = TracerProvider()
 PROVIDER.add_span_processor(SimpleSpanProcessor(EXPORTER))
 
 
-def traced(each: AnyFunction) -> Harness:
+def create_traced_harness(traced_function: AnyFunction) -> Harness:
     EXPORTER.clear()
-    harness = Harness(each, allow_dead_letters=True)
+    harness = Harness(traced_function, allow_dead_letters=True)
     harness.process.tracing = tracing.Tracing(PROVIDER)
     return harness
 
@@ -43,11 +43,11 @@ async def handle(harness: Harness, *orders: Order) -> None:
     await harness.until_idle()
 
 
-def named(name: str) -> list[ReadableSpan]:
+def find_spans(name: str) -> list[ReadableSpan]:
     return [span for span in EXPORTER.get_finished_spans() if span.name == name]
 
 
-def told(span: ReadableSpan) -> dict[str, Any]:
+def get_attributes(span: ReadableSpan) -> dict[str, Any]:
     return dict(span.attributes or {})
 
 
@@ -66,21 +66,21 @@ async def bill(order: Order, ctx: Context) -> None:
     sync(order, ctx)
 
 
-@pytest.mark.parametrize("each", [bill, sync], ids=lambda each: str(each.name))
-async def test_one_trace_contains_publishing_handling_and_emitting(each: AnyFunction) -> None:
-    async with traced(each) as harness:
+@pytest.mark.parametrize("traced_function", [bill, sync], ids=lambda traced_function: str(traced_function.name))
+async def test_one_trace_contains_publishing_handling_and_emitting(traced_function: AnyFunction) -> None:
+    async with create_traced_harness(traced_function) as harness:
         await handle(harness, Order(number=1))
         (record,) = await harness.records("shop.bills")
-    (sent,), (processed,) = named("send shop.orders"), named("process shop.orders")
-    (created,), (own,) = named("create shop.bills"), named("of the user")
+    (sent,), (processed,) = find_spans("send shop.orders"), find_spans("process shop.orders")
+    (created,), (own,) = find_spans("create shop.bills"), find_spans("of the user")
     assert (sent.kind, processed.kind, created.kind) == (SpanKind.PRODUCER, SpanKind.CONSUMER, SpanKind.PRODUCER)
     for child, parent in ((processed, sent), (created, processed), (own, processed)):
         assert child.parent is not None
         assert (child.parent.span_id, child.parent.trace_id) == (context(parent).span_id, context(sent).trace_id)
     assert [link.context.span_id for link in processed.links] == [context(sent).span_id]
-    attributes = cloudevents.attributes_of(record.headers)
-    assert attributes.traceparent == tracing.traceparent_of(context(created))
-    assert told(created) == {
+    attributes = cloudevents.parse_attributes(record.headers)
+    assert attributes.traceparent == tracing.format_traceparent(context(created))
+    assert get_attributes(created) == {
         "messaging.system.name": "sixfold",
         "messaging.operation.name": "create",
         "messaging.operation.type": "create",
@@ -88,37 +88,39 @@ async def test_one_trace_contains_publishing_handling_and_emitting(each: AnyFunc
         "messaging.message.id": attributes.id,
         "cloudevents.event_type": Bill.__event__.type,
         "sixfold.correlation_id": "c-1",
-        "sixfold.causation_id": told(sent)["messaging.message.id"],
+        "sixfold.causation_id": get_attributes(sent)["messaging.message.id"],
     }
     handled = {
         "messaging.operation.name": "process",
-        "messaging.consumer.group.name": each.name,
+        "messaging.consumer.group.name": traced_function.name,
         "kafka.message.key": "1",
         "kafka.offset": 0,
         "sixfold.correlation_id": "c-1",
         "sixfold.attempt": 1,
     }
-    assert told(processed) | handled == told(processed)
-    assert "messaging.destination.partition.id" in told(processed)
+    assert get_attributes(processed) | handled == get_attributes(processed)
+    assert "messaging.destination.partition.id" in get_attributes(processed)
 
 
 async def test_a_batch_has_one_span_with_links() -> None:
-    async with traced(batched(billing, window_s=1)) as harness:
+    async with create_traced_harness(batched(billing, window_s=1)) as harness:
         await handle(harness, *orders(-1, 2))
-    sent = {context(span).span_id: context(span).trace_id for span in named("send shop.orders")}
-    batches = named("process shop.orders")
-    assert sum(told(span)["messaging.batch.message_count"] for span in batches) == 3
+    sent = {context(span).span_id: context(span).trace_id for span in find_spans("send shop.orders")}
+    batches = find_spans("process shop.orders")
+    assert sum(get_attributes(span)["messaging.batch.message_count"] for span in batches) == 3
     assert {link.context.span_id for span in batches for link in span.links} == sent.keys()
-    assert [told(span)["sixfold.batch.failed_count"] for span in batches if "error.type" in told(span)] == [1]
-    assert {span.parent.span_id for span in named("create shop.bills") if span.parent} < sent.keys()
+    assert [
+        get_attributes(span)["sixfold.batch.failed_count"] for span in batches if "error.type" in get_attributes(span)
+    ] == [1]
+    assert {span.parent.span_id for span in find_spans("create shop.bills") if span.parent} < sent.keys()
 
 
 async def test_the_last_traceparent_of_a_record_counts() -> None:
     """OpenTelemetry's instrumentation of Kafka clients adds one to a forwarded record that already has one."""
-    async with traced(batched(billing)) as harness:
+    async with create_traced_harness(batched(billing)) as harness:
         added = [("traceparent", f"00-{digit * 32}-{digit * 16}-01".encode()) for digit in "12"]
-        await deliver(harness, record_of(Order(number=1), headers=added))
-    (span,) = named("process shop.orders")
+        await deliver(harness, create_record(Order(number=1), headers=added))
+    (span,) = find_spans("process shop.orders")
     assert [f"{link.context.span_id:016x}" for link in span.links] == ["2" * 16]
 
 
@@ -139,7 +141,7 @@ import os
 from sixfold.telemetry import tracing
 from sixfold_events import cloudevents
 tracing.configure(os.environ, "worker-1")
-assert tracing.current().created("topic", "kafka", cloudevents.Attributes(id="i", type="t", source="/s"))
+assert tracing.get_current().record_create_span("topic", "kafka", cloudevents.Attributes(id="i", type="t", source="/s"))
 """
     environment = {name: value for name, value in os.environ.items() if not name.startswith("OTEL_")} | settings
     return subprocess.check_output([sys.executable, "-c", code], env=environment, text=True, timeout=60)
@@ -162,19 +164,19 @@ def test_the_environment_selects_the_exporter_and_the_name_of_the_service() -> N
     [resource] = ExportTraceServiceRequest.FromString(body).resource_spans
     [scope] = resource.scope_spans
     assert (path, scope.scope.name, [span.name for span in scope.spans]) == ("/v1/traces", "sixfold", ["create topic"])
-    assert "worker-1" in {each.value.string_value for each in resource.resource.attributes}
+    assert "worker-1" in {attribute.value.string_value for attribute in resource.resource.attributes}
 
 
 async def test_each_record_has_its_own_trace_whose_spans_end() -> None:
     """The span of a failed handler contains the error."""
-    async with traced(billing) as harness:
+    async with create_traced_harness(billing) as harness:
         for count, order in enumerate(orders(-2, 3), 1):
             await handle(harness, order)
-            assert len(named("process shop.orders")) == count
+            assert len(find_spans("process shop.orders")) == count
             assert not trace.get_current_span().get_span_context().is_valid
-    handled = named("process shop.orders")
+    handled = find_spans("process shop.orders")
     failed = [span for span in handled if span.status.status_code is StatusCode.ERROR]
-    assert [told(span)["kafka.message.key"] for span in failed] == ["-2", "-1"]
-    assert {told(span)["error.type"] for span in failed} == {"PermanentError"}
+    assert [get_attributes(span)["kafka.message.key"] for span in failed] == ["-2", "-1"]
+    assert {get_attributes(span)["error.type"] for span in failed} == {"PermanentError"}
     assert {event.name for span in failed for event in span.events} == {"exception"}
     assert len({context(span).trace_id for span in handled}) == 5

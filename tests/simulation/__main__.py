@@ -21,7 +21,7 @@ from tests.simulation.outcomes import Outcome, Plan
 
 from sixfold import clock as clocks
 
-TOLD_AFTER_S = 2.0
+PROGRESS_INTERVAL_S = 2.0
 CHUNK = 4
 
 
@@ -32,41 +32,41 @@ def main() -> int:
             [sys.executable, "-m", "tests.simulation", *sys.argv[1:]],
             {**os.environ, "PYTHONHASHSEED": "0"},
         )
-    arguments = _arguments()
-    chosen = arguments.parse_args()
-    if min(chosen.seeds, chosen.processes) < 1 or chosen.first < 0:
-        arguments.error("expected at least one seed and one process, and a first seed of 0 or more: --seeds 500")
-    plans = [Plan(seed, chosen.mutation) for seed in range(chosen.first, chosen.first + chosen.seeds)]
-    _say(f"{chosen.seeds:,} seeds from {chosen.first}, mutation {chosen.mutation or 'none'}")
+    parser = _build_parser()
+    args = parser.parse_args()
+    if min(args.seeds, args.processes) < 1 or args.first < 0:
+        parser.error("expected at least one seed and one process, and a first seed of 0 or more: --seeds 500")
+    plans = [Plan(seed, args.mutation) for seed in range(args.first, args.first + args.seeds)]
+    _print(f"{args.seeds:,} seeds from {args.first}, mutation {args.mutation or 'none'}")
     clock = clocks.SystemClock()
-    begun_s, violated = clock.monotonic(), None
-    lives = appends = acknowledged = 0
-    virtual_s, hits, hit_lives = 0.0, Counter[str](), Counter[str]()
-    for outcome in _lives(plans, chosen.processes, clock):
-        lives += 1
+    started_s, violated = clock.monotonic(), None
+    runs = appends = acknowledged = 0
+    virtual_s, hits, hit_runs = 0.0, Counter[str](), Counter[str]()
+    for outcome in _run_all(plans, args.processes, clock):
+        runs += 1
         appends += outcome.appends
         acknowledged += outcome.acknowledged
         virtual_s += outcome.seconds
         hits += outcome.hits
-        hit_lives.update((+outcome.hits).keys())
+        hit_runs.update((+outcome.hits).keys())
         if outcome.violation:
             violated = outcome
             break
-    seconds = clock.monotonic() - begun_s
-    _say(
-        f"{lives:,} lives in {seconds:.0f} s: {virtual_s:,.0f} virtual seconds, {appends:,} appends, "
+    seconds = clock.monotonic() - started_s
+    _print(
+        f"{runs:,} lives in {seconds:.0f} s: {virtual_s:,.0f} virtual seconds, {appends:,} appends, "
         f"{acknowledged:,} records acknowledged"
     )
     for fault, count in sorted(hits.items()):
-        _say(f"  {fault:<28} {count:>12,} times, in {hit_lives[fault]:,} lives")
+        _print(f"  {fault:<28} {count:>12,} times, in {hit_runs[fault]:,} lives")
     if violated is not None:
         _show(violated)
-    _say(
+    _print(
         json.dumps(
             {
-                "seeds": lives,
+                "seeds": runs,
                 "violations": int(violated is not None),
-                "mutation": chosen.mutation,
+                "mutation": args.mutation,
                 "seed": violated.plan.seed if violated else None,
                 "invariant": violated.invariant if violated else None,
                 "virtual_s": round(virtual_s),
@@ -76,16 +76,16 @@ def main() -> int:
             }
         )
     )
-    return int((violated is not None) != bool(chosen.mutation))
+    return int((violated is not None) != bool(args.mutation))
 
 
-def _say(line: str, *, progress: bool = False) -> None:
+def _print(line: str, *, progress: bool = False) -> None:
     stream = sys.stderr if progress else sys.stdout
     stream.write(line + "\n")
     stream.flush()
 
 
-def _arguments() -> argparse.ArgumentParser:
+def _build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m tests.simulation", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -96,26 +96,26 @@ def _arguments() -> argparse.ArgumentParser:
     return parser
 
 
-def _lives(plans: list[Plan], processes: int, clock: clocks.Clock) -> Iterator[Outcome]:
-    begun_s = told_s = clock.monotonic()
-    done = 0
-    with multiprocessing.get_context("spawn").Pool(processes, life.be_quiet) as pool:
-        for outcome in pool.imap(life.live, plans, chunksize=CHUNK):
+def _run_all(plans: list[Plan], processes: int, clock: clocks.Clock) -> Iterator[Outcome]:
+    started_s = reported_s = clock.monotonic()
+    finished = 0
+    with multiprocessing.get_context("spawn").Pool(processes, life.silence_logs) as pool:
+        for outcome in pool.imap(life.simulate, plans, chunksize=CHUNK):
             yield outcome
-            done += 1
-            if clock.monotonic() - told_s > TOLD_AFTER_S:
-                told_s = clock.monotonic()
-                left_s = (told_s - begun_s) / done * (len(plans) - done)
-                _say(f"  {done:,} of {len(plans):,} lives, about {left_s:.0f} s left", progress=True)
+            finished += 1
+            if clock.monotonic() - reported_s > PROGRESS_INTERVAL_S:
+                reported_s = clock.monotonic()
+                left_s = (reported_s - started_s) / finished * (len(plans) - finished)
+                _print(f"  {finished:,} of {len(plans):,} lives, about {left_s:.0f} s left", progress=True)
 
 
 def _show(outcome: Outcome) -> None:
-    _say(f"seed {outcome.plan.seed}: {outcome.violation}")
+    _print(f"seed {outcome.plan.seed}: {outcome.violation}")
     shorter = life.shorten(outcome)
     happened = [f"{step} {name}" for step, name in enumerate(shorter.steps, 1) if step not in shorter.plan.left_out]
-    _say(f"shortened to {len(happened)} of {len(outcome.steps)} steps, {shorter.violation}")
-    _say("  " + ", ".join(happened))
-    _say(f"  again: make simulate SEEDS=1 FIRST={outcome.plan.seed} MUTATION={outcome.plan.mutation}")
+    _print(f"shortened to {len(happened)} of {len(outcome.steps)} steps, {shorter.violation}")
+    _print("  " + ", ".join(happened))
+    _print(f"  again: make simulate SEEDS=1 FIRST={outcome.plan.seed} MUTATION={outcome.plan.mutation}")
 
 
 if __name__ == "__main__":

@@ -17,7 +17,7 @@ class Checker:
 
     def __init__(self, world: World) -> None:
         self._world = world
-        world.told = self._told
+        world.on_acknowledged = self._on_acknowledged
         self.needed_lsn: Callable[[], int] = lambda: 0
         """Records up to here nobody has yet to read."""
         self._acknowledged: dict[int, int] = {}
@@ -26,95 +26,98 @@ class Checker:
         """By writer and epoch."""
         self.durable_lsn = 0
         """The highest LSN that any writer has known to be durable."""
-        self._began: dict[int, int] = {}
+        self._epoch_starts: dict[int, int] = {}
         """Where each epoch began that was established."""
-        self._settled: dict[int, bytes] = {}
-        """Records that a copy knew to be durable."""
+        self._committed: dict[int, bytes] = {}
+        """Records that a node knew to be durable."""
         self.batches: dict[int, VolumeRedoBatch] = {}
-        """Those that a copy knew to be settled, by their first LSN."""
-        self._looked_at: dict[str, int] = {}
-        """Up to where each copy's were compared."""
+        """Those that a node knew to be committed, by their first LSN."""
+        self._compared_lsns: dict[str, int] = {}
+        """Up to where each node's were compared."""
 
-    def _told(self, writer: Writer, lsn: int, data: bytes) -> None:
-        known = self._world.acknowledged.get(lsn, data)
-        if known != data:
-            raise ViolationError("I1", f"LSN {lsn} was acknowledged as {known!r}, and now as {data!r}")
+    def _on_acknowledged(self, writer: Writer, lsn: int, data: bytes) -> None:
+        previous = self._world.acknowledged.get(lsn, data)
+        if previous != data:
+            raise ViolationError("I1", f"LSN {lsn} was acknowledged as {previous!r}, and now as {data!r}")
         epoch = writer.recovery.epoch
-        newest = max(self._began, default=epoch)
-        if newest > epoch and lsn > self._began[newest]:
+        newest = max(self._epoch_starts, default=epoch)
+        if newest > epoch and lsn > self._epoch_starts[newest]:
             raise ViolationError(
-                "I6", f"{writer.name} acknowledged LSN {lsn}, a newer epoch began at {self._began[newest]}"
+                "I6", f"{writer.name} acknowledged LSN {lsn}, a newer epoch began at {self._epoch_starts[newest]}"
             )
         self._acknowledged[epoch] = max(lsn, self._acknowledged.get(epoch, 0))
 
     def durable_record(self, lsn: int) -> bytes | None:
-        return self._settled.get(lsn, self._world.acknowledged.get(lsn))
+        return self._committed.get(lsn, self._world.acknowledged.get(lsn))
 
-    def look(self, writers: Iterable[Writer]) -> None:
+    def check(self, writers: Iterable[Writer]) -> None:
         """Raises ViolationError."""
         for writer in writers:
-            self._look_at_durable(writer)
-            if writer.established and writer.recovery.epoch not in self._began:
-                self._look_at_beginning(writer)
-        for copy in list(self._world.copies):
-            self._look_at_settled(copy)
-            self._look_at_floor(copy)
+            self._check_durable(writer)
+            if writer.established and writer.recovery.epoch not in self._epoch_starts:
+                self._check_epoch_start(writer)
+        for node in list(self._world.nodes):
+            self._check_committed(node)
+            self._check_log_start(node)
 
-    def _look_at_floor(self, copy: str) -> None:
-        made, needed_lsn = self._world.copies.get(copy), self.needed_lsn()
-        if made is not None and made.compacted_lsn > needed_lsn:
+    def _check_log_start(self, node: str) -> None:
+        storage_node, needed_lsn = self._world.nodes.get(node), self.needed_lsn()
+        if storage_node is not None and storage_node.compacted_lsn > needed_lsn:
             raise ViolationError(
-                "I9", f"{copy} keeps records above LSN {made.compacted_lsn}, those above {needed_lsn} are needed"
+                "I9",
+                f"{node} keeps records above LSN {storage_node.compacted_lsn}, those above {needed_lsn} are needed",
             )
 
-    def _look_at_durable(self, writer: Writer) -> None:
-        place, lsn = (writer.name, writer.recovery.epoch), writer.tracker.durable_lsn
-        before = self._durable.get(place, 0)
+    def _check_durable(self, writer: Writer) -> None:
+        key, lsn = (writer.name, writer.recovery.epoch), writer.tracker.durable_lsn
+        before = self._durable.get(key, 0)
         if lsn < before:
             raise ViolationError("I2", f"{writer.name} has LSN {lsn} durable, it had {before} before")
         if lsn > before:
-            self._durable[place] = lsn
+            self._durable[key] = lsn
             self.durable_lsn = max(self.durable_lsn, lsn)
 
-    def _look_at_beginning(self, writer: Writer) -> None:
-        assert writer.recovery.beginning is not None
-        epoch, began = writer.recovery.epoch, writer.recovery.beginning.durable_lsn
-        earlier = max((lsn for each, lsn in self._acknowledged.items() if each < epoch), default=0)
-        if began < earlier:
-            raise ViolationError("I2", f"{writer.name} begins at LSN {began}, LSN {earlier} had been acknowledged")
-        self._began[epoch] = began
-        self.look_at_content(writer)
+    def _check_epoch_start(self, writer: Writer) -> None:
+        assert writer.recovery.epoch_start is not None
+        epoch, start_lsn = writer.recovery.epoch, writer.recovery.epoch_start.durable_lsn
+        earlier = max((lsn for ack_epoch, lsn in self._acknowledged.items() if ack_epoch < epoch), default=0)
+        if start_lsn < earlier:
+            raise ViolationError("I2", f"{writer.name} begins at LSN {start_lsn}, LSN {earlier} had been acknowledged")
+        self._epoch_starts[epoch] = start_lsn
+        self.check_content(writer)
 
-    def look_at_content(self, writer: Writer) -> None:
+    def check_content(self, writer: Writer) -> None:
         """Raises ViolationError where the volume as this writer has it lacks what clients were told of."""
-        found = writer.durable()
-        begin = min(found, default=0)  # older ones were given up
+        durable = writer.durable()
+        first_lsn = min(durable, default=0)  # older ones were given up
         missing = {
             lsn: data
             for lsn, data in self._world.acknowledged.items()
-            if found and begin <= lsn <= writer.tracker.durable_lsn and found.get(lsn) != data
+            if durable and first_lsn <= lsn <= writer.tracker.durable_lsn and durable.get(lsn) != data
         }
         for lsn, data in missing.items():
-            raise ViolationError("I1", f"LSN {lsn} was acknowledged as {data!r}, {writer.name} has {found.get(lsn)!r}")
+            raise ViolationError(
+                "I1", f"LSN {lsn} was acknowledged as {data!r}, {writer.name} has {durable.get(lsn)!r}"
+            )
 
-    def _look_at_settled(self, copy: str) -> None:
-        made = self._world.copies[copy]
-        settled, before = made.node.commit_lsn, self._looked_at.get(copy, 0)
-        if settled == before:
+    def _check_committed(self, node: str) -> None:
+        storage_node = self._world.nodes[node]
+        commit_lsn, before = storage_node.acceptor.commit_lsn, self._compared_lsns.get(node, 0)
+        if commit_lsn == before:
             return
-        looked_at = max(min(before, settled), made.compacted_lsn)
-        for batch in self._records(copy, looked_at + 1, settled):
+        compared_lsn = max(min(before, commit_lsn), storage_node.compacted_lsn)
+        for batch in self._records(node, compared_lsn + 1, commit_lsn):
             self.batches.setdefault(batch.first_lsn, batch)
             for number, data in enumerate(batch.payloads, batch.first_lsn):
-                if looked_at < number <= settled and self._settled.setdefault(number, data) != data:
-                    raise ViolationError("I3", f"{copy} has {data!r} for LSN {number}, not {self._settled[number]!r}")
-            looked_at = batch.first_lsn + len(batch.payloads) - 1
-        self._looked_at[copy] = min(looked_at, settled)
+                if compared_lsn < number <= commit_lsn and self._committed.setdefault(number, data) != data:
+                    raise ViolationError("I3", f"{node} has {data!r} for LSN {number}, not {self._committed[number]!r}")
+            compared_lsn = batch.first_lsn + len(batch.payloads) - 1
+        self._compared_lsns[node] = min(compared_lsn, commit_lsn)
 
-    def _records(self, copy: str, first_lsn: int, last_lsn: int) -> Iterator[VolumeRedoBatch]:
-        """Read where the copy keeps them, without a question and its answers."""
-        looked_at = self._world.copies[copy]
+    def _records(self, node: str, first_lsn: int, last_lsn: int) -> Iterator[VolumeRedoBatch]:
+        """Read where the node keeps them, without a request and its replies."""
+        storage_node = self._world.nodes[node]
         try:
-            yield from map(looked_at.batch, looked_at.places(first_lsn, last_lsn))
+            yield from map(storage_node.read_batch, storage_node.locations(first_lsn, last_lsn))
         except disk.LogDamagedError as damage:
-            self._world.broken(copy, damage)
+            self._world.broken(node, damage)

@@ -26,16 +26,16 @@ class RememberingRegistry(TypeRegistry):
 
     def __init__(self, classes: Iterable[type[Event]]) -> None:
         super().__init__(classes)
-        self._known: dict[bytes, Event] = {}
+        self._cache: dict[bytes, Event] = {}
         self.sent: dict[int, tuple[Event, EncodedBatch]] = {}
         """The batch that was last sent with each first LSN, and its bytes."""
 
     def decode_as(
         self, cls: type[Event], value: bytes | None, headers: Iterable[tuple[str, bytes | None]] = ()
     ) -> Event:
-        known = self._known.get(value) if value is not None else None
-        if type(known) is cls:
-            return known
+        cached = self._cache.get(value) if value is not None else None
+        if type(cached) is cls:
+            return cached
         event = super().decode_as(cls, value, headers)
         if value is not None:
             self.remember(value, event)
@@ -43,37 +43,37 @@ class RememberingRegistry(TypeRegistry):
 
     def remember(self, value: bytes, event: Event) -> None:
         """These bytes are that event."""
-        if len(self._known) >= REMEMBERED_MAX:
-            self._known.clear()
-        self._known[value] = event
+        if len(self._cache) >= REMEMBERED_MAX:
+            self._cache.clear()
+        self._cache[value] = event
 
 
 REAL = TypeRegistry(CLASSES)
 REMEMBERING = RememberingRegistry(CLASSES)
 
 
-class RememberingOutlet(RedoSender):
-    """Sends the bytes that the same batch was encoded to before: most are sent to one copy after the other."""
+class RememberingSender(RedoSender):
+    """Sends the bytes that the same batch was encoded to before: most are sent to one node after the other."""
 
     _headers: Sequence[Header] = ()
 
-    def _parcel(self, event: Event) -> EncodedBatch:
+    def _encode(self, event: Event) -> EncodedBatch:
         if not isinstance(event, events.VolumeRedoBatch):
-            return super()._parcel(event)
-        known = REMEMBERING.sent.get(event.first_lsn)
-        if known is None or known[0] != event:
-            self._headers = self._headers or super()._parcel(event).headers  # of ids and times nothing depends here
-            known = REMEMBERING.sent[event.first_lsn] = event, EncodedBatch(redo_codec.encode(event), self._headers)
-            REMEMBERING.remember(known[1].value, event)
-        return known[1]
+            return super()._encode(event)
+        cached = REMEMBERING.sent.get(event.first_lsn)
+        if cached is None or cached[0] != event:
+            self._headers = self._headers or super()._encode(event).headers  # of ids and times nothing depends here
+            cached = REMEMBERING.sent[event.first_lsn] = event, EncodedBatch(redo_codec.encode(event), self._headers)
+            REMEMBERING.remember(cached[1].value, event)
+        return cached[1]
 
 
-def remember(copy: StorageNode, registry: TypeRegistry) -> None:
-    """Have a copy take whole batches where they are remembered, in place of reading what it needs of each one's bytes."""
+def remember(node: StorageNode, registry: TypeRegistry) -> None:
+    """Have a node take whole batches where they are remembered, in place of reading what it needs of each one's bytes."""
     if registry is REMEMBERING:
-        copy.skimmed = lambda value: None
+        node.decode_header = lambda value: None
 
 
-def registry_of(seed: int) -> TypeRegistry:
+def registry_for_seed(seed: int) -> TypeRegistry:
     """What the life of a seed decodes with."""
     return REAL if seed % REAL_EVERY == REAL_EVERY - 1 else REMEMBERING

@@ -1,4 +1,4 @@
-"""Copies that ask each other in a simulated world: questions and answers may be lost, and answers come late."""
+"""Nodes that ask each other in a simulated world: requests and replies may be lost, and replies come late."""
 
 from __future__ import annotations
 
@@ -15,192 +15,206 @@ from sixfold_functions.volume.protocol.acceptor import Redo
 from sixfold_functions.volume.storage import state_sync
 from sixfold_functions.volume.storage.node import StorageNode
 
-MUCH = 8
-"""Records that a copy asks of several peers at once: of the 40 that a writer may be ahead."""
-TIMING = repair.Timing(patience_s=0.3, retry_s=0.3, retry_s_max=2.0, much_records=MUCH)
+LARGE_GAP_RECORDS = 8
+"""Records that a node asks of several peers at once: of the 40 that a writer may be ahead."""
+TIMING = repair.GossipTiming(delay_s=0.3, retry_s=0.3, retry_s_max=2.0, large_gap_records=LARGE_GAP_RECORDS)
 LEVEL_S = 60
-"""Virtual seconds within which copies that are not level without a writer must get further: one may have a single peer that
+"""Virtual seconds within which nodes that are not level without a writer must get further: one may have a single peer that
 can help it, as the others know of a recovery."""
 PARTS = 12
 """Of what is asked of several peers at once, at most."""
-ASKS_MAX = 6
+REQUESTS_MAX = 6
 """In one step."""
 LATE = 0.3
-"""Chance that an answer is still on its way when the step is over."""
+"""Chance that a reply is still on its way when the step is over."""
 
 
-class _Talk(NamedTuple):
-    copy: StorageNode
-    """The process that asks: a later one of the same copy knows nothing of it."""
+class _GossipSession(NamedTuple):
+    node: StorageNode
+    """The process that asks: a later one of the same node knows nothing of it."""
     plan: repair.GossipPlan
-    late: list[tuple[repair.Ask | None, VolumeReadReplied]]
+    late: list[tuple[repair.PeerRequest | None, VolumeReadReplied]]
     """With the question that is open until then; None for one of several."""
 
 
 class Gossips:
-    """Each running copy's questions."""
+    """Each running node's questions."""
 
-    def __init__(self, world: World, *, plan_made: Callable[[repair.GossipPlan], None]) -> None:
+    def __init__(self, world: World, *, on_plan: Callable[[repair.GossipPlan], None]) -> None:
         self._world = world
-        self._plan_made = plan_made
-        self.taken: Callable[[VolumeReadReplied, Iterable[VolumeRedoBatch], repair.Own], list[Redo]] = repair.taken
-        self._talks: dict[str, _Talk] = {}
+        self._on_plan = on_plan
+        self.to_events: Callable[[VolumeReadReplied, Iterable[VolumeRedoBatch], repair.LogSummary], list[Redo]] = (
+            repair.events_from_reply
+        )
+        self._sessions: dict[str, _GossipSession] = {}
 
-    def _talk(self, name: str) -> _Talk:
-        copy, talk = self._world.copies[name], self._talks.get(name)
-        if talk is None or talk.copy is not copy:
-            peers = [each for each in copy.node.membership.members if each != name]
-            talk = self._talks[name] = _Talk(copy, repair.GossipPlan(peers, rng=self._world.rng, timing=TIMING), [])
-            self._plan_made(talk.plan)
-        return talk
+    def _get_session(self, name: str) -> _GossipSession:
+        node, session = self._world.nodes[name], self._sessions.get(name)
+        if session is None or session.node is not node:
+            peers = [member for member in node.acceptor.membership.members if member != name]
+            session = self._sessions[name] = _GossipSession(
+                node, repair.GossipPlan(peers, rng=self._world.rng, timing=TIMING), []
+            )
+            self._on_plan(session.plan)
+        return session
 
     def step(self, name: str, reachable: Collection[str]) -> bool:
-        """The copy asks whom it wants to; False if nobody."""
-        talk = self._talk(name)
-        talk.plan.use([each for each in talk.copy.node.membership.members if each != name])
-        late = list(talk.late)
-        talk.late.clear()
-        for ask, answer in late:
-            if self._world.copies.get(name) is talk.copy:
-                self._take(talk, ask, answer)
-        asked = 0
-        while asked < ASKS_MAX and name in self._world.copies and self._world.copies[name] is talk.copy:
-            ask_due = talk.plan.due(self._own(talk.copy), self._world.clock.seconds)
-            if ask_due is None:
+        """The node asks whom it wants to; False if nobody."""
+        session = self._get_session(name)
+        session.plan.set_peers([member for member in session.node.acceptor.membership.members if member != name])
+        late = list(session.late)
+        session.late.clear()
+        for request, reply in late:
+            if self._world.nodes.get(name) is session.node:
+                self._on_reply(session, request, reply)
+        request_count = 0
+        while request_count < REQUESTS_MAX and name in self._world.nodes and self._world.nodes[name] is session.node:
+            due_request = session.plan.due(self._summarize(session.node), self._world.clock.seconds)
+            if due_request is None:
                 break
-            asked += 1
-            self._world.hits["question to another copy"] += 1
-            if talk.plan.exceeds_writer_repair(ask_due.records):
-                self._ask_several(talk, ask_due, reachable)
+            request_count += 1
+            self._world.hits["request to another node"] += 1
+            if session.plan.exceeds_writer_repair(due_request.records):
+                self._fetch_parallel(session, due_request, reachable)
                 continue
-            answered = self._ask(ask_due, reachable)
-            if answered is not None and self._world.rng.random() < LATE and self._world.unreliable:
-                talk.late.append((ask_due, answered))
+            response = self._send(due_request, reachable)
+            if response is not None and self._world.rng.random() < LATE and self._world.unreliable:
+                session.late.append((due_request, response))
                 break
-            self._take(talk, ask_due, answered)
-        if name in self._world.copies:
+            self._on_reply(session, due_request, response)
+        if name in self._world.nodes:
             sync_state(self._world, name, reachable)
-        return asked > 0
+        return request_count > 0
 
-    def _ask_several(self, talk: _Talk, ask: repair.Ask, reachable: Collection[str]) -> None:
-        """Parts of it of any peers, whose answers come in any order, and some of them late."""
+    def _fetch_parallel(self, session: _GossipSession, request: repair.PeerRequest, reachable: Collection[str]) -> None:
+        """Parts of it of any peers, whose replies come in any order, and some of them late."""
         rng, status = self._world.rng, None
-        peers = [each for each in talk.copy.node.membership.members if each != talk.copy.node.copy]
-        least = ask.records // PARTS  # each answer costs much, however many records are in it
-        parts = list(range(ask.first_lsn, ask.first_lsn + ask.records, rng.randint(3, 8) + least))
+        peers = [member for member in session.node.acceptor.membership.members if member != session.node.acceptor.node]
+        least = request.records // PARTS  # each reply costs much, however many records are in it
+        parts = list(range(request.first_lsn, request.first_lsn + request.records, rng.randint(3, 8) + least))
         rng.shuffle(parts)
         for first_lsn in parts:
-            answered = self._ask(repair.Ask(rng.choice(peers), first_lsn, rng.randint(3, 8) + least), reachable)
-            if answered is None or talk.copy is not self._world.copies.get(talk.copy.node.copy):
+            response = self._send(
+                repair.PeerRequest(rng.choice(peers), first_lsn, rng.randint(3, 8) + least), reachable
+            )
+            if response is None or session.node is not self._world.nodes.get(session.node.acceptor.node):
                 continue
             if rng.random() < LATE and self._world.unreliable:
-                talk.late.append((None, answered))
+                session.late.append((None, response))
                 continue
-            self._world.hits["much asked of several copies"] += 1
-            self._learn(talk, answered)
-            status, ask = answered.status, ask._replace(peer=answered.copy)
-        talk.plan.answered(ask, status, self._own(talk.copy))
+            self._world.hits["much asked of several nodes"] += 1
+            self._apply_reply(session, response)
+            status, request = response.status, request._replace(peer=response.node)
+        session.plan.on_reply(request, status, self._summarize(session.node))
 
     @staticmethod
-    def _own(copy: StorageNode) -> repair.Own:
-        return repair.own(copy.node, copy.position)
+    def _summarize(node: StorageNode) -> repair.LogSummary:
+        return repair.summarize(node.acceptor, node.position)
 
-    def _ask(self, ask: repair.Ask, reachable: Collection[str]) -> VolumeReadReplied | None:
+    def _send(self, request: repair.PeerRequest, reachable: Collection[str]) -> VolumeReadReplied | None:
         world = self._world
-        if ask.peer not in world.copies or ask.peer not in reachable or world.rng.random() < 2 * world.unreliable:
+        if (
+            request.peer not in world.nodes
+            or request.peer not in reachable
+            or world.rng.random() < 2 * world.unreliable
+        ):
             return None
-        return world.kept(ask.peer, ask.first_lsn, ask.records)
+        return world.request_retained(request.peer, request.first_lsn, request.records)
 
-    def _take(self, talk: _Talk, ask: repair.Ask | None, answer: VolumeReadReplied | None) -> None:
-        if answer is not None and not self._learn(talk, answer):
+    def _on_reply(
+        self, session: _GossipSession, request: repair.PeerRequest | None, reply: VolumeReadReplied | None
+    ) -> None:
+        if reply is not None and not self._apply_reply(session, reply):
             return
-        if ask is not None:
-            talk.plan.answered(ask, answer.status if answer is not None else None, self._own(talk.copy))
+        if request is not None:
+            session.plan.on_reply(request, reply.status if reply is not None else None, self._summarize(session.node))
 
-    def _learn(self, talk: _Talk, answer: VolumeReadReplied) -> bool:
-        """Let the copy take an answer. False where its disk fails."""
-        world, copy = self._world, talk.copy
+    def _apply_reply(self, session: _GossipSession, reply: VolumeReadReplied) -> bool:
+        """Let the node take a reply. False where its disk fails."""
+        world, node = self._world, session.node
         try:
-            ack = copy.apply_from_peer(self.taken(answer, copy.batches(answer), self._own(copy)))
+            ack = node.apply_from_peer(self.to_events(reply, node.decode_batches(reply), self._summarize(node)))
         except disk.LogError as error:
-            world.broken(copy.node.copy, error)
+            world.broken(node.acceptor.node, error)
             return False
         if ack is not None:
-            world.hits["filled by another copy"] += 1
+            world.hits["filled by another node"] += 1
             world.acks.append(ack)
         return True
 
-    def level(self) -> None:
-        """Copies that begin anew get level by themselves, unless a recovery is under way: then nothing may be filled.
+    def converge(self) -> None:
+        """Nodes that restart get level by themselves, unless a recovery is under way: then nothing may be filled.
 
         Raises ViolationError.
         """
         world = self._world
-        for copy in sorted(world.copies):
-            world.kill(copy)
-        for each in world.disks.values():
-            each.heal()
+        for node in sorted(world.nodes):
+            world.kill(node)
+        for node_disk in world.disks.values():
+            node_disk.heal()
         ends: set[tuple[int, int]] = set()
         reached, until = 0, world.clock.seconds + LEVEL_S
         while world.clock.seconds < until:
             world.start_all()
             world.deliver_all()
-            for copy in world.names:
-                if copy in world.copies:
-                    self.step(copy, world.names)
+            for node in world.names:
+                if node in world.nodes:
+                    self.step(node, world.names)
             world.clock.seconds += 1.0
             members = self._members()
-            if any(copy not in world.copies for copy in members):
+            if any(node not in world.nodes for node in members):
                 continue  # damage was found
-            nodes = [world.copies[copy].node for copy in members]
-            newest = max(node.epoch for node in nodes)
-            if all(node.log_epoch < newest for node in nodes):
+            acceptors = [world.nodes[node].acceptor for node in members]
+            newest = max(acceptor.epoch for acceptor in acceptors)
+            if all(acceptor.log_epoch < newest for acceptor in acceptors):
                 return
-            if (together := sum(node.prefix.complete_lsn for node in nodes)) > reached:
+            if (together := sum(acceptor.prefix.complete_lsn for acceptor in acceptors)) > reached:
                 reached, until = together, world.clock.seconds + LEVEL_S
-            ends = {(node.log_epoch, node.prefix.complete_lsn) for node in nodes}
+            ends = {(acceptor.log_epoch, acceptor.prefix.complete_lsn) for acceptor in acceptors}
             if len(ends) == 1:
                 world.hits["level without a writer"] += 1
                 return
-        raise ViolationError("I8", f"the copies end at {sorted(ends)}")
+        raise ViolationError("I8", f"the nodes end at {sorted(ends)}")
 
     def _members(self) -> list[str]:
-        """Copies of the newest membership that a copy has stored, but those that know an older one: they ask the wrong ones.
+        """Nodes of the newest membership that a node has stored, but those that know an older one: they ask the wrong ones.
 
-        One that was replaced may be the only one yet that was told that this is settled. It has ended by then.
+        One that was replaced may be the only one yet that was told that this is committed. It has ended by then.
         """
         world = self._world
-        newest = max((copy.node.membership for copy in world.copies.values()), key=lambda each: each.key)
-        away = {copy for copy in newest.members if copy not in world.copies and copy in world.burnt | world.removed}
-        known = {name for name, copy in world.copies.items() if copy.node.membership.members != newest.members}
-        return [copy for copy in newest.members if copy not in away | known]
+        newest = max((node.acceptor.membership for node in world.nodes.values()), key=lambda membership: membership.key)
+        away = {node for node in newest.members if node not in world.nodes and node in world.burnt | world.removed}
+        outdated = {name for name, node in world.nodes.items() if node.acceptor.membership.members != newest.members}
+        return [node for node in newest.members if node not in away | outdated]
 
 
 def sync_state(world: World, name: str, reachable: Collection[str]) -> None:
-    """The copy looks whether it must begin anew, and does so: what the service does."""
-    copy = world.copies[name]
-    mine = repair.own(copy.node, copy.position)
-    if not (mine.lacks or copy.node.joining):
+    """The node looks whether it must reset its log, and does so: what the service does."""
+    node = world.nodes[name]
+    summary = repair.summarize(node.acceptor, node.position)
+    if not (summary.has_gap or node.acceptor.joining):
         return
     peers = [
-        peer for peer in copy.node.membership.members if peer != name and peer in reachable and peer in world.copies
+        peer for peer in node.acceptor.membership.members if peer != name and peer in reachable and peer in world.nodes
     ]
-    for peer in repair.sources(mine, [world.ask(peer) for peer in peers]):
+    for peer in repair.find_reset_sources(summary, [world.request(peer) for peer in peers]):
         if world.rng.random() < 2 * world.unreliable:
             continue
         try:
-            ack = state_sync.begin(copy, world.ask(peer, mine.reached_lsn + 1, 1))
+            ack = state_sync.skip_to_peer_start(node, world.request(peer, summary.reached_lsn + 1, 1))
         except disk.LogError as error:
             world.broken(name, error)
             return
         if ack is not None:
-            world.hits["log began where others do" if copy.compacted_lsn > mine.reached_lsn else "own log went on"] += 1
+            world.hits[
+                "log started where others do" if node.compacted_lsn > summary.reached_lsn else "own log went on"
+            ] += 1
             world.acks.append(ack)
             return
 
 
 def sync_all(world: World) -> None:
-    """Each copy that runs, and reaches all others."""
-    for name in sorted(world.copies):
-        if name in world.copies:
+    """Each node that runs, and reaches all others."""
+    for name in sorted(world.nodes):
+        if name in world.nodes:
             sync_state(world, name, world.names)

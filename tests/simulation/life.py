@@ -25,22 +25,22 @@ from tests.simulation.mutations import MUTATIONS, Mutation
 from tests.simulation.outcomes import STOPPED, TRIMMED_TAKE, Outcome, Plan, ViolationError, is_short
 from tests.simulation.replicas import Replicas
 from tests.simulation.world import World
-from tests.simulation.writer import Writer, settle
+from tests.simulation.writer import Writer, stabilize
 
 from sixfold_functions.volume.protocol import placement
 
 LAST_STEP = (1 << 24) - 1
 """What happens at the end draws as this one; two writers must not draw the same tag."""
 WAITING_MAX = 100
-"""Appends that a writer's clients make before they wait for an answer."""
+"""Appends that a writer's clients make before they wait for a reply."""
 HEALING = 10
-"""Times eighteen virtual seconds within which all copies must be level again."""
+"""Times eighteen virtual seconds within which all nodes must be level again."""
 LOST_MAX = 2
-"""Copies that may be without what they once acknowledged: any three of the four others still meet every write quorum."""
+"""Nodes that may be without what they once acknowledged: any three of the four others still meet every write quorum."""
 SEGMENT_BYTES = (3_000, 6_000, 16_000)
 """Two checkpoints and some frames at least; a log of one segment would be read back whole at each start."""
 ENCRYPTED_EVERY = 3
-"""One life of so many has copies that are encrypted at rest, rotate their keys and write segments anew."""
+"""One life of so many has nodes that are encrypted at rest, rotate their keys and re-encrypt segments."""
 TRIMMED_EVERY, TRIMMED_FIRST = 4, 2
 """One life of so many, from this one on, is of a log whose user gives up the oldest records."""
 TRIM_STEP, TRIM_KEPT = 40, 10
@@ -48,7 +48,7 @@ TRIM_STEP, TRIM_KEPT = 40, 10
 
 
 class Trims:
-    """What writers tell the copies of a log whose user gives up the oldest records, as a rule or a command does."""
+    """What writers tell the nodes of a log whose user gives up the oldest records, as a rule or a command does."""
 
     def __init__(self, world: World, checker: Checker, replicas: Replicas, backups: Backups) -> None:
         self._replicas = replicas
@@ -56,25 +56,25 @@ class Trims:
         self._mark = self._trimmed_lsn = 0
         replicas.from_the_beginning = 0.0
         checker.needed_lsn = lambda: min(self._mark, backups.last_lsn)
-        broken = world.writer_made
+        broken = world.on_writer_created
 
-        def made(writer: Writer) -> None:
-            writer.outlet.low_water, writer.outlet.held = self._low_water, self._held
+        def configure_writer(writer: Writer) -> None:
+            writer.redo.low_water, writer.redo.retention_limits = self._low_water, self._retention_limits
             broken(writer)
 
-        world.writer_made = made
+        world.on_writer_created = configure_writer
 
     def _low_water(self, durable_lsn: int) -> int:
         self._mark = max(self._mark, min([durable_lsn, *self._replicas.reading()]))
         return self._mark
 
-    def _held(self, low_water_lsn: int) -> tuple[int, int]:
+    def _retention_limits(self, low_water_lsn: int) -> tuple[int, int]:
         if low_water_lsn > self._trimmed_lsn + TRIM_STEP:
             self._trimmed_lsn = low_water_lsn - TRIM_KEPT
         return min(low_water_lsn, self._backups.last_lsn), self._trimmed_lsn
 
 
-class Life:
+class Simulation:
     """A world, its writers, and what may happen to them."""
 
     def __init__(self, plan: Plan) -> None:
@@ -86,13 +86,13 @@ class Life:
             quorum=mutation.quorum,
             segment_bytes_max=SEGMENT_BYTES[plan.seed % len(SEGMENT_BYTES)],
             encrypted=plan.seed // len(SEGMENT_BYTES) % ENCRYPTED_EVERY == 0,
-            registry=decoding.registry_of(plan.seed),
+            registry=decoding.registry_for_seed(plan.seed),
         )
-        self.world.copy_made, self.world.writer_made = mutation.copy, mutation.writer
-        self.world.copy_opening = mutation.opening
-        for copy in self.world.copies.values():
-            mutation.copy(copy)
-        self.gossips = Gossips(self.world, plan_made=mutation.plan)
+        self.world.on_node_started, self.world.on_writer_created = mutation.node, mutation.writer
+        self.world.on_node_opening = mutation.opening
+        for node in self.world.nodes.values():
+            mutation.node(node)
+        self.gossips = Gossips(self.world, on_plan=mutation.plan)
         mutation.gossips(self.gossips)
         self.checker = Checker(self.world)
         self.replicas = Replicas(self.world, self.checker, mutation.replica)
@@ -108,7 +108,7 @@ class Life:
             (16, self.append),
             (40, self.deliver),
             (24, self.listen),
-            (4, self.tell),
+            (4, self.send_heartbeat),
             (8, self.start),
             (6, self.cut_off),
             (3, self.crash_brokers),
@@ -142,12 +142,12 @@ class Life:
     def run(self) -> None:
         self._draw_for(0)
         self.writers.append(self._new_writer("w0"))
-        self._settle("the first writer")
+        self._stabilize("the first writer")
         self.world.unreliable = self._rng.choice([0.0, 0.01, 0.05])
-        begun, step = self.world.clock.seconds, 0
+        started_s, step = self.world.clock.seconds, 0
         happenings = [happening for _, happening in self._weighted]
         weights = list(itertools.accumulate(weight for weight, _ in self._weighted))
-        while self._goes_on(step, self.world.clock.seconds - begun):
+        while self._goes_on(step, self.world.clock.seconds - started_s):
             step += 1
             self._draw_for(step)
             self.world.clock.seconds += self._rng.random() * 0.2
@@ -155,9 +155,9 @@ class Life:
             self.steps.append(happens.__name__)
             if step not in self._plan.left_out:
                 happens()
-                self.replicas.live(self.writers[-4:])
-                self.checker.look(self.writers[-4:])
-                self.replicas.look()
+                self.replicas.step(self.writers[-4:])
+                self.checker.check(self.writers[-4:])
+                self.replicas.check()
         self.heal()
 
     def _goes_on(self, step: int, seconds: float) -> bool:
@@ -174,15 +174,15 @@ class Life:
         self.world.hits["clock that is wrong"] += 1
         hint = None  # what was announced last
         if self._rng.random() < 0.3:
-            self._hit("old membership begun with")
+            self._hit("old membership at the start")
             hint = self._rng.choice(self.world.announced)
         return Writer(self.world, name, skew_s=skew_s, clock_rate=rate, hint=hint)
 
-    def _settle(self, what: str) -> None:
+    def _stabilize(self, writer_name: str) -> None:
         try:
-            settle(self.world, self.writers[-1], resting=True)
+            stabilize(self.world, self.writers[-1], resting=True)
         except AssertionError as error:
-            raise ViolationError("I7", f"{what} does not get the volume: {error}") from error
+            raise ViolationError("I7", f"{writer_name} does not get the volume: {error}") from error
 
     @property
     def _writer(self) -> Writer:
@@ -202,9 +202,9 @@ class Life:
                 self.appends += 1
 
     def deliver(self) -> None:
-        here = sorted(set(self.world.copies) - set(self._away))
-        for copy in self._rng.sample(here, len(here)):
-            self.world.deliver(copy, self._rng.choice([1, 5, 50, 50]))
+        reachable = sorted(set(self.world.nodes) - set(self._away))
+        for node in self._rng.sample(reachable, len(reachable)):
+            self.world.deliver(node, self._rng.choice([1, 5, 50, 50]))
         if self._rng.random() < 0.5:
             self.listen()
 
@@ -214,33 +214,33 @@ class Life:
             writer.listen(self._rng.choice([3, 50, 1000]))
             writer.pump()
 
-    def tell(self) -> None:
-        self._writer.tell()
+    def send_heartbeat(self) -> None:
+        self._writer.send_heartbeat()
 
     def lose_power(self) -> None:
-        if len(self.world.copies) > 3:
+        if len(self.world.nodes) > 3:
             self._hit("power lost")
-            self.world.lose_power(self._rng.choice(sorted(self.world.copies)))
+            self.world.lose_power(self._rng.choice(sorted(self.world.nodes)))
 
     def black_out(self) -> None:
         """A zone loses power, or all do: what is on the disks must be enough."""
         zone = self._rng.choice([*placement.ZONES, "all"])
         self._hit("power lost everywhere" if zone == "all" else "power of a zone lost")
-        for copy in self.world.in_zone(zone):
-            self.world.lose_power(copy)
+        for node in self.world.in_zone(zone):
+            self.world.lose_power(node)
 
     def fail_disk(self) -> None:
-        if self.world.copies:
-            self.world.fail_disk(self._rng.choice(sorted(self.world.copies)))
+        if self.world.nodes:
+            self.world.fail_disk(self._rng.choice(sorted(self.world.nodes)))
 
     def kill(self) -> None:
-        if len(self.world.copies) > 3:
-            self._hit("copy killed")
-            self.world.kill(self._rng.choice(sorted(self.world.copies)))
+        if len(self.world.nodes) > 3:
+            self._hit("node killed")
+            self.world.kill(self._rng.choice(sorted(self.world.nodes)))
 
     def start(self) -> None:
-        for copy in sorted(self.world.down)[:1]:
-            self.world.start(copy)
+        for node in sorted(self.world.down)[:1]:
+            self.world.start(node)
 
     def follow(self) -> None:
         self._hit("writer followed")
@@ -259,15 +259,15 @@ class Life:
             self._away = self.world.in_zone(self._rng.choice(placement.ZONES))
             self._hit("zone cut off")
         elif count:
-            self._hit("copies cut off")
+            self._hit("nodes cut off")
 
     def crash_brokers(self) -> None:
-        for copy in self._away:
-            self.world.lose_tail(copy)
+        for node in self._away:
+            self.world.lose_tail(node)
 
     def wipe(self) -> None:
         if self._may_lose():
-            self._hit("folder lost")
+            self._hit("directory lost")
             self.world.lose_disk(self._rng.choice(self._intact()))
 
     def flip(self) -> None:
@@ -286,7 +286,7 @@ class Life:
         return self.world.joining() | self.world.flipped
 
     def _may_lose(self) -> bool:
-        """Whether one more copy may lose its folder."""
+        """Whether one more node may lose its directory."""
         return len(self._lost()) < LOST_MAX
 
     def retain(self) -> None:
@@ -294,9 +294,9 @@ class Life:
         self.world.retain(self._rng.choice(self.world.names), self._rng.choice([0, 3, 30]))
 
     def gossip(self) -> None:
-        if self.world.copies:
-            copy = self._rng.choice(sorted(self.world.copies))
-            self.gossips.step(copy, self._reached_by(copy))
+        if self.world.nodes:
+            node = self._rng.choice(sorted(self.world.nodes))
+            self.gossips.step(node, self._reached_by(node))
 
     def scrub(self) -> None:
         scrub_any(self.world, self._reached_by)
@@ -304,13 +304,13 @@ class Life:
     def replace(self) -> None:
         writer, may_burn = self._writer, self._may_lose()
         members = writer.membership.members
-        copy = self._rng.choice([copy for copy in self.world.down if copy in members] or members)
-        if writer.replace(copy):
-            self._hit("replacement begun")
+        node = self._rng.choice([node for node in self.world.down if node in members] or members)
+        if writer.replace(node):
+            self._hit("replacement started")
             if self._rng.random() < 0.5 and may_burn:
                 self._hit("machine lost for good")
-                self.world.lose_disk(copy)
-                self.world.burnt.add(copy)
+                self.world.lose_disk(node)
+                self.world.burnt.add(node)
 
     def undo(self) -> None:
         if self._writer.undo():
@@ -321,35 +321,35 @@ class Life:
     def heal(self) -> None:
         """All faults pass, a new writer comes; everything must work again."""
         self._draw_for(LAST_STEP)
-        self.mend()
+        self.clear_faults()
         last = Writer(self.world, "last")
         self.writers.append(last)
-        self._settle("the last writer")
+        self._stabilize("the last writer")
         last.append()
-        self.get_level(last)
+        self.wait_until_caught_up(last)
         if not last.acknowledged:
             raise ViolationError("I7", "the last writer's append is not acknowledged")
 
-    def mend(self) -> None:
+    def clear_faults(self) -> None:
         """All faults pass, and no writer is there."""
         self.world.unreliable, self._away = 0.0, []
-        self.gossips.level()
-        self.checker.look(self.writers[-4:])
+        self.gossips.converge()
+        self.checker.check(self.writers[-4:])
         self.world.start_all()
 
-    def get_level(self, last: Writer) -> None:
-        """All copies and replicas of the last writer's volume have everything. Raises ViolationError."""
+    def wait_until_caught_up(self, last: Writer) -> None:
+        """All nodes and replicas of the last writer's volume have everything. Raises ViolationError."""
         for _ in range(HEALING):
             if last.membership.change is None:
                 self.world.burnt.clear()  # a writer that was followed had begun a replacement that nobody heard of
             self.world.start_all()
-            self._settle("the last writer")
-            self.checker.look(self.writers[-4:])  # which reads, and may find a flipped bit
-            self.checker.look_at_content(last)
-            ends = {name: copy.node.prefix.complete_lsn for name, copy in self.world.copies.items()}
+            self._stabilize("the last writer")
+            self.checker.check(self.writers[-4:])  # which reads, and may find a flipped bit
+            self.checker.check_content(last)
+            ends = {name: node.acceptor.prefix.complete_lsn for name, node in self.world.nodes.items()}
             members = last.membership.members
             level = len({ends[name] for name in members if name in ends}) == 1 and set(members) <= set(ends)
-            others = {place.copy for place in last.membership.places} - set(members)
+            others = {node_placement.node for node_placement in last.membership.placements} - set(members)
             if (
                 level
                 and not self.world.joining() & set(members)
@@ -358,13 +358,13 @@ class Life:
             ):
                 break
         else:
-            raise ViolationError("I7", f"the copies end at {ends}, {sorted(self.world.joining())} do not count")
-        self.backups.look(self.checker.batches)
+            raise ViolationError("I7", f"the nodes end at {ends}, {sorted(self.world.joining())} do not count")
+        self.backups.check(self.checker.batches)
         self.replicas.catch_up(last)
 
 
 @contextlib.contextmanager
-def unsearched() -> Iterator[None]:
+def gc_paused() -> Iterator[None]:
     """Search once in the end, and only what was made meanwhile, instead of all the time, which takes a fifth of a life."""
     searched = gc.isenabled()
     gc.disable()
@@ -378,51 +378,51 @@ def unsearched() -> Iterator[None]:
             gc.enable()
 
 
-@unsearched()
-def live(plan: Plan) -> Outcome:
+@gc_paused()
+def simulate(plan: Plan) -> Outcome:
     """One life from its beginning to its end, or to the first thing that does not hold."""
-    life = Life(plan)
+    simulation = Simulation(plan)
     violation = ""
-    begun = life.world.clock.seconds
+    started_s = simulation.world.clock.seconds
     try:
-        life.run()
+        simulation.run()
     except ViolationError as error:
         violation = str(error)
     except STOPPED as error:
         violation = f"I1 a part of the volume stopped: {type(error).__name__}: {error}"
-    acknowledged = life.acknowledged
-    told = hashlib.sha256(repr(sorted(acknowledged.items())).encode()).hexdigest()[:16]
+    acknowledged = simulation.acknowledged
+    digest = hashlib.sha256(repr(sorted(acknowledged.items())).encode()).hexdigest()[:16]
     return Outcome(
         plan=plan,
         violation=violation,
-        steps=tuple(life.steps),
-        hits=life.world.hits,
-        appends=life.appends,
+        steps=tuple(simulation.steps),
+        hits=simulation.world.hits,
+        appends=simulation.appends,
         acknowledged=len(acknowledged),
-        seconds=life.world.clock.seconds - begun,
-        digest=told,
+        seconds=simulation.world.clock.seconds - started_s,
+        digest=digest,
     )
 
 
-def shorten(outcome: Outcome, *, lives_max: int = 200) -> Outcome:
-    """A life that breaks the same invariant with as many of its steps left out as `lives_max` tries find."""
+def shorten(outcome: Outcome, *, runs_max: int = 200) -> Outcome:
+    """A life that breaks the same invariant with as many of its steps left out as `runs_max` tries find."""
     steps = len(outcome.steps)
-    kept, size, lives = list(range(1, steps + 1)), max(steps // 2, 1), 0
-    while size and lives < lives_max:
+    remaining, size, runs = list(range(1, steps + 1)), max(steps // 2, 1), 0
+    while size and runs < runs_max:
         start = 0
-        while start < len(kept) and lives < lives_max:
-            fewer = kept[:start] + kept[start + size :]
-            lives += 1
+        while start < len(remaining) and runs < runs_max:
+            fewer = remaining[:start] + remaining[start + size :]
+            runs += 1
             left_out = frozenset(range(1, steps + 1)) - frozenset(fewer)
-            tried = live(dataclasses.replace(outcome.plan, left_out=left_out, steps=steps))
+            tried = simulate(dataclasses.replace(outcome.plan, left_out=left_out, steps=steps))
             if tried.violation and tried.invariant == outcome.invariant:
-                outcome, kept = tried, [step for step in fewer if step <= len(tried.steps)]
+                outcome, remaining = tried, [step for step in fewer if step <= len(tried.steps)]
             else:
                 start += size
         size //= 2
     return outcome
 
 
-def be_quiet() -> None:
-    """In a process that does nothing but live: what copies log of their damage would hide what is found."""
+def silence_logs() -> None:
+    """In a process that does nothing but live: what nodes log of their damage would hide what is found."""
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))

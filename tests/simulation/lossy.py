@@ -49,11 +49,11 @@ class _Inode:
 
     def lose_power(self, rng: random.Random) -> None:
         """Of what was written since the last sync a random beginning was on the disk already."""
-        kept = rng.randrange(sum(end - start for start, end in self.dirty) + 1)
+        persisted_bytes = rng.randrange(sum(end - start for start, end in self.dirty) + 1)
         if self.cut_at is None or self.cut_at >= len(self.synced):
             for start, end in self.dirty:
-                self._put(start, start + min(end - start, kept))
-                kept -= min(end - start, kept)
+                self._put(start, start + min(end - start, persisted_bytes))
+                persisted_bytes -= min(end - start, persisted_bytes)
         self.content, self.dirty, self.cut_at = bytearray(self.synced), [], None
 
 
@@ -68,12 +68,12 @@ class LossyFile:
     def append(self, data: bytes) -> None:
         self._disk.before()
         room, inode = self._disk.room_bytes, self._inode
-        taken = data if room is None else data[:room]
-        inode.wrote(len(inode.content), len(inode.content) + len(taken))
-        inode.content += taken
+        written = data if room is None else data[:room]
+        inode.wrote(len(inode.content), len(inode.content) + len(written))
+        inode.content += written
         if room is not None:
-            self._disk.room_bytes = room - len(taken)
-        if len(taken) < len(data):
+            self._disk.room_bytes = room - len(written)
+        if len(written) < len(data):
             raise OSError(errno.ENOSPC, "No space left on device")
 
     def write_at(self, position: int, data: bytes) -> None:
@@ -119,7 +119,7 @@ class LossyDisk:
         self.before: Callable[[], None] = lambda: None
         """Called before each operation that changes something: what it raises, the operation raises."""
         self._inodes: dict[str, _Inode] = {}
-        self._kept: dict[str, _Inode] = {}
+        self._durable_names: dict[str, _Inode] = {}
         """Names that survive a loss of power."""
         self._changes: list[dict[str, _Inode | None]] = []
         """What happened to names since, in order; each is kept or lost as a whole, and none without those before it."""
@@ -127,12 +127,12 @@ class LossyDisk:
     def failing(self) -> OSError | None:
         return self.sync_errors.pop(0) if self.sync_errors else self.sync_error
 
-    def make_folder(self, path: Path) -> None:
-        """Folders need no entry here."""
+    def make_directory(self, path: Path) -> None:
+        """Directories need no entry here."""
 
     def names(self, path: Path) -> list[str]:
-        folder = f"{path}/"
-        names = (each.removeprefix(folder) for each in self._inodes if each.startswith(folder))
+        directory = f"{path}/"
+        names = (path_name.removeprefix(directory) for path_name in self._inodes if path_name.startswith(directory))
         return sorted(name for name in names if "/" not in name)
 
     def open(self, path: Path, *, create: bool = False) -> LossyFile:
@@ -161,13 +161,13 @@ class LossyDisk:
         self._changes.append(change)
         _apply(change, self._inodes)
 
-    def sync_folder(self, path: Path) -> None:
+    def sync_directory(self, path: Path) -> None:
         self.before()
         if (error := self.failing()) is not None:
             raise error
         if self.honest:
             for change in self._changes:
-                _apply(change, self._kept)
+                _apply(change, self._durable_names)
             self._changes.clear()
 
     def lock(self, path: Path) -> LossyFile:
@@ -181,9 +181,9 @@ class LossyDisk:
     def lose_power(self, rng: random.Random) -> None:
         """Keep what was synced; of what was appended, created, renamed and removed since, keep a random beginning."""
         for change in self._changes[: rng.randrange(len(self._changes) + 1) if self.honest else 0]:
-            _apply(change, self._kept)
+            _apply(change, self._durable_names)
         self._changes.clear()
-        self._inodes = dict(self._kept)
+        self._inodes = dict(self._durable_names)
         for inode in self._inodes.values():
             inode.locked = False
             inode.lose_power(rng)
@@ -193,7 +193,7 @@ class LossyDisk:
         self.room_bytes, self.sync_error, self.sync_errors = None, None, []
 
     def end_process(self) -> None:
-        """Locks end with whoever held them; what was written stays readable. Errors were its own, a successor has none."""
+        """Locks end with the process that held them; what was written stays readable. Errors were its own, a successor has none."""
         self.heal()
         for inode in self._inodes.values():
             inode.locked = False
@@ -214,11 +214,11 @@ class LossyDisk:
     def lose(self, path: Path) -> None:
         """Lose a file for good."""
         self.remove(path)
-        self.sync_folder(path.parent)
+        self.sync_directory(path.parent)
 
     def write(self, path: Path, content: bytes) -> None:
         """Have a file that lies on the disk."""
-        inode = self._inodes[str(path)] = self._kept[str(path)] = _Inode()
+        inode = self._inodes[str(path)] = self._durable_names[str(path)] = _Inode()
         inode.content, inode.synced = bytearray(content), bytearray(content)
 
     def size(self, path: Path) -> int:
@@ -255,25 +255,25 @@ class StillClock:
 ARN = "arn:aws:kms:sixfold:000000000000:key/11111111-2222-4333-8444-555555555555"
 
 
-def data_key(number: int, copy: str = "a1") -> DataKey:
+def data_key(number: int, node: str = "a1") -> DataKey:
     """The same one each time; its blob is as long as the key service's."""
-    blob = hashlib.shake_256(f"blob {copy} {number}".encode()).digest(110)
-    return DataKey(ARN, blob, hashlib.sha256(f"key {copy} {number}".encode()).digest())
+    blob = hashlib.shake_256(f"blob {node} {number}".encode()).digest(110)
+    return DataKey(ARN, blob, hashlib.sha256(f"key {node} {number}".encode()).digest())
 
 
 class Keys:
-    """The data keys of one copy."""
+    """The data keys of one node."""
 
-    def __init__(self, seed: int, copy: str = "a1") -> None:
-        self._copy = copy
+    def __init__(self, seed: int, node: str = "a1") -> None:
+        self._node = node
         self._random = random.Random(seed)
-        self.made: list[DataKey] = []
+        self.created: list[DataKey] = []
         self.fresh()
 
     def fresh(self) -> DataKey:
-        self.made.append(data_key(len(self.made), self._copy))
-        return self.made[-1]
+        self.created.append(data_key(len(self.created), self._node))
+        return self.created[-1]
 
     def keyring(self, *, reencrypt: bool = False) -> Keyring:
         """What a process holds after its start: all keys, and the newest for new segments."""
-        return Keyring(self.made, current=self.made[-1], reencrypt=reencrypt, entropy=self._random.randbytes)
+        return Keyring(self.created, current=self.created[-1], reencrypt=reencrypt, entropy=self._random.randbytes)

@@ -25,8 +25,8 @@ class Mutation:
 
     quorum: Quorum = FOUR_OF_SIX
     honest_disks: bool = True
-    copy: Callable[[StorageNode], None] = lambda copy: None
-    opening: Callable[[StorageNode], None] = lambda copy: None
+    node: Callable[[StorageNode], None] = lambda node: None
+    opening: Callable[[StorageNode], None] = lambda node: None
     writer: Callable[[Writer], None] = lambda writer: None
     gossips: Callable[[Gossips], None] = lambda gossips: None
     plan: Callable[[repair.GossipPlan], None] = lambda plan: None
@@ -34,26 +34,26 @@ class Mutation:
     backups: Callable[[Backups], None] = lambda backups: None
 
 
-def _obeys_anyone(copy: StorageNode) -> None:
-    node, take = copy.node, copy.node.take
+def _obeys_anyone(node: StorageNode) -> None:
+    acceptor, apply = node.acceptor, node.acceptor.apply
 
-    def taken(event: Redo, place: Any) -> bool:
-        return take(msgspec.structs.replace(event, epoch=max(event.epoch, node.epoch)), place)
+    def apply_in_any_epoch(event: Redo, location: Any) -> bool:
+        return apply(msgspec.structs.replace(event, epoch=max(event.epoch, acceptor.epoch)), location)
 
-    node.take = taken  # type: ignore[method-assign]
+    acceptor.apply = apply_in_any_epoch  # type: ignore[method-assign]
 
 
 def _believes_anyone(writer: Writer) -> None:
     tracker, recovered = writer.tracker, writer.recovery
-    on_ack, heard = tracker.on_ack, recovered.on_ack
+    on_ack, recovery_on_ack = tracker.on_ack, recovered.on_ack
 
     def as_ours(ack: VolumeNodeAcknowledged) -> VolumeNodeAcknowledged:
-        if recovered.state is not recovery.State.ESTABLISHED or ack.epoch < recovered.epoch:
+        if recovered.state is not recovery.RecoveryState.ESTABLISHED or ack.epoch < recovered.epoch:
             return ack
         return msgspec.structs.replace(ack, epoch=recovered.epoch, log_epoch=recovered.epoch)
 
     tracker.on_ack = lambda ack: on_ack(as_ours(ack))  # type: ignore[method-assign]
-    recovered.on_ack = lambda ack, now: heard(as_ours(ack), now)  # type: ignore[method-assign]
+    recovered.on_ack = lambda ack, now: recovery_on_ack(as_ours(ack), now)  # type: ignore[method-assign]
 
 
 def _fills_nothing(writer: Writer) -> None:
@@ -61,42 +61,44 @@ def _fills_nothing(writer: Writer) -> None:
 
 
 def _takes_of_any_epoch(gossips: Gossips) -> None:
-    gossips.taken = lambda answer, batches, mine: [msgspec.structs.replace(each, epoch=mine.epoch) for each in batches]
+    gossips.to_events = lambda reply, batches, summary: [
+        msgspec.structs.replace(batch, epoch=summary.epoch) for batch in batches
+    ]
 
 
 def _asks_of_any_epoch(plan: repair.GossipPlan) -> None:
-    plan.serves = lambda peer, mine: peer.complete_lsn > mine.reached_lsn  # type: ignore[method-assign]
+    plan.can_serve = lambda peer, summary: peer.complete_lsn > summary.reached_lsn  # type: ignore[method-assign]
 
 
-def _believes_the_page_cache(copy: StorageNode) -> None:
-    copy._log.write_tail_again = lambda: None  # type: ignore[method-assign]
+def _believes_the_page_cache(node: StorageNode) -> None:
+    node._log.rewrite_tail = lambda: None  # type: ignore[method-assign]
 
 
-def _lets_go_of_what_is_read(copy: StorageNode) -> None:
-    needs = copy.collector.needs
-    copy.collector.needs = lambda: needs()._replace(low_water_lsn=1 << 62, backup_lsn=1 << 62)
+def _lets_go_of_what_is_read(node: StorageNode) -> None:
+    needs = node.collector.retention_limits
+    node.collector.retention_limits = lambda: needs()._replace(low_water_lsn=1 << 62, backup_lsn=1 << 62)
 
 
-def _applies_what_it_hears(replica: Replica) -> None:
+def _applies_before_durable(replica: Replica) -> None:
     on_redo = replica.on_redo
 
-    def heard(event: Redo) -> None:
+    def patched_on_redo(event: Redo) -> None:
         if isinstance(event, VolumeRedoBatch):
             event = msgspec.structs.replace(event, durable_lsn=event.first_lsn + len(event.payloads) - 1)
         on_redo(event)
 
-    replica.on_redo = heard  # type: ignore[method-assign]
+    replica.on_redo = patched_on_redo  # type: ignore[method-assign]
 
 
 def _believes_recoveries(replica: Replica) -> None:
     on_redo = replica.on_redo
 
-    def heard(event: Redo) -> None:
+    def patched_on_redo(event: Redo) -> None:
         on_redo(event)
         if isinstance(event, VolumeLogTruncated) and event.epoch == replica.epoch:
             replica.durable_lsn = max(replica.durable_lsn, event.durable_lsn)
 
-    replica.on_redo = heard  # type: ignore[method-assign]
+    replica.on_redo = patched_on_redo  # type: ignore[method-assign]
 
 
 def _takes_what_is_not_durable(backups: Backups) -> None:
@@ -111,12 +113,12 @@ MUTATIONS = {
     "backup-before-durable": Mutation(backups=_takes_what_is_not_durable),
     "quorum-of-three": Mutation(quorum=Quorum(write=3)),
     "acknowledge-before-fsync": Mutation(honest_disks=False),
-    "ignore-epochs": Mutation(copy=_obeys_anyone, writer=_believes_anyone),
+    "ignore-epochs": Mutation(node=_obeys_anyone, writer=_believes_anyone),
     "skip-gap-fill": Mutation(writer=_fills_nothing),
-    "collect-above-low-water": Mutation(copy=_lets_go_of_what_is_read),
+    "collect-above-low-water": Mutation(node=_lets_go_of_what_is_read),
     "believe-the-page-cache": Mutation(opening=_believes_the_page_cache),
     "gossip-ignores-epochs": Mutation(gossips=_takes_of_any_epoch, plan=_asks_of_any_epoch),
-    "apply-beyond-durable": Mutation(replica=_applies_what_it_hears),
+    "apply-beyond-durable": Mutation(replica=_applies_before_durable),
     "apply-what-a-recovery-keeps": Mutation(replica=_believes_recoveries),
     "replace-in-one-step": Mutation(writer=_jumps),
 }

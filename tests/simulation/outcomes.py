@@ -45,13 +45,13 @@ class Outcome:
 INVARIANTS = {
     "I1": "what a client was told is durable stays, with the same bytes",
     "I2": "what is durable never goes back, and an epoch begins with all that earlier ones acknowledged",
-    "I3": "no two copies have different bytes for a durable record",
+    "I3": "no two nodes have different bytes for a durable record",
     "I4": "a replica's state at a consistency point is that of the durable records, and is never ahead of them",
     "I5": "restored to any moment it is what was durable then, once that moment was called restorable",
     "I6": "a writer that another one has followed never gets an acknowledgement again",
     "I7": "once all is well a write succeeds, and all six copies have everything",
-    "I8": "copies are level without a writer, unless a recovery was under way",
-    "I9": "a copy keeps every record that a reader or a backup has yet to read",
+    "I8": "nodes are level without a writer, unless a recovery was under way",
+    "I9": "a node keeps every record that a reader or a backup has yet to read",
 }
 STOPPED = (
     AssertionError,
@@ -66,8 +66,8 @@ STOPPED = (
 class ViolationError(Exception):
     """An invariant does not hold."""
 
-    def __init__(self, invariant: str, found: str) -> None:
-        super().__init__(f"{invariant} ({INVARIANTS[invariant]}): {found}")
+    def __init__(self, invariant: str, details: str) -> None:
+        super().__init__(f"{invariant} ({INVARIANTS[invariant]}): {details}")
         self.invariant = invariant
 
 
@@ -78,7 +78,7 @@ ACKNOWLEDGED = 200
 STEPS_MAX = 1_250
 """It goes on until so many records are acknowledged, or that many steps are done: faults may leave no quorum for long."""
 TRIMMED_TAKE = 2
-"""So many times as long is the life of a trimmed log, whose copies let go of a segment once all of it was given up."""
+"""So many times as long is the life of a trimmed log, whose nodes let go of a segment once all of it was given up."""
 
 
 def is_short(steps: float, seconds: float, appends: float, acknowledged: float) -> bool:

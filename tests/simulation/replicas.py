@@ -1,4 +1,4 @@
-"""Read replicas in a simulated world, and the look at them: they hear what copies hear, and read what they lack."""
+"""Read replicas in a simulated world, and the look at them: they hear what nodes hear, and read what they lack."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ NAMES = ("r1", "r2")
 CAUGHT_UP = 400
 """So many rounds of hearing and reading at most until a replica has everything, once all is well."""
 READ_MAX = 100
-"""Records that a replica asks for at once: a page of an answer, so to speak."""
+"""Records that a replica asks for at once: a page of a reply, so to speak."""
 FROM_THE_BEGINNING = 0.2
-"""Chance that a replica that starts anew has nothing, so that it reads all records again."""
-BEGUN = hashlib.sha256().digest()
+"""Chance that a replica that restarts has nothing, so that it reads all records again."""
+INITIAL_STATE = hashlib.sha256().digest()
 
 
 def _next(state: bytes, data: bytes) -> bytes:
@@ -34,12 +34,12 @@ def _next(state: bytes, data: bytes) -> bytes:
 class Follower:
     """One replica: the core that `VolumeReplica` has, and a state that is a hash of all records that it applied."""
 
-    def __init__(self, world: World, name: str, made: Callable[[Replica], None]) -> None:
+    def __init__(self, world: World, name: str, on_created: Callable[[Replica], None]) -> None:
         self._world = world
-        self._made = made
+        self._on_created = on_created
         self.name = name
-        self.copy = placement.COPIES[0]
-        self.applied: dict[int, bytes] = {0: BEGUN}
+        self.node = placement.NODES[0]
+        self.applied: dict[int, bytes] = {0: INITIAL_STATE}
         """The state at each consistency point that was applied."""
         self.points: deque[tuple[int, bytes]] = deque()
         """Consistency points whose state is not compared yet, each with its last record."""
@@ -48,18 +48,18 @@ class Follower:
 
     def start(self, lsn: int) -> None:
         self.core = Replica("default", start_lsn=lsn)
-        self._made(self.core)
+        self._on_created(self.core)
         self._state = self.applied[lsn]
         self.points.clear()
-        self.move(self.copy)
+        self.move(self.node)
 
-    def move(self, copy: str) -> None:
-        self.copy = copy
-        self._position = self._world.dropped[copy] + len(self._world.partitions[copy])
+    def move(self, node: str) -> None:
+        self.node = node
+        self._position = self._world.dropped[node] + len(self._world.partitions[node])
 
-    def hear(self, count: int) -> None:
+    def receive_redo(self, count: int) -> None:
         """The next records of the partition."""
-        log, dropped = self._world.partitions[self.copy], self._world.dropped[self.copy]
+        log, dropped = self._world.partitions[self.node], self._world.dropped[self.node]
         first = min(max(self._position - dropped, 0), len(log))
         for record in log[first : first + count]:
             event = self._world.registry.decode(record.value, record.headers)
@@ -68,25 +68,25 @@ class Follower:
             self._apply()
         self._position = dropped + min(first + count, len(log))
 
-    def hear_announcements(self, events: list[VolumeDurableAdvanced]) -> None:
+    def receive_announcements(self, events: list[VolumeDurableAdvanced]) -> None:
         for event in events:
             self.core.on_announcement(event)
             self._apply()
 
-    def read(self, copy: str) -> None:
-        """Ask a copy for what is missing."""
-        first_lsn, last_lsn = self.core.missing()
-        if not last_lsn or copy not in self._world.copies:
+    def read(self, node: str) -> None:
+        """Ask a node for what is missing."""
+        first_lsn, last_lsn = self.core.first_gap()
+        if not last_lsn or node not in self._world.nodes:
             return
-        answer = self._world.ask(copy, first_lsn, min(last_lsn - first_lsn + 1, READ_MAX))
-        if answer.error:
-            return  # its log is damaged; another copy is asked
-        found = [self._world.registry.decode_as(VolumeRedoBatch, value) for value in answer.batches]
-        self.core.on_answer(answer.status, [each for each in found if isinstance(each, VolumeRedoBatch)])
+        reply = self._world.request(node, first_lsn, min(last_lsn - first_lsn + 1, READ_MAX))
+        if reply.error:
+            return  # its log is damaged; another node is asked
+        events = [self._world.registry.decode_as(VolumeRedoBatch, value) for value in reply.batches]
+        self.core.on_reply(reply.status, [event for event in events if isinstance(event, VolumeRedoBatch)])
         self._apply()
 
     def _apply(self) -> None:
-        for point in self.core.take_points():
+        for point in self.core.pop_applicable():
             for record in point.records:
                 self._state = _next(self._state, record)
             self.applied[point.last_lsn] = self._state
@@ -94,20 +94,20 @@ class Follower:
 
 
 class Replicas:
-    """All replicas of a world; `live` is what happens to them in a step, `look` raises ViolationError."""
+    """All replicas of a world; `step` is what happens to them in a step, `check` raises ViolationError."""
 
-    def __init__(self, world: World, checker: Checker, made: Callable[[Replica], None]) -> None:
+    def __init__(self, world: World, checker: Checker, on_created: Callable[[Replica], None]) -> None:
         self._world = world
         self._checker = checker
-        self._followers = [Follower(world, name, made) for name in NAMES]
+        self._followers = [Follower(world, name, on_created) for name in NAMES]
         self.from_the_beginning = FROM_THE_BEGINNING
-        self._said: list[VolumeDurableAdvanced] = []
+        self._announcements: list[VolumeDurableAdvanced] = []
         """All announcements; a replica that starts hears the last ones again."""
-        self._states: list[bytes] = [BEGUN]
+        self._states: list[bytes] = [INITIAL_STATE]
         """Of the durable records: the state after each LSN, as far as it is known what they are."""
 
-    def live(self, writers: Iterable[Writer]) -> None:
-        """Writers announce now and then; a replica hears something, reads, moves, or starts anew."""
+    def step(self, writers: Iterable[Writer]) -> None:
+        """Writers announce now and then; a replica hears something, reads, moves, or restarts."""
         rng = self._world.rng
         for writer in writers:
             if writer.established and rng.random() < 0.1:
@@ -115,36 +115,36 @@ class Replicas:
         follower = rng.choice(self._followers)
         chance = rng.random()
         if chance < 0.45:
-            follower.hear(rng.choice([1, 5, 50]))
+            follower.receive_redo(rng.choice([1, 5, 50]))
         elif chance < 0.75:
-            heard = follower.announced
+            offset = follower.announced
             if rng.random() < 0.1:
-                heard = max(heard - 3, 0)
-            follower.hear_announcements(self._said[heard : heard + rng.choice([1, 5])])
-            follower.announced = min(heard + 5, len(self._said))
+                offset = max(offset - 3, 0)
+            follower.receive_announcements(self._announcements[offset : offset + rng.choice([1, 5])])
+            follower.announced = min(offset + 5, len(self._announcements))
         elif chance < 0.93:
             follower.read(rng.choice(self._world.names))
         elif chance < 0.977:
             self._world.hits["replica moved"] += 1
             follower.move(rng.choice(self._world.names))
         else:
-            self._world.hits["replica started anew"] += 1
-            anew = rng.random() < self.from_the_beginning
-            follower.start(0 if anew else follower.core.given_lsn)
+            self._world.hits["replica restarted"] += 1
+            from_scratch = rng.random() < self.from_the_beginning
+            follower.start(0 if from_scratch else follower.core.delivered_lsn)
 
     def _announce(self, writer: Writer) -> None:
         if self._world.rng.random() < self._world.unreliable:
             return
-        self._said.append(
+        self._announcements.append(
             VolumeDurableAdvanced(
                 volume="default", epoch=writer.recovery.epoch, durable_lsn=writer.sequencer.durable_lsn, append_offset=0
             )
         )
 
     def reading(self) -> list[int]:
-        return [follower.core.given_lsn for follower in self._followers]
+        return [follower.core.delivered_lsn for follower in self._followers]
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Each replica's state is the durable records' at each consistency point, and never ahead of what is durable."""
         while (data := self._checker.durable_record(len(self._states))) is not None:
             self._states.append(_next(self._states[-1], data))
@@ -152,9 +152,9 @@ class Replicas:
             name, core = follower.name, follower.core
             if core.diverged:
                 raise ViolationError("I4", f"{name} stopped: {core.diverged}")
-            if core.given_lsn > self._checker.durable_lsn:
+            if core.delivered_lsn > self._checker.durable_lsn:
                 raise ViolationError(
-                    "I4", f"{name} has applied LSN {core.given_lsn}, {self._checker.durable_lsn} is durable"
+                    "I4", f"{name} has applied LSN {core.delivered_lsn}, {self._checker.durable_lsn} is durable"
                 )
             while follower.points and follower.points[0][0] < len(self._states):
                 lsn, record = follower.points.popleft()
@@ -167,19 +167,19 @@ class Replicas:
         """All is well: each replica has everything before long. Raises ViolationError."""
         self._announce(writer)
         for follower in self._followers:
-            follower.hear_announcements(self._said[-1:])
+            follower.receive_announcements(self._announcements[-1:])
             members = writer.membership.members
-            if follower.copy not in members:
+            if follower.node not in members:
                 follower.move(members[0])
             for number in range(CAUGHT_UP):
-                follower.hear(1000)
+                follower.receive_redo(1000)
                 follower.read(members[number % len(members)])
-                if follower.core.given_lsn == writer.tracker.durable_lsn:
+                if follower.core.delivered_lsn == writer.tracker.durable_lsn:
                     break
             else:
                 raise ViolationError(
-                    "I7", f"{follower.name} ends at {follower.core.given_lsn} of {writer.tracker.durable_lsn}"
+                    "I7", f"{follower.name} ends at {follower.core.delivered_lsn} of {writer.tracker.durable_lsn}"
                 )
-        self.look()
+        self.check()
         if any(follower.points for follower in self._followers):
             raise ViolationError("I4", f"nobody knows what is durable behind LSN {len(self._states) - 1}")

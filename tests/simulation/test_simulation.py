@@ -17,23 +17,23 @@ from tests.simulation.outcomes import Plan
 ROOT = Path(__file__).parents[2]
 SEEDS_MAX = 1_000
 """A broken volume must be found within so many."""
-FAULTS = """backup killed, bit flipped, clock that is wrong, copies cut off, copy killed, copy removed, copy replaced,
-damage found by scrubbing, damage mended, data key rotated, disk full, filled by another copy, flipped bit found,
-folder lost, garbage collected, level without a writer, log began where others do, machine lost for good,
-membership learnt, much asked of several copies, network turned over, object store failed, old membership begun with,
+FAULTS = """backup killed, bit flipped, clock that is wrong, nodes cut off, node killed, node removed, node replaced,
+damage found by scrubbing, damage repaired, data key rotated, disk full, filled by another node, flipped bit found,
+directory lost, garbage collected, level without a writer, log started where others do, machine lost for good,
+membership learnt, much asked of several nodes, network turned over, object store failed, old membership at the start,
 partition cut by retention, power lost, power lost everywhere, power of a zone lost, process ended by its disk,
-question to another copy, record lost, record overtaken, record twice, replacement begun, replacement undone,
-replica moved, replica started anew, segment written anew, sync failed (EIO), sync failed (ENOSPC),
+request to another node, record lost, record overtaken, record twice, replacement started, replacement undone,
+replica moved, replica restarted, segment rewritten, sync failed (EIO), sync failed (ENOSPC),
 tail of a partition lost, writer followed, zone cut off""".replace("\n", " ").split(", ")
 
 
 @pytest.mark.slow
-def test_lives_hold_and_every_fault_happens_in_them() -> None:
+def test_runs_keep_all_invariants_and_every_fault_happens_in_them() -> None:
     """A few of the seeds that `make simulate` runs."""
     hits: Counter[str] = Counter()
     acknowledged, seeds = 0, range(12)
     for seed in seeds:
-        outcome = life.live(Plan(seed))
+        outcome = life.simulate(Plan(seed))
         assert outcome.violation == ""
         assert outcome.seconds >= outcomes.SECONDS
         assert outcome.appends >= outcomes.APPENDS
@@ -41,12 +41,12 @@ def test_lives_hold_and_every_fault_happens_in_them() -> None:
         acknowledged += outcome.acknowledged
         hits += outcome.hits
     assert acknowledged > len(seeds) * outcomes.ACKNOWLEDGED
-    assert sorted(hits) == FAULTS
+    assert sorted(hits) == sorted(FAULTS)
 
 
 def test_a_seed_replays_in_another_process_exactly() -> None:
-    code = "from tests.simulation import life; o = life.live(life.Plan(3)); print(o.digest, len(o.steps), dict(o.hits))"
-    said = {
+    code = "from tests.simulation import life; o = life.simulate(life.Plan(3)); print(o.digest, len(o.steps), dict(o.hits))"
+    outputs = {
         subprocess.run(
             [sys.executable, "-c", code],
             cwd=ROOT,
@@ -57,22 +57,22 @@ def test_a_seed_replays_in_another_process_exactly() -> None:
         ).stdout
         for hashes in ("0", "17")
     }
-    assert len(said) == 1
-    assert said.pop().strip()
+    assert len(outputs) == 1
+    assert outputs.pop().strip()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mutation", sorted(MUTATIONS))
 def test_a_volume_that_is_broken_on_purpose_is_found_out(mutation: str) -> None:
-    lives = (life.live(Plan(seed, mutation)) for seed in range(SEEDS_MAX))
-    assert any(outcome.violation for outcome in lives)
+    runs = (life.simulate(Plan(seed, mutation)) for seed in range(SEEDS_MAX))
+    assert any(outcome.violation for outcome in runs)
 
 
 @pytest.mark.slow
-def test_the_command_counts_faults_and_shows_the_shortest_life_in_which_something_does_not_hold() -> None:
-    words = "--seeds", "4", "--processes", "1", "--mutation", "skip-gap-fill"
-    command = [sys.executable, "-m", "tests.simulation", *words]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
-    assert json.loads(done.stdout.splitlines()[-1])["violations"] == 1
-    assert "shortened to" in done.stdout
-    assert "writer followed" in done.stdout
+def test_the_command_counts_faults_and_shows_the_shortest_failing_run() -> None:
+    args = "--seeds", "4", "--processes", "1", "--mutation", "skip-gap-fill"
+    command = [sys.executable, "-m", "tests.simulation", *args]
+    completed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
+    assert json.loads(completed.stdout.splitlines()[-1])["violations"] == 1
+    assert "shortened to" in completed.stdout
+    assert "writer followed" in completed.stdout

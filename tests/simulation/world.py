@@ -1,6 +1,6 @@
-"""A whole volume in one thread: real copies on lossy disks, real writers' cores, partitions and wires in memory.
+"""A whole volume in one thread: real nodes on lossy disks, real writers' cores, partitions and wires in memory.
 
-Every step is drawn from one seed. Copies keep everything in real segment logs, events are really encoded; only the
+Every step is drawn from one seed. Nodes keep everything in real segment logs, events are really encoded; only the
 bus, the disks and time are held in hand.
 """
 
@@ -24,7 +24,7 @@ from sixfold_events.types.volume import VolumeNodeAcknowledged, VolumeReadReplie
 from sixfold_functions.volume import disk
 from sixfold_functions.volume.encryption.keyring import Keyring
 from sixfold_functions.volume.protocol import placement
-from sixfold_functions.volume.protocol.membership import FIRST, Membership
+from sixfold_functions.volume.protocol.membership import INITIAL, Membership
 from sixfold_functions.volume.protocol.quorum import FOUR_OF_SIX, Quorum
 from sixfold_functions.volume.storage import segment_cipher, segment_log
 from sixfold_functions.volume.storage.node import AcknowledgedRecordsLostError, StorageNode
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 ROWS_MIN = 8  # of an index, that go together
 
 
-def named(writer: Writer, count: int) -> list[bytes]:
+def default_payloads(writer: Writer, count: int) -> list[bytes]:
     """Plain records that tell whose they are."""
     return [f"{writer.name}-{writer.count + index}".encode() for index in range(count)]
 
@@ -60,128 +60,129 @@ class World:
         self.registry = registry
         self.clock, self.quorum = StillClock(), quorum
         self.unreliable = 0.0
-        """Chance that a record to one copy is lost; the same again that it is overtaken, and that it comes twice."""
+        """Chance that a record to one node is lost; the same again that it is overtaken, and that it comes twice."""
         self._honest_disks, self._seed, self._encrypted = honest_disks, seed, encrypted
         self.disks: dict[str, LossyDisk] = {}
         self.keys: dict[str, Keys] = {}
-        """Of the copies that are encrypted at rest."""
+        """Of the nodes that are encrypted at rest."""
         self.partitions: dict[str, list[Record]] = {}
         self.dropped: dict[str, int] = {}
         """How many records retention took from the beginning of each partition."""
-        self.places: dict[str, placement.Place] = {}
-        """Of every copy that there ever was."""
+        self.placements: dict[str, placement.NodePlacement] = {}
+        """Of every node that there ever was."""
         self.announced: list[Membership] = []
         """What writers said about the members, in its order."""
         self.removed: set[str] = set()
-        """Copies that learnt that they were replaced, and ended."""
+        """Nodes that learnt that they were replaced, and ended."""
         self.burnt: set[str] = set()
-        """Copies that never come back unless their replacement is undone."""
+        """Nodes that never come back unless their replacement is undone."""
         self._emptied: set[str] = set()
         self._reads: set[str] = set()
-        """Copies that have stored something of their partition."""
+        """Nodes that have stored something of their partition."""
         self.flipped: set[str] = set()
-        """Copies of which a flipped bit was not found yet."""
-        self.copies: dict[str, StorageNode] = {}
+        """Nodes of which a flipped bit was not found yet."""
+        self.nodes: dict[str, StorageNode] = {}
         self.acks: list[VolumeNodeAcknowledged] = []
         self.acknowledged: dict[int, bytes] = {}
         """What clients were told is durable, by LSN."""
         self.ends: set[tuple[int, bytes]] = set()
         """The last record of each append, with its LSN: where a replica may stand."""
-        self.told: Callable[[Writer, int, bytes], None] = lambda writer, lsn, data: None
+        self.on_acknowledged: Callable[[Writer, int, bytes], None] = lambda writer, lsn, data: None
         """Called for each record of which a client is told."""
-        self.copy_made: Callable[[StorageNode], None] = lambda copy: None
-        self.copy_opening: Callable[[StorageNode], None] = lambda copy: None
-        self.writer_made: Callable[[Writer], None] = lambda writer: None
+        self.on_node_started: Callable[[StorageNode], None] = lambda node: None
+        self.on_node_opening: Callable[[StorageNode], None] = lambda node: None
+        self.on_writer_created: Callable[[Writer], None] = lambda writer: None
         """Called with each that begins to live: a test may cripple it."""
-        self.payloads: Callable[[Writer, int], list[bytes]] = named
+        self.payloads: Callable[[Writer, int], list[bytes]] = default_payloads
         """What a writer's next records are."""
         self.hits: Counter[str] = Counter()
         """How often each fault happened."""
         self.newest_writer = ""
-        self.announce(FIRST)
+        self.announce(INITIAL)
 
     @property
     def names(self) -> list[str]:
-        return [copy for copy in self.places if copy not in self.removed]
+        return [node for node in self.placements if node not in self.removed]
 
     @property
     def down(self) -> list[str]:
-        change = max(self.announced, key=lambda each: each.key).change
+        change = max(self.announced, key=lambda membership: membership.key).change
         self.burnt &= set(change[:1] if change is not None else ())
-        return [copy for copy in self.names if copy not in self.copies and copy not in self.burnt]
+        return [node for node in self.names if node not in self.nodes and node not in self.burnt]
 
     def in_zone(self, zone: str) -> list[str]:
-        return [copy for copy in self.names if zone in (self.places[copy].zone, "all")]
+        return [node for node in self.names if zone in (self.placements[node].zone, "all")]
 
     def announce(self, membership: Membership) -> None:
-        """A writer says what it is about to do; new copies get their partitions, and start with an empty folder."""
+        """A writer says what it is about to do; new nodes get their partitions, and start with an empty directory."""
         self.announced.append(membership)
-        for place in membership.places:
-            if place.copy not in self.places:
-                self.places[place.copy] = place
-                self.disks[place.copy] = LossyDisk(honest=self._honest_disks)
+        for node_placement in membership.placements:
+            if node_placement.node not in self.placements:
+                self.placements[node_placement.node] = node_placement
+                self.disks[node_placement.node] = LossyDisk(honest=self._honest_disks)
                 if self._encrypted:
-                    self.keys[place.copy] = Keys(self._seed, place.copy)
-                self.partitions[place.copy], self.dropped[place.copy] = [], 0
-                self.start(place.copy)
+                    self.keys[node_placement.node] = Keys(self._seed, node_placement.node)
+                self.partitions[node_placement.node], self.dropped[node_placement.node] = [], 0
+                self.start(node_placement.node)
 
-    def start(self, copy: str) -> None:
-        made = StorageNode(
-            self.disks[copy],
-            Path("/volume") / copy,
+    def start(self, node: str) -> None:
+        storage_node = StorageNode(
+            self.disks[node],
+            Path("/volume") / node,
             volume="default",
-            name=copy,
+            name=node,
             registry=self.registry,
             segment_bytes_max=self.segment_bytes_max,
-            keyring=self._keyring(copy),
+            keyring=self._keyring(node),
         )
-        decoding.remember(made, self.registry)
-        self.copy_opening(made)
-        made.collector.rows_min = ROWS_MIN
+        decoding.remember(storage_node, self.registry)
+        self.on_node_opening(storage_node)
+        storage_node.collector.rows_min = ROWS_MIN
         try:
-            made.open(int(self.clock.seconds * 1000))
-            if made.position == 0 and (self.dropped[copy] > 0 or copy not in placement.COPIES):
-                made.join()
+            storage_node.open(int(self.clock.seconds * 1000))
+            if storage_node.position == 0 and (self.dropped[node] > 0 or node not in placement.NODES):
+                storage_node.join()
         except (disk.LogError, AcknowledgedRecordsLostError) as error:
-            self.broken(copy, error)
+            self.broken(node, error)
             return
-        self.copy_made(made)
-        self.copies[copy] = made
-        if not self._ends(copy):
-            self.acks.append(made.node.acknowledgement())
+        self.on_node_started(storage_node)
+        self.nodes[node] = storage_node
+        if not self._ends(node):
+            self.acks.append(storage_node.acceptor.acknowledgement())
 
-    def _keyring(self, copy: str) -> Keyring | None:
-        """As a start gets it from the key service: what its folder needs, and what new segments are to have."""
-        if copy not in self.keys:
+    def _keyring(self, node: str) -> Keyring | None:
+        """As a start gets it from the key service: what its directory needs, and what new segments are to have."""
+        if node not in self.keys:
             return None
-        disk = self.disks[copy]
+        disk = self.disks[node]
         read_bytes = disk.read_bytes
         heads = (
-            segment_cipher.about_of(segment_cipher.first_frame(disk.open(path))) for path in reversed(disk.segments())
+            segment_cipher.decode_header(segment_cipher.first_frame(disk.open(path)))
+            for path in reversed(disk.segments())
         )
-        newest = next((about for about in heads if about is not None), None)
-        disk.read_bytes = read_bytes  # counts what a copy reads
-        return self.keys[copy].keyring(reencrypt=newest is not None and newest.reencrypt)
+        newest = next((header for header in heads if header is not None), None)
+        disk.read_bytes = read_bytes  # counts what a node reads
+        return self.keys[node].keyring(reencrypt=newest is not None and newest.reencrypt)
 
     def start_all(self) -> None:
-        """Until all run: one that finds itself damaged begins anew."""
+        """Until all run: one that finds itself damaged starts with an empty log."""
         while missing := sorted(self.down):
-            for copy in missing:
-                self.start(copy)
+            for node in missing:
+                self.start(node)
 
-    def flip(self, copy: str) -> None:
-        """A bit of what a copy has on its disk is another one from now on."""
-        disk = self.disks[copy]
+    def flip(self, node: str) -> None:
+        """A bit of what a node has on its disk is another one from now on."""
+        disk = self.disks[node]
         written = [path for path in disk.segments() if disk.size(path)]
         if written:
             path = self.rng.choice(written)
             disk.damage(path, self.rng.randrange(disk.size(path)))
-            self.flipped.add(copy)
+            self.flipped.add(node)
             self.hits["bit flipped"] += 1
 
-    def fail_disk(self, copy: str) -> None:
-        """One of the next writes of a copy that runs finds no room, or one of its next syncs fails."""
-        disk = self.disks[copy]
+    def fail_disk(self, node: str) -> None:
+        """One of the next writes of a node that runs finds no room, or one of its next syncs fails."""
+        disk = self.disks[node]
         fault = self.rng.choice(["sync failed (EIO)", "sync failed (ENOSPC)", "disk full"])
         self.hits[fault] += 1
         if fault == "disk full":
@@ -190,87 +191,87 @@ class World:
             number = errno.EIO if "EIO" in fault else errno.ENOSPC
             disk.sync_errors = [*[None] * self.rng.choice([0, 0, 1, 2]), OSError(number, os.strerror(number))]
 
-    def broken(self, copy: str, error: Exception) -> None:
-        """The copy's process ended with `error`: its log is damaged, so it gets an empty folder, or its disk failed."""
+    def broken(self, node: str, error: Exception) -> None:
+        """The node's process ended with `error`: its log is damaged, so it gets an empty directory, or its disk failed."""
         if isinstance(error, disk.LogFailedError):
             self.hits["process ended by its disk"] += 1
-            self.copies.pop(copy, None)
-            self.disks[copy].end_process()
+            self.nodes.pop(node, None)
+            self.disks[node].end_process()
             return
-        if copy not in self.flipped:
+        if node not in self.flipped:
             raise error
         self.hits["flipped bit found"] += 1
-        self.lose_disk(copy)
+        self.lose_disk(node)
 
-    def lose_power(self, copy: str) -> None:
-        self.copies.pop(copy, None)
-        self.disks[copy].lose_power(self.rng)
+    def lose_power(self, node: str) -> None:
+        self.nodes.pop(node, None)
+        self.disks[node].lose_power(self.rng)
 
-    def _ends(self, copy: str) -> bool:
-        """Whether the copy knows that it was replaced: then its process is over."""
-        if not self.copies[copy].node.removed:
+    def _ends(self, node: str) -> bool:
+        """Whether the node knows that it was replaced: then its process is over."""
+        if not self.nodes[node].acceptor.is_removed:
             return False
-        self.kill(copy)
-        self.removed.add(copy)
-        self._emptied.discard(copy)
-        self.flipped.discard(copy)
-        self.hits["copy removed"] += 1
+        self.kill(node)
+        self.removed.add(node)
+        self._emptied.discard(node)
+        self.flipped.discard(node)
+        self.hits["node removed"] += 1
         return True
 
-    def kill(self, copy: str) -> None:
-        del self.copies[copy]
-        self.disks[copy].end_process()
+    def kill(self, node: str) -> None:
+        del self.nodes[node]
+        self.disks[node].end_process()
 
-    def lose_disk(self, copy: str) -> None:
-        """The copy's folder is gone, and what it had read from its partition as well."""
-        self.retain(copy, 0)
-        self._reads.discard(copy)
-        self.copies.pop(copy, None)
-        self.disks[copy] = LossyDisk()
-        self._emptied.add(copy)
-        self.flipped.discard(copy)
+    def lose_disk(self, node: str) -> None:
+        """The node's directory is gone, and what it had read from its partition as well."""
+        self.retain(node, 0)
+        self._reads.discard(node)
+        self.nodes.pop(node, None)
+        self.disks[node] = LossyDisk()
+        self._emptied.add(node)
+        self.flipped.discard(node)
 
-    def retain(self, copy: str, count: int) -> None:
-        """The partition keeps its last `count` records, but all for one of the first copies that never read any.
+    def retain(self, node: str, count: int) -> None:
+        """The partition keeps its last `count` records, but all for one of the first nodes that never read any.
 
-        It would have to be filled as if it had lost its folder; with two that did they are more than a quorum bears.
+        It would have to be filled as if it had lost its directory; with two that did they are more than a quorum bears.
         """
-        if copy in placement.COPIES and copy not in self._reads:
+        if node in placement.NODES and node not in self._reads:
             return
-        excess = max(len(self.partitions[copy]) - count, 0)
-        del self.partitions[copy][:excess]
-        self.dropped[copy] += excess
+        excess = max(len(self.partitions[node]) - count, 0)
+        del self.partitions[node][:excess]
+        self.dropped[node] += excess
 
     def joining(self) -> set[str]:
-        """Copies without all that they once acknowledged."""
-        self._emptied -= {name for name, copy in self.copies.items() if not copy.node.joining}
+        """Nodes without all that they once acknowledged."""
+        self._emptied -= {name for name, node in self.nodes.items() if not node.acceptor.joining}
         return set(self._emptied)
 
-    def send(self, parcel: EncodedBatch, names: Iterable[str]) -> None:
-        """As `PartitionSender.send`: into the partitions of the copies."""
+    def send(self, batch: EncodedBatch, names: Iterable[str]) -> None:
+        """As `PartitionSender.send`: into the partitions of the nodes."""
         for name in names:
             fate = self.rng.random()
             if fate < self.unreliable:
-                self.hits["record lost"] += 1  # by the broker, or a full lane dropped it
+                self.hits["record lost"] += 1  # by the broker, or a full queue dropped it
                 continue
-            self._store(name, parcel, late=fate < 2 * self.unreliable)
+            self._store(name, batch, late=fate < 2 * self.unreliable)
             if fate > 1 - self.unreliable:
                 self.hits["record twice"] += 1
-                self._store(name, parcel, late=False)
+                self._store(name, batch, late=False)
 
-    def _store(self, name: str, parcel: EncodedBatch, *, late: bool) -> None:
+    def _store(self, name: str, batch: EncodedBatch, *, late: bool) -> None:
         log, dropped = self.partitions[name], self.dropped[name]
         record = Record(
             topic="volume.redo",
-            partition=self.places[name].partition,
+            partition=self.placements[name].partition,
             offset=dropped + len(log),
             timestamp_ms=0,
             key=b"default",
-            value=parcel.value,
-            headers=parcel.headers,
+            value=batch.value,
+            headers=batch.headers,
         )
         log.append(record)
-        unread = name not in self.copies or self.copies[name].position < dropped + len(log) - 1
+        unread = name not in self.nodes or self.nodes[name].position < dropped + len(log) - 1
         if late and unread and len(log) > 1:
             # Two calls overtook each other.
             self.hits["record overtaken"] += 1
@@ -278,49 +279,51 @@ class World:
             log[-2] = msgspec.structs.replace(record, offset=before.offset)
             log[-1] = msgspec.structs.replace(before, offset=record.offset)
 
-    def lose_tail(self, copy: str) -> None:
-        """The copy's broker crashes and forgets what the copy has not read."""
-        if copy in self.copies:
-            log, read = self.partitions[copy], max(self.copies[copy].position - self.dropped[copy], 0)
+    def lose_tail(self, node: str) -> None:
+        """The node's broker crashes and forgets what the node has not read."""
+        if node in self.nodes:
+            log, read = self.partitions[node], max(self.nodes[node].position - self.dropped[node], 0)
             self.hits["tail of a partition lost"] += len(log) > read
             del log[read:]
 
-    def deliver(self, copy: str, count: int = 1 << 30) -> None:
-        """The copy reads its next records, fsyncs, acknowledges."""
-        node = self.copies[copy]
-        first = max(node.position - self.dropped[copy], 0)
-        records = self.partitions[copy][first : first + count]
+    def deliver(self, node: str, count: int = 1 << 30) -> None:
+        """The node reads its next records, fsyncs, acknowledges."""
+        storage_node = self.nodes[node]
+        first = max(storage_node.position - self.dropped[node], 0)
+        records = self.partitions[node][first : first + count]
         if records:
             try:
-                self.acks.append(node.consume(records))
-                self._reads.add(copy)
-                if node.collector.collect():
+                self.acks.append(storage_node.consume(records))
+                self._reads.add(node)
+                if storage_node.collector.collect():
                     self.hits["garbage collected"] += 1
-                self._ends(copy)
+                self._ends(node)
             except disk.LogError as error:
-                self.broken(copy, error)
+                self.broken(node, error)
 
     def deliver_all(self) -> None:
-        for copy in list(self.copies):
-            self.deliver(copy)
+        for node in list(self.nodes):
+            self.deliver(node)
 
-    def ask(self, copy: str, lsn: int = 1, count: int = 0, *, whole: bool = True, **known: int) -> VolumeReadReplied:
-        """What a copy answers to one that asks for whole batches or, with a read point, for records."""
-        wanted = {"from_lsn": lsn, "count": count, **known}
-        request = VolumeReadRequested(volume="default", copy=copy, request_id="", whole_batches=whole, **wanted)
-        return self.copies[copy].answer(request)
+    def request(
+        self, node: str, lsn: int = 1, count: int = 0, *, raw: bool = True, **read_point: int
+    ) -> VolumeReadReplied:
+        """What a node replies to a request for raw batches or, with a read point, for records."""
+        fields = {"from_lsn": lsn, "count": count, **read_point}
+        request = VolumeReadRequested(volume="default", node=node, request_id="", raw_batches=raw, **fields)
+        return self.nodes[node].handle_read(request)
 
-    def kept(self, copy: str, lsn: int, count: int) -> VolumeReadReplied | None:
-        """The answer of a copy that keeps these records."""
-        answer = self.ask(copy, lsn, count)
-        if count and answer.compacted_lsn >= lsn:
+    def request_retained(self, node: str, lsn: int, count: int) -> VolumeReadReplied | None:
+        """The reply of a node that keeps these records."""
+        reply = self.request(node, lsn, count)
+        if count and reply.compacted_lsn >= lsn:
             return None
-        if answer.error:  # its log is damaged: somebody is told of it, and has the copy begin anew
-            self.broken(copy, disk.LogDamagedError(answer.error))
+        if reply.error:  # its log is damaged: an operator empties its log
+            self.broken(node, disk.LogDamagedError(reply.error))
             return None
-        return answer
+        return reply
 
-    def batches(self, copy: str, first_lsn: int, last_lsn: int) -> list[VolumeRedoBatch]:
-        answer = self.kept(copy, first_lsn, last_lsn - first_lsn + 1)
-        found = [self.registry.decode_as(VolumeRedoBatch, value) for value in answer.batches] if answer else []
-        return [batch for batch in found if isinstance(batch, VolumeRedoBatch)]
+    def batches(self, node: str, first_lsn: int, last_lsn: int) -> list[VolumeRedoBatch]:
+        reply = self.request_retained(node, first_lsn, last_lsn - first_lsn + 1)
+        events = [self.registry.decode_as(VolumeRedoBatch, value) for value in reply.batches] if reply else []
+        return [batch for batch in events if isinstance(batch, VolumeRedoBatch)]

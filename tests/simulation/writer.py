@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from tests.simulation import decoding
-from tests.simulation.gossip import MUCH, sync_all
+from tests.simulation.gossip import LARGE_GAP_RECORDS, sync_all
 from tests.simulation.lossy import StillClock
 from tests.simulation.world import World
 
 from sixfold_events.types.volume import VolumeEpochStarted
 from sixfold_functions.volume.protocol import recovery, repair, sequencer, tracker
-from sixfold_functions.volume.protocol.membership import Membership, MembershipError, event_of, of_event
+from sixfold_functions.volume.protocol.membership import Membership, MembershipError, from_event, to_event
 from sixfold_functions.volume.protocol.tracker import QuorumTracker
 from sixfold_functions.volume.writer.redo_sender import RedoSender
 
@@ -36,18 +36,23 @@ class Writer:
         self.name = name
         self._skew_s = skew_s
         self._clock_rate = clock_rate
-        hint = hint or max(world.announced, key=lambda each: each.key)
+        hint = hint or max(world.announced, key=lambda membership: membership.key)
         self.recovery = recovery.Recovery(world.rng.getrandbits(32), grace_s=1.0, membership=hint, quorum=world.quorum)
         self.tracker = QuorumTracker(world.quorum, membership=hint)
-        self.telling = tracker.MembershipNotifier(retry_s=0.5, silence_s_max=1.0)
+        self.notifier = tracker.MembershipNotifier(retry_s=0.5, silence_s_max=1.0)
         self.planned: Callable[[Membership], Membership] = lambda membership: membership
         """Called with each membership before it is carried out: a test may plan another one."""
-        self.sequencer = sequencer.Sequencer[None](sequencer.Limits(batch_records_max=4, ahead_records_max=40))
+        self.sequencer = sequencer.Sequencer[None](sequencer.WriterLimits(batch_records_max=4, ahead_records_max=40))
         self.plan = repair.RepairPlan(
-            patience_s=0.1, retry_s=0.5, behind_s=0.5, silence_s_max=1.0, much_records=MUCH, much_s=0.6
+            delay_s=0.1,
+            retry_s=0.5,
+            behind_s=0.5,
+            silence_s_max=1.0,
+            large_gap_records=LARGE_GAP_RECORDS,
+            large_gap_delay_s=0.6,
         )
-        outlet = decoding.RememberingOutlet if world.registry is decoding.REMEMBERING else RedoSender
-        self.outlet = outlet(
+        sender_class = decoding.RememberingSender if world.registry is decoding.REMEMBERING else RedoSender
+        self.redo = sender_class(
             world, self.recovery, self.sequencer, volume="default", source=f"/{name}", clock=_OwnClock(self)
         )
         self.read = len(world.acks)
@@ -55,31 +60,31 @@ class Writer:
         self.acknowledged = 0
         """Records of which its clients were told."""
         world.newest_writer = name
-        world.writer_made(self)
-        self.begin(0)
+        world.on_writer_created(self)
+        self.start_epoch(0)
 
     @property
     def established(self) -> bool:
-        return self.recovery.state is recovery.State.ESTABLISHED
+        return self.recovery.state is recovery.RecoveryState.ESTABLISHED
 
     @property
     def superseded(self) -> bool:
-        return self.recovery.state is recovery.State.SUPERSEDED
+        return self.recovery.state is recovery.RecoveryState.SUPERSEDED
 
     @property
     def now(self) -> float:
         """By the writer's own clock."""
         return self.world.clock.seconds * self._clock_rate + self._skew_s
 
-    def begin(self, newest: int) -> None:
-        epoch = self.recovery.begin(newest)
-        self.tracker.begin(epoch)
-        self.begun_at = self.bumped_at = self.now
+    def start_epoch(self, newest: int) -> None:
+        epoch = self.recovery.start(newest)
+        self.tracker.start_epoch(epoch)
+        self.started_at = self.bumped_at = self.now
         self.bump()
 
     def bump(self) -> None:
         self.bumped_at = self.now
-        self.outlet.send(VolumeEpochStarted(volume="default", epoch=self.recovery.epoch, writer=self.name))
+        self.redo.send(VolumeEpochStarted(volume="default", epoch=self.recovery.epoch, writer=self.name))
 
     def listen(self, count: int = 1 << 30) -> None:
         """Take up to `count` acknowledgements, and do what follows from them."""
@@ -87,10 +92,10 @@ class Writer:
             self.read += 1
             self.tracker.on_ack(ack)
             self.recovery.on_ack(ack, self.now)
-            if ack.copy not in self.tracker.copies:
-                self.telling.on_other(ack)
-            elif self.recovery.state in (recovery.State.FILLING, recovery.State.ESTABLISHED):
-                self.plan.on_ack(self.tracker.copies[ack.copy], self.recovery.epoch, self.now)
+            if ack.node not in self.tracker.acks:
+                self.notifier.on_non_member_ack(ack)
+            elif self.recovery.state in (recovery.RecoveryState.CATCHING_UP, recovery.RecoveryState.ESTABLISHED):
+                self.plan.on_ack(self.tracker.acks[ack.node], self.recovery.epoch, self.now)
         self.act()
 
     # -- members ---------------------------------------------------------------------------------------------------
@@ -101,43 +106,43 @@ class Writer:
 
     def _use(self, membership: Membership) -> None:
         self.recovery.membership = membership
-        self.tracker.use(membership)
-        self.plan.keep(membership.members)
+        self.tracker.set_membership(membership)
+        self.plan.retain_nodes(membership.members)
 
-    def _say(self, copies: Iterable[str]) -> None:
-        if names := [copy for copy in copies if copy in self.world.places]:
-            self.outlet.send(event_of(self.membership, "default"), *names)
+    def _notify(self, nodes: Iterable[str]) -> None:
+        if names := [node for node in nodes if node in self.world.placements]:
+            self.redo.send(to_event(self.membership, "default"), *names)
 
-    def _learn(self) -> None:
-        for copy in self.recovery.newer():
-            asked = self.world.copies.get(copy)
-            told = asked.node.membership_event if asked is not None else None
-            if told is None:
-                self.recovery.reports.pop(copy)
-            elif self.recovery.learn(of_event(told), self.now):
+    def _fetch_newer_membership(self) -> None:
+        for node in self.recovery.nodes_with_newer_membership():
+            storage_node = self.world.nodes.get(node)
+            event = storage_node.acceptor.membership_event if storage_node is not None else None
+            if event is None:
+                self.recovery.reports.pop(node)
+            elif self.recovery.update_membership(from_event(event), self.now):
                 self.world.hits["membership learnt"] += 1
-                self._use(of_event(told))
+                self._use(from_event(event))
                 self.bump()
                 return
 
-    def _take(self, membership: Membership) -> None:
-        told = dict.fromkeys((*self.membership.members, *tracker.nodes_to_notify(membership)))
-        for copy, ack in self.tracker.copies.items():
-            if copy not in membership.members:
-                self.telling.on_other(ack)
+    def _activate(self, membership: Membership) -> None:
+        recipients = dict.fromkeys((*self.membership.members, *tracker.nodes_to_notify(membership)))
+        for node, ack in self.tracker.acks.items():
+            if node not in membership.members:
+                self.notifier.on_non_member_ack(ack)
         self.world.announce(membership)
         self._use(membership)
         self.tracker.advance()
-        self._say(told)
+        self._notify(recipients)
 
-    def replace(self, copy: str) -> bool:
+    def replace(self, node: str) -> bool:
         """The first step. False where it cannot begin."""
-        taken = [place for each in self.world.announced for place in each.places]
-        return self._change(lambda: self.membership.replacing(copy, taken))
+        reserved = [node_placement for membership in self.world.announced for node_placement in membership.placements]
+        return self._change(lambda: self.membership.start_replacement(node, reserved))
 
     def undo(self) -> bool:
         """Back from a replacement that is not complete. False where there is none."""
-        return self._change(lambda: self.membership.undone())
+        return self._change(lambda: self.membership.undo_replacement())
 
     def _change(self, make: Callable[[], Membership]) -> bool:
         if not self.established:
@@ -146,84 +151,96 @@ class Writer:
             membership = make()
         except MembershipError:
             return False
-        self._take(self.planned(membership))
+        self._activate(self.planned(membership))
         return True
 
-    def _go_on(self) -> None:
-        while (following := tracker.following(self.tracker)) is not None:
-            self.world.hits["copy replaced"] += following.settled and following.version > 0 and not following.change
-            self._take(self.planned(following))
+    def _advance_change(self) -> None:
+        while (following := tracker.next_membership(self.tracker)) is not None:
+            self.world.hits["node replaced"] += (
+                following.is_committed and following.version > 0 and not following.change
+            )
+            self._activate(self.planned(following))
 
     # -- writing ---------------------------------------------------------------------------------------------------
 
     def act(self) -> None:
         self.recovery.on_time(self.now)
-        self._learn()
+        self._fetch_newer_membership()
         state = self.recovery.state
-        if state in (recovery.State.BUMPING, recovery.State.FILLING) and self.now - self.bumped_at > 1.0:
+        if (
+            state in (recovery.RecoveryState.BUMPING, recovery.RecoveryState.CATCHING_UP)
+            and self.now - self.bumped_at > 1.0
+        ):
             self.bump()
-        if self.world.newest_writer != self.name and state is not recovery.State.ESTABLISHED:
-            return  # two that outbid each other for ever are another test's
-        if state is recovery.State.IDLE or (state is recovery.State.FILLING and self.now - self.begun_at > 8.0):
-            self.begin(0)
-        elif state is recovery.State.TRUNCATING:
+        if self.world.newest_writer != self.name and state is not recovery.RecoveryState.ESTABLISHED:
+            return  # two that outbid each other forever are another test's
+        if state is recovery.RecoveryState.IDLE or (
+            state is recovery.RecoveryState.CATCHING_UP and self.now - self.started_at > 8.0
+        ):
+            self.start_epoch(0)
+        elif state is recovery.RecoveryState.TRUNCATING:
             self.truncate()
-        elif state is recovery.State.FILLING and self.tracker.established():
+        elif state is recovery.RecoveryState.CATCHING_UP and self.tracker.is_established():
             self.establish()
-        if self.recovery.state in (recovery.State.FILLING, recovery.State.ESTABLISHED):
+        if self.recovery.state in (recovery.RecoveryState.CATCHING_UP, recovery.RecoveryState.ESTABLISHED):
             self.fill()
-            self._say(self.telling.due(self.tracker, self.now))
+            self._notify(self.notifier.due(self.tracker, self.now))
         if self.established:
-            self._go_on()
+            self._advance_change()
             self.advance()
 
     def truncate(self) -> None:
         """All is gathered that is to be."""
-        self.outlet.send(self.outlet.truncation(40))
-        self.recovery.truncation_sent()
-        self._use(self.membership.of_epoch(self.recovery.epoch))
+        self.redo.send(self.redo.build_truncation(40))
+        self.recovery.on_truncation_sent()
+        self._use(self.membership.with_epoch(self.recovery.epoch))
         if self.membership.version:
-            self._say(tracker.nodes_to_notify(self.membership))
+            self._notify(tracker.nodes_to_notify(self.membership))
 
     def establish(self) -> None:
         """A write quorum has what the epoch begins with."""
-        beginning = self.recovery.beginning
-        assert beginning is not None
-        self.sequencer.begin(self.recovery.epoch, beginning.durable_lsn, beginning.last_epoch, self.recovery.clock_ms())
-        self.recovery.write_quorum()
+        epoch_start = self.recovery.epoch_start
+        assert epoch_start is not None
+        self.sequencer.start(
+            self.recovery.epoch, epoch_start.durable_lsn, epoch_start.last_epoch, self.recovery.clock_ms()
+        )
+        self.recovery.on_write_quorum()
 
     def advance(self) -> None:
         """What is durable is told to those who wait for it."""
         for append in self.sequencer.on_durable(self.tracker.durable_lsn):
             for index, data in enumerate(append.records):
                 self.acknowledged += 1
-                self.world.told(self, append.first_lsn + index, data)
+                self.world.on_acknowledged(self, append.first_lsn + index, data)
                 self.world.acknowledged[append.first_lsn + index] = data
 
     def fill(self) -> None:
         world = self.world
-        for fill in self.plan.due(self.tracker.copies, self.now):
+        for fill in self.plan.due(self.tracker.acks, self.now):
             if fill.truncation:
-                self.outlet.send(self.outlet.truncation(40), fill.copy)
-            if fill.admission and not tracker.lacks(self.tracker.copies[fill.copy], self.membership):
-                self.outlet.send(self.outlet.admission(self.tracker.copies[fill.copy]), fill.copy)
+                self.redo.send(self.redo.build_truncation(40), fill.node)
+            if fill.admission and not tracker.needs_membership(self.tracker.acks[fill.node], self.membership):
+                self.redo.send(self.redo.build_admission(self.tracker.acks[fill.node]), fill.node)
             if not fill.last_lsn:
                 continue
-            batches = self.outlet.from_memory(fill.first_lsn, fill.last_lsn) if self.established else []
-            for ack in [] if batches else sorted(self.tracker.copies.values(), key=lambda ack: -ack.complete_lsn):
+            batches = self.redo.from_memory(fill.first_lsn, fill.last_lsn) if self.established else []
+            for ack in [] if batches else sorted(self.tracker.acks.values(), key=lambda ack: -ack.complete_lsn):
                 current = ack.epoch == ack.log_epoch == self.tracker.epoch
-                if current and ack.copy != fill.copy and self._has_not_moved_on(ack.copy):
-                    batches = world.batches(ack.copy, fill.first_lsn, fill.last_lsn)
+                if current and ack.node != fill.node and self._has_not_moved_on(ack.node):
+                    batches = world.batches(ack.node, fill.first_lsn, fill.last_lsn)
                     if batches:
                         break
             for batch in batches:
-                self.outlet.again(batch, fill.copy)
-                self.plan.sent(fill.copy, batch.first_lsn + len(batch.payloads) - 1, self.now)
+                self.redo.resend(batch, fill.node)
+                self.plan.on_sent(fill.node, batch.first_lsn + len(batch.payloads) - 1, self.now)
 
-    def _has_not_moved_on(self, copy: str) -> bool:
-        """A copy may obey another writer by now, so that its records need not be of this epoch's volume."""
-        here = self.world.copies.get(copy)
-        return here is not None and here.node.epoch == here.node.log_epoch == self.recovery.epoch
+    def _has_not_moved_on(self, node: str) -> bool:
+        """A node may obey another writer by now, so that its records need not be of this epoch's volume."""
+        storage_node = self.world.nodes.get(node)
+        return (
+            storage_node is not None
+            and storage_node.acceptor.epoch == storage_node.acceptor.log_epoch == self.recovery.epoch
+        )
 
     def append(self, records: int = 1) -> None:
         data = self.world.payloads(self, records)
@@ -235,51 +252,51 @@ class Writer:
         while self.established and (batch := self.sequencer.next_batch(int(self.now * 1000))) is not None:
             for point in batch.consistency_points:
                 self.world.ends.add((point, batch.payloads[point - batch.first_lsn]))
-            self.outlet.send(self.outlet.batch(batch))
+            self.redo.send(self.redo.build_batch(batch))
 
-    def tell(self) -> None:
+    def send_heartbeat(self) -> None:
         if self.established:
-            self.outlet.send(self.outlet.heartbeat())
+            self.redo.send(self.redo.build_heartbeat())
 
     def durable(self) -> dict[int, bytes]:
         """The volume as this writer would read it: durable records, from a copy of its epoch."""
-        found: dict[int, bytes] = {}
+        records: dict[int, bytes] = {}
         last_lsn = self.tracker.durable_lsn
-        for copy in self.tracker.current():
-            if copy in self.world.copies and self.tracker.copies[copy].complete_lsn >= last_lsn:
-                lsn = self.world.copies[copy].compacted_lsn + 1
-                while lsn <= last_lsn and (batches := self.world.batches(copy, lsn, last_lsn)):
+        for node in self.tracker.current_nodes():
+            if node in self.world.nodes and self.tracker.acks[node].complete_lsn >= last_lsn:
+                lsn = self.world.nodes[node].compacted_lsn + 1
+                while lsn <= last_lsn and (batches := self.world.batches(node, lsn, last_lsn)):
                     for batch in batches:
                         for index, data in enumerate(batch.payloads):
-                            found[batch.first_lsn + index] = data
+                            records[batch.first_lsn + index] = data
                         lsn = batch.first_lsn + len(batch.payloads)
-                if copy in self.world.copies:  # else it was found to be damaged
-                    return {lsn: data for lsn, data in found.items() if lsn <= last_lsn}
+                if node in self.world.nodes:  # else it was found to be damaged
+                    return {lsn: data for lsn, data in records.items() if lsn <= last_lsn}
         return {}
 
 
-def at_rest(world: World, writer: Writer) -> bool:
+def is_at_rest(world: World, writer: Writer) -> bool:
     """Whether all that runs is level, and knows it: nothing more would come of waiting."""
     members, lsn = writer.membership.members, writer.tracker.durable_lsn
-    idle = writer.read == len(world.acks) and not writer.plan.copies() and not writer.sequencer.unfinished()
+    idle = writer.read == len(world.acks) and not writer.plan.nodes() and not writer.sequencer.unfinished()
     return (
         writer.established
         and idle
-        and writer.membership.settled
+        and writer.membership.is_committed
         and writer.membership.change is None
         and lsn == writer.sequencer.last_lsn
-        and set(world.copies) == set(members) == set(writer.tracker.counted())
+        and set(world.nodes) == set(members) == set(writer.tracker.voting_acks())
         and all(
-            (ack.complete_lsn, ack.commit_lsn) == (lsn, lsn) and not tracker.lacks(ack, writer.membership)
-            for ack in writer.tracker.copies.values()
+            (ack.complete_lsn, ack.commit_lsn) == (lsn, lsn) and not tracker.needs_membership(ack, writer.membership)
+            for ack in writer.tracker.acks.values()
         )
     )
 
 
-def settle(world: World, writer: Writer, *, rounds: int = 60, resting: bool = False) -> None:
-    """Everything is up and delivers until the writer has the volume and all copies are level.
+def stabilize(world: World, writer: Writer, *, rounds: int = 60, resting: bool = False) -> None:
+    """Everything is up and delivers until the writer has the volume and all nodes are level.
 
-    Once they rest nothing more is waited for if `resting`. Copies begin anew meanwhile: a write quorum may need one that
+    Once they rest nothing more is waited for if `resting`. Nodes reset their logs meanwhile: a write quorum may need one that
     lacks what nobody keeps.
     """
     for _ in range(rounds):
@@ -287,8 +304,8 @@ def settle(world: World, writer: Writer, *, rounds: int = 60, resting: bool = Fa
         sync_all(world)
         writer.listen()
         writer.pump()
-        if resting and at_rest(world, writer):
+        if resting and is_at_rest(world, writer):
             break
-        writer.tell()
+        writer.send_heartbeat()
         world.clock.seconds += 0.3
-    assert writer.established, (writer.recovery.state, writer.tracker.copies)
+    assert writer.established, (writer.recovery.state, writer.tracker.acks)

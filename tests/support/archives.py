@@ -10,21 +10,21 @@ from pathlib import Path
 
 
 def unpack(archive: Path) -> None:
-    """Replace a tarball with the contents of its only folder. Raises CalledProcessError."""
+    """Replace a tarball with the contents of its only directory. Raises CalledProcessError."""
     options = ("--extract", "--no-same-owner", "--strip-components=1")
     subprocess.run(["tar", *options, "--file", archive.name], cwd=archive.parent, check=True)
     archive.unlink()
 
 
-def kept(folder: Path, fetch: Callable[[Path], None]) -> Path:
-    """Let `fetch` fill the folder unless it exists. Other processes that need it wait."""
-    folder.parent.mkdir(parents=True, exist_ok=True)
-    with Path(f"{folder}.lock").open("w") as lock:
+def fetch_cached(directory: Path, fetch: Callable[[Path], None]) -> Path:
+    """Let `fetch` fill the directory unless it exists. Other processes that need it wait."""
+    directory.parent.mkdir(parents=True, exist_ok=True)
+    with Path(f"{directory}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if not folder.exists():
-            with tempfile.TemporaryDirectory(dir=folder.parent) as scratch:
+        if not directory.exists():
+            with tempfile.TemporaryDirectory(dir=directory.parent) as scratch:
                 filled = Path(scratch) / "filled"
                 filled.mkdir()
                 fetch(filled)
-                filled.rename(folder)
-    return folder
+                filled.rename(directory)
+    return directory

@@ -17,16 +17,16 @@ _UNTIL = datetime.datetime(2114, 11, 12, tzinfo=datetime.UTC)
 
 
 class Authority:
-    """Signs certificates into `folder`, with its own certificate in `ca.pem`."""
+    """Signs certificates into `directory`, with its own certificate in `ca.pem`."""
 
-    def __init__(self, folder: Path, name: str = "test authority") -> None:
-        folder.mkdir(parents=True, exist_ok=True)
-        self._folder = folder
+    def __init__(self, directory: Path, name: str = "test authority") -> None:
+        directory.mkdir(parents=True, exist_ok=True)
+        self._directory = directory
         self._name = name
         self._key = ec.generate_private_key(ec.SECP256R1())
-        self.certificate = folder / "ca.pem"
+        self.certificate = directory / "ca.pem"
         identifier = x509.SubjectKeyIdentifier.from_public_key(self._key.public_key())
-        self.certificate.write_bytes(self._signed(name, self._key, identifier, signs=True))
+        self.certificate.write_bytes(self._build_certificate(name, self._key, identifier, signs=True))
 
     def sign(self, name: str, *hosts: str, password: str = "") -> tuple[Path, Path]:
         """Create a key and a certificate of `name`. A server certificate is valid for 127.0.0.1 and `hosts`."""
@@ -36,16 +36,20 @@ class Authority:
         if hosts:
             addresses = [x509.IPAddress(ipaddress.ip_address(host)) for host in hosts]
             extensions.append(x509.SubjectAlternativeName(addresses))
-        certificate, secret = self._folder / f"{name}.pem", self._folder / f"{name}.key"
-        certificate.write_bytes(self._signed(name, key, *extensions, signs=False))
-        sealed = serialization.BestAvailableEncryption(password.encode()) if password else serialization.NoEncryption()
-        secret.write_bytes(key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, sealed))
+        certificate, secret = self._directory / f"{name}.pem", self._directory / f"{name}.key"
+        certificate.write_bytes(self._build_certificate(name, key, *extensions, signs=False))
+        encryption = (
+            serialization.BestAvailableEncryption(password.encode()) if password else serialization.NoEncryption()
+        )
+        secret.write_bytes(key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, encryption))
         return certificate, secret
 
-    def _signed(
+    def _build_certificate(
         self, name: str, key: ec.EllipticCurvePrivateKey, *extensions: x509.ExtensionType, signs: bool
     ) -> bytes:
-        subject, issuer = (x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, each)]) for each in (name, self._name))
+        subject, issuer = (
+            x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)]) for common_name in (name, self._name)
+        )
         used = {"digital_signature", *(("key_cert_sign", "crl_sign") if signs else ())}
         usages = {usage: usage in used for usage in inspect.signature(x509.KeyUsage).parameters}
         builder = (
@@ -59,6 +63,6 @@ class Authority:
             .add_extension(x509.BasicConstraints(ca=signs, path_length=None), critical=True)
             .add_extension(x509.KeyUsage(**usages), critical=True)
         )
-        for each in extensions:
-            builder = builder.add_extension(each, critical=False)
+        for extension in extensions:
+            builder = builder.add_extension(extension, critical=False)
         return builder.sign(self._key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)

@@ -36,23 +36,23 @@ def image() -> str:
 
 
 @contextlib.contextmanager
-def found() -> Iterator[str]:
+def find_or_start() -> Iterator[str]:
     """Bootstrap servers of the first broker that can be had. Raises NoBrokerError.
 
     Tests that run in several processes share the one in SIXFOLD_TEST_KAFKA, or have one each, where it names several
     with spaces between; where it names none each process starts its own.
     """
-    named = os.environ.get("SIXFOLD_TEST_KAFKA", "").split()
-    if named:
+    configured = os.environ.get("SIXFOLD_TEST_KAFKA", "").split()
+    if configured:
         worker = os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")
-        yield named[int(worker) % len(named)]
+        yield configured[int(worker) % len(configured)]
         return
     try:
-        engine()
+        check_engine()
     except NoEngineError as error:
         reason = str(error)
     else:
-        with contained() as bootstrap:
+        with start_in_container() as bootstrap:
             yield bootstrap
         return
     missing = [tool for tool in ("java", "mvn") if shutil.which(tool) is None]
@@ -64,7 +64,7 @@ def found() -> Iterator[str]:
         yield bootstrap
 
 
-def engine() -> None:
+def check_engine() -> None:
     """Check that a container engine responds and has the image or can pull it. Raises NoEngineError."""
     if not os.environ.get("DOCKER_HOST"):
         sockets = [
@@ -97,19 +97,19 @@ def engine() -> None:
 
 def _reach(address: str) -> None:
     """Check that something listens there, because the docker package leaks a socket otherwise."""
-    where = urllib.parse.urlsplit(address)
+    url = urllib.parse.urlsplit(address)
     try:
-        if where.scheme == "unix":
+        if url.scheme == "unix":
             with socket.socket(socket.AF_UNIX) as probe:
-                probe.connect(where.path)
-        elif where.scheme == "tcp":
-            socket.create_connection((where.hostname or "", where.port or 2375), timeout=5).close()
+                probe.connect(url.path)
+        elif url.scheme == "tcp":
+            socket.create_connection((url.hostname or "", url.port or 2375), timeout=5).close()
     except OSError as error:
-        raise NoEngineError(f"no container engine answers at {address}: {error}") from error
+        raise NoEngineError(f"no container engine responds at {address}: {error}") from error
 
 
 @contextlib.contextmanager
-def contained() -> Iterator[str]:
+def start_in_container() -> Iterator[str]:
     """One broker in a container, which looks for old records often."""
     settings = {
         "LOG_INITIAL_TASK_DELAY_MS": "100",
@@ -123,44 +123,44 @@ def contained() -> Iterator[str]:
 
 @contextlib.contextmanager
 def local(brokers: int = 1) -> Iterator[str]:
-    """Brokers started from the jars of Kafka in a folder of their own. Raises NoBrokerError."""
-    with local_folder(brokers) as (bootstrap, _):
+    """Brokers started from the jars of Kafka in a directory of their own. Raises NoBrokerError."""
+    with local_directory(brokers) as (bootstrap, _):
         yield bootstrap
 
 
 @contextlib.contextmanager
-def local_folder(brokers: int = 1) -> Iterator[tuple[str, Path]]:
-    """Like `local`, with the folder, so that a test can kill and start brokers."""
-    folder = Path(tempfile.mkdtemp(prefix="sixfold-kafka-"))
+def local_directory(brokers: int = 1) -> Iterator[tuple[str, Path]]:
+    """Like `local`, with the directory, so that a test can kill and start brokers."""
+    directory = Path(tempfile.mkdtemp(prefix="sixfold-kafka-"))
     try:
-        yield start_local(folder, brokers), folder
+        yield start_local(directory, brokers), directory
     finally:
-        throw_away(folder)
+        destroy(directory)
 
 
-def throw_away(folder: Path) -> None:
-    """Kill the brokers of `folder`, whose data is deleted anyway."""
-    subprocess.run([LOCAL, "kill", folder], capture_output=True, timeout=60)
-    shutil.rmtree(folder, ignore_errors=True)
+def destroy(directory: Path) -> None:
+    """Kill the brokers of `directory`, whose data is deleted anyway."""
+    subprocess.run([LOCAL, "kill", directory], capture_output=True, timeout=60)
+    shutil.rmtree(directory, ignore_errors=True)
 
 
-def start_local(folder: Path, brokers: int = 1) -> str:
-    """Start all stopped brokers of `folder`. They end with this process. Returns the bootstrap servers."""
-    command = [str(LOCAL), "start", str(folder), "--brokers", str(brokers), "--parent", str(os.getpid())]
+def start_local(directory: Path, brokers: int = 1) -> str:
+    """Start all stopped brokers of `directory`. They end with this process. Returns the bootstrap servers."""
+    command = [str(LOCAL), "start", str(directory), "--brokers", str(brokers), "--parent", str(os.getpid())]
     environment = {**os.environ, "KAFKA_QUICK": "1"}
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=START_TIMEOUT_S)
-    if done.returncode != 0:
-        raise NoBrokerError(f"{LOCAL.name} start failed: {done.stderr.strip()[-2000:]}")
-    return done.stdout.split()[-1]
+    result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=START_TIMEOUT_S)
+    if result.returncode != 0:
+        raise NoBrokerError(f"{LOCAL.name} start failed: {result.stderr.strip()[-2000:]}")
+    return result.stdout.split()[-1]
 
 
-def kill_local(folder: Path, node: int = 1) -> None:
-    subprocess.run([LOCAL, "kill", folder, str(node)], check=True, capture_output=True, timeout=60)
+def kill_local(directory: Path, node: int = 1) -> None:
+    subprocess.run([LOCAL, "kill", directory, str(node)], check=True, capture_output=True, timeout=60)
 
 
-def stop_local(folder: Path, node: int) -> None:
+def stop_local(directory: Path, node: int) -> None:
     """Stop one broker gracefully, so that other brokers take over its partitions first."""
-    subprocess.run([LOCAL, "stop", folder, str(node)], check=True, capture_output=True, timeout=60)
+    subprocess.run([LOCAL, "stop", directory, str(node)], check=True, capture_output=True, timeout=60)
 
 
 def free_port() -> int:

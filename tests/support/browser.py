@@ -63,20 +63,20 @@ class Browser:
                 message = json.loads((await reader.readuntil(b"\0"))[:-1])
                 if "id" not in message:
                     self.events.append(message)
-                elif not (answer := self._waiting.pop(message["id"])).done():
-                    answer.set_result(message)
+                elif not (response := self._waiting.pop(message["id"])).done():
+                    response.set_result(message)
 
-    async def send(self, method: str, **given: Any) -> Any:
+    async def send(self, method: str, **parameters: Any) -> Any:
         """Calls a method of the protocol."""
         number = next(self._numbers)
-        answer = self._waiting[number] = asyncio.get_running_loop().create_future()
+        response = self._waiting[number] = asyncio.get_running_loop().create_future()
         self._writer.write(
-            json.dumps({"id": number, "method": method, "params": given, **self._session}).encode() + b"\0"
+            json.dumps({"id": number, "method": method, "params": parameters, **self._session}).encode() + b"\0"
         )
-        await asyncio.wait((answer, self.reading), return_when=asyncio.FIRST_COMPLETED)
-        assert answer.done(), f"Chromium ended during {method}"
-        assert "error" not in answer.result(), f"{method}: {answer.result()['error']}"
-        return answer.result()["result"]
+        await asyncio.wait((response, self.reading), return_when=asyncio.FIRST_COMPLETED)
+        assert response.done(), f"Chromium ended during {method}"
+        assert "error" not in response.result(), f"{method}: {response.result()['error']}"
+        return response.result()["result"]
 
     async def attach(self) -> None:
         """Opens the tab."""
@@ -94,36 +94,36 @@ class Browser:
 
     async def run(self, script: str) -> Any:
         """The value of a JavaScript expression, which is awaited."""
-        found = await self.send("Runtime.evaluate", expression=script, returnByValue=True, awaitPromise=True)
-        assert "exceptionDetails" not in found, found["exceptionDetails"]
-        return found["result"].get("value")
+        response = await self.send("Runtime.evaluate", expression=script, returnByValue=True, awaitPromise=True)
+        assert "exceptionDetails" not in response, response["exceptionDetails"]
+        return response["result"].get("value")
 
-    async def until(self, script: str, deadline_s: float = 60.0) -> Any:
+    async def wait_until(self, script: str, deadline_s: float = 60.0) -> Any:
         """The first true value of an expression."""
 
-        async def look() -> Any:
+        async def evaluate() -> Any:
             with contextlib.suppress(AssertionError):  # the next document is loading
                 return await self.run(script)
 
         try:
-            return await eventually(look, script[-200:], deadline_s)
+            return await eventually(evaluate, script[-200:], deadline_s)
         except AssertionError as error:
             raise AssertionError(f"{error}\nthe page shows: {await self.run('document.body.innerText')}") from None
 
     async def load(self, url: str) -> None:
-        """Loads a document anew, also if only the part after `#` differs."""
-        for each in ("about:blank", url):
-            await self.send("Page.navigate", url=each)
-            await self.until(f"location.href.startsWith({json.dumps(each.partition('#')[0])})")
+        """Loads a document again, also if only the part after `#` differs."""
+        for address in ("about:blank", url):
+            await self.send("Page.navigate", url=address)
+            await self.wait_until(f"location.href.startsWith({json.dumps(address.partition('#')[0])})")
 
-    async def shows(self, text: str) -> None:
+    async def wait_for_text(self, text: str) -> None:
         """Waits until the page has been drawn and shows `text`."""
         drawn = "document.querySelector('main').ariaBusy !== 'true'"
-        await self.until(f"{drawn} && document.body.innerText.includes({json.dumps(text)})")
+        await self.wait_until(f"{drawn} && document.body.innerText.includes({json.dumps(text)})")
 
     async def click(self, text: str, within: str = "") -> None:
         """Clicks a visible link or button with this text, once there is one in a row or block that contains `within`."""
-        await self.until(f"({_CLICK})({json.dumps(text)}, {json.dumps(within)})")
+        await self.wait_until(f"({_CLICK})({json.dumps(text)}, {json.dumps(within)})")
 
     async def press(self, key: str, code: int) -> None:
         """Presses a key."""
@@ -133,35 +133,37 @@ class Browser:
 
     def received_bytes(self) -> int:
         """What `events` say has come over the wire, after `Network.enable`."""
-        found = {
-            name: [each["params"] for each in self.events if each["method"] == f"Network.{name}"]
+        params_by_event = {
+            name: [event["params"] for event in self.events if event["method"] == f"Network.{name}"]
             for name in ("loadingFinished", "dataReceived")
         }
-        finished = {each["requestId"]: each["encodedDataLength"] for each in found["loadingFinished"]}
-        streamed = (each["dataLength"] for each in found["dataReceived"] if each["requestId"] not in finished)
+        finished = {params["requestId"]: params["encodedDataLength"] for params in params_by_event["loadingFinished"]}
+        streamed = (
+            params["dataLength"] for params in params_by_event["dataReceived"] if params["requestId"] not in finished
+        )
         return int(sum(finished.values()) + sum(streamed))
 
     async def screenshot(self, path: Path) -> None:
         """Saves what the window shows, in the format of the path's suffix."""
-        found = await self.send("Page.captureScreenshot", format=path.suffix[1:], quality=80)
-        await asyncio.to_thread(path.write_bytes, base64.b64decode(found["data"]))
+        response = await self.send("Page.captureScreenshot", format=path.suffix[1:], quality=80)
+        await asyncio.to_thread(path.write_bytes, base64.b64decode(response["data"]))
 
 
 @contextlib.asynccontextmanager
-async def opened(folder: Path) -> AsyncIterator[Browser]:
-    """A browser that keeps all its files in `folder`."""
-    ours, theirs = socket.socketpair()
-    options = [*_OPTIONS, f"--user-data-dir={folder}", *["--no-sandbox"] * (os.geteuid() == 0)]  # it refuses root
-    with theirs:
+async def open_browser(directory: Path) -> AsyncIterator[Browser]:
+    """A browser that keeps all its files in `directory`."""
+    parent_socket, child_socket = socket.socketpair()
+    options = [*_OPTIONS, f"--user-data-dir={directory}", *["--no-sandbox"] * (os.geteuid() == 0)]  # it rejects root
+    with child_socket:
         child = await asyncio.create_subprocess_exec(
             *("sh", "-c", 'exec "$@" 3<&0 4<&0 </dev/null', "sh", program() or "chromium", *options),
-            stdin=theirs.fileno(),
+            stdin=child_socket.fileno(),
             stdout=asyncio.subprocess.DEVNULL,
             stderr=asyncio.subprocess.DEVNULL,
-            env={"PATH": os.environ["PATH"], "HOME": str(folder), "TZ": "UTC"},
+            env={"PATH": os.environ["PATH"], "HOME": str(directory), "TZ": "UTC"},
             start_new_session=True,
         )
-    reader, writer = await asyncio.open_unix_connection(sock=ours, limit=64 << 20)
+    reader, writer = await asyncio.open_unix_connection(sock=parent_socket, limit=64 << 20)
     browser = Browser(child.pid, reader, writer)
     try:
         await browser.attach()

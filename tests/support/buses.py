@@ -14,7 +14,7 @@ SESSION_S = 6.0
 
 
 @dataclasses.dataclass(frozen=True)
-class Place:
+class BusLocation:
     """What a process needs to open a bus."""
 
     url: str
@@ -25,7 +25,7 @@ class Place:
         return self.url.startswith("kafka://")
 
 
-def open_bus(place: Place) -> Bus:
+def open_bus(place: BusLocation) -> Bus:
     clock = clocks.SystemClock()
     if place.is_kafka:
         from sixfold.bus.kafka import bus as kafka

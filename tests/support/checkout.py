@@ -12,22 +12,22 @@ SERVICE = Path("examples") / "05-web-service"
 
 
 class Checkout:
-    """A repository with two commits in `folder`."""
+    """A repository with two commits in `directory`."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.service = folder / SERVICE
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.service = directory / SERVICE
 
-    async def make(self) -> Checkout:
+    async def create(self) -> Checkout:
         shutil.copytree(ROOT / SERVICE, self.service, ignore=shutil.ignore_patterns("__pycache__", "REVISION"))
         await self.git("init", "--quiet", "--initial-branch", "main")
         await self.commit("A web service")
-        shutil.copy(ROOT / "pipeline.yaml", self.folder)
+        shutil.copy(ROOT / "pipeline.yaml", self.directory)
         await self.commit("Its pipeline")
         return self
 
-    async def git(self, *words: str) -> str:
-        return (await Git(self.folder, self.folder)(*words)).strip()
+    async def git(self, *args: str) -> str:
+        return (await Git(self.directory, self.directory)(*args)).strip()
 
     async def commit(self, subject: str) -> str:
         await self.git("add", "--all")
@@ -36,7 +36,7 @@ class Checkout:
 
     async def push(self, data_dir: Path, url: str) -> None:
         """Push to `main` with the credential of the system on `data_dir`."""
-        await Git(self.folder, data_dir, helper=True)("push", url, "HEAD:refs/heads/main")
+        await Git(self.directory, data_dir, helper=True)("push", url, "HEAD:refs/heads/main")
 
     def break_script(self, name: str, instance: str, code: int) -> None:
         """Make one script of the service fail on one instance."""

@@ -16,13 +16,13 @@ from sixfold.cli.main import app
 class Command(NamedTuple):
     """A command or a group of commands."""
 
-    words: tuple[str, ...]
+    path: tuple[str, ...]
     """For example ("git", "create")."""
     command: Any
 
     @property
     def name(self) -> str:
-        return " ".join(self.words)
+        return " ".join(self.path)
 
     @property
     def options(self) -> set[str]:
@@ -37,33 +37,33 @@ def root() -> Any:
 
 def commands() -> list[Command]:
     """All commands, including those of capabilities."""
-    return [each for each in _below(root(), ()) if not _is_group(each.command)]
+    return [command for command in _walk(root(), ()) if not _is_group(command.command)]
 
 
 def _is_group(command: Any) -> bool:
     return hasattr(command, "list_commands")
 
 
-def _below(command: Any, words: tuple[str, ...]) -> Iterator[Command]:
-    yield Command(words, command)
+def _walk(command: Any, path: tuple[str, ...]) -> Iterator[Command]:
+    yield Command(path, command)
     if not _is_group(command):
         return
     context = command.make_context("sixfold", ["--help"], resilient_parsing=True)
     for name in command.list_commands(context):
-        yield from _below(command.get_command(context, name), (*words, name))
+        yield from _walk(command.get_command(context, name), (*path, name))
 
 
-def lines_in(text: str) -> list[str]:
+def extract_commands(text: str) -> list[str]:
     """The `sixfold …` commands in a shell line, without redirections and comments."""
     parts = re.split(r" \| | && ", text.partition(" #")[0])
     cut = [re.split(r" [<>] ", part)[0].strip() for part in parts]
     return [part for part in cut if part.startswith("sixfold ")]
 
 
-def check(words: Sequence[str]) -> None:
+def check(args: Sequence[str]) -> None:
     """Parse the words after `sixfold` without running anything. Raises UsageError of click."""
     command: Any = root()
-    context = command.make_context("sixfold", list(words))
+    context = command.make_context("sixfold", list(args))
     while hasattr(command, "resolve_command"):
         rest = [*context._protected_args, *context.args]
         if not rest and command.invoke_without_command:

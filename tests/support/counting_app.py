@@ -27,4 +27,4 @@ async def count_visits(visit: PageVisited, ctx: Context) -> None:
 
 def totals(cloud_events: Iterable[Mapping[str, Any]]) -> dict[str, int]:
     """The highest count of each page, from what `sixfold tail visits.counted --json` prints."""
-    return dict(sorted((each["data"]["page"], each["data"]["visits"]) for each in cloud_events))
+    return dict(sorted((event["data"]["page"], event["data"]["visits"]) for event in cloud_events))

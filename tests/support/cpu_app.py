@@ -23,8 +23,8 @@ class Done(Event, topic="cpu.done", key="number"):
 class OddError(Exception):
     """Cannot be pickled, because it needs two arguments."""
 
-    def __init__(self, what: str, why: str) -> None:
-        super().__init__(what + why)
+    def __init__(self, prefix: str, reason: str) -> None:
+        super().__init__(prefix + reason)
 
 
 @function(on=Job, emits=[Done], cpu_bound=True, ordering="key", concurrency=2, timeout_s=3, retry=Retry(attempts_max=2))

@@ -14,21 +14,21 @@ _BLOCK = bytes(64 * 1024)
 
 
 @contextlib.contextmanager
-def small(folder: Path, *, size: str) -> Iterator[Path]:
-    """Mount a file system of `size` (for example `4m`) on `folder`. Skips the test where that is not allowed."""
-    folder.mkdir()
-    if refusal := mount(folder, size=size):
-        missing(refusal)
+def small(directory: Path, *, size: str) -> Iterator[Path]:
+    """Mount a file system of `size` (for example `4m`) on `directory`. Skips the test where that is not allowed."""
+    directory.mkdir()
+    if rejection := mount(directory, size=size):
+        missing(rejection)
     try:
-        yield folder
+        yield directory
     finally:
-        subprocess.run(["umount", "-l", str(folder)], check=True)
+        subprocess.run(["umount", "-l", str(directory)], check=True)
 
 
-def mount(folder: Path, *, size: str) -> str:
-    """Mount a file system of `size` on `folder`. Returns the reason of a failure, or an empty text."""
+def mount(directory: Path, *, size: str) -> str:
+    """Mount a file system of `size` on `directory`. Returns the reason of a failure, or an empty text."""
     options = f"size={size},mode=0700"
-    command = ["mount", "-t", "tmpfs", "-o", options, "tmpfs", str(folder)]
+    command = ["mount", "-t", "tmpfs", "-o", options, "tmpfs", str(directory)]
     mounted = subprocess.run(command, capture_output=True, check=False)
     return (
         "a full disk is simulated with a tmpfs; run the tests as a root user that may mount"
@@ -50,7 +50,7 @@ def fill(ballast: Path) -> None:
                     break
 
 
-def contents(folder: Path) -> dict[Path, tuple[int, bytes]]:
-    """The time of the last change and the bytes of everything in a folder, to see that nothing has changed."""
-    paths = (folder, *folder.rglob("*"))
+def contents(directory: Path) -> dict[Path, tuple[int, bytes]]:
+    """The time of the last change and the bytes of everything in a directory, to see that nothing has changed."""
+    paths = (directory, *directory.rglob("*"))
     return {path: (path.lstat().st_mtime_ns, path.read_bytes() if path.is_file() else b"") for path in paths}

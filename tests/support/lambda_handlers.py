@@ -8,20 +8,20 @@ import threading
 import time
 from typing import Any
 
-from tests.support.told import tell, told
+from tests.support.handler_messages import read_messages, send_message
 
 
-def records_of(event: dict[str, Any]) -> list[dict[str, Any]]:
+def get_records(event: dict[str, Any]) -> list[dict[str, Any]]:
     return [record for records in event["records"].values() for record in records]
 
 
-def values_of(event: dict[str, Any]) -> list[str]:
-    return [base64.b64decode(record["value"]).decode() for record in records_of(event)]
+def get_values(event: dict[str, Any]) -> list[str]:
+    return [base64.b64decode(record["value"]).decode() for record in get_records(event)]
 
 
-def given(event: dict[str, Any], context: Any) -> None:
+def report_arguments(event: dict[str, Any], context: Any) -> None:
     names = [name for name in vars(context) if not name.startswith("_") and name not in ("identity", "client_context")]
-    tell(
+    send_message(
         {
             "event": event,
             "context": {name: getattr(context, name) for name in names},
@@ -36,31 +36,31 @@ def given(event: dict[str, Any], context: Any) -> None:
 
 
 async def misspelled(event: dict[str, Any], context: Any) -> Any:
-    tell(len(records_of(event)))
+    send_message(len(get_records(event)))
     return {"batchItemfailures": []}
 
 
 def once(event: dict[str, Any], context: Any) -> str:
-    tell(len(records_of(event)))
-    if len(told()) == 1:
+    send_message(len(get_records(event)))
+    if len(read_messages()) == 1:
         raise RuntimeError("once")
     return "OK"
 
 
 def together(event: dict[str, Any], context: Any) -> None:
     """Returns when another process is called too."""
-    tell(os.getpid())
-    while len(set(told())) < 2:
+    send_message(os.getpid())
+    while len(set(read_messages())) < 2:
         time.sleep(0.01)
 
 
 def values(event: dict[str, Any], context: Any) -> None:
-    for value in values_of(event):
-        tell(value)
+    for value in get_values(event):
+        send_message(value)
 
 
 def endless(event: Any, context: Any) -> None:
-    tell(os.getpid())
+    send_message(os.getpid())
     time.sleep(600)
 
 
@@ -71,8 +71,8 @@ class UnprintableError(Exception):
 
 def ending(event: dict[str, Any], context: Any) -> None:
     """End the process in the way that the record names."""
-    [value] = values_of(event)
-    tell({"value": value, "pid": os.getpid()})
+    [value] = get_values(event)
+    send_message({"value": value, "pid": os.getpid()})
     match value:
         case "exit":
             sys.exit(3)

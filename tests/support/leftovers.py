@@ -1,4 +1,4 @@
-"""Finds processes that still use a folder."""
+"""Finds processes that still use a directory."""
 
 from __future__ import annotations
 
@@ -9,31 +9,31 @@ from pathlib import Path
 from tests.support.waiting import eventually
 
 
-def processes_of(folder: Path) -> dict[int, str]:
-    """Other living processes whose command line or environment contains a path below `folder`."""
-    found = {}
+def find_processes(directory: Path) -> dict[int, str]:
+    """Other living processes whose command line or environment contains a path below `directory`."""
+    processes = {}
     for pid in _others():
         with contextlib.suppress(OSError):
-            words = Path(f"/proc/{pid}/cmdline").read_bytes()
-            if os.fsencode(folder) in words + Path(f"/proc/{pid}/environ").read_bytes():
-                found[pid] = words.replace(b"\0", b" ").decode(errors="replace")
-    return found
+            command_line = Path(f"/proc/{pid}/cmdline").read_bytes()
+            if os.fsencode(directory) in command_line + Path(f"/proc/{pid}/environ").read_bytes():
+                processes[pid] = command_line.replace(b"\0", b" ").decode(errors="replace")
+    return processes
 
 
-def holders_of(folder: Path) -> dict[int, str]:
-    """Processes, including this one, that have opened a file below `folder`."""
-    found = {}
+def find_file_holders(directory: Path) -> dict[int, str]:
+    """Processes, including this one, that have opened a file below `directory`."""
+    holders = {}
     for pid in [os.getpid(), *_others()]:
         with contextlib.suppress(OSError):
-            for each in Path(f"/proc/{pid}/fd").iterdir():
+            for descriptor in Path(f"/proc/{pid}/fd").iterdir():
                 with contextlib.suppress(OSError):
-                    path = each.readlink()
-                    if path.is_relative_to(folder):
-                        found[pid] = str(path)
-    return found
+                    path = descriptor.readlink()
+                    if path.is_relative_to(directory):
+                        holders[pid] = str(path)
+    return holders
 
 
-def lives(pid: int) -> bool:
+def is_alive(pid: int) -> bool:
     """Whether the process exists and has not ended."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
@@ -41,9 +41,11 @@ def lives(pid: int) -> bool:
         return False
 
 
-async def none_left(folder: Path, deadline_s: float = 0.0) -> None:
-    """Wait until no process uses `folder` any more."""
-    await eventually(lambda: not processes_of(folder), f"nothing is left of {processes_of(folder)}", deadline_s)
+async def wait_until_none_left(directory: Path, deadline_s: float = 0.0) -> None:
+    """Wait until no process uses `directory` any more."""
+    await eventually(
+        lambda: not find_processes(directory), f"nothing is left of {find_processes(directory)}", deadline_s
+    )
 
 
 def _others() -> list[int]:

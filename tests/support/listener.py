@@ -12,7 +12,7 @@ class Recorder:
     """Records its calls. While `gate` is not set, calls do not return. on_assigned raises `error`."""
 
     def __init__(self, error: Exception | None = None) -> None:
-        self.told: list[tuple[str, frozenset[int]]] = []
+        self.calls: list[tuple[str, frozenset[int]]] = []
         self.gate: asyncio.Event | None = None
         self.error = error
         self.revoking = asyncio.Event()
@@ -20,22 +20,22 @@ class Recorder:
 
     @property
     def counts(self) -> list[tuple[str, int]]:
-        return [(what, len(numbers)) for what, numbers in self.told]
+        return [(kind, len(numbers)) for kind, numbers in self.calls]
 
-    async def _noted(self, what: str, partitions: Sequence[TopicPartition]) -> None:
-        self.told.append((what, frozenset(partition.partition for partition in partitions)))
+    async def _record(self, kind: str, partitions: Sequence[TopicPartition]) -> None:
+        self.calls.append((kind, frozenset(partition.partition for partition in partitions)))
         if self.gate is not None:
             await self.gate.wait()
 
     async def on_assigned(self, partitions: Sequence[TopicPartition]) -> None:
         if self.error is not None:
             raise self.error
-        await self._noted("assigned", partitions)
+        await self._record("assigned", partitions)
 
     async def on_revoked(self, partitions: Sequence[TopicPartition]) -> None:
         self.revoking.set()
-        await self._noted("revoked", partitions)
+        await self._record("revoked", partitions)
         self.returned.set()
 
     async def on_lost(self, partitions: Sequence[TopicPartition]) -> None:
-        await self._noted("lost", partitions)
+        await self._record("lost", partitions)

@@ -36,30 +36,30 @@ class Member:
 
     async def call(self, operation: str, **arguments: Any) -> Any:
         assert self._process.stdin is not None
-        self._process.stdin.write(_line((operation, arguments)))
+        self._process.stdin.write(_encode((operation, arguments)))
         await self._process.stdin.drain()
-        return await self.answer()
+        return await self.read_reply()
 
-    async def answer(self) -> Any:
+    async def read_reply(self) -> Any:
         assert self._process.stdout is not None
         line = await self._process.stdout.readline()
         if not line:
             raise AssertionError(f"the member is gone (exit code {await self._process.wait()})")
-        answer = _value(line)
-        if isinstance(answer, dict) and "failed" in answer:
-            raise AssertionError(f"the member failed: {answer['failed']}")
-        return answer
+        reply = _decode(line)
+        if isinstance(reply, dict) and "failed" in reply:
+            raise AssertionError(f"the member failed: {reply['failed']}")
+        return reply
 
     async def fetch(self, count: int) -> dict[int, list[int]]:
-        found: dict[int, list[int]] = await self.call("fetch", count=count)
-        return found
+        offsets: dict[int, list[int]] = await self.call("fetch", count=count)
+        return offsets
 
-    async def assigned(self, count: int) -> list[int]:
+    async def wait_for_assignment(self, count: int) -> list[int]:
         """Its partitions, once there are `count`."""
 
         async def numbers() -> list[int]:
-            found = await self.call("assignment")
-            return found if len(found) == count else []
+            partitions = await self.call("assignment")
+            return partitions if len(partitions) == count else []
 
         return await waiting.eventually(numbers, f"{count} partitions assigned")
 
@@ -78,7 +78,7 @@ class Member:
         published = [NewRecord(topic, value.encode()) for topic, value in records]
         await self.call("commit", offsets=offsets, records=published, state=rows, atomic=atomic)
 
-    async def stopped(self) -> None:
+    async def wait_until_stopped(self) -> None:
         stat = Path(f"/proc/{self.pid}/stat")
         await waiting.eventually(lambda: stat.read_text().rpartition(")")[2].split()[0] == "T", "the member is stopped")
 
@@ -90,8 +90,8 @@ class Member:
 
 
 @contextlib.asynccontextmanager
-async def joined(
-    place: buses.Place,
+async def join_group(
+    place: buses.BusLocation,
     group: str,
     topics: Sequence[str],
     *,
@@ -99,7 +99,7 @@ async def joined(
     own_bytes_max: int | None = None,
 ) -> AsyncIterator[Member]:
     """A member of a group in another process, which is killed at the end. `own_bytes_max` limits its private memory."""
-    options = _line((place, group, topics, member, own_bytes_max)).decode().strip()
+    options = _encode((place, group, topics, member, own_bytes_max)).decode().strip()
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "tests.support.members", options),
         stdin=asyncio.subprocess.PIPE,
@@ -107,28 +107,28 @@ async def joined(
         cwd=ROOT,
         limit=LINE_BYTES_MAX,
     )
-    found = Member(process)
+    handle = Member(process)
     try:
-        assert await found.answer() == "joined"
-        yield found
+        assert await handle.read_reply() == "joined"
+        yield handle
     finally:
-        await found.kill()
+        await handle.kill()
         assert process.stdin is not None
         process.stdin.close()
         with contextlib.suppress(ConnectionError):
             await process.stdin.wait_closed()
 
 
-class _Told:
+class _Operations:
     def __init__(self, consumer: Consumer) -> None:
         self._consumer = consumer
 
     async def fetch(self, count: int) -> dict[int, list[int]]:
-        found: dict[int, list[int]] = {}
-        while sum(map(len, found.values())) < count:
+        offsets: dict[int, list[int]] = {}
+        while sum(map(len, offsets.values())) < count:
             for partition, records in (await self._consumer.fetch(wait_s=0.2)).items():
-                found.setdefault(partition.partition, []).extend(record.offset for record in records)
-        return found
+                offsets.setdefault(partition.partition, []).extend(record.offset for record in records)
+        return offsets
 
     async def copy(self, output: str) -> None:
         """Copy each record to `output` forever and count it in a table, with one atomic commit for each."""
@@ -162,41 +162,41 @@ class _Told:
         return int(status["VmData"].split()[0]) * 1024
 
     async def get(self, table: str, partition: int, keys: list[str]) -> list[str | None]:
-        found = [await self._consumer.get_row(table, partition, key.encode()) for key in keys]
-        return [None if row is None else row.decode() for row in found]
+        rows = [await self._consumer.get_row(table, partition, key.encode()) for key in keys]
+        return [None if row is None else row.decode() for row in rows]
 
     async def assignment(self) -> list[int]:
         return sorted(partition.partition for partition in self._consumer.assignment())
 
 
-def _line(value: object) -> bytes:
+def _encode(value: object) -> bytes:
     return base64.b64encode(pickle.dumps(value)) + b"\n"
 
 
-def _value(line: str | bytes) -> Any:
+def _decode(line: str | bytes) -> Any:
     return pickle.loads(base64.b64decode(line))
 
 
 async def _main(options: str) -> None:
-    structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.stderr))  # stdout is for answers
-    place, group, topics, member, own_bytes_max = _value(options)
+    structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.stderr))  # stdout is for replies
+    place, group, topics, member, own_bytes_max = _decode(options)
     if own_bytes_max is not None:
         resource.setrlimit(resource.RLIMIT_DATA, (own_bytes_max, own_bytes_max))
     loop = asyncio.get_running_loop()
     async with buses.open_bus(place) as bus, bus.subscribe(group, topics, member=member) as consumer:
-        told = _Told(consumer)
-        _say("joined")
+        operations = _Operations(consumer)
+        _send_reply("joined")
         while line := await loop.run_in_executor(None, sys.stdin.readline):
-            operation, arguments = _value(line)
+            operation, arguments = _decode(line)
             try:
-                call = getattr(told, operation, None) or getattr(consumer, operation)
-                _say(await call(**arguments))
+                call = getattr(operations, operation, None) or getattr(consumer, operation)
+                _send_reply(await call(**arguments))
             except Exception as error:
-                _say({"failed": repr(error)})
+                _send_reply({"failed": repr(error)})
 
 
-def _say(answer: object) -> None:
-    sys.stdout.buffer.write(_line(answer))
+def _send_reply(reply: object) -> None:
+    sys.stdout.buffer.write(_encode(reply))
     sys.stdout.buffer.flush()
 
 

@@ -23,17 +23,17 @@ class Names:
     def __call__(self, word: str) -> str:
         return f"{word}-{self._token}"
 
-    async def delete_all(self, place: buses.Place) -> None:
+    async def delete_all(self, place: buses.BusLocation) -> None:
         """Delete everything with these names from a cluster."""
         await delete_topics(place, lambda name: self._token in name)
 
 
-async def delete_topics(place: buses.Place, wanted: Callable[[str], bool]) -> None:
+async def delete_topics(place: buses.BusLocation, should_delete: Callable[[str], bool]) -> None:
     """Delete topics from a cluster, including those of tables."""
     admin = TopicAdmin(place.url.removeprefix("kafka://"), clocks.SystemClock(), KafkaSettings())
     await admin.open()
     try:
-        await asyncio.gather(*(admin.delete(name) for name in await admin.describe(None) if wanted(name)))
+        await asyncio.gather(*(admin.delete(name) for name in await admin.describe(None) if should_delete(name)))
     except UnknownTopicError:
         pass  # the test was deleting it, too
     finally:

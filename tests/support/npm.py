@@ -18,19 +18,21 @@ class NoPackageError(Exception):
 
 def package(name: str, version: str) -> Path:
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "sixfold" / "npm"
-    folder = cache / f"{name.replace('/', '-').lstrip('@')}-{version}"
-    return archives.kept(folder, lambda scratch: _fetch(f"{name}@{version}", scratch))
+    directory = cache / f"{name.replace('/', '-').lstrip('@')}-{version}"
+    return archives.fetch_cached(directory, lambda scratch: _fetch(f"{name}@{version}", scratch))
 
 
-def _fetch(wanted: str, folder: Path) -> None:
+def _fetch(spec: str, directory: Path) -> None:
     if shutil.which("npm") is None:
-        raise NoPackageError(f"{wanted} is not in the cache, and npm is not installed to fetch it")
-    command = ["npm", "pack", wanted, "--silent", "--pack-destination", str(folder)]
+        raise NoPackageError(f"{spec} is not in the cache, and npm is not installed to fetch it")
+    command = ["npm", "pack", spec, "--silent", "--pack-destination", str(directory)]
     try:
-        done = subprocess.run(command, cwd=folder, check=False, capture_output=True, text=True, timeout=FETCH_TIMEOUT_S)
+        result = subprocess.run(
+            command, cwd=directory, check=False, capture_output=True, text=True, timeout=FETCH_TIMEOUT_S
+        )
     except subprocess.TimeoutExpired as error:
-        raise NoPackageError(f"npm pack {wanted} took longer than {FETCH_TIMEOUT_S} s") from error
-    packed = list(folder.glob("*.tgz"))
-    if done.returncode != 0 or not packed:
-        raise NoPackageError(f"npm pack {wanted} failed: {done.stderr.strip()[-500:]}")
+        raise NoPackageError(f"npm pack {spec} took longer than {FETCH_TIMEOUT_S} s") from error
+    packed = list(directory.glob("*.tgz"))
+    if result.returncode != 0 or not packed:
+        raise NoPackageError(f"npm pack {spec} failed: {result.stderr.strip()[-500:]}")
     archives.unpack(packed[0])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sixfold.files.object_store import Item, ObjectMissingError
+from sixfold.files.object_store import ObjectInfo, ObjectMissingError
 
 
 class MemoryStore:
@@ -11,9 +11,9 @@ class MemoryStore:
     def __init__(self) -> None:
         self.objects: dict[str, bytes] = {}
 
-    def names(self, prefix: str = "") -> list[Item]:
-        folder = prefix.rstrip("/") + "/" if prefix else ""
-        return sorted(Item(name, len(data)) for name, data in self.objects.items() if name.startswith(folder))
+    def names(self, prefix: str = "") -> list[ObjectInfo]:
+        directory = prefix.rstrip("/") + "/" if prefix else ""
+        return sorted(ObjectInfo(name, len(data)) for name, data in self.objects.items() if name.startswith(directory))
 
     def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
         if name not in self.objects:

@@ -16,7 +16,7 @@
       optional string coupon = 7;
       optional string country = 8;
       google.protobuf.Timestamp placed_at = 9;
-      google.protobuf.Duration patience = 10;
+      google.protobuf.Duration grace_period = 10;
       google.protobuf.Int64Value weight_g = 11;
       bytes proof = 12;
       repeated double prices = 13;
@@ -61,10 +61,10 @@ def _add_map(message: Any, name: str, kind: str) -> None:
 
 
 def _file() -> Any:
-    made = descriptor_pb2.FileDescriptorProto(name="shop/orders.proto", package="shop", syntax="proto3")
-    made.dependency.extend(each.DESCRIPTOR.name for each in _PROTOBUF)
-    _add(made.message_type.add(name="OrderCancelled"), "order_id", "string")
-    order = made.message_type.add(name="OrderPlaced")
+    descriptor = descriptor_pb2.FileDescriptorProto(name="shop/orders.proto", package="shop", syntax="proto3")
+    descriptor.dependency.extend(module.DESCRIPTOR.name for module in _PROTOBUF)
+    _add(descriptor.message_type.add(name="OrderCancelled"), "order_id", "string")
+    order = descriptor.message_type.add(name="OrderPlaced")
     status = order.enum_type.add(name="Status")
     status.value.add(name="NEW", number=0)
     status.value.add(name="PAID", number=1)
@@ -82,7 +82,7 @@ def _file() -> Any:
     _add(order, "coupon", "string", optional=True)
     _add(order, "country", "string", optional=True)
     _add(order, "placed_at", "google.protobuf.Timestamp")
-    _add(order, "patience", "google.protobuf.Duration")
+    _add(order, "grace_period", "google.protobuf.Duration")
     _add(order, "weight_g", "google.protobuf.Int64Value")
     _add(order, "proof", "bytes")
     _add(order, "prices", "double", repeated=True)
@@ -92,7 +92,7 @@ def _file() -> Any:
         _add(order, name, "string")
         order.field[-1].oneof_index = 0
     _add(order, "best", f"{_ORDER}.Line")
-    return made
+    return descriptor
 
 
 _POOL = descriptor_pool.Default()

@@ -9,7 +9,7 @@ from typing import NamedTuple
 ROOT = Path(__file__).parents[2]
 _BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
-_NAMED = re.compile(r"# (\w+\.py)\n")
+_FILE_NAME = re.compile(r"# (\w+\.py)\n")
 
 
 class Block(NamedTuple):
@@ -23,8 +23,8 @@ class Block(NamedTuple):
     @property
     def file(self) -> str:
         """The name in its first line, `# app.py`, under which a reader saves it; else empty."""
-        found = _NAMED.match(self.text)
-        return found[1] if found else ""
+        match = _FILE_NAME.match(self.text)
+        return match[1] if match else ""
 
     @property
     def lines(self) -> list[str]:
@@ -38,7 +38,7 @@ class Page:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.text = path.read_text()
-        self.blocks = [Block(*found) for found in _BLOCK.findall(self.text)]
+        self.blocks = [Block(*groups) for groups in _BLOCK.findall(self.text)]
 
     def __str__(self) -> str:
         return str(self.path.relative_to(ROOT))

@@ -32,8 +32,8 @@ def provide(program: str) -> str:
     if programs.root is not None:
         os.environ["PATH"] = f"{_write_launchers(programs)}{os.pathsep}{os.environ['PATH']}"
     if program == "bwrap":
-        sandbox.missing.cache_clear()
-        return sandbox.missing()
+        sandbox.unavailable_reason.cache_clear()
+        return sandbox.unavailable_reason()
     return ""
 
 

@@ -15,18 +15,18 @@ from sixfold.bus.kafka.settings import KafkaSettings
 from sixfold.bus.kafka.state import changelog
 
 
-async def make(bus: Bus, name: str, partitions: int = 1, **settings: Any) -> str:
+async def create_topic(bus: Bus, name: str, partitions: int = 1, **settings: Any) -> str:
     await bus.create_topics([TopicSpec(name=name, partitions=partitions, **settings)])
     return name
 
 
-async def everything(bus: Bus, topic: str, count: int, partitions: int = 1) -> list[Record]:
+async def read_records(bus: Bus, topic: str, count: int, partitions: int = 1) -> list[Record]:
     """At least the first `count` records of a topic."""
     async with bus.assign([TopicPartition(topic, number) for number in range(partitions)]) as consumer:
         return await waiting.collect(consumer, count)
 
 
-async def contents(bus: Bus, topic: str) -> list[bytes | None]:
+async def read_values(bus: Bus, topic: str) -> list[bytes | None]:
     """Values of partition 0 up to its end, without aborted transactions."""
     partition = TopicPartition(topic, 0)
     async with bus.assign([partition]) as consumer:
@@ -34,7 +34,7 @@ async def contents(bus: Bus, topic: str) -> list[bytes | None]:
         return [record.value async for batch in batches for record in batch]
 
 
-async def numbered(
+async def publish_numbers(
     bus: Bus, topic: str, first: int, count: int, *, partition: int = 0, stamp_ms: int | None = None
 ) -> None:
     """Publish numbers. With `stamp_ms`, their timestamps are one second apart."""
@@ -52,17 +52,19 @@ def values(records: list[Record]) -> list[int]:
     return [int(record.value or b"-1") for record in records]
 
 
-async def of_changelogs(kafka: Bus, group: str, state: State, offsets: Mapping[TopicPartition, int]) -> list[NewRecord]:
+async def build_changelog_records(
+    kafka: Bus, group: str, state: State, offsets: Mapping[TopicPartition, int]
+) -> list[NewRecord]:
     """Changelog records of a commit of `group`."""
     admin = TopicAdmin(kafka.url.removeprefix("kafka://"), clocks.SystemClock(), KafkaSettings())
     await admin.open()
     try:
-        ids = await admin.ids({partition.topic for partition in offsets})
+        ids = await admin.fetch_topic_ids({partition.topic for partition in offsets})
     finally:
         await admin.close()
-    sources = {changelog.source(partition, ids[partition.topic]): offset for partition, offset in offsets.items()}
+    sources = {changelog.to_source(partition, ids[partition.topic]): offset for partition, offset in offsets.items()}
     return [
         NewRecord(topic=share.log.topic, key=key, value=value, headers=share.headers, partition=share.log.partition)
-        for share in changelog.shares(group, state, sources)
+        for share in changelog.split_writes(group, state, sources)
         for key, value in share.rows.items()
     ]

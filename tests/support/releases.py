@@ -23,14 +23,16 @@ BEFORE_THE_FIRST = "f7afcf3a"
 
 def run(*command: str | Path, cwd: Path = ROOT, **variables: str) -> str:
     """What a command prints. It gets no variable of Sixfold or Python from the tests, and must succeed."""
-    kept = {name: value for name, value in os.environ.items() if not name.startswith(("SIXFOLD_", "PYTHON"))}
-    done = subprocess.run(command, cwd=cwd, env={**kept, **variables}, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, f"{command}: {done.stdout[-3000:]}{done.stderr[-3000:]}"
-    return done.stdout
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(("SIXFOLD_", "PYTHON"))}
+    result = subprocess.run(
+        command, cwd=cwd, env={**environment, **variables}, capture_output=True, text=True, check=False
+    )
+    assert result.returncode == 0, f"{command}: {result.stdout[-3000:]}{result.stderr[-3000:]}"
+    return result.stdout
 
 
-def previous(folder: Path, *paths: str) -> Path:
-    """Unpacks these paths of the newest release before this commit into `folder`, and returns it."""
+def unpack_previous(directory: Path, *paths: str) -> Path:
+    """Unpacks these paths of the newest release before this commit into `directory`, and returns it."""
     tags = subprocess.run(
         ["git", "describe", "--tags", "--abbrev=0", "--match=v[0-9]*", "HEAD^"],
         cwd=ROOT,
@@ -41,35 +43,45 @@ def previous(folder: Path, *paths: str) -> Path:
     archive = subprocess.run(["git", "archive", revision, *paths], cwd=ROOT, capture_output=True)
     if archive.returncode:
         missing(f"the previous release, {revision}, is not in this clone; fetch it: git fetch --unshallow --tags")
-    folder.mkdir(parents=True)
-    subprocess.run(["tar", "--extract"], cwd=folder, input=archive.stdout, check=True)
-    return folder
+    directory.mkdir(parents=True)
+    subprocess.run(["tar", "--extract"], cwd=directory, input=archive.stdout, check=True)
+    return directory
 
 
-def wheel(source: Path, folder: Path) -> Path:
-    """Builds the wheel of a source tree into `folder`."""
-    run(sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", folder, cwd=source)
-    return next(folder.glob("*.whl"))
+def build_wheel(source: Path, directory: Path) -> Path:
+    """Builds the wheel of a source tree into `directory`."""
+    run(sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", directory, cwd=source)
+    return next(directory.glob("*.whl"))
 
 
-def install(built: Path, folder: Path) -> Path:
+def install(wheel_path: Path, directory: Path) -> Path:
     """Installs a wheel into a new virtual environment. Returns its `sixfold`.
 
-    The dependencies are those of the tests. Their folder is no site folder there, so it does not lead to the source tree.
+    The dependencies are those of the tests. Their directory is no site directory there, so it does not lead to the source tree.
     """
-    packages = install_with(built, folder, [])
+    packages = install_with(wheel_path, directory, [])
     (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
-    return folder / "bin" / "sixfold"
+    return directory / "bin" / "sixfold"
 
 
-def install_with(built: Path, directory: Path, texts: list[str]) -> Path:
+def install_with(wheel_path: Path, directory: Path, texts: list[str]) -> Path:
     """Creates a virtual environment with only a wheel and the requirements `texts`. Returns its site-packages.
 
     The requirements are links to the packages of the tests, so no network is needed.
     """
     venv.create(directory, symlinks=True)
     uv = Path(sys.executable).with_name("uv")
-    run(uv, "pip", "install", "--python", directory / "bin" / "python", "--no-deps", "--offline", "--no-cache", built)
+    run(
+        uv,
+        "pip",
+        "install",
+        "--python",
+        directory / "bin" / "python",
+        "--no-deps",
+        "--offline",
+        "--no-cache",
+        wheel_path,
+    )
     [packages] = directory.glob("lib/*/site-packages")
     files = [file for distribution in _resolve(texts).values() for file in distribution.files or ()]
     for name in {file.parts[0] for file in files} - {"..", "__pycache__"}:

@@ -41,25 +41,25 @@ _TOKENS = (
 )
 
 
-class Secured(NamedTuple):
-    folder: Path
+class SecuredBroker(NamedTuple):
+    directory: Path
     ports: dict[str, int]
     authority: authorities.Authority
 
-    def at(self, listener: str) -> str:
+    def get_bootstrap(self, listener: str) -> str:
         """Bootstrap servers of a listener: SASL, TLS, MUTUAL (TLS with client certificates) or OPEN (without any rights)."""
         return f"127.0.0.1:{self.ports[listener]}"
 
     @property
     def config(self) -> Path:
         """Configuration for the tools of Kafka."""
-        return self.folder / "admin.properties"
+        return self.directory / "admin.properties"
 
     @property
     def admin(self) -> dict[str, Any]:
         """Options of an aiokafka client for the administrator."""
         return {
-            "bootstrap_servers": self.at("SASL"),
+            "bootstrap_servers": self.get_bootstrap("SASL"),
             "security_protocol": "SASL_PLAINTEXT",
             "sasl_mechanism": "PLAIN",
             "sasl_plain_username": ADMIN,
@@ -67,47 +67,47 @@ class Secured(NamedTuple):
         }
 
     def run(self, command: str) -> None:
-        words = shlex.split(command)
-        assert words[0] == "kafka-acls.sh"
-        tool = [str(brokers.LOCAL), "tool", "org.apache.kafka.tools.AclCommand", *words[1:]]
-        done = subprocess.run(tool, check=False, capture_output=True, text=True, timeout=100)
-        assert done.returncode == 0, done.stdout + done.stderr
-        assert "Adding ACLs" in done.stdout, done.stdout + done.stderr
+        args = shlex.split(command)
+        assert args[0] == "kafka-acls.sh"
+        tool = [str(brokers.LOCAL), "tool", "org.apache.kafka.tools.AclCommand", *args[1:]]
+        result = subprocess.run(tool, check=False, capture_output=True, text=True, timeout=100)
+        assert result.returncode == 0, result.stdout + result.stderr
+        assert "Adding ACLs" in result.stdout, result.stdout + result.stderr
 
 
 @contextlib.contextmanager
-def secured() -> Iterator[Secured]:
+def secured() -> Iterator[SecuredBroker]:
     missing = [tool for tool in ("java", "mvn") if shutil.which(tool) is None]
     if missing:
         raise brokers.NoBrokerError(f"to start Kafka from its jars {' and '.join(missing)} is missing")
-    folder = Path(tempfile.mkdtemp(prefix="sixfold-kafka-secured-"))
+    directory = Path(tempfile.mkdtemp(prefix="sixfold-kafka-secured-"))
     try:
-        authority = authorities.Authority(folder / "certificates")
-        made = Secured(folder, {name: brokers.free_port() for name in _LISTENERS}, authority)
-        _configure(made)
-        brokers.start_local(folder)
-        made.config.write_text(f"security.protocol=SASL_PLAINTEXT\nsasl.mechanism=PLAIN\nsasl.jaas.config={_JAAS}\n")
-        yield made
+        authority = authorities.Authority(directory / "certificates")
+        broker = SecuredBroker(directory, {name: brokers.free_port() for name in _LISTENERS}, authority)
+        _configure(broker)
+        brokers.start_local(directory)
+        broker.config.write_text(f"security.protocol=SASL_PLAINTEXT\nsasl.mechanism=PLAIN\nsasl.jaas.config={_JAAS}\n")
+        yield broker
     finally:
-        brokers.throw_away(folder)
+        brokers.destroy(directory)
 
 
-def _configure(made: Secured) -> None:
-    """Write the configuration that `local start` expects in an existing folder."""
-    node = made.folder / "broker-1"
+def _configure(broker: SecuredBroker) -> None:
+    """Write the configuration that `local start` expects in an existing directory."""
+    node = broker.directory / "broker-1"
     node.mkdir()
-    certificate, key = made.authority.sign("broker", "127.0.0.1")
-    store = made.folder / "certificates" / "broker.store.pem"
+    certificate, key = broker.authority.sign("broker", "127.0.0.1")
+    store = broker.directory / "certificates" / "broker.store.pem"
     store.write_bytes(key.read_bytes() + certificate.read_bytes())
-    places = {name: f"{name}://127.0.0.1:{port}" for name, port in made.ports.items()}
-    advertised = ",".join(place for name, place in places.items() if name != "CONTROLLER")
+    listeners = {name: f"{name}://127.0.0.1:{port}" for name, port in broker.ports.items()}
+    advertised = ",".join(address for name, address in listeners.items() if name != "CONTROLLER")
     settings = {
         "process.roles": "broker,controller",
         "node.id": "1",
         "broker.rack": "a",
-        "controller.quorum.voters": f"1@{places['CONTROLLER'].partition('://')[2]}",
+        "controller.quorum.voters": f"1@{listeners['CONTROLLER'].partition('://')[2]}",
         "controller.listener.names": "CONTROLLER",
-        "listeners": ",".join(places.values()),
+        "listeners": ",".join(listeners.values()),
         "advertised.listeners": advertised,
         "inter.broker.listener.name": "SASL",
         "listener.security.protocol.map": ",".join(f"{name}:{protocol}" for name, protocol in _LISTENERS.items()),
@@ -123,7 +123,7 @@ def _configure(made: Secured) -> None:
         "ssl.keystore.type": "PEM",
         "ssl.keystore.location": str(store),
         "ssl.truststore.type": "PEM",
-        "ssl.truststore.location": str(made.authority.certificate),
+        "ssl.truststore.location": str(broker.authority.certificate),
         "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
         "super.users": f"User:{ADMIN};User:{ROOT}",
         "log.dirs": str(node / "data"),
@@ -143,12 +143,12 @@ def _configure(made: Secured) -> None:
             settings[f"listener.name.{listener}.{mechanism}.sasl.jaas.config"] = _SCRAM
     text = "".join(f"{name}={value}\n" for name, value in settings.items())
     (node / "server.properties").write_text(text.replace("\\", "\\\\"))
-    words = [
+    args = [
         word
         for name, password in ((USER, USER_PASSWORD), (ROOT, ROOT_PASSWORD))
         for mechanism in ("SCRAM-SHA-256", "SCRAM-SHA-512")
         for word in ("--add-scram", f"{mechanism}=[name={name},password={password}]")
     ]
-    (node / "format").write_text("\n".join(words) + "\n")
-    (made.folder / "brokers").write_text("1\n")
-    (made.folder / "bootstrap").write_text(f"{made.at('SASL')}\n")
+    (node / "format").write_text("\n".join(args) + "\n")
+    (broker.directory / "brokers").write_text("1\n")
+    (broker.directory / "bootstrap").write_text(f"{broker.get_bootstrap('SASL')}\n")

@@ -18,8 +18,8 @@ from sixfold.supervisor import control
 START_S = 90.0
 
 
-class Tree:
-    """`sixfold up` on one data folder."""
+class ProcessTree:
+    """`sixfold up` on one data directory."""
 
     def __init__(self, data_dir: Path, *, bus_url: str = "embedded:", only: str = "") -> None:
         self.data_dir = data_dir
@@ -39,31 +39,31 @@ class Tree:
     async def start(self) -> None:
         """Start the system and wait until all processes are ready."""
         self.data_dir.mkdir(parents=True, exist_ok=True)
-        words = ["--data-dir", str(self.data_dir), "--bus", self.bus_url, "up", "--port", "0", *self._only]
+        args = ["--data-dir", str(self.data_dir), "--bus", self.bus_url, "up", "--port", "0", *self._only]
         with (self.data_dir / "up.log").open("ab") as log:
             self._up = await asyncio.create_subprocess_exec(
-                sys.executable, "-m", "sixfold", *words, stdout=log, stderr=log, start_new_session=True
+                sys.executable, "-m", "sixfold", *args, stdout=log, stderr=log, start_new_session=True
             )
-        await eventually(self._ready, f"sixfold up is ready; see {self.data_dir / 'up.log'}", START_S)
+        await eventually(self._is_ready, f"sixfold up is ready; see {self.data_dir / 'up.log'}", START_S)
 
-    async def _ready(self) -> bool:
+    async def _is_ready(self) -> bool:
         assert self._up is not None
         assert self._up.returncode is None, f"sixfold up ended: {self.log[-2000:]}"
         try:
-            status = await control.ask(self.data_dir, "status")
+            status = await control.send_request(self.data_dir, "status")
         except errors.SixfoldError:
             return False
-        return status.pid == self._up.pid and all(each.state == "running" for each in status.processes)
+        return status.pid == self._up.pid and all(process.state == "running" for process in status.processes)
 
     async def kill(self, *others: int) -> None:
         """Kill the supervisor, all children and `others`. All are stopped first, so that none notices the end of another."""
         assert self._up is not None
         recorded = system_file.read(self.data_dir)
         pids = [self._up.pid, *(recorded.processes.values() if recorded else ()), *others]
-        for number in (signal.SIGSTOP, signal.SIGKILL):
+        for signal_number in (signal.SIGSTOP, signal.SIGKILL):
             for pid in pids:
                 with contextlib.suppress(ProcessLookupError):
-                    os.kill(pid, number)
+                    os.kill(pid, signal_number)
         await self._up.wait()
 
     async def stop(self) -> int:

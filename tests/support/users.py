@@ -87,8 +87,8 @@ def _expose_hidden_paths() -> None:
             os.close(descriptor)
 
 
-def give(folder: Path, user: str) -> None:
-    """Make `user` the owner of `folder` and its contents."""
+def chown_tree(directory: Path, user: str) -> None:
+    """Make `user` the owner of `directory` and its contents."""
     entry = pwd.getpwnam(user)
-    for path in (folder, *folder.rglob("*")):
+    for path in (directory, *directory.rglob("*")):
         os.chown(path, entry.pw_uid, entry.pw_gid, follow_symlinks=False)

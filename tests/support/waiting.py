@@ -8,7 +8,7 @@ import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any, TypeVar, overload
 
-from tests.support.patience import PATIENCE
+from tests.support.timeouts import TIMEOUT_FACTOR
 
 from sixfold import clock as clocks
 from sixfold.bus.base import Bus, Consumer, NewRecord, Record, TopicPartition
@@ -23,29 +23,33 @@ CLOCK = clocks.SystemClock()
 
 @overload
 async def eventually(
-    check: Callable[[], Awaitable[T]], what: str, deadline_s: float = ..., *, every_s: float = ...
+    check: Callable[[], Awaitable[T]], description: str, deadline_s: float = ..., *, every_s: float = ...
 ) -> T: ...
 @overload
-async def eventually(check: Callable[[], T], what: str, deadline_s: float = ..., *, every_s: float = ...) -> T: ...
 async def eventually(
-    check: Callable[[], Any], what: str, deadline_s: float = DEADLINE_S, *, every_s: float = POLL_S
+    check: Callable[[], T], description: str, deadline_s: float = ..., *, every_s: float = ...
+) -> T: ...
+async def eventually(
+    check: Callable[[], Any], description: str, deadline_s: float = DEADLINE_S, *, every_s: float = POLL_S
 ) -> Any:
-    """First true answer of `check`. Fails with `what` and the last answer after the deadline."""
+    """First true result of `check`. Fails with `description` and the last result after the deadline."""
     loop = asyncio.get_running_loop()
-    deadline_s *= PATIENCE
+    deadline_s *= TIMEOUT_FACTOR
     deadline = loop.time() + deadline_s
     while True:
-        answer = check()
-        if inspect.isawaitable(answer):
-            answer = await answer
-        if answer:
-            return answer
+        result = check()
+        if inspect.isawaitable(result):
+            result = await result
+        if result:
+            return result
         if loop.time() >= deadline:
-            raise AssertionError(f"not in {deadline_s:g} s: {what}; last answer: {answer!r}")
+            raise AssertionError(f"not in {deadline_s:g} s: {description}; last result: {result!r}")
         await asyncio.sleep(every_s)
 
 
-async def becomes(read: Callable[[], Awaitable[object]], expected: object, deadline_s: float = DEADLINE_S) -> None:
+async def wait_until_equal(
+    read: Callable[[], Awaitable[object]], expected: object, deadline_s: float = DEADLINE_S
+) -> None:
     """Wait until `read` returns `expected`."""
 
     async def equal() -> bool:
@@ -57,25 +61,27 @@ async def becomes(read: Callable[[], Awaitable[object]], expected: object, deadl
 async def collect(consumer: Consumer, count: int, deadline_s: float = DEADLINE_S) -> list[Record]:
     """At least the next `count` records, in the order in which they arrived."""
     loop = asyncio.get_running_loop()
-    deadline_s *= PATIENCE
+    deadline_s *= TIMEOUT_FACTOR
     deadline = loop.time() + deadline_s
-    found: list[Record] = []
-    while len(found) < count:
+    collected: list[Record] = []
+    while len(collected) < count:
         if loop.time() >= deadline:
-            raise AssertionError(f"{len(found)} of {count} records in {deadline_s:g} s: {found[-3:]}")
+            raise AssertionError(f"{len(collected)} of {count} records in {deadline_s:g} s: {collected[-3:]}")
         for records in (await consumer.fetch(wait_s=0.2)).values():
-            found += records
-    return found
+            collected += records
+    return collected
 
 
-async def deliver(harness: Harness, *given: Event | NewRecord) -> None:
+async def deliver(harness: Harness, *inputs: Event | NewRecord) -> None:
     """Publish events or records, and wait until the functions have handled them and everything that follows."""
-    await harness.publish(*(each for each in given if isinstance(each, Event)))
-    await harness.publish_records(*(each for each in given if isinstance(each, NewRecord)))
+    await harness.publish(*(message for message in inputs if isinstance(message, Event)))
+    await harness.publish_records(*(message for message in inputs if isinstance(message, NewRecord)))
     await harness.until_idle()
 
 
-async def assigned(consumer: Consumer, count: int, deadline_s: float = DEADLINE_S) -> frozenset[TopicPartition]:
+async def wait_for_assignment(
+    consumer: Consumer, count: int, deadline_s: float = DEADLINE_S
+) -> frozenset[TopicPartition]:
     """The partitions of the consumer, once there are `count`."""
     await eventually(lambda: len(consumer.assignment()) == count, f"{count} partitions assigned", deadline_s)
     return consumer.assignment()
@@ -87,11 +93,11 @@ async def member(
 ) -> AsyncIterator[Consumer]:
     """A member of a group, once it has `partitions` partitions."""
     async with bus.subscribe(group, topics, **options) as consumer:
-        await assigned(consumer, partitions)
+        await wait_for_assignment(consumer, partitions)
         yield consumer
 
 
-async def passed() -> int:
+async def wait_for_next_ms() -> int:
     """The current time in Unix milliseconds. Later timestamps are greater."""
     moment_ms = clocks.now_ms(CLOCK)
     await eventually(lambda: clocks.now_ms(CLOCK) > moment_ms, "the clock goes on")

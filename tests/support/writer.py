@@ -21,9 +21,9 @@ from sixfold_functions.volume.client import VolumeClient
 
 TOPIC = TopicSpec(name="test.written", partitions=6)
 GROUP = "volume.tracker"
-LANES = 3
-LANE_NUMBERS = 1_000_000
-"""Each lane has numbers of its own, so that each number is written at most once."""
+STREAMS = 3
+NUMBERS_PER_STREAM = 1_000_000
+"""Each stream has numbers of its own, so that each number is written at most once."""
 BATCH_MAX = 20
 
 
@@ -48,7 +48,7 @@ def payload(number: int) -> bytes:
     return b"%d." % number * (1 + number % 40)
 
 
-def say(*lines: Written | Committed) -> None:
+def report(*lines: Written | Committed) -> None:
     """Report acknowledged records in one write, so that a reader sees at most one incomplete line."""
     data = b"".join(msgspec.json.encode(line) + b"\n" for line in lines)
     assert os.write(1, data) == len(data)
@@ -57,22 +57,27 @@ def say(*lines: Written | Committed) -> None:
 async def publish(bus: Bus, numbers: range) -> None:
     records = [NewRecord(TOPIC.name, payload(number), key=b"%d" % number) for number in numbers]
     positions = await bus.publish(records)
-    say(*(Written(number, at.partition, at.offset) for number, at in zip(numbers, positions, strict=True)))
+    report(
+        *(
+            Written(number, position.partition, position.offset)
+            for number, position in zip(numbers, positions, strict=True)
+        )
+    )
 
 
 async def append(volume: VolumeClient, numbers: range) -> None:
     result = await volume.append([payload(number) for number in numbers])
-    say(*(Written(number, -1, result.first_lsn + index) for index, number in enumerate(numbers)))
+    report(*(Written(number, -1, result.first_lsn + index) for index, number in enumerate(numbers)))
 
 
 async def watch(bus: Bus) -> None:
     while True:
         offsets = await bus.committed(GROUP)
-        say(Committed([(*partition, offset) for partition, offset in sorted(offsets.items())]))
+        report(Committed([(*partition, offset) for partition, offset in sorted(offsets.items())]))
         await asyncio.sleep(0.02)
 
 
-async def lane(write: Callable[[range], Awaitable[None]], first: int) -> None:
+async def write_stream(write: Callable[[range], Awaitable[None]], first: int) -> None:
     """Write batches one after the other. Their sizes depend on the first number."""
     rng = random.Random(first)
     while True:
@@ -81,19 +86,21 @@ async def lane(write: Callable[[range], Awaitable[None]], first: int) -> None:
         first += count
 
 
-async def main(data_dir: Path, what: str, first: int) -> None:
+async def main(data_dir: Path, mode: str, first: int) -> None:
     """Write until the process is killed."""
-    firsts = [first + number * LANE_NUMBERS for number in range(LANES)]
+    firsts = [first + number * NUMBERS_PER_STREAM for number in range(STREAMS)]
     async with open_bus(data_dir=data_dir) as bus, asyncio.TaskGroup() as group:
-        if what == "watch":
+        if mode == "watch":
             await watch(bus)
-        elif what == "publish":
+        elif mode == "publish":
             await bus.create_topics([TOPIC])
-            for each in firsts:
-                group.create_task(lane(lambda numbers: publish(bus, numbers), each))
+            for first_number in firsts:
+                group.create_task(write_stream(lambda numbers: publish(bus, numbers), first_number))
         else:
-            async with VolumeClient(bus, registry=capability.installed().events_only.registry) as volume:
-                await asyncio.gather(*(lane(lambda numbers: append(volume, numbers), each) for each in firsts))
+            async with VolumeClient(bus, registry=capability.load_catalog().events_only.registry) as volume:
+                await asyncio.gather(
+                    *(write_stream(lambda numbers: append(volume, numbers), first_number) for first_number in firsts)
+                )
 
 
 if __name__ == "__main__":

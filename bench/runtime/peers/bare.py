@@ -11,7 +11,7 @@ from typing import Any
 import uvloop
 from aiokafka import AIOKafkaConsumer
 
-from bench.runtime.job import COMMIT_S, Job, decoder, told, type_of
+from bench.runtime.job import COMMIT_S, Job, decoder, get_event_type, read_job
 from bench.runtime.tally import OrderedTally, Tally
 
 Records = list[Any]
@@ -27,16 +27,16 @@ async def consume(job: Job, handle: Callable[[Records], Awaitable[None]]) -> Non
         auto_offset_reset="earliest",
     )
     await consumer.start()
-    done: dict[Any, int] = {}
+    offsets: dict[Any, int] = {}
     committed_s = time.monotonic()
     while True:
         batches = await consumer.getmany(timeout_ms=20, max_records=2_000)
         await handle(list(itertools.chain.from_iterable(batches.values())))
         for partition, records in batches.items():
-            done[partition] = records[-1].offset + 1
-        if done and time.monotonic() - committed_s >= COMMIT_S:
-            await consumer.commit(done)
-            done, committed_s = {}, time.monotonic()
+            offsets[partition] = records[-1].offset + 1
+        if offsets and time.monotonic() - committed_s >= COMMIT_S:
+            await consumer.commit(offsets)
+            offsets, committed_s = {}, time.monotonic()
 
 
 async def noop(job: Job) -> None:
@@ -48,7 +48,7 @@ async def noop(job: Job) -> None:
 
     async def handle(records: Records) -> None:
         for record in records:
-            if type_of(record.headers) == kind:
+            if get_event_type(record.headers) == kind:
                 await handler(decode(record.value))
 
     await consume(job, handle)
@@ -63,7 +63,7 @@ async def batch(job: Job) -> None:
             tally.add(event["number"])
 
     async def handle(records: Records) -> None:
-        await handler([decode(record.value) for record in records if type_of(record.headers) == kind])
+        await handler([decode(record.value) for record in records if get_event_type(record.headers) == kind])
 
     await consume(job, handle)
 
@@ -71,26 +71,26 @@ async def batch(job: Job) -> None:
 async def keyed(job: Job) -> None:
     """10 ms awaited per event; what one `getmany` brought runs side by side, the records of one key one after another.
 
-    No setting of aiokafka: lanes written by hand, in the fewest lines. Its slowest key holds up each round.
+    No setting of aiokafka: per-key queues written by hand, in the fewest lines. Its slowest key holds up each round.
     """
     tally, decode, kind = OrderedTally(job.count, job.warm), decoder(job), job.event_type.encode()
 
-    async def lane(events: list[dict[str, Any]]) -> None:
+    async def handle_key(events: list[dict[str, Any]]) -> None:
         for event in events:
             tally.begin(event["sensor"], event["number"])
             await asyncio.sleep(0.01)
             tally.end(event["sensor"], event["number"])
 
     async def handle(records: Records) -> None:
-        lanes: dict[bytes, list[dict[str, Any]]] = {}
+        events_by_key: dict[bytes, list[dict[str, Any]]] = {}
         for record in records:
-            if type_of(record.headers) == kind:
-                lanes.setdefault(record.key, []).append(decode(record.value))
-        await asyncio.gather(*map(lane, lanes.values()))
+            if get_event_type(record.headers) == kind:
+                events_by_key.setdefault(record.key, []).append(decode(record.value))
+        await asyncio.gather(*map(handle_key, events_by_key.values()))
 
     await consume(job, handle)
 
 
 if __name__ == "__main__":
-    mine = told()
-    uvloop.run({"noop": noop, "batch": batch, "keyed": keyed}[mine.mode](mine))
+    current_job = read_job()
+    uvloop.run({"noop": noop, "batch": batch, "keyed": keyed}[current_job.mode](current_job))

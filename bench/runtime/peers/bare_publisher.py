@@ -13,8 +13,8 @@ import fastavro
 import uvloop
 from aiokafka import AIOKafkaProducer
 
-from bench.runtime.job import GROUP, KEYS, NOTE, PREFIX, Job, told
-from bench.runtime.tally import say
+from bench.runtime.job import GROUP, KEYS, NOTE, PREFIX, Job, read_job
+from bench.runtime.tally import print_report
 
 
 def message(job: Job, parsed: Any, number: int) -> tuple[bytes, bytes, list[tuple[str, bytes]]]:
@@ -66,9 +66,9 @@ async def publish(job: Job) -> None:
             if len(waiting) > 1:
                 _, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
         await asyncio.gather(*waiting)
-    say(handled=job.count, first_s=first_s, last_s=time.monotonic())
+    print_report(handled=job.count, first_s=first_s, last_s=time.monotonic())
     await producer.stop()
 
 
 if __name__ == "__main__":
-    uvloop.run(publish(told()))
+    uvloop.run(publish(read_job()))

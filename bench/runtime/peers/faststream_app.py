@@ -15,7 +15,7 @@ from faststream import AckPolicy, FastStream
 from faststream.kafka import KafkaBroker, KafkaMessage
 from pydantic import BaseModel
 
-from bench.runtime.job import COMMIT_S, Job, decoder, told
+from bench.runtime.job import COMMIT_S, Job, decoder, read_job
 from bench.runtime.tally import OrderedTally, Tally
 
 
@@ -85,4 +85,4 @@ def app(job: Job) -> FastStream:
 
 
 if __name__ == "__main__":
-    uvloop.run(app(told()).run())
+    uvloop.run(app(read_job()).run())

@@ -17,7 +17,7 @@ mode.loop.use("uvloop")  # before faust is imported, as Faust's manual says
 import faust  # noqa: E402
 from faust.serializers import codecs  # noqa: E402
 
-from bench.runtime.job import COMMIT_S, Job, decoder, told  # noqa: E402
+from bench.runtime.job import COMMIT_S, Job, decoder, read_job  # noqa: E402
 from bench.runtime.tally import OrderedTally, Tally  # noqa: E402
 
 
@@ -73,4 +73,4 @@ def run(job: Job) -> None:
 
 
 if __name__ == "__main__":
-    run(told())
+    run(read_job())

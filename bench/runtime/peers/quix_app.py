@@ -12,7 +12,7 @@ from quixstreams import Application
 from quixstreams.models import Deserializer, SerializationContext
 from quixstreams.models.serializers.exceptions import IgnoreMessage
 
-from bench.runtime.job import COMMIT_S, Job, decoder, told, type_of
+from bench.runtime.job import COMMIT_S, Job, decoder, get_event_type, read_job
 from bench.runtime.tally import Tally
 
 
@@ -25,7 +25,7 @@ class Readings(Deserializer):
         self._decode = decoder(job)
 
     def __call__(self, value: bytes, ctx: SerializationContext) -> Any:
-        if type_of(ctx.headers) != self._kind:
+        if get_event_type(ctx.headers) != self._kind:
             raise IgnoreMessage
         return self._decode(value)
 
@@ -54,4 +54,4 @@ def run(job: Job) -> None:
 
 
 if __name__ == "__main__":
-    run(told())
+    run(read_job())

@@ -8,7 +8,7 @@ import sys
 import confluent_kafka
 
 
-def failed(error: confluent_kafka.KafkaError | None, message: confluent_kafka.Message) -> None:
+def on_delivery(error: confluent_kafka.KafkaError | None, message: confluent_kafka.Message) -> None:
     """No record may be lost on its way to the broker."""
     if error is not None:
         raise confluent_kafka.KafkaException(error)
@@ -26,17 +26,17 @@ def main() -> None:
     )
     for line in sys.stdin:
         topic, key, value, headers = line.split(" ")
-        pairs = [each.partition(":")[::2] for each in headers.strip().split(",")]
+        pairs = [header.partition(":")[::2] for header in headers.strip().split(",")]
         producer.produce(
             topic,
             key=base64.b64decode(key),
             value=base64.b64decode(value),
             headers=[(name, base64.b64decode(data)) for name, data in pairs],
-            on_delivery=failed,
+            on_delivery=on_delivery,
         )
         producer.poll(0)
-    if left := producer.flush(60):
-        raise SystemExit(f"{left} records were not delivered")
+    if undelivered := producer.flush(60):
+        raise SystemExit(f"{undelivered} records were not delivered")
 
 
 if __name__ == "__main__":

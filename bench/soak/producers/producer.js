@@ -1,4 +1,4 @@
-// Publishes what it reads, as Producer.java does. KAFKAJS is the folder of the package kafkajs.
+// Publishes what it reads, as Producer.java does. KAFKAJS is the directory of the package kafkajs.
 
 const { Kafka, logLevel, Partitioners } = require(process.env.KAFKAJS)
 const readline = require('node:readline')

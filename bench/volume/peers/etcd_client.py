@@ -1,6 +1,6 @@
 """`python -m bench.volume.peers.etcd_client PORT CLIENTS`: coroutines that put and await, until killed.
 
-No Protocol Buffers' own library: the request is the same bytes each time, and the answer is not looked into. So it is
+No Protocol Buffers' own library: the request is the same bytes each time, and the response is not looked into. So it is
 the fastest that Python's gRPC can do.
 """
 

@@ -65,7 +65,7 @@ class Phase(msgspec.Struct, frozen=True, kw_only=True):
     up_min: int = 0
     """BlockTraffic waits until the load balancer has this many other healthy servers."""
     ignore_agent_failures: bool = False
-    """Whether an instance continues if a script fails or its agent does not answer."""
+    """Whether an instance continues if a script fails or its agent does not respond."""
     weights: dict[str, int] = {}
     """Weights in the load balancer from this phase on, by instance; 1 to 256."""
     wait_ms: int = 0
@@ -299,14 +299,14 @@ class GroupMembershipChanged(Event, topic="deploy.events", key="group_id"):
 
 
 class PreparationRequested(Event, topic="deploy.tasks", key="group_id"):
-    """A deployment is next in its group. The answer is `DeploymentPrepared`."""
+    """A deployment is next in its group. The reply is `DeploymentPrepared`."""
 
     group_id: str
     spec: DeploymentSpec
 
 
 class AlarmCheckRequested(Event, topic="deploy.tasks", key="group_id"):
-    """The alarms of a running deployment must be read. If one is on, the answer is `DeploymentSignalled`."""
+    """The alarms of a running deployment must be read. If one is on, the reply is `DeploymentSignalled`."""
 
     group_id: str
     deployment_id: str
@@ -328,7 +328,7 @@ class TrafficChangeRequested(Event, topic="deploy.traffic", key="balancer"):
     balancer: str
     instance: str
     action: str
-    """`block` and `allow` are answered by `DeploymentStepReported`. `weigh` and `remove` have no answer, nor has
+    """`block` and `allow` are answered by `DeploymentStepReported`. `weigh` and `remove` have no reply, nor has
     `check`, which names no instance and compares HAProxy with the wanted state."""
     weight: int = 100
     """For `allow` and `weigh`; 1 to 256."""

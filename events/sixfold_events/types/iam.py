@@ -147,7 +147,7 @@ class PolicyChanged(Event, topic="iam.directory", key="entry"):
     default_version: str = "v1"
     versions: dict[str, str] = msgspec.field(default_factory=dict)
     """Documents by version, including the default one."""
-    versions_made: int = 1
+    version_count: int = 1
     """Number of versions that the policy has had. The next version gets the next number, even if older ones were
     deleted."""
     path: str = "/"

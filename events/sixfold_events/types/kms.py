@@ -10,12 +10,12 @@ import msgspec
 from sixfold_events.event import Event
 
 
-class KeyRequested(Event, topic="kms.requests", key="lane"):
+class KeyRequested(Event, topic="kms.requests", key="partition_key"):
     """A signed request for a KMS operation. Others who read the topic can neither change it nor get the plaintext."""
 
     request_id: str
-    """Unique id chosen by the caller. A second request with the same id is not answered."""
-    lane: str
+    """Unique id chosen by the caller. A second request with the same id gets no reply."""
+    partition_key: str
     """Determines the order of requests: the access key id, or `admin` for changes of keys and aliases."""
     operation: str
     """Name of the AWS KMS operation."""
@@ -38,7 +38,7 @@ class KeyReplied(Event, topic="kms.replies", key="request_id"):
 
     request_id: str
     operation: str
-    answered_at_ms: int
+    replied_at_ms: int
     key_id: str = ""
     """ARN of the key."""
     ciphertext_blob: bytes = b""
@@ -83,7 +83,7 @@ class KeyChanged(Event, topic="kms.keys", key="entry"):
     principal_ids: dict[str, str] = msgspec.field(default_factory=dict)
     """Unique ids by ARN of the roles and users in the policy, at the time when it was stored."""
     tags: dict[str, str] = msgspec.field(default_factory=dict)
-    version_facts: dict[str, str] = msgspec.field(default_factory=dict)
+    version_metadata: dict[str, str] = msgspec.field(default_factory=dict)
     """JSON by version id: time and reason of its creation (`at_ms`, `kind`), and the expiry of imported material."""
     rotation_days: int = 0
     """Days between automatic rotations; 0 for none."""
@@ -161,7 +161,7 @@ class KeyUsed(Event, topic="kms.keys", key="entry"):
 
 
 class KmsCallsRecorded(Event, topic="kms.calls", key="gateway"):
-    """Audit records of calls that a gateway answered directly. Stored before the responses are sent."""
+    """Audit records of calls that a gateway handled directly. Stored before the responses are sent."""
 
     gateway: str
     """Random id of the gateway process."""

@@ -8,7 +8,7 @@ from sixfold_events.event import Event
 
 
 class ExternalPrimary(msgspec.Struct, frozen=True, kw_only=True):
-    """A MariaDB server that somebody else runs, and whose commits a database records."""
+    """A MariaDB server that runs outside Sixfold, and whose commits a database records."""
 
     host: str
     port: int
@@ -105,7 +105,7 @@ class DatabaseBackupChecked(Event, topic="mysql.backups", key="volume"):
 
     volume: str
     at_ms: int
-    took_ms: int
+    duration_ms: int
     gtid: str = ""
     """The last transaction that was restored."""
     error: str = ""
@@ -123,7 +123,7 @@ class TableProgress(msgspec.Struct, frozen=True, kw_only=True):
     snapshot_ms: int = 0
     """That of the subscription, once its snapshot is complete."""
     published: int = 0
-    refused: int = 0
+    rejected: int = 0
     error: str = ""
     """Why the table is stopped."""
 
@@ -135,7 +135,7 @@ class DatabaseRowsPublished(Event, topic="mysql.rows", key="database"):
     tables: list[TableProgress]
 
 
-class DatabaseRowRefused(Event, topic="mysql.refused-rows", key="topic"):
+class DatabaseRowRejected(Event, topic="mysql.rejected-rows", key="topic"):
     """A change of a subscribed table that could not be published."""
 
     database: str

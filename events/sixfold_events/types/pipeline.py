@@ -126,7 +126,7 @@ class ActionReported(Event, topic=REQUESTS, key="pipeline", type="pipeline.actio
     """With `job` and `Succeeded`: the action goes on with a new job."""
 
 
-class PipelineAnswered(Event, topic="pipeline.answers", key="pipeline"):
+class PipelineReplied(Event, topic="pipeline.replies", key="pipeline"):
     """The reply to a request."""
 
     pipeline: str
@@ -134,7 +134,7 @@ class PipelineAnswered(Event, topic="pipeline.answers", key="pipeline"):
     """Empty if the request was carried out; otherwise CodePipeline's error code."""
     message: str
     sequence: int
-    """Number of the last change of the pipeline's state; 0 with a refusal."""
+    """Number of the last change of the pipeline's state; 0 with a rejection."""
 
 
 class PipelineStatusChanged(Event, topic="pipeline.status", key="entry", type="pipeline.status.changed"):

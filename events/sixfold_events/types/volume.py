@@ -4,8 +4,7 @@ A volume has one writer at a time. Each new writer starts a new `epoch` with a h
 bits, and the writer's random tag in the lower 32. So two writers that start at the same time never have the same epoch
 (`sixfold_functions/volume/protocol/epoch.py`).
 
-Related lists are parallel fields instead of a list of records, because these events are encoded in the append path. In
-field names, `copy` is a storage node.
+Related lists are parallel fields instead of a list of records, because these events are encoded in the append path.
 """
 
 from __future__ import annotations
@@ -19,10 +18,10 @@ from sixfold_events.event import Event
 MEMBERS_TOPIC = "volume.membership"
 
 
-class CopyPlace(msgspec.Struct, frozen=True, kw_only=True):
+class NodePlacement(msgspec.Struct, frozen=True, kw_only=True):
     """Location of a storage node. Its name and partition are never reused."""
 
-    copy: str
+    node: str
     zone: str
     partition: int
     """Partition of `volume.redo` and `volume.node.requests`."""
@@ -39,7 +38,7 @@ class VolumeMembershipChanged(Event, topic="volume.redo", key="volume"):
     """Epoch of the writer. A later epoch has priority, regardless of the version."""
     version: int
     """Ascends with each change; 0 is the initial set of six nodes."""
-    places: list[CopyPlace]
+    placements: list[NodePlacement]
     """All storage nodes that the volume has or had, and those of cancelled replacements."""
     sets: list[list[str]]
     """One set of six nodes, or two sets that differ in one node during a replacement. Each set must reach its
@@ -53,10 +52,10 @@ class VolumeReplaceRequested(Event, topic=MEMBERS_TOPIC, key="volume"):
 
     volume: str
     request_id: str
-    copy: str
+    node: str
     """The node to replace."""
     undo: bool = False
-    """Whether to cancel the incomplete replacement of `copy`."""
+    """Whether to cancel the incomplete replacement of `node`."""
     expires_at_ms: int = 0
     """A writer ignores the request after this time; 0 for no limit."""
 
@@ -71,8 +70,8 @@ class VolumeMembersAnnounced(Event, topic=MEMBERS_TOPIC, key="volume"):
     volume: str
     membership: VolumeMembershipChanged
     request_id: str = ""
-    """The request that this event answers."""
-    refusal: str = ""
+    """The request that this event replies to."""
+    rejection: str = ""
     """Why the request was rejected. Nothing was changed then."""
 
 
@@ -86,7 +85,7 @@ class VolumeKeysRequested(Event, topic="volume.node.requests", key="volume"):
     """
 
     volume: str
-    copy: str
+    node: str
     request_id: str
     rotate: bool = False
     """Whether to use a new data key for new segments."""
@@ -115,7 +114,7 @@ class VolumeKeysReplied(Event, topic="volume.node.replies", key="volume"):
     """
 
     volume: str
-    copy: str
+    node: str
     request_id: str
     keys: list[KeyUse] = msgspec.field(default_factory=list)
     left_files: int = 0
@@ -134,7 +133,7 @@ class VolumeNodeAcknowledged(Event, topic="volume.acks", key="volume"):
     """The records that a storage node has fsynced. Published for each batch of records from its partition."""
 
     volume: str
-    copy: str
+    node: str
     incarnation: int
     """Identifies the start of the node's process. Ascends; approximately Unix milliseconds."""
     sequence: int
@@ -163,13 +162,13 @@ class VolumeNodeAcknowledged(Event, topic="volume.acks", key="volume"):
     """Whether the node is being filled and does not count for a quorum, because it is new or has lost its log."""
     clock_ms: int = 0
     """Highest `committed_at_ms` that it has stored. The next writer uses higher ones."""
-    heard_ms: int = 0
+    last_batch_ms: int = 0
     """Highest `committed_at_ms` that it has stored from the writer of `epoch`; 0 if there is none."""
     membership_version: int = 0
     """Version of the stored membership."""
     membership_epoch: int = 0
     """Epoch of the writer that decided this membership; 0 for the initial one."""
-    membership_settled: bool = True
+    membership_committed: bool = True
     """Whether the node knows that the change to this version is complete."""
 
 
@@ -319,7 +318,7 @@ class VolumeNodeAdmitted(Event, topic=REDO_TOPIC, key="volume"):
 
     volume: str
     epoch: int
-    copy: str
+    node: str
     incarnation: int
     """The node's incarnation that is admitted. If the node loses its log again, it needs another admission."""
     last_lsn: int
@@ -357,7 +356,7 @@ class VolumeReadRequested(Event, topic="volume.node.requests", key="volume"):
     """A request to one storage node for records or, with `count` 0, only for its state."""
 
     volume: str
-    copy: str
+    node: str
     request_id: str
     from_lsn: int
     count: int
@@ -365,9 +364,9 @@ class VolumeReadRequested(Event, topic="volume.node.requests", key="volume"):
     """Epoch to which `durable_lsn` refers."""
     durable_lsn: int = 0
     """Read point: the reader knows that all records up to here are durable."""
-    whole_batches: bool = False
+    raw_batches: bool = False
     """For recovery and repair: return stored batches unchanged, durable or not, up to the node's SCL."""
-    answer_partition: int = -1
+    reply_partition: int = -1
     """Partition of `volume.node.requests` for a reply to another node; -1 for `volume.node.replies`, which all clients
     read."""
 
@@ -376,18 +375,18 @@ class VolumeReadReplied(Event, topic="volume.node.replies", key="volume"):
     """A storage node's reply: its state, and as many of the records as fit."""
 
     volume: str
-    copy: str
+    node: str
     request_id: str
     status: VolumeNodeAcknowledged
     first_lsn: int = 0
     payloads: list[bytes] = msgspec.field(default_factory=list)
     batches: list[bytes] = msgspec.field(default_factory=list)
-    """Encoded VolumeRedoBatch values, if whole batches were asked for."""
+    """Encoded VolumeRedoBatch values, if raw batches were requested."""
     error: str = ""
-    began_lsn: int = -1
+    epoch_start_lsn: int = -1
     """LSN after which the node's epoch started, from its VolumeLogTruncated; -1 if unknown."""
-    began_source_epoch: int = 0
-    began_upper_lsn: int = 0
+    epoch_start_source: int = 0
+    epoch_start_upper_lsn: int = 0
     damaged: int = 0
     """Number of damaged places in its log that are not repaired yet."""
     membership: VolumeMembershipChanged | None = None
@@ -395,7 +394,7 @@ class VolumeReadReplied(Event, topic="volume.node.replies", key="volume"):
     compacted_lsn: int = 0
     """Records up to here were deleted."""
     floor_epoch: int = 0
-    """Origin epoch of the record at `compacted_lsn`. This and the next three fields are set only if whole batches were
+    """Origin epoch of the record at `compacted_lsn`. This and the next three fields are set only if raw batches were
     requested that the node has already deleted. A storage node that requested them then starts its log there."""
     floor_consistent_lsn: int = 0
     """Highest consistency point at or below `compacted_lsn`."""
@@ -415,7 +414,7 @@ class VolumeScrubRequested(Event, topic="volume.node.requests", key="volume"):
     """A request to one storage node to verify its whole log now, and to repair damage."""
 
     volume: str
-    copy: str
+    node: str
     request_id: str
 
 
@@ -423,7 +422,7 @@ class VolumeScrubReported(Event, topic="volume.node.replies", key="volume"):
     """Progress of a verification. Several per request; the last one has `done` set."""
 
     volume: str
-    copy: str
+    node: str
     request_id: str
     done: bool
     read_bytes: int
@@ -432,21 +431,21 @@ class VolumeScrubReported(Event, topic="volume.node.replies", key="volume"):
     """Total number of bytes at the start."""
     damaged: int = 0
     """Number of damaged places found."""
-    mended: int = 0
+    repaired: int = 0
     """Number of repaired places."""
     error: str = ""
     """Why the other damaged places are not repaired yet."""
 
 
-class CopyStatus(msgspec.Struct, frozen=True, kw_only=True):
+class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The state of a storage node, according to its last acknowledgement."""
 
-    copy: str
+    node: str
     incarnation: int
     epoch: int
     log_epoch: int
     complete_lsn: int
-    heard_at_ms: int
+    received_at_ms: int
 
 
 class VolumeStatusChanged(Event, topic="volume.status", key="volume"):
@@ -455,7 +454,7 @@ class VolumeStatusChanged(Event, topic="volume.status", key="volume"):
     volume: str
     epoch: int
     durable_lsn: int
-    copies: list[CopyStatus]
+    nodes: list[NodeStatus]
 
 
 class VolumeReadPointReported(Event, topic="volume.read.points", key="volume"):
@@ -466,7 +465,7 @@ class VolumeReadPointReported(Event, topic="volume.read.points", key="volume"):
     """Name of the reader, unique within the volume."""
     zone: str
     """Zone of the reader; empty if unknown."""
-    copy: str
+    node: str
     """The storage node whose partition it reads."""
     lsn: int
     """Oldest LSN at which it reads. Records of this state are still needed."""

@@ -7,11 +7,11 @@ from pathlib import Path
 import boto3
 
 home = Path(os.environ["INSTANCE_ROOT"]) / "srv" / "greeter"
-opened = boto3.client("kms").decrypt(
+response = boto3.client("kms").decrypt(
     CiphertextBlob=(home / "settings.sealed").read_bytes(), EncryptionContext={"application": "greeter"}
 )
 settings = home / "settings.json"
 settings.unlink(missing_ok=True)
 with open(os.open(settings, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-    file.write(opened["Plaintext"])
-print(f"opened {len(opened['Plaintext'])} bytes of settings with {opened['KeyId']}")
+    file.write(response["Plaintext"])
+print(f"opened {len(response['Plaintext'])} bytes of settings with {response['KeyId']}")

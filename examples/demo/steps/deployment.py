@@ -51,7 +51,11 @@ async def push(demo: Demo) -> str:
 async def run_pipeline(demo: Demo) -> str:
     """Follows the pipeline that the push has started, and asks each instance for its revision."""
     # Without a sandbox, root runs a build as another user, who cannot read a Python in root's home directory.
-    if os.geteuid() == 0 and sandbox.missing() and not shutil.which("python3", path="/usr/local/bin:/usr/bin:/bin"):
+    if (
+        os.geteuid() == 0
+        and sandbox.unavailable_reason()
+        and not shutil.which("python3", path="/usr/local/bin:/usr/bin:/bin")
+    ):
         raise SkipError("the build needs a sandbox or a system-wide Python; install the package bubblewrap or python3")
     async with demo.subscribe(PipelineProgressed) as events, deadline("the pipeline to finish"):
         async for event in events:

@@ -27,7 +27,7 @@ async def set_up_sandbox(demo: Demo) -> str:
         raise SkipError(f"builds run without a sandbox: {error}") from None
     if shutil.which("bwrap") != bubblewrap.path:
         os.environ["PATH"] = os.pathsep.join([os.path.dirname(bubblewrap.path), os.environ.get("PATH", os.defpath)])
-    if reason := await asyncio.to_thread(sandbox.missing):
+    if reason := await asyncio.to_thread(sandbox.unavailable_reason):
         raise SkipError(f"builds run without a sandbox: {reason}")
     return "bubblewrap isolates builds and deployment scripts"
 
@@ -41,7 +41,7 @@ async def start_system(demo: Demo) -> str:
     async with deadline("all processes to be ready"):
         while True:
             with contextlib.suppress(control.NoSystemError, control.ControlError):
-                status = await control.ask(demo.shell.data_dir, "status")
+                status = await control.send_request(demo.shell.data_dir, "status")
                 if {process.state for process in status.processes} == {"running"}:
                     return f"{len(status.processes)} processes are running"
             await demo.pause()

@@ -31,9 +31,9 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from sixfold import clock as clocks
 from sixfold.bus import changes
 from sixfold.files import object_store
-from sixfold.files.object_store import Below, ObjectMissingError, Store
+from sixfold.files.object_store import ObjectMissingError, PrefixedStore, Store
 from sixfold_functions.backup.errors import BackupError, DamagedError
-from sixfold_functions.root_key.file_format import Root
+from sixfold_functions.root_key.file_format import KeySet
 
 IDLE_MS = 4000
 """Interval of restore points while nothing changes."""
@@ -46,10 +46,10 @@ _POINT = re.compile(r"points/(\d{12})")
 T = TypeVar("T")
 
 
-class Folder(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """A change in a backup: a folder was created.
+class Directory(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """A change in a backup: a directory was created.
 
-    Paths are relative to the data folder. They are bytes, because file names need not be UTF-8.
+    Paths are relative to the data directory. They are bytes, because file names need not be UTF-8.
     """
 
     path: bytes
@@ -66,7 +66,7 @@ class Chunk(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class Removal(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """A change in a backup: a file was deleted, or a folder with its content."""
+    """A change in a backup: a file was deleted, or a directory with its content."""
 
     path: bytes
 
@@ -77,10 +77,10 @@ class BusPage(msgspec.Struct, frozen=True, array_like=True, tag=4):
     page: changes.Page
 
 
-Change = Folder | Chunk | Removal | BusPage
+Change = Directory | Chunk | Removal | BusPage
 
 
-class Point(msgspec.Struct, frozen=True, kw_only=True):
+class RestorePoint(msgspec.Struct, frozen=True, kw_only=True):
     """A restore point."""
 
     sequence: int
@@ -110,21 +110,21 @@ class Point(msgspec.Struct, frozen=True, kw_only=True):
     """The changes that come after those in `packs`."""
 
 
-class Stored(NamedTuple):
+class StoredPoint(NamedTuple):
     """A restore point, with the SHA-256 of the stored object that contains it."""
 
-    point: Point
+    point: RestorePoint
     digest: bytes
 
 
-def system_store(url: str) -> Store:
-    """Opens the folder `system/` of the object store at `url`. Raises UsageError for an invalid URL."""
-    return Below(object_store.open_store(url), "system")
+def open_system_store(url: str) -> Store:
+    """Opens the directory `system/` of the object store at `url`. Raises UsageError for an invalid URL."""
+    return PrefixedStore(object_store.open_store(url), "system")
 
 
 def newest_sequence(store: Store) -> int:
     """Returns the sequence number of the newest restore point; 0 if there is none. Raises StoreError."""
-    return max((int(found[1]) for item in store.names("points") if (found := _POINT.fullmatch(item.name))), default=0)
+    return max((int(match[1]) for item in store.names("points") if (match := _POINT.fullmatch(item.name))), default=0)
 
 
 def root_name(content: bytes) -> str:
@@ -132,7 +132,7 @@ def root_name(content: bytes) -> str:
     return hashlib.sha256(content).hexdigest()
 
 
-def domain_keys(root: Root) -> list[bytes]:
+def domain_keys(root: KeySet) -> list[bytes]:
     """Returns a fingerprint of each domain key in `root`. Domain keys encrypt the key material of KMS."""
     return [hmac.digest(key, b"sixfold backup fingerprint", "sha256")[:16] for key in root.epochs.values()]
 
@@ -144,7 +144,7 @@ def _point_name(sequence: int) -> str:
 class Archive:
     """The backup of one system. Any method can raise StoreError; methods that read can also raise DamagedError."""
 
-    def __init__(self, store: Store, root: Root, entropy: Callable[[int], bytes] = os.urandom) -> None:
+    def __init__(self, store: Store, root: KeySet, entropy: Callable[[int], bytes] = os.urandom) -> None:
         self.store = store
         self.entropy = entropy
         self._key = root.derive("backup")
@@ -161,13 +161,13 @@ class Archive:
         try:
             data = self.store.read(name)
         except ObjectMissingError:
-            raise self._damaged(name, "is missing") from None
+            raise self._damaged_error(name, "is missing") from None
         start = len(_FORMAT) + _SALT_BYTES
         try:
             salt, header = data[len(_FORMAT) : start], data[: len(_FORMAT)]
             packed = self._cipher(salt).decrypt(_NONCE, data[start:], header + name.encode())
         except InvalidTag:
-            raise self._damaged(name, "was changed or truncated, or belongs to another system") from None
+            raise self._damaged_error(name, "was changed or truncated, or belongs to another system") from None
         try:
             return msgspec.msgpack.decode(bytes(cramjam.zstd.decompress(packed)), type=kind), data
         except msgspec.DecodeError as error:
@@ -175,9 +175,9 @@ class Archive:
                 f"cannot read system/{name}: {error}; use the version of sixfold that wrote it"
             ) from error
 
-    def _damaged(self, name: str, what: str) -> DamagedError:
+    def _damaged_error(self, name: str, problem: str) -> DamagedError:
         return DamagedError(
-            f"{self.store.url}: the object system/{name} {what}; put it back if the store keeps versions. "
+            f"{self.store.url}: the object system/{name} {problem}; put it back if the store keeps versions. "
             "`sixfold backup verify` shows which times can be restored"
         )
 
@@ -187,7 +187,7 @@ class Archive:
         self.store.replace(name, self._encrypt(name, content))
         return name
 
-    def encode(self, point: Point) -> bytes:
+    def encode(self, point: RestorePoint) -> bytes:
         """Serializes and encrypts a restore point. Returns the bytes to pass to `add_point`."""
         return self._encrypt(_point_name(point.sequence), point)
 
@@ -207,19 +207,19 @@ class Archive:
             if item.name != f"roots/{root_name(content)}":
                 self.store.delete(item.name)
 
-    def point(self, sequence: int) -> Stored:
+    def read_point(self, sequence: int) -> StoredPoint:
         """Reads the restore point with this sequence number."""
-        point, data = self._read(_point_name(sequence), Point)
-        return Stored(point, hashlib.sha256(data).digest())
+        point, data = self._read(_point_name(sequence), RestorePoint)
+        return StoredPoint(point, hashlib.sha256(data).digest())
 
-    def point_at(self, newest: Point, at_ms: int) -> Point:
+    def find_point_at(self, newest: RestorePoint, at_ms: int) -> RestorePoint:
         """Returns the backup's last restore point at or before `at_ms`. Raises BackupError if there is none."""
         sequences = range(newest.first, newest.sequence + 1)
         count = bisect.bisect_right(sequences, at_ms, key=self._time_ms)
         if not count:
-            earliest = clocks.text(self.point(newest.first).point.at_ms)
-            raise BackupError(f"{self.store.url}: expected a time from {earliest} on, found {clocks.text(at_ms)}")
-        return self.point(sequences[count - 1]).point
+            earliest = clocks.format_ms(self.read_point(newest.first).point.at_ms)
+            raise BackupError(f"{self.store.url}: expected a time from {earliest} on, found {clocks.format_ms(at_ms)}")
+        return self.read_point(sequences[count - 1]).point
 
     def _time_ms(self, sequence: int) -> int:
         """Returns the time of the restore point with this sequence number, for a binary search.
@@ -227,46 +227,46 @@ class Archive:
         If that restore point is damaged, returns the time of the next one.
         """
         try:
-            return self.point(sequence).point.at_ms
+            return self.read_point(sequence).point.at_ms
         except DamagedError:
-            return self.point(sequence + 1).point.at_ms
+            return self.read_point(sequence + 1).point.at_ms
 
-    def points(self, first: int, last: int) -> Iterator[Point]:
+    def read_points(self, first: int, last: int) -> Iterator[RestorePoint]:
         """Yields the restore points with the numbers from `first` to `last`.
 
         Checks that each point contains the hash of the point before it.
         """
         digest = None
-        for stored in self._ahead(range(first, last + 1)):
+        for stored in self._read_ahead(range(first, last + 1)):
             if digest not in (None, stored.point.previous):
-                raise self._damaged(_point_name(stored.point.sequence), "does not follow the point before it")
+                raise self._damaged_error(_point_name(stored.point.sequence), "does not follow the point before it")
             digest = stored.digest
             yield stored.point
 
-    def _ahead(self, sequences: Iterable[int]) -> Iterator[Stored]:
+    def _read_ahead(self, sequences: Iterable[int]) -> Iterator[StoredPoint]:
         with concurrent.futures.ThreadPoolExecutor(POINTS_AHEAD) as pool:
-            waiting: collections.deque[concurrent.futures.Future[Stored]] = collections.deque()
+            futures: collections.deque[concurrent.futures.Future[StoredPoint]] = collections.deque()
             for sequence in sequences:
-                waiting.append(pool.submit(self.point, sequence))
-                if len(waiting) == POINTS_AHEAD:
-                    yield waiting.popleft().result()
-            while waiting:
-                yield waiting.popleft().result()
+                futures.append(pool.submit(self.read_point, sequence))
+                if len(futures) == POINTS_AHEAD:
+                    yield futures.popleft().result()
+            while futures:
+                yield futures.popleft().result()
 
-    def changes(self, point: Point) -> Iterator[Change]:
+    def read_changes(self, point: RestorePoint) -> Iterator[Change]:
         """Yields the changes that are stored in the restore point `point`, in order."""
         for name in point.packs:
             yield from self._read(name, list[Change])[0]
         yield from point.changes
 
-    def first_to_keep(self, newest: Point, since_ms: int) -> int:
+    def oldest_needed_base(self, newest: RestorePoint, since_ms: int) -> int:
         """Returns the sequence number of the full copy from which a restore to the time `since_ms` starts."""
-        base = self.point(newest.base).point
+        base = self.read_point(newest.base).point
         while base.at_ms > since_ms and base.sequence > newest.first:
-            base = self.point(self.point(base.sequence - 1).point.base).point
+            base = self.read_point(self.read_point(base.sequence - 1).point.base).point
         return base.sequence
 
-    def delete_before(self, first: Point) -> None:
+    def delete_before(self, first: RestorePoint) -> None:
         """Deletes all restore points before `first`, and the objects ("packs") that hold their changes.
 
         `first` must be a full copy of the data, not only a list of changes.

@@ -22,7 +22,7 @@ capability = Capability(
             is_outside=True,
         ),
     ),
-    verbs={"restore": ("sixfold_functions.backup.cli:restore", "Bring a system back from its backup.")},
+    command_groups={"restore": ("sixfold_functions.backup.cli:restore", "Bring a system back from its backup.")},
     services=(
         Service(
             name="backup",

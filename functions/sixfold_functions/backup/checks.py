@@ -22,26 +22,26 @@ def versions(data_dir: Path) -> Iterator[tuple[str, int]]:
 
     Raises BackupError or StoreError.
     """
-    if (chosen := settings.read(data_dir)) is not None:
-        store = archive.system_store(chosen.url)
+    if (backup_settings := settings.read(data_dir)) is not None:
+        store = archive.open_system_store(backup_settings.url)
         if sequence := archive.newest_sequence(store):
             name = f"points/{sequence:012d}"
-            if found := _FORMAT.match(store.read(name, 0, _HEAD_BYTES)):
-                yield f"the object system/{name} of the backup", int(found[1])
+            if match := _FORMAT.match(store.read(name, 0, _HEAD_BYTES)):
+                yield f"the object system/{name} of the backup", int(match[1])
 
 
 def problems(data_dir: Path, clock: clocks.Clock | None = None) -> Iterator[Problem]:
     """Yields a problem if the backup is turned on, but fails or is too far behind. Raises BackupError."""
-    if (chosen := settings.read(data_dir)) is None:
+    if (backup_settings := settings.read(data_dir)) is None:
         return
     status = settings.read_status(data_dir)
-    age_s = settings.age_s(chosen, status, clocks.now_ms(clock or clocks.SystemClock()))
+    age_s = settings.age_s(backup_settings, status, clocks.now_ms(clock or clocks.SystemClock()))
     if status.problem:
         yield Problem(
             f"the backup fails: {status.problem}",
             "correct the cause, and it continues by itself; `sixfold backup status` shows how far it has got",
         )
-    elif age_s > AGE_S_MAX and system_file.running(data_dir) is not None:
+    elif age_s > AGE_S_MAX and system_file.read_if_running(data_dir) is not None:
         yield Problem(
             f"the last backed-up second is {age_s:,.0f} s old, expected less than {AGE_S_MAX:g} s",
             "check with `sixfold status` that the processes backup and volume.backup run",

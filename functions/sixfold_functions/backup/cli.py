@@ -23,7 +23,7 @@ from sixfold_functions.backup import settings
 from sixfold_functions.backup.errors import BackupError, OtherWriterError
 
 if TYPE_CHECKING:
-    from sixfold_functions.backup.restore import Backup, Restored, Verified
+    from sixfold_functions.backup.restore import Backup, RestoreResult, VerificationReport
     from sixfold_functions.root_key.seals.seal import Seal, UnsealSecret
 
 app = typer.Typer(
@@ -38,7 +38,7 @@ _VOLUMES_NOTE = "The backup is encrypted, except for volumes that run without SI
 _POLL_S = 0.1
 _CLOCK = clocks.SystemClock()
 
-Url = Annotated[str, typer.Argument(help="A folder, or a URL such as s3://bucket/prefix.", metavar="URL")]
+Url = Annotated[str, typer.Argument(help="A directory, or a URL such as s3://bucket/prefix.", metavar="URL")]
 PassphraseFile = Annotated[
     Path | None, typer.Option("--passphrase-file", help="File (mode 0600) with the root key's passphrase.")
 ]
@@ -46,7 +46,7 @@ ShareFiles = Annotated[list[Path] | None, typer.Option("--share-file", help="Fil
 PinFile = Annotated[Path | None, typer.Option("--pin-file", help="File (mode 0600) with the token's PIN.")]
 
 
-class Shown(msgspec.Struct, frozen=True, kw_only=True):
+class BackupSummary(msgspec.Struct, frozen=True, kw_only=True):
     """Output of the commands `sixfold backup start` and `sixfold backup status`."""
 
     url: str
@@ -78,46 +78,48 @@ def start(
 
     Example:  sixfold backup start s3://backups/sixfold --retention-days 14
     """
-    shown = base.run(_start(base.settings(ctx).data_dir, url, retention_days))
-    output.show(shown, as_json=as_json, render=lambda: f"{_status_text(shown)}\n{_VOLUMES_NOTE}")
+    summary = base.run(_start(base.settings(ctx).data_dir, url, retention_days))
+    output.show(summary, as_json=as_json, render=lambda: f"{_format_status(summary)}\n{_VOLUMES_NOTE}")
 
 
-async def _start(data_dir: Path, url: str, retention_days: int | None) -> Shown:
+async def _start(data_dir: Path, url: str, retention_days: int | None) -> BackupSummary:
     url = object_store.open_store(url).url
     before = settings.read(data_dir)
     if before is not None and before.url != url:
         raise errors.UsageError(f"the backup goes to {before.url}; run `sixfold backup stop` first")
-    chosen = before or settings.Settings(url=url, started_ms=clocks.now_ms(_CLOCK))
-    retention_days = retention_days or chosen.retention_days
-    await asyncio.to_thread(_check_place, data_dir, url, is_new=before is None)
+    backup_settings = before or settings.SystemBackupSettings(url=url, started_ms=clocks.now_ms(_CLOCK))
+    retention_days = retention_days or backup_settings.retention_days
+    await asyncio.to_thread(_check_location, data_dir, url, is_new=before is None)
     await control.remove(data_dir, _SERVICE)
-    settings.write(data_dir, msgspec.structs.replace(settings.read(data_dir) or chosen, retention_days=retention_days))
+    settings.write(
+        data_dir, msgspec.structs.replace(settings.read(data_dir) or backup_settings, retention_days=retention_days)
+    )
     settings.write_status(data_dir, msgspec.structs.replace(settings.read_status(data_dir), sequence=0, problem=""))
     with contextlib.suppress(control.NoSystemError), Wait("starting the backup") as wait:
         await control.request(data_dir, "start", [_SERVICE])
-        while not (found := settings.read_status(data_dir)).sequence:
-            if found.problem:
-                raise BackupError(f"{found.problem}. The backup keeps trying until `sixfold backup stop`")
-            if problem := (await control.ask(data_dir, "status")).problem(_SERVICE):
+        while not (backup_status := settings.read_status(data_dir)).sequence:
+            if backup_status.problem:
+                raise BackupError(f"{backup_status.problem}. The backup keeps trying until `sixfold backup stop`")
+            if problem := (await control.send_request(data_dir, "status")).problem(_SERVICE):
                 raise BackupError(f"expected a first restore point in {url}, but {problem}")
             wait.update(f"copying the system to {url}")
             await _CLOCK.sleep(_POLL_S)
-    return _shown(data_dir)
+    return _build_summary(data_dir)
 
 
-def _check_place(data_dir: Path, url: str, *, is_new: bool) -> None:
+def _check_location(data_dir: Path, url: str, *, is_new: bool) -> None:
     """Raises SixfoldError if this system cannot back up to `url`."""
     from sixfold_functions.backup import archive, journal, recorder
     from sixfold_functions.root_key import root_key
 
     parts = urllib.parse.urlsplit(url)
-    inside = Path(urllib.parse.unquote(parts.path)).resolve().is_relative_to(data_dir.resolve())
-    if parts.scheme == "memory" or (parts.scheme == "file" and inside):
+    is_inside = Path(urllib.parse.unquote(parts.path)).resolve().is_relative_to(data_dir.resolve())
+    if parts.scheme == "memory" or (parts.scheme == "file" and is_inside):
         raise errors.UsageError(f"{url} would be lost with the system; expected a place outside of {data_dir}")
     recorder.check_seal(root_key.load(data_dir))
-    kept = archive.Archive(archive.system_store(url), root_key.open_root(data_dir))
-    sequence = archive.newest_sequence(kept.store)
-    if is_new and sequence and journal.resume(data_dir, kept.point(sequence).digest) is None:
+    backup_archive = archive.Archive(archive.open_system_store(url), root_key.open_root(data_dir))
+    sequence = archive.newest_sequence(backup_archive.store)
+    if is_new and sequence and journal.resume(data_dir, backup_archive.read_point(sequence).digest) is None:
         raise OtherWriterError(url)
 
 
@@ -128,47 +130,49 @@ def status(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
     Example:  sixfold backup status
     """
     try:
-        shown = _shown(base.settings(ctx).data_dir)
+        summary = _build_summary(base.settings(ctx).data_dir)
     except errors.SixfoldError as error:
         output.fail(error)
-    output.show(shown, as_json=as_json, render=lambda: _status_text(shown))
-    if shown.problem or shown.age_s > AGE_S_MAX or not shown.latest_ms:
+    output.show(summary, as_json=as_json, render=lambda: _format_status(summary))
+    if summary.problem or summary.age_s > AGE_S_MAX or not summary.latest_ms:
         raise typer.Exit(1)
 
 
-def _chosen(data_dir: Path) -> settings.Settings:
-    chosen = settings.read(data_dir)
-    if chosen is None:
+def _require_settings(data_dir: Path) -> settings.SystemBackupSettings:
+    backup_settings = settings.read(data_dir)
+    if backup_settings is None:
         raise BackupError(f"the system in {data_dir} has no backup; turn it on with `sixfold backup start URL`")
-    return chosen
+    return backup_settings
 
 
-def _shown(data_dir: Path) -> Shown:
-    chosen, found = _chosen(data_dir), settings.read_status(data_dir)
-    return Shown(
-        url=chosen.url,
-        retention_days=chosen.retention_days,
-        earliest=clocks.text(found.earliest_ms),
-        latest=clocks.text(found.latest_ms),
-        latest_ms=found.latest_ms,
-        age_s=settings.age_s(chosen, found, clocks.now_ms(_CLOCK)),
-        problem=found.problem,
-        warnings=found.warnings,
+def _build_summary(data_dir: Path) -> BackupSummary:
+    backup_settings, backup_status = _require_settings(data_dir), settings.read_status(data_dir)
+    return BackupSummary(
+        url=backup_settings.url,
+        retention_days=backup_settings.retention_days,
+        earliest=clocks.format_ms(backup_status.earliest_ms),
+        latest=clocks.format_ms(backup_status.latest_ms),
+        latest_ms=backup_status.latest_ms,
+        age_s=settings.age_s(backup_settings, backup_status, clocks.now_ms(_CLOCK)),
+        problem=backup_status.problem,
+        warnings=backup_status.warnings,
     )
 
 
-def _status_text(shown: Shown) -> str:
-    lines = [f"The backup goes to {shown.url} and keeps {shown.retention_days} days."]
-    if shown.latest_ms:
-        lines.append(f"It can be restored from {shown.earliest} to {shown.latest}, which is {shown.age_s:.0f} s ago.")
+def _format_status(summary: BackupSummary) -> str:
+    lines = [f"The backup goes to {summary.url} and keeps {summary.retention_days} days."]
+    if summary.latest_ms:
+        lines.append(
+            f"It can be restored from {summary.earliest} to {summary.latest}, which is {summary.age_s:.0f} s ago."
+        )
     else:
         lines.append("It has no complete second yet. It works while the system runs.")
-    lines += [f"problem: {shown.problem}"] if shown.problem else []
-    return _text([*lines, *(f"warning: {each}" for each in shown.warnings)])
+    lines += [f"problem: {summary.problem}"] if summary.problem else []
+    return _text([*lines, *(f"warning: {warning}" for warning in summary.warnings)])
 
 
 def _text(lines: list[str]) -> str:
-    return "\n".join(map(output.literal, lines))
+    return "\n".join(map(output.escape_markup, lines))
 
 
 @app.command()
@@ -179,38 +183,38 @@ def stop(
     ] = False,
     as_json: output.JsonOption = False,
 ) -> None:
-    """Turn the backup off, and copy the backups of the volumes to the data folder. What is in the store stays there.
+    """Turn the backup off, and copy the backups of the volumes to the data directory. What is in the store stays there.
 
     Example:  sixfold backup stop
     """
     url = base.run(_stop(base.settings(ctx).data_dir, force=force))
     needed = "volumes may need their snapshots there" if force else "clones that were made meanwhile read records there"
-    said = f"The backup is off. Keys deleted later stay readable in {url}. Before you remove it: {needed}."
-    output.show({"url": url, "stopped": True}, as_json=as_json, render=lambda: _text([said]))
+    message = f"The backup is off. Keys deleted later stay readable in {url}. Before you remove it: {needed}."
+    output.show({"url": url, "stopped": True}, as_json=as_json, render=lambda: _text([message]))
 
 
 async def _stop(data_dir: Path, *, force: bool) -> str:
     from sixfold_functions.backup import archive, volumes
     from sixfold_functions.volume import client as volume_client
 
-    home, place = (volume_client.backup_urls(data_dir)[index] for index in (0, -1))
-    url = place.rpartition("/")[0]
-    has_moved = place == volumes.url_of(url)
+    default_url, current_url = (volume_client.backup_urls(data_dir)[index] for index in (0, -1))
+    url = current_url.rpartition("/")[0]
+    has_moved = current_url == volumes.volumes_url(url)
     if settings.read(data_dir) is not None or not has_moved:  # otherwise an earlier `stop` has not finished
-        url = _chosen(data_dir).url
+        url = _require_settings(data_dir).url
     await control.remove(data_dir, _SERVICE)
     settings.remove(data_dir)
     with Wait("copying the backups of the volumes") as wait:
         try:
             is_needed = has_moved and not force
-            if is_needed and not await asyncio.to_thread(archive.newest_sequence, archive.system_store(url)):
+            if is_needed and not await asyncio.to_thread(archive.newest_sequence, archive.open_system_store(url)):
                 raise BackupError(f"{url}: expected this system's backup, found no restore point")
             await asyncio.to_thread(
                 volume_client.back_up_volumes,
                 data_dir,
-                home,
-                copies=not force,
-                progress=lambda volume, done, size: wait.count(done, size, f"bytes of volume {volume}"),
+                default_url,
+                copy_existing=not force,
+                progress=lambda volume, copied_bytes, size: wait.count(copied_bytes, size, f"bytes of volume {volume}"),
             )
         except (errors.SixfoldError, OSError) as error:
             raise BackupError(
@@ -234,26 +238,28 @@ def verify(
     Example:  sixfold backup verify
     """
     secrets = _Secrets(base.settings(ctx).data_dir, passphrase_file, share_file or [], pin_file)
-    verified = base.run(_verify(url, secrets))
-    lines = [f"{verified.url}: checked {verified.points:,} restore points and {len(verified.volumes)} volumes."]
-    lines += [f"It can be restored from {first} to {last}." for first, last in verified.restorable]
-    lines += [f"problem: {each}" for each in verified.findings]
-    lines += [f"warning: {each}" for each in verified.warnings]
-    output.show(verified, as_json=as_json, render=lambda: _text(lines))
-    if verified.findings:
+    report = base.run(_verify(url, secrets))
+    lines = [f"{report.url}: checked {report.points:,} restore points and {len(report.volumes)} volumes."]
+    lines += [f"It can be restored from {first} to {last}." for first, last in report.restorable]
+    lines += [f"problem: {finding}" for finding in report.findings]
+    lines += [f"warning: {warning}" for warning in report.warnings]
+    output.show(report, as_json=as_json, render=lambda: _text(lines))
+    if report.findings:
         raise typer.Exit(1)
 
 
-async def _verify(url: str | None, secrets: _Secrets) -> Verified:
+async def _verify(url: str | None, secrets: _Secrets) -> VerificationReport:
     from sixfold_functions.backup import restore as restores
 
-    written = 0 if url else settings.read_status(secrets.data_dir).sequence
-    backup = _open(url or _chosen(secrets.data_dir).url, secrets)
+    written_sequence = 0 if url else settings.read_status(secrets.data_dir).sequence
+    backup = _open(url or _require_settings(secrets.data_dir).url, secrets)
     with Wait("verifying the backup") as wait:
-        verified = await restores.verify(backup, wait.update)
-    if backup.newest.sequence < written:
-        verified.findings.append(f"expected restore points up to {written}, found them up to {backup.newest.sequence}")
-    return verified
+        report = await restores.verify(backup, wait.update)
+    if backup.newest.sequence < written_sequence:
+        report.findings.append(
+            f"expected restore points up to {written_sequence}, found them up to {backup.newest.sequence}"
+        )
+    return report
 
 
 def restore(
@@ -271,30 +277,36 @@ def restore(
     pin_file: PinFile = None,
     as_json: output.JsonOption = False,
 ) -> None:
-    """Bring a system back from its backup, into an empty data folder and bus. It then takes the backup over.
+    """Bring a system back from its backup, into an empty data directory and bus. It then takes the backup over.
 
     Example:  sixfold restore s3://backups/sixfold --to 2026-11-25T12:00:03Z
     """
     secrets = _Secrets(base.settings(ctx).data_dir, passphrase_file, share_file or [], pin_file)
     restored = base.run(_restore(ctx, url, to, secrets, keeps_topics=keep_topics))
     lines = [f"The system is back as of {restored.at}. Start it as before, with `sixfold up`."]
-    output.show(restored, as_json=as_json, render=lambda: _text(lines + [f"warning: {w}" for w in restored.warnings]))
+    output.show(
+        restored,
+        as_json=as_json,
+        render=lambda: _text(lines + [f"warning: {warning}" for warning in restored.warnings]),
+    )
 
 
-async def _restore(ctx: typer.Context, url: str, to: str | None, secrets: _Secrets, *, keeps_topics: bool) -> Restored:
+async def _restore(
+    ctx: typer.Context, url: str, to: str | None, secrets: _Secrets, *, keeps_topics: bool
+) -> RestoreResult:
     from sixfold_functions.backup import restore as restores
     from sixfold_functions.root_key import root_key, unseal_secrets
 
-    data_dir, at_ms = secrets.data_dir, None if to is None else clocks.ms(to)
+    data_dir, at_ms = secrets.data_dir, None if to is None else clocks.parse_ms(to)
     restores.check_empty(data_dir)
     backup = _open(url, secrets)
     with Wait("restoring", "checking that no system writes to the backup") as wait:
-        await restores.wait_for_silence(backup, _CLOCK)
+        await restores.check_no_writer(backup, _CLOCK)
         restored = await restores.restore(
             backup,
             at_ms,
             data_dir,
-            registry=base.known(ctx).events_only.registry,
+            registry=base.get_catalog(ctx).events_only.registry,
             clock=_CLOCK,
             bus_url=base.settings(ctx).bus_url,
             keeps_topics=keeps_topics,
@@ -302,7 +314,7 @@ async def _restore(ctx: typer.Context, url: str, to: str | None, secrets: _Secre
         )
     try:
         if backup.seal.waits_for != "credential":  # systemd passes the credential to each process
-            unseal_secrets.put(data_dir, backup.seal.held())
+            unseal_secrets.put(data_dir, backup.seal.shared_secret())
     except root_key.RootKeyError as error:
         restored.warnings.append(f"the system is sealed: {error}; then run `sixfold kms unseal`")
     return restored
@@ -313,7 +325,7 @@ def _open(url: str, secrets: _Secrets) -> Backup:
     from sixfold_functions.root_key import vault
 
     vault.harden()
-    return restores.open_backup(object_store.open_store(url).url, secrets.of)
+    return restores.open_backup(object_store.open_store(url).url, secrets.get_secret)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -328,7 +340,7 @@ class _Secrets:
     share_files: list[Path]
     pin_file: Path | None
 
-    def of(self, seal: Seal) -> UnsealSecret:
+    def get_secret(self, seal: Seal) -> UnsealSecret:
         from sixfold_functions.root_key import root_key
         from sixfold_functions.root_key.seals.seal import UnsealSecret
 
@@ -338,9 +350,9 @@ class _Secrets:
                 shares=tuple(root_key.read_line(path, "share") for path in self.share_files),
                 pin=root_key.read_line(self.pin_file, "PIN") if self.pin_file else "",
             )
-        given = root_key.given(self.data_dir, held=root_key.path_of(self.data_dir).exists())
-        if given.passphrase or given.pin or given.held or seal.waits_for == "credential":
-            return given
+        secret = root_key.unseal_secret(self.data_dir, include_stored=root_key.file_path(self.data_dir).exists())
+        if secret.passphrase or secret.pin or secret.shared_secret or seal.waits_for == "credential":
+            return secret
         if not sys.stdin.isatty():
             raise errors.UsageError(
                 f"the backup has a seal of the kind {seal.kind}; give its secret with --passphrase-file, --share-file "
@@ -348,5 +360,7 @@ class _Secrets:
             )
         count = seal.status().needed or 1
         with Wait(""):
-            typed = tuple(str(typer.prompt(f"Secret of the seal ({seal.kind})", hide_input=True)) for _ in range(count))
-        return UnsealSecret(passphrase=typed[0], shares=typed, pin=typed[0])
+            typed_secrets = tuple(
+                str(typer.prompt(f"Secret of the seal ({seal.kind})", hide_input=True)) for _ in range(count)
+            )
+        return UnsealSecret(passphrase=typed_secrets[0], shares=typed_secrets, pin=typed_secrets[0])

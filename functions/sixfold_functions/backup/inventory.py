@@ -1,4 +1,4 @@
-"""Which files of the data folder are backed up, and in which order. Does no I/O.
+"""Which files of the data directory are backed up, and in which order. Does no I/O.
 
 Everything is backed up unless it is named here, so the files of other packages' services are included.
 docs/operations/backup.md gives the reason for each exception.
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 
-_LEFT_OUT = re.compile(
+_EXCLUDED = re.compile(
     r"""
     # backed up in another way
       bus | kms | volume | backups | volume-[^/]*
@@ -16,7 +16,7 @@ _LEFT_OUT = re.compile(
     | backup | run | logs | members | handling | tables | restoring | lost\+found | [^/]*\.log
     | \.?(system|gateway)\.json[^/]* | deploy/(instances|balancers) | pipeline/(scratch|caches)
     | pipeline/builds/[^/]+/(?!(log|tests\.json|result\.json)$)[^/]+
-    # a database is made anew from its volume
+    # a database is rebuilt from its volume
     | mysql
     # locks and unfinished work
     | [^/]*\.lock | git/.*\.lock | git/\.ssh/(lock|server\.json) | git/[^/]+/sixfold/lock
@@ -36,9 +36,9 @@ PUBLISHED = "sixfold/published.json"
 of a restored system publishes each push event that the restored bus lacks."""
 
 
-def is_left_out(path: str) -> bool:
-    """Whether the file or folder at `path`, relative to the data folder, is not copied."""
-    return _LEFT_OUT.fullmatch(path) is not None
+def is_excluded(path: str) -> bool:
+    """Whether the file or directory at `path`, relative to the data directory, is not copied."""
+    return _EXCLUDED.fullmatch(path) is not None
 
 
 def is_immutable(path: str) -> bool:
@@ -46,25 +46,25 @@ def is_immutable(path: str) -> bool:
     return _IMMUTABLE.fullmatch(path) is not None
 
 
-def changes_by_renames_only(folder: str) -> bool:
-    """Whether files in `folder` change only by renames, so that each change updates the folder's modification time."""
-    return _RENAMES_ONLY.fullmatch(folder) is not None
+def changes_by_renames_only(directory: str) -> bool:
+    """Whether files in `directory` change only by renames, so that each change updates the directory's modification time."""
+    return _RENAMES_ONLY.fullmatch(directory) is not None
 
 
-def has_moving_content(folder: str) -> bool:
-    """Whether `git repack` or the renaming of a repository can move data within `folder` while the backup reads it."""
-    return _REPACKED.fullmatch(folder) is not None
+def has_moving_content(directory: str) -> bool:
+    """Whether `git repack` or the renaming of a repository can move data within `directory` while the backup reads it."""
+    return _REPACKED.fullmatch(directory) is not None
 
 
-def ordered(folder: str, names: set[str]) -> list[str]:
-    """Sorts the names in a folder so that each file is read before the files that it refers to.
+def sort_for_reading(directory: str, names: set[str]) -> list[str]:
+    """Sorts the names in a directory so that each file is read before the files that it refers to.
 
     A reflog comes before its ref, a commit graph before its commits, loose refs before packed ones, refs
     before objects, loose objects before packs, and all of them before artifacts, which include LFS objects. A build is
     left out until it has ended.
     """
-    if _BUILD.fullmatch(folder) and "result.json" not in names:
+    if _BUILD.fullmatch(directory) and "result.json" not in names:
         return []
-    # These may be created after the folder was listed, and before the refs are read.
-    late = {"packed-refs"} if _REPOSITORY.fullmatch(folder) else set() if folder else {"artifacts"}
+    # These may be created after the directory was listed, and before the refs are read.
+    late = {"packed-refs"} if _REPOSITORY.fullmatch(directory) else set() if directory else {"artifacts"}
     return sorted(names | late, key=lambda name: (_RANKS.get(name, 0), name))

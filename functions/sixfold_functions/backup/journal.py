@@ -1,4 +1,4 @@
-"""The file `backup/journal` in the data folder: a local list of what this system has put into its backup.
+"""The file `backup/journal` in the data directory: a local list of what this system has put into its backup.
 
 Each restore point has an entry, which is synced to disk before the point is uploaded. So the journal always has the
 backup's newest restore point, unless another system wrote that point. The entries up to that point say which files and
@@ -23,7 +23,7 @@ from sixfold_functions.backup.scanner import Stamp
 _LENGTH_BYTES = 4
 
 
-class Entry(msgspec.Struct, frozen=True, array_like=True):
+class JournalEntry(msgspec.Struct, frozen=True, array_like=True):
     """The journal's record of one restore point: its digest, and the offsets and file metadata that changed."""
 
     digest: bytes
@@ -41,40 +41,40 @@ class Cursor(NamedTuple):
 
 
 def _path(data_dir: Path) -> Path:
-    return data_dir / settings.FOLDER / "journal"
+    return data_dir / settings.DIRECTORY / "journal"
 
 
-def _framed(entry: Entry) -> bytes:
+def _frame_entry(entry: JournalEntry) -> bytes:
     data = msgspec.msgpack.encode(entry)
     return len(data).to_bytes(_LENGTH_BYTES) + data
 
 
-def _entries(data: bytes) -> Iterator[tuple[Entry, int]]:
+def _parse_entries(data: bytes) -> Iterator[tuple[JournalEntry, int]]:
     """Yields each journal entry in `data` with the offset of its end. Stops at an entry that a crash has cut off."""
     end = 0
     while end < len(data):
         start = end + _LENGTH_BYTES
         end = start + int.from_bytes(data[end:start])
         try:
-            yield msgspec.msgpack.decode(data[start:end], type=Entry), end
+            yield msgspec.msgpack.decode(data[start:end], type=JournalEntry), end
         except msgspec.DecodeError:
             return
 
 
-def append(data_dir: Path, entry: Entry) -> None:
+def append(data_dir: Path, entry: JournalEntry) -> None:
     """Appends `entry` to the journal, durably. The function `resume` or `replace` must have been called before."""
     with _path(data_dir).open("ab") as file:
-        file.write(_framed(entry))
+        file.write(_frame_entry(entry))
         file.flush()
         platform.sync_data(file.fileno())
 
 
-def replace(data_dir: Path, base: Entry | None) -> None:
+def replace(data_dir: Path, base: JournalEntry | None) -> None:
     """Replaces the backup's journal with the single entry `base`, which describes a full copy in the backup.
 
     If `base` is None, the journal becomes empty.
     """
-    private_files.replace(_path(data_dir), b"" if base is None else _framed(base))
+    private_files.replace(_path(data_dir), b"" if base is None else _frame_entry(base))
 
 
 def resume(data_dir: Path, digest: bytes) -> Cursor | None:
@@ -83,7 +83,7 @@ def resume(data_dir: Path, digest: bytes) -> Cursor | None:
     Deletes the journal's entries after that point. Returns None if the journal does not have that point.
     """
     path, cursor = _path(data_dir), Cursor({}, {})
-    for entry, end in _entries(path.read_bytes() if path.exists() else b""):
+    for entry, end in _parse_entries(path.read_bytes() if path.exists() else b""):
         if entry.is_base:
             cursor = Cursor({}, {})
         cursor.positions.update(entry.positions)

@@ -35,8 +35,8 @@ class LaterKeys:
 
         `earlier` has the changes to search: those between the last full backup and the time that is being restored.
         """
-        found = (_named(TOPIC, change.page) for change in earlier if isinstance(change, BusPage))
-        self._topic = next(filter(None, found), None)
+        candidates = (_find_topic(TOPIC, change.page) for change in earlier if isinstance(change, BusPage))
+        self._topic = next(filter(None, candidates), None)
 
     def read(self, later: Iterable[Change]) -> None:
         """Collects the changes of KMS keys that the backup recorded after the time to which the system is restored.
@@ -44,35 +44,39 @@ class LaterKeys:
         `later` has all changes after that time. If reading fails, the key changes collected so far are kept.
         """
         for page in (change.page for change in later if isinstance(change, BusPage)):
-            self._topic = _named(TOPIC, page) or self._topic
-            self.batches += [each for each in page.batches if self._topic and each.topic_id == self._topic.id]
+            self._topic = _find_topic(TOPIC, page) or self._topic
+            self.batches += [batch for batch in page.batches if self._topic and batch.topic_id == self._topic.id]
 
-    def added_to(self, restored: Iterable[Change]) -> Iterator[Change]:
+    def append_to(self, restored: Iterable[Change]) -> Iterator[Change]:
         """Yields the changes in `restored`, then the KMS key changes that were backed up after the restored time."""
         if self._topic is None or not self.batches:
             yield from restored
             return
-        own: changes.Topic | None = None
-        void: set[str] = set()
+        restored_topic: changes.Topic | None = None
+        dropped_topic_ids: set[str] = set()
         for change in restored:
             if not isinstance(change, BusPage):
                 yield change
                 continue
             page = change.page
-            own = _named(TOPIC, page) or own
-            void.update(each.id for each in (_named(_RECENT_CHANGELOG, page), own if self.replaces else None) if each)
-            batches = [each for each in page.batches if each.topic_id not in void]
-            rows = [each for each in page.rows if (each.group, each.table) != RECENT]
+            restored_topic = _find_topic(TOPIC, page) or restored_topic
+            dropped_topic_ids.update(
+                topic.id
+                for topic in (_find_topic(_RECENT_CHANGELOG, page), restored_topic if self.replaces else None)
+                if topic
+            )
+            batches = [batch for batch in page.batches if batch.topic_id not in dropped_topic_ids]
+            rows = [row for row in page.rows if (row.group, row.table) != RECENT]
             yield BusPage(msgspec.structs.replace(page, batches=batches, rows=rows))
-        topic_id = own.id if own else "0" * 32
-        later = [each for each in self.batches if each.topic_id == self._topic.id]
+        topic_id = restored_topic.id if restored_topic else "0" * 32
+        later = [batch for batch in self.batches if batch.topic_id == self._topic.id]
         yield BusPage(
             changes.Page(
-                topics=[] if own else [msgspec.structs.replace(self._topic, id=topic_id)],
-                batches=[msgspec.structs.replace(each, topic_id=topic_id) for each in later],
+                topics=[] if restored_topic else [msgspec.structs.replace(self._topic, id=topic_id)],
+                batches=[msgspec.structs.replace(batch, topic_id=topic_id) for batch in later],
             )
         )
 
 
-def _named(name: str, page: changes.Page) -> changes.Topic | None:
+def _find_topic(name: str, page: changes.Page) -> changes.Topic | None:
     return next((topic for topic in page.topics if topic.spec.name == name), None)

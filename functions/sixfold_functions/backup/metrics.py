@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from sixfold import clock as clocks
 from sixfold.gateway.routes import Gateway, Route
 from sixfold.process import Process
-from sixfold.telemetry.metrics import Metric, Sample, Source
+from sixfold.telemetry.metrics import Metric, MetricSource, Sample
 from sixfold_functions.backup import settings
 
 AGE = Metric("sixfold_backup_age_seconds", "gauge", "Age of the system's last backed-up second; normally below 10.")
@@ -17,7 +17,7 @@ METRICS = (AGE,)
 
 def routes(gateway: Gateway) -> list[Route]:
     """Adds the metric for the backup's age to the gateway. Returns an empty list, because it adds no HTTP route."""
-    gateway.sources.append(Source(METRICS, functools.partial(samples, gateway.process)))
+    gateway.sources.append(MetricSource(METRICS, functools.partial(samples, gateway.process)))
     return []
 
 
@@ -26,8 +26,8 @@ async def samples(process: Process) -> Sequence[Sample]:
 
     The age also grows while the backup service is down.
     """
-    chosen = settings.read(process.data_dir)
-    if chosen is None:
+    backup_settings = settings.read(process.data_dir)
+    if backup_settings is None:
         return []
     status = settings.read_status(process.data_dir)
-    return [Sample(AGE.name, {}, settings.age_s(chosen, status, clocks.now_ms(process.clock)))]
+    return [Sample(AGE.name, {}, settings.age_s(backup_settings, status, clocks.now_ms(process.clock)))]

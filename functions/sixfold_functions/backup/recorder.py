@@ -36,7 +36,7 @@ class DivergedError(BackupError):
 
 
 class Cut(NamedTuple):
-    """Metadata of one restore point: its times, keys and volume LSNs. The class `archive.Point` explains the fields."""
+    """Metadata of one restore point: its times, keys and volume LSNs. The class `archive.RestorePoint` explains the fields."""
 
     at_ms: int
     cut_ms: int
@@ -45,7 +45,7 @@ class Cut(NamedTuple):
     volume_lsns: dict[str, int]
 
 
-class Collected(NamedTuple):
+class CollectedChanges(NamedTuple):
     """The changes that were collected for one restore point, with the data for its entry in the local journal."""
 
     packs: list[str]
@@ -54,7 +54,7 @@ class Collected(NamedTuple):
     stamps: dict[bytes, Stamp | None]
 
 
-def check_seal(document: file_format.Document) -> None:
+def check_seal(document: file_format.RootKeyFile) -> None:
     """Raises BackupError if the root key file is unprotected: anyone who can read the backup would get its keys."""
     if document.seal.kind == KeyFileSeal.kind:
         raise BackupError(
@@ -64,12 +64,14 @@ def check_seal(document: file_format.Document) -> None:
 
 
 class Recorder:
-    """Collects the changes of the bus and of files for the next restore point. The method `take` returns them.
+    """Collects the changes of the bus and of files for the next restore point. The method `pop_changes` returns them.
 
     After an error or a cancelled call, use a new Recorder.
     """
 
-    def __init__(self, process: Process, vault: Vault, kept: Archive, generation: str, cursor: journal.Cursor) -> None:
+    def __init__(
+        self, process: Process, vault: Vault, backup_archive: Archive, generation: str, cursor: journal.Cursor
+    ) -> None:
         self.generation = generation
         self.abandoned = False
         """Set this to stop the thread of a cancelled `collect`."""
@@ -77,8 +79,8 @@ class Recorder:
         """Uploaded packs that no restore point names. Clear it before a point is stored."""
         self._process = process
         self._vault = vault
-        self._archive = kept
-        self._exporter = buses.open_exporter(process.require_bus(), without=volumes.LEFT_OUT)
+        self._archive = backup_archive
+        self._exporter = buses.open_exporter(process.require_bus(), without=volumes.EXCLUDED_PATTERNS)
         self._scanner = Scanner(process.data_dir, cursor.stamps, self._add)
         self._lsns = volumes.DurableLsns(process)
         self._positions = cursor.positions
@@ -92,11 +94,11 @@ class Recorder:
     def has_changes(self) -> bool:
         return bool(self._packs or self._changes)
 
-    def take(self) -> Collected:
+    def pop_changes(self) -> CollectedChanges:
         """Returns the changes that were collected for the backup since the last call of this method."""
-        taken = Collected(self._packs, self._changes, self._new_positions, self._scanner.take_stamps())
+        collected = CollectedChanges(self._packs, self._changes, self._new_positions, self._scanner.pop_changed_stats())
         self._packs, self._changes, self._new_positions, self._size_bytes = [], [], {}, 0
-        return taken
+        return collected
 
     async def discard(self) -> bool:
         """Deletes the unused packs after an error, as far as the store allows. Returns whether there were any."""
@@ -126,16 +128,16 @@ class Recorder:
         for batch in page.batches:
             key = changes.position_key(batch.topic_id, batch.partition)
             self._positions[key] = self._new_positions[key] = batch.last_offset + 1
-        news, self._last = _without_repeats(page, self._last), msgspec.structs.replace(page, batches=[], rows=[])
-        if news != changes.Page():
-            await asyncio.to_thread(self._add, BusPage(news))
+        new_page, self._last = _without_repeats(page, self._last), msgspec.structs.replace(page, batches=[], rows=[])
+        if new_page != changes.Page():
+            await asyncio.to_thread(self._add, BusPage(new_page))
         return page.complete
 
     def _read_root(self) -> tuple[bytes, list[bytes]]:
-        path = root_key.path_of(self._process.data_dir)
+        path = root_key.file_path(self._process.data_dir)
         while True:
             content = path.read_bytes()
-            self._vault.look()
+            self._vault.invalidate()
             root = self._vault.root
             if content == path.read_bytes():  # otherwise it was replaced meanwhile, which wipes the old file
                 check_seal(file_format.decode(content))
@@ -163,8 +165,8 @@ def _without_repeats(page: changes.Page, last: changes.Page) -> changes.Page:
     return msgspec.structs.replace(
         page,
         topic_ids=None if page.topic_ids == last.topic_ids else page.topic_ids,
-        topics=[each for each in page.topics if each not in topics],
-        commits=[each for each in page.commits if each not in commits],
+        topics=[topic for topic in page.topics if topic not in topics],
+        commits=[commit for commit in page.commits if commit not in commits],
         complete=True,
         left_out=[],
     )

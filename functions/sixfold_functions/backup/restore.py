@@ -20,7 +20,7 @@ from sixfold.files import private_files, system_file
 from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_functions.backup import archive, keys, settings, volumes
-from sixfold_functions.backup.archive import Archive, BusPage, Change, Chunk, Folder, Point, Removal
+from sixfold_functions.backup.archive import Archive, BusPage, Change, Chunk, Directory, Removal, RestorePoint
 from sixfold_functions.backup.errors import BackupError, DamagedError
 from sixfold_functions.backup.recorder import check_seal
 from sixfold_functions.root_key import file_format, root_key
@@ -32,7 +32,7 @@ SILENCE_MS = 10_000
 _ROOTS_MAX = 8
 _DAMAGED_POINTS_MAX = 100
 _EMBEDDED = "embedded"
-_KEPT_WARNING = (
+_KEEP_TOPICS_WARNING = (
     "the topics are as they were, so their last events may name commits or artifacts that are gone; volumes whose "
     "copies were lost must be restored by hand. See docs/operations/backup.md"
 )
@@ -46,25 +46,25 @@ class Backup(NamedTuple):
 
     url: str
     archive: Archive
-    newest: Point
+    newest: RestorePoint
     """The newest point that can be read."""
     damage: str
     """Why later points cannot be read; empty if there are none."""
     root_file: bytes
-    root: file_format.Root
+    root: file_format.KeySet
     seal: Seal
 
 
-class Plan(NamedTuple):
+class RestorePlan(NamedTuple):
     """The plan of a restore: the restore point, the volumes that are left out, and warnings."""
 
-    point: Point
+    point: RestorePoint
     later_volumes: list[str]
     """Volumes that were made after the point, and are left out."""
     warnings: list[str]
 
 
-class Restored(msgspec.Struct, frozen=True, kw_only=True):
+class RestoreResult(msgspec.Struct, frozen=True, kw_only=True):
     """Result of a restore."""
 
     url: str
@@ -74,7 +74,7 @@ class Restored(msgspec.Struct, frozen=True, kw_only=True):
     warnings: list[str]
 
 
-class Verified(msgspec.Struct, frozen=True, kw_only=True):
+class VerificationReport(msgspec.Struct, frozen=True, kw_only=True):
     """The result of checking a system's backup: the times that can be restored, and the problems found."""
 
     url: str
@@ -87,16 +87,16 @@ class Verified(msgspec.Struct, frozen=True, kw_only=True):
     """What a restore would leave out, and what is not encrypted."""
 
 
-def open_backup(url: str, secret_of: Callable[[Seal], UnsealSecret]) -> Backup:
+def open_backup(url: str, get_secret: Callable[[Seal], UnsealSecret]) -> Backup:
     """Opens the backup at `url`: decrypts its root key, and reads its newest restore point.
 
     This call blocks. Raises SixfoldError.
     """
-    store = archive.system_store(url)
+    store = archive.open_system_store(url)
     sequence = archive.newest_sequence(store)
     if not sequence:
         raise BackupError(f"{url}: expected the backup of a system, found no restore point; check the URL")
-    opened: dict[str, tuple[bytes, file_format.Root, Seal]] = {}
+    roots: dict[str, tuple[bytes, file_format.KeySet, Seal]] = {}
     failure: errors.SixfoldError = DamagedError(f"{url}: the root key in system/roots/ is missing")
     # The store has two root key files after a crash during their replacement.
     for item in store.names("roots")[:_ROOTS_MAX]:
@@ -106,32 +106,32 @@ def open_backup(url: str, secret_of: Callable[[Seal], UnsealSecret]) -> Backup:
                 raise DamagedError(f"{url}: the object system/{item.name} was changed or truncated")
             document = file_format.decode(content)
             check_seal(document)  # anybody could forge a backup under a key file
-            opened[archive.root_name(content)] = content, document.opened(secret_of(document.seal)), document.seal
+            roots[archive.root_name(content)] = content, document.decrypt(get_secret(document.seal)), document.seal
         except errors.SixfoldError as error:
             failure = error
         except msgspec.MsgspecError as error:
             failure = DamagedError(f"{url}: the object system/{item.name} is not a root key file: {error}")
-    if not opened:
+    if not roots:
         raise failure
-    some = next(iter(opened.values()))
-    kept = Archive(store, some[1])
-    newest, damage = _newest_readable(kept, sequence)
-    if newest.root not in opened and not damage:
+    any_root = next(iter(roots.values()))
+    backup_archive = Archive(store, any_root[1])
+    newest, damage = _newest_readable(backup_archive, sequence)
+    if newest.root not in roots and not damage:
         raise failure
-    return Backup(url, kept, newest, damage, *opened.get(newest.root, some))
+    return Backup(url, backup_archive, newest, damage, *roots.get(newest.root, any_root))
 
 
-def _newest_readable(kept: Archive, sequence: int) -> tuple[Point, str]:
+def _newest_readable(backup_archive: Archive, sequence: int) -> tuple[RestorePoint, str]:
     damage = ""
-    for each in range(sequence, max(0, sequence - _DAMAGED_POINTS_MAX), -1):
+    for candidate in range(sequence, max(0, sequence - _DAMAGED_POINTS_MAX), -1):
         try:
-            return kept.point(each).point, damage
+            return backup_archive.read_point(candidate).point, damage
         except DamagedError as error:
             damage = damage or str(error)
     raise DamagedError(damage)
 
 
-def choose(backup: Backup, at_ms: int | None) -> Plan:
+def plan_restore(backup: Backup, at_ms: int | None) -> RestorePlan:
     """Returns the plan for restoring `backup` to the time `at_ms`. This is a blocking call.
 
     If `at_ms` is None, uses the newest restore point for which every volume's backup has the data.
@@ -139,48 +139,51 @@ def choose(backup: Backup, at_ms: int | None) -> Plan:
     newest = backup.newest
     if at_ms is not None and at_ms // 1000 * 1000 > newest.at_ms + archive.IDLE_MS:
         raise BackupError(
-            f"{backup.url}: expected a time up to {clocks.text(newest.at_ms)}, found {clocks.text(at_ms)}"
+            f"{backup.url}: expected a time up to {clocks.format_ms(newest.at_ms)}, found {clocks.format_ms(at_ms)}"
         )
     if at_ms is None and backup.damage:
-        raise DamagedError(f"{backup.damage}. For the last second before it, use --to {clocks.text(newest.at_ms)}")
-    point = newest if at_ms is None else backup.archive.point_at(newest, at_ms)
-    stored = volume_client.volume_backups(volumes.url_of(backup.url), point.cut_ms)
-    while at_ms is None and (behind := volumes.behind(point.volume_lsns, point.cut_ms, stored)):
+        raise DamagedError(f"{backup.damage}. For the last second before it, use --to {clocks.format_ms(newest.at_ms)}")
+    point = newest if at_ms is None else backup.archive.find_point_at(newest, at_ms)
+    stored = volume_client.list_volume_backups(volumes.volumes_url(backup.url), point.cut_ms)
+    while at_ms is None and (behind := volumes.find_lagging(point.volume_lsns, point.cut_ms, stored)):
         if point.sequence == newest.first or newest.at_ms - point.at_ms > 6 * SILENCE_MS:
             raise BackupError(
-                f"{backup.url}: the backup of volume {', '.join(behind)} ends at {clocks.text(min(behind.values()))}, "
-                f"the rest later; choose a time with --to, such as the last one, {clocks.text(newest.at_ms)}"
+                f"{backup.url}: the backup of volume {', '.join(behind)} ends at {clocks.format_ms(min(behind.values()))}, "
+                f"the rest later; choose a time with --to, such as the last one, {clocks.format_ms(newest.at_ms)}"
             )
-        point = backup.archive.point(point.sequence - 1).point
-    later = [each for each in stored if each.earliest_ms > point.cut_ms]
-    for each in later:
-        if each.volume in point.volume_lsns:
+        point = backup.archive.read_point(point.sequence - 1).point
+    later = [volume_backup for volume_backup in stored if volume_backup.earliest_ms > point.cut_ms]
+    for volume_backup in later:
+        if volume_backup.volume in point.volume_lsns:
             raise BackupError(
-                f"{backup.url}: the backup of volume {each.volume} begins at {clocks.text(each.earliest_ms)}; "
+                f"{backup.url}: the backup of volume {volume_backup.volume} begins at {clocks.format_ms(volume_backup.earliest_ms)}; "
                 "choose a later time with --to"
             )
     warnings = [
-        f"volume {volume} has only the records up to {clocks.text(until_ms)}"
-        for volume, until_ms in volumes.behind(point.volume_lsns, point.cut_ms, stored).items()
+        f"volume {volume} has only the records up to {clocks.format_ms(until_ms)}"
+        for volume, until_ms in volumes.find_lagging(point.volume_lsns, point.cut_ms, stored).items()
     ]
-    warnings += [f"volume {each.volume} is left out: it begins at {clocks.text(each.earliest_ms)}" for each in later]
-    return Plan(point, [each.volume for each in later], warnings)
+    warnings += [
+        f"volume {volume_backup.volume} is left out: it begins at {clocks.format_ms(volume_backup.earliest_ms)}"
+        for volume_backup in later
+    ]
+    return RestorePlan(point, [volume_backup.volume for volume_backup in later], warnings)
 
 
-def _changes(backup: Backup, point: Point, progress: Progress, first: int = 0) -> Iterator[Change]:
+def _read_changes(backup: Backup, point: RestorePoint, progress: Progress, first: int = 0) -> Iterator[Change]:
     """Yields the data changes that are stored in the backup's restore points, up to the restore point `point`.
 
     Starts at the restore point with the sequence number `first`; by default, at the full backup on which `point`
     builds.
     """
     first = first or point.base
-    for each in backup.archive.points(first, point.sequence):
-        for change in backup.archive.changes(each):
-            progress(f"restore point {each.sequence - first + 1} of {point.sequence - first + 1}")
+    for stored_point in backup.archive.read_points(first, point.sequence):
+        for change in backup.archive.read_changes(stored_point):
+            progress(f"restore point {stored_point.sequence - first + 1} of {point.sequence - first + 1}")
             yield change
 
 
-def _changes_to_restore(backup: Backup, plan: Plan, progress: Progress) -> Iterator[Change]:
+def _changes_to_restore(backup: Backup, plan: RestorePlan, progress: Progress) -> Iterator[Change]:
     """Returns the changes to files and topics that restore the system to the point in time that `plan` names.
 
     KMS keys are an exception: the result has the newest keys, unless the backup is damaged. Adds warnings to `plan`.
@@ -189,10 +192,10 @@ def _changes_to_restore(backup: Backup, plan: Plan, progress: Progress) -> Itera
     later = keys.LaterKeys(replaces=point.base != newest.base)
     try:
         if later.replaces:
-            later.read(_changes(backup, newest, progress))
+            later.read(_read_changes(backup, newest, progress))
         elif point.sequence != newest.sequence:
-            later.find_topic(_changes(backup, point, progress))
-            later.read(_changes(backup, newest, progress, point.sequence + 1))
+            later.find_topic(_read_changes(backup, point, progress))
+            later.read(_read_changes(backup, newest, progress, point.sequence + 1))
     except DamagedError as error:
         later = keys.LaterKeys(replaces=False) if later.replaces else later
         plan.warnings.append(
@@ -200,21 +203,21 @@ def _changes_to_restore(backup: Backup, plan: Plan, progress: Progress) -> Itera
         )
     if later.batches:
         plan.warnings.append("keys, aliases and grants do not go back in time; KMS has the newest ones of the backup")
-    return later.added_to(_changes(backup, point, progress))
+    return later.append_to(_read_changes(backup, point, progress))
 
 
 def check_empty(data_dir: Path) -> None:
     """Raises UsageError unless `data_dir` is empty, or has only what an interrupted restore has left."""
     if (data_dir / system_file.RESTORING_FILE).exists() or not data_dir.exists():
         return
-    found = sorted(set(os.listdir(data_dir)) - {"lost+found"})
-    if found:
+    names = sorted(set(os.listdir(data_dir)) - {"lost+found"})
+    if names:
         raise errors.UsageError(
-            f"a restore needs an empty data folder, found {found[0]} in {data_dir}; choose another --data-dir"
+            f"a restore needs an empty data directory, found {names[0]} in {data_dir}; choose another --data-dir"
         )
 
 
-async def wait_for_silence(backup: Backup, clock: clocks.Clock) -> None:
+async def check_no_writer(backup: Backup, clock: clocks.Clock) -> None:
     """Raises BackupError if a system still writes to the backup. Waits `SILENCE_MS` at most."""
     before = await asyncio.to_thread(archive.newest_sequence, backup.archive.store)
     wait_ms = min(SILENCE_MS, backup.newest.at_ms + SILENCE_MS - clocks.now_ms(clock))
@@ -238,8 +241,8 @@ async def restore(
     bus_url: str = "embedded:",
     keeps_topics: bool = False,
     progress: Progress = lambda _: None,
-) -> Restored:
-    """Restores the system into an empty data folder and an empty bus. The restored system continues the same backup.
+) -> RestoreResult:
+    """Restores the system into an empty data directory and an empty bus. The restored system continues the same backup.
 
     Set `keeps_topics` if the system's Kafka cluster still exists. Then only the files are restored, in their newest
     state. Raises SixfoldError.
@@ -249,7 +252,7 @@ async def restore(
         plan = _plan_for_files(backup, at_ms)
     else:
         _check_bus(backup, bus_url)
-        plan = await asyncio.to_thread(choose, backup, at_ms)
+        plan = await asyncio.to_thread(plan_restore, backup, at_ms)
     point = plan.point
     try:
         await asyncio.to_thread(_write_all, backup, plan, data_dir, "" if keeps_topics else bus_url, clock, progress)
@@ -265,15 +268,15 @@ async def restore(
             process = Process(name="restore", data_dir=data_dir, registry=registry, bus=bus, clock=clock)
             restored = await volume_client.restore_volumes(
                 process,
-                volumes.url_of(backup.url),
+                volumes.volumes_url(backup.url),
                 point.cut_ms,
                 without=plan.later_volumes,
                 progress=lambda volume, lsn, last_lsn: progress(f"volume {volume}: LSN {lsn} of {last_lsn}"),
             )
     (data_dir / system_file.RESTORING_FILE).unlink()
     platform.sync_path(data_dir)
-    at = clocks.text(point.at_ms)
-    return Restored(url=backup.url, at=at, at_ms=point.at_ms, volumes=restored, warnings=plan.warnings)
+    at = clocks.format_ms(point.at_ms)
+    return RestoreResult(url=backup.url, at=at, at_ms=point.at_ms, volumes=restored, warnings=plan.warnings)
 
 
 def _check_bus(backup: Backup, bus_url: str) -> None:
@@ -288,24 +291,26 @@ def _check_bus(backup: Backup, bus_url: str) -> None:
     )
 
 
-def _plan_for_files(backup: Backup, at_ms: int | None) -> Plan:
+def _plan_for_files(backup: Backup, at_ms: int | None) -> RestorePlan:
     if backup.newest.bus == _EMBEDDED:
-        raise errors.UsageError(f"{backup.url}: the system's topics were in its data folder; leave out --keep-topics")
+        raise errors.UsageError(
+            f"{backup.url}: the system's topics were in its data directory; leave out --keep-topics"
+        )
     if at_ms is not None:
         raise errors.UsageError("topics that are kept cannot go back in time; leave out --to or --keep-topics")
-    return Plan(backup.newest, [], [*filter(None, [backup.damage]), _KEPT_WARNING])
+    return RestorePlan(backup.newest, [], [*filter(None, [backup.damage]), _KEEP_TOPICS_WARNING])
 
 
 def _write_all(
-    backup: Backup, plan: Plan, data_dir: Path, bus_url: str, clock: clocks.Clock, progress: Progress
+    backup: Backup, plan: RestorePlan, data_dir: Path, bus_url: str, clock: clocks.Clock, progress: Progress
 ) -> None:
     """Restores the backup's files into `data_dir`. Also restores the topics, unless `bus_url` is empty."""
     mark = data_dir / system_file.RESTORING_FILE
-    private_files.make_folder(data_dir)
+    private_files.make_directory(data_dir)
     private_files.write_new(mark, b"")
     for name in set(os.listdir(data_dir)) - {mark.name, "lost+found"}:
         _remove(data_dir / name)
-    files = Files()
+    files = FileTracker()
     with contextlib.ExitStack() as stack:
         importer = None
         if bus_url:
@@ -322,21 +327,21 @@ def _write_all(
     progress("syncing files")
     for path in files.sizes:
         platform.sync_path(data_dir / os.fsdecode(path))
-    private_files.make_folder(root_key.path_of(data_dir).parent)
-    private_files.replace(root_key.path_of(data_dir), backup.root_file)
-    chosen = settings.Settings(
+    private_files.make_directory(root_key.file_path(data_dir).parent)
+    private_files.replace(root_key.file_path(data_dir), backup.root_file)
+    backup_settings = settings.SystemBackupSettings(
         url=backup.url,
         started_ms=clocks.now_ms(clock),
         retention_days=backup.newest.retention_days,
         takes_over_after=backup.newest.sequence,
     )
-    settings.write(data_dir, chosen)
+    settings.write(data_dir, backup_settings)
 
 
-def _write(path: Path, change: Folder | Chunk | Removal) -> None:
+def _write(path: Path, change: Directory | Chunk | Removal) -> None:
     if isinstance(change, Removal):
         _remove(path)
-    elif isinstance(change, Folder):
+    elif isinstance(change, Directory):
         path.mkdir(mode=change.mode | 0o700)
     else:
         if not change.offset:
@@ -352,22 +357,22 @@ def _remove(path: Path) -> None:
         path.unlink()
 
 
-class Files:
+class FileTracker:
     """Tracks the paths and sizes of the files that a restore creates from the changes in a backup."""
 
     def __init__(self) -> None:
         self.sizes: dict[bytes, int | None] = {}
-        """The size of each file by its path; None for a folder."""
+        """The size of each file by its path; None for a directory."""
 
-    def check(self, change: Folder | Chunk | Removal) -> None:
+    def check(self, change: Directory | Chunk | Removal) -> None:
         """Checks the next file change of a backup against the earlier changes, and remembers it.
 
-        Raises DamagedError if the change cannot be applied inside a data folder.
+        Raises DamagedError if the change cannot be applied inside a data directory.
         """
         path, sizes = change.path, self.sizes
         parent, slash, name = path.rpartition(b"/")
         fits = name not in (b"", b".", b"..") and (not slash or sizes.get(parent, 0) is None)
-        if isinstance(change, Folder):
+        if isinstance(change, Directory):
             fits = fits and path not in sizes
             sizes[path] = None
         elif isinstance(change, Chunk):
@@ -376,59 +381,65 @@ class Files:
         else:
             fits = fits and path in sizes
             if sizes.pop(path, 0) is None:
-                self.sizes = {each: size for each, size in sizes.items() if not each.startswith(path + b"/")}
+                self.sizes = {
+                    other_path: size for other_path, size in sizes.items() if not other_path.startswith(path + b"/")
+                }
         if not fits:
             raise DamagedError(f"a change of {os.fsdecode(path)!r} does not fit to the changes before it")
 
 
-async def verify(backup: Backup, progress: Progress = lambda _: None) -> Verified:
+async def verify(backup: Backup, progress: Progress = lambda _: None) -> VerificationReport:
     """Reads, decrypts and checks every object that a restore to any time needs. Writes nothing. Raises StoreError."""
     ranges, findings = await asyncio.to_thread(_verify_points, backup, progress)
     progress("volumes")
-    checked = await volume_client.verify_volumes(volumes.url_of(backup.url))
-    findings += [f"volume {each.volume}: {one.object} {one.problem}" for each in checked for one in each.findings]
+    reports = await volume_client.verify_volumes(volumes.volumes_url(backup.url))
+    findings += [
+        f"volume {report.volume}: {finding.object} {finding.problem}"
+        for report in reports
+        for finding in report.findings
+    ]
     warnings: list[str] = []
     try:
-        last, _, warnings = await asyncio.to_thread(choose, backup, None)
+        last, _, warnings = await asyncio.to_thread(plan_restore, backup, None)
         since_ms = await asyncio.to_thread(_earliest_ms, backup, last)
         ranges = [(max(first_ms, since_ms), min(last_ms, last.at_ms)) for first_ms, last_ms in ranges]
         ranges = [(first_ms, last_ms) for first_ms, last_ms in ranges if first_ms <= last_ms]
     except BackupError as error:
         findings.append(str(error))
-    return Verified(
+    return VerificationReport(
         url=backup.url,
         points=backup.newest.sequence - backup.newest.first + 1,
-        restorable=[(clocks.text(first_ms), clocks.text(last_ms)) for first_ms, last_ms in ranges],
-        volumes=[each.volume for each in checked],
+        restorable=[(clocks.format_ms(first_ms), clocks.format_ms(last_ms)) for first_ms, last_ms in ranges],
+        volumes=[report.volume for report in reports],
         findings=findings,
-        warnings=warnings + volumes.unencrypted(each.volume for each in checked if each.keys.get("")),
+        warnings=warnings + volumes.unencrypted_warning(report.volume for report in reports if report.keys.get("")),
     )
 
 
-def _earliest_ms(backup: Backup, last: Point) -> int:
+def _earliest_ms(backup: Backup, last: RestorePoint) -> int:
     """Returns the earliest time to which all volumes can be restored, rounded to a whole second.
 
     `last` must be a usable restore point; the result is never later than its time. This call blocks.
     """
-    stored = volume_client.volume_backups(volumes.url_of(backup.url), last.cut_ms)
-    begun_ms = max((each.earliest_ms for each in stored), default=0)
-    return min(last.at_ms, (begun_ms + archive.IDLE_MS) // 1000 * 1000)  # its point may be IDLE_MS older
+    stored = volume_client.list_volume_backups(volumes.volumes_url(backup.url), last.cut_ms)
+    started_at_ms = max((volume_backup.earliest_ms for volume_backup in stored), default=0)
+    return min(last.at_ms, (started_at_ms + archive.IDLE_MS) // 1000 * 1000)  # its point may be IDLE_MS older
 
 
 def _verify_points(backup: Backup, progress: Progress) -> tuple[list[tuple[int, int]], list[str]]:
     """Checks a backup's restore points. Returns the time ranges that can be restored, and messages about damage."""
-    kept, newest = backup.archive, backup.newest
+    backup_archive, newest = backup.archive, backup.newest
     ranges: list[tuple[int, int]] = []
     findings: list[str] = []
     sequence = newest.first
     while sequence <= newest.sequence:
         files, first_ms = None, 0
         try:
-            for point in kept.points(sequence, newest.sequence):
+            for point in backup_archive.read_points(sequence, newest.sequence):
                 progress(f"restore point {sequence - newest.first + 1} of {newest.sequence - newest.first + 1}")
                 if point.base == point.sequence:
-                    files = Files()
-                for change in kept.changes(point):
+                    files = FileTracker()
+                for change in backup_archive.read_changes(point):
                     if files is not None and not isinstance(change, BusPage):
                         files.check(change)
                 if files is not None:  # otherwise its generation has a damaged object before it

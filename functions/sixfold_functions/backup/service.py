@@ -23,7 +23,7 @@ from sixfold import errors
 from sixfold.files.object_store import Store
 from sixfold.process import Process
 from sixfold_functions.backup import archive, journal, settings, volumes
-from sixfold_functions.backup.archive import Archive, Point, Stored
+from sixfold_functions.backup.archive import Archive, RestorePoint, StoredPoint
 from sixfold_functions.backup.errors import BackupError, DamagedError, OtherWriterError
 from sixfold_functions.backup.recorder import Cut, DivergedError, Recorder
 from sixfold_functions.root_key.vault import Vault, open_vault
@@ -42,11 +42,11 @@ RETRY_S_MAX = 300.0
 """The wait doubles up to this time while attempts fail after they have uploaded data."""
 LAST_POINT_S = 3.0
 """Time limit for the last restore point when the service stops."""
-_WAITING_MAX = 3600
+_PENDING_POINTS_MAX = 3600
 _log = structlog.get_logger()
 
 
-class _Waiting(NamedTuple):
+class _PendingPoint(NamedTuple):
     """A restore point that is stored but not usable yet, because the volumes' separate backups have not reached it."""
 
     at_ms: int
@@ -54,20 +54,22 @@ class _Waiting(NamedTuple):
     volume_lsns: dict[str, int]
 
 
-class Writer:
+class BackupWriter:
     """Adds restore points to a backup.
 
     Its methods raise SixfoldError and OSError. After an error, close the writer and create a new one.
     """
 
-    def __init__(self, process: Process, vault: Vault, kept: Archive, chosen: settings.Settings) -> None:
-        self.archive = kept
-        self.newest: Stored | None = None
+    def __init__(
+        self, process: Process, vault: Vault, backup_archive: Archive, backup_settings: settings.SystemBackupSettings
+    ) -> None:
+        self.archive = backup_archive
+        self.newest: StoredPoint | None = None
         self.earliest_ms = 0
         self.warning = ""
         self._process = process
         self._vault = vault
-        self._settings = chosen
+        self._settings = backup_settings
         self._recorder: Recorder | None = None
         self._next: Recorder | None = None
         """The next generation, while its full copy is made."""
@@ -84,7 +86,7 @@ class Writer:
         sequence = await asyncio.to_thread(archive.newest_sequence, self.archive.store)
         cursor = None
         if sequence:
-            self.newest = await asyncio.to_thread(self.archive.point, sequence)
+            self.newest = await asyncio.to_thread(self.archive.read_point, sequence)
             self._first = self.newest.point.first
             cursor = await asyncio.to_thread(journal.resume, data_dir, self.newest.digest)
             if cursor is None and sequence > self._settings.takes_over_after:
@@ -105,13 +107,13 @@ class Writer:
 
     async def discard(self) -> bool:
         """Deletes uploads that no restore point names. Call it after `close`. Returns whether there were any."""
-        return any([await each.discard() for each in (self._recorder, self._next) if each is not None])
+        return any([await recorder.discard() for recorder in (self._recorder, self._next) if recorder is not None])
 
-    async def step(self) -> Point | None:
+    async def step(self) -> RestorePoint | None:
         """Stores and returns a new restore point with all changes since the last one; None if none was needed."""
         now_ms = clocks.now_ms(self._process.clock)
         if self._recorder is None or self.newest is None or now_ms - self.newest.point.at_ms > PAUSE_MS_MAX:
-            await self._begin_generation()
+            await self._start_generation()
         elif self._is_next_ready:
             self._recorder, self._next, self._is_next_ready = self._next, None, False
         assert self._recorder is not None
@@ -119,7 +121,7 @@ class Writer:
             cut = await self._recorder.collect()
         except DivergedError as error:
             _log.warning(str(error), action="backup.diverged")
-            await self._begin_generation()
+            await self._start_generation()
             cut = await self._recorder.collect()
         if not self._recorder.has_changes and self._is_recent(cut):
             return None
@@ -127,7 +129,7 @@ class Writer:
         self.newest = await asyncio.to_thread(self._store, self._recorder, cut)
         has_expired = before is not None and before.point.first != self.newest.point.first
         if has_expired or abs(now_ms - self._housekeeping_ms) >= HOUSEKEEPING_MS:
-            self._begin_housekeeping(self.newest.point, now_ms)
+            self._start_housekeeping(self.newest.point, now_ms)
         return self.newest.point
 
     def _is_recent(self, cut: Cut) -> bool:
@@ -138,21 +140,21 @@ class Writer:
 
     def _new_recorder(self) -> Recorder:
         # The retention deletes packs by the order of these names, so they must ascend even if the clock goes back.
-        last_ms = 0 if self.newest is None else _begun_ms(self.newest.point.generation)
-        begun_ms = max(clocks.now_ms(self._process.clock), last_ms + 1)
-        generation = f"{begun_ms:015d}-{self.archive.entropy(4).hex()}"
+        last_ms = 0 if self.newest is None else _parse_generation_ms(self.newest.point.generation)
+        started_at_ms = max(clocks.now_ms(self._process.clock), last_ms + 1)
+        generation = f"{started_at_ms:015d}-{self.archive.entropy(4).hex()}"
         return Recorder(self._process, self._vault, self.archive, generation, journal.Cursor({}, {}))
 
-    async def _begin_generation(self) -> None:
+    async def _start_generation(self) -> None:
         await self.close()
         self._recorder, self._next, self._is_next_ready = self._new_recorder(), None, False
         await self._recorder.collect()  # the full copy is slow; the point uses the next, short `collect`
 
-    def _store(self, recorder: Recorder, cut: Cut) -> Stored:
-        data_dir, collected = self._process.data_dir, recorder.take()
+    def _store(self, recorder: Recorder, cut: Cut) -> StoredPoint:
+        data_dir, collected = self._process.data_dir, recorder.pop_changes()
         last = None if self.newest is None else self.newest.point
         sequence = 1 if last is None else last.sequence + 1
-        point = Point(
+        point = RestorePoint(
             sequence=sequence,
             previous=b"" if self.newest is None else self.newest.digest,
             base=last.base if last is not None and last.generation == recorder.generation else sequence,
@@ -169,7 +171,7 @@ class Writer:
             changes=collected.changes,
         )
         data = self.archive.encode(point)
-        entry = journal.Entry(
+        entry = journal.JournalEntry(
             hashlib.sha256(data).digest(), point.base == sequence, collected.positions, collected.stamps
         )
         journal.append(data_dir, entry)
@@ -188,31 +190,31 @@ class Writer:
             journal.replace(data_dir, entry)
         if sequence == self._first:
             self.earliest_ms = point.at_ms
-        return Stored(msgspec.structs.replace(point, changes=[]), entry.digest)
+        return StoredPoint(msgspec.structs.replace(point, changes=[]), entry.digest)
 
-    def _begin_housekeeping(self, newest: Point, now_ms: int) -> None:
+    def _start_housekeeping(self, newest: RestorePoint, now_ms: int) -> None:
         if self._housekeeping is None or self._housekeeping.done():
             self._housekeeping_ms = now_ms
-            self._housekeeping = asyncio.create_task(self._keep_house(newest, now_ms))
+            self._housekeeping = asyncio.create_task(self._run_housekeeping(newest, now_ms))
 
-    def _apply_retention(self, newest: Point, now_ms: int) -> None:
-        self._first = self.archive.first_to_keep(newest, now_ms - self._settings.retention_days * DAY_MS)
+    def _apply_retention(self, newest: RestorePoint, now_ms: int) -> None:
+        self._first = self.archive.oldest_needed_base(newest, now_ms - self._settings.retention_days * DAY_MS)
         # Objects are deleted only after a stored point has said that they are not needed.
         if self._first == newest.first != self._deleted_before:
-            first = self.archive.point(newest.first).point
+            first = self.archive.read_point(newest.first).point
             self.earliest_ms = first.at_ms
             self.archive.delete_before(first)
             self._deleted_before = first.sequence
 
-    def _has_base(self, newest: Point) -> bool:
+    def _has_base(self, newest: RestorePoint) -> bool:
         try:
-            self.archive.point(newest.base)
+            self.archive.read_point(newest.base)
         except DamagedError:
             return False
         return True
 
-    async def _keep_house(self, newest: Point, now_ms: int) -> None:
-        is_due = now_ms - _begun_ms(newest.generation) >= GENERATION_MS
+    async def _run_housekeeping(self, newest: RestorePoint, now_ms: int) -> None:
+        is_due = now_ms - _parse_generation_ms(newest.generation) >= GENERATION_MS
         try:
             is_due = is_due or not await asyncio.to_thread(self._has_base, newest)
             await asyncio.to_thread(self._apply_retention, newest, now_ms)
@@ -231,24 +233,24 @@ class Writer:
                 _log.warning("the daily full copy failed", action="backup.generation.failed", error=str(error))
 
 
-def _begun_ms(generation: str) -> int:
+def _parse_generation_ms(generation: str) -> int:
     return int(generation.partition("-")[0])
 
 
 class BackupService:
-    """Keeps the continuous backup running, and writes its status file. After an error, it starts a new `Writer`."""
+    """Keeps the continuous backup running, and writes its status file. After an error, it starts a new `BackupWriter`."""
 
     def __init__(
-        self, process: Process, vault: Vault, open_store: Callable[[str], Store] = archive.system_store
+        self, process: Process, vault: Vault, open_store: Callable[[str], Store] = archive.open_system_store
     ) -> None:
         self.status = settings.read_status(process.data_dir)
         self._process = process
         self._vault = vault
         self._open_store = open_store
-        self._writer: Writer | None = None
+        self._writer: BackupWriter | None = None
         self._url = ""
         self._retry_s = RETRY_S
-        self._waiting: collections.deque[_Waiting] = collections.deque(maxlen=_WAITING_MAX)
+        self._pending_points: collections.deque[_PendingPoint] = collections.deque(maxlen=_PENDING_POINTS_MAX)
         self._volumes: list[volume_client.VolumeBackup] = []
 
     async def run(self) -> None:
@@ -288,64 +290,73 @@ class BackupService:
         writer = self._writer or await self._open()
         point = await writer.step()
         if point is not None:
-            self._waiting.append(_Waiting(point.at_ms, point.cut_ms, point.volume_lsns))
+            self._pending_points.append(_PendingPoint(point.at_ms, point.cut_ms, point.volume_lsns))
         if not self._url and point is not None:
-            url = volumes.url_of(self._settings().url)  # only now it is certain that the backup is ours
+            url = volumes.volumes_url(self._read_settings().url)  # only now it is certain that the backup is ours
             await asyncio.to_thread(volume_client.back_up_volumes, self._process.data_dir, url)
-            self._url, self._volumes = url, await asyncio.to_thread(volume_client.volume_backups, url)
-        if self._url and self._waiting and self._behind(self._waiting[-1]):
-            self._volumes = await asyncio.to_thread(volume_client.volume_backups, self._url)
+            self._url, self._volumes = url, await asyncio.to_thread(volume_client.list_volume_backups, url)
+        if self._url and self._pending_points and self._lagging_volumes(self._pending_points[-1]):
+            self._volumes = await asyncio.to_thread(volume_client.list_volume_backups, self._url)
         latest_ms = self.status.latest_ms
         # A point with the lost records of a deleted volume is never reached. It must not hold up the later ones.
-        unreached = sum(1 for _ in itertools.takewhile(self._behind, reversed(self._waiting)))
-        while len(self._waiting) > unreached:
-            latest_ms = self._waiting.popleft().at_ms
-        self.status = settings.Status(
+        unreached = sum(1 for _ in itertools.takewhile(self._lagging_volumes, reversed(self._pending_points)))
+        while len(self._pending_points) > unreached:
+            latest_ms = self._pending_points.popleft().at_ms
+        self.status = settings.SystemBackupStatus(
             earliest_ms=max(
-                [writer.earliest_ms or self.status.earliest_ms, *(each.earliest_ms for each in self._volumes)]
+                [
+                    writer.earliest_ms or self.status.earliest_ms,
+                    *(volume_backup.earliest_ms for volume_backup in self._volumes),
+                ]
             ),
             latest_ms=latest_ms,
             sequence=0 if writer.newest is None else writer.newest.point.sequence,
             warnings=[*filter(None, [writer.warning]), *self._warnings()],
         )
 
-    def _settings(self) -> settings.Settings:
-        chosen = settings.read(self._process.data_dir)
-        if chosen is None:
+    def _read_settings(self) -> settings.SystemBackupSettings:
+        backup_settings = settings.read(self._process.data_dir)
+        if backup_settings is None:
             raise BackupError("the backup is off; turn it on with `sixfold backup start`")
-        return chosen
+        return backup_settings
 
-    async def _open(self) -> Writer:
-        chosen = self._settings()
+    async def _open(self) -> BackupWriter:
+        backup_settings = self._read_settings()
         root = await asyncio.to_thread(lambda: self._vault.root)
         self._url = ""
-        self._writer = Writer(self._process, self._vault, Archive(self._open_store(chosen.url), root), chosen)
+        self._writer = BackupWriter(
+            self._process, self._vault, Archive(self._open_store(backup_settings.url), root), backup_settings
+        )
         await self._writer.open()
         return self._writer
 
-    def _behind(self, point: _Waiting) -> dict[str, int]:
-        return volumes.behind(point.volume_lsns, point.cut_ms, self._volumes)
+    def _lagging_volumes(self, point: _PendingPoint) -> dict[str, int]:
+        return volumes.find_lagging(point.volume_lsns, point.cut_ms, self._volumes)
 
     def _warnings(self) -> list[str]:
-        found = volumes.unencrypted(each.volume for each in self._volumes if each.last_lsn and not each.encrypted)
-        if self._waiting and self._waiting[-1].at_ms - self._waiting[0].at_ms > 10_000:
-            names = ", ".join(self._behind(self._waiting[0]))
-            found.append(f"waiting for the backup of volume {names}; start it, or see `sixfold logs volume.backup`")
-        return found
+        warnings = volumes.unencrypted_warning(
+            volume_backup.volume
+            for volume_backup in self._volumes
+            if volume_backup.last_lsn and not volume_backup.encrypted
+        )
+        if self._pending_points and self._pending_points[-1].at_ms - self._pending_points[0].at_ms > 10_000:
+            names = ", ".join(self._lagging_volumes(self._pending_points[0]))
+            warnings.append(f"waiting for the backup of volume {names}; start it, or see `sixfold logs volume.backup`")
+        return warnings
 
 
 async def run(process: Process) -> None:
     """Runs the backup that `sixfold backup start` has set up."""
     service = BackupService(process, await process.resources.get(open_vault))
     process.ready()
-    working, stopping = asyncio.create_task(service.run()), asyncio.create_task(process.stopping.wait())
+    service_task, stop_task = asyncio.create_task(service.run()), asyncio.create_task(process.stopping.wait())
     try:
-        await asyncio.wait([working, stopping], return_when=asyncio.FIRST_COMPLETED)
-        await asyncio.wait([working], timeout=LAST_POINT_S)
-        if working.done():
-            working.result()
+        await asyncio.wait([service_task, stop_task], return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait([service_task], timeout=LAST_POINT_S)
+        if service_task.done():
+            service_task.result()
     finally:
-        for task in (working, stopping):
+        for task in (service_task, stop_task):
             task.cancel()
-        await asyncio.gather(working, stopping, return_exceptions=True)
+        await asyncio.gather(service_task, stop_task, return_exceptions=True)
         await service.close()

@@ -1,4 +1,4 @@
-"""The files in `backup/` of the data folder: where the backup goes, and how far it has got."""
+"""The files in `backup/` of the data directory: where the backup goes, and how far it has got."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ import msgspec
 from sixfold.files import private_files
 from sixfold_functions.backup.errors import BackupError
 
-FOLDER = "backup"
+DIRECTORY = "backup"
 RETENTION_DAYS = 7
 RETENTION_DAYS_MAX = 35
 
 
-class Settings(msgspec.Struct, frozen=True, kw_only=True):
+class SystemBackupSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Content of `settings.json`. The backup runs while this file exists."""
 
     url: str
@@ -25,7 +25,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     later points, their system may have a newer root key file, which this system would delete."""
 
 
-class Status(msgspec.Struct, frozen=True, kw_only=True):
+class SystemBackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Content of `status.json`, which the service writes every second. Times are Unix milliseconds, or 0."""
 
     earliest_ms: int = 0
@@ -38,45 +38,45 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     warnings: list[str] = []
 
 
-def read(data_dir: Path) -> Settings | None:
+def read(data_dir: Path) -> SystemBackupSettings | None:
     """Returns the settings; None if the backup is off. Raises BackupError."""
-    path = data_dir / FOLDER / "settings.json"
+    path = data_dir / DIRECTORY / "settings.json"
     try:
-        return msgspec.json.decode(path.read_bytes(), type=Settings)
+        return msgspec.json.decode(path.read_bytes(), type=SystemBackupSettings)
     except FileNotFoundError:
         return None
     except (OSError, msgspec.DecodeError) as error:
         raise BackupError(f"cannot read {path}: {error}; delete it, then run `sixfold backup start`") from error
 
 
-def write(data_dir: Path, settings: Settings) -> None:
+def write(data_dir: Path, settings: SystemBackupSettings) -> None:
     """Stores the settings durably. Raises PrivateFileError."""
-    private_files.make_folder(data_dir / FOLDER)
-    private_files.replace(data_dir / FOLDER / "settings.json", msgspec.json.encode(settings))
+    private_files.make_directory(data_dir / DIRECTORY)
+    private_files.replace(data_dir / DIRECTORY / "settings.json", msgspec.json.encode(settings))
 
 
 def remove(data_dir: Path) -> None:
     """Turns the backup off. Keeps the journal of what was uploaded, so that the backup can continue later."""
     for name in ("settings.json", "status.json"):
-        (data_dir / FOLDER / name).unlink(missing_ok=True)
+        (data_dir / DIRECTORY / name).unlink(missing_ok=True)
 
 
-def read_status(data_dir: Path) -> Status:
+def read_status(data_dir: Path) -> SystemBackupStatus:
     """Reads the status that the backup service saved last; a default status if the file is missing or unreadable."""
     try:
-        return msgspec.json.decode((data_dir / FOLDER / "status.json").read_bytes(), type=Status)
+        return msgspec.json.decode((data_dir / DIRECTORY / "status.json").read_bytes(), type=SystemBackupStatus)
     except (OSError, msgspec.DecodeError):
-        return Status()
+        return SystemBackupStatus()
 
 
-def write_status(data_dir: Path, status: Status) -> None:
+def write_status(data_dir: Path, status: SystemBackupStatus) -> None:
     """Replaces the backup's status file, `status.json`, without an fsync. Raises OSError."""
-    draft = data_dir / FOLDER / "status.draft"
+    draft = data_dir / DIRECTORY / "status.draft"
     draft.write_bytes(msgspec.json.encode(status))
     draft.replace(draft.with_suffix(".json"))
 
 
-def age_s(settings: Settings, status: Status, now_ms: int) -> float:
+def age_s(settings: SystemBackupSettings, status: SystemBackupStatus, now_ms: int) -> float:
     """Returns the seconds since the last backed-up second, or since the backup was started if there is none yet."""
     # After the clock was set back, that second is in the future and says nothing.
     return abs(now_ms - (status.latest_ms or settings.started_ms)) / 1000

@@ -12,34 +12,34 @@ from sixfold.process import Process
 from sixfold_events.types.volume import VolumeDurableAdvanced
 from sixfold_functions.volume.client import TOPIC_PATTERN, VolumeBackup
 
-LEFT_OUT = (TOPIC_PATTERN, r"volume\.tracker(\..+)?", r"mysql\.servers(\.[a-z0-9-]+)?")
+EXCLUDED_PATTERNS = (TOPIC_PATTERN, r"volume\.tracker(\..+)?", r"mysql\.servers(\.[a-z0-9-]+)?")
 """Patterns for the topics and groups of volumes, and for the reports of database servers. They are only transport, and
 a restored volume needs them empty."""
-_OF_DATABASE = re.compile(r"mysql\d*-")
+_DATABASE_VOLUME = re.compile(r"mysql\d*-")
 """Matches the volumes of databases. A database encrypts its records and snapshots itself."""
 _DURABLE = VolumeDurableAdvanced.__event__.topic
 
 
-def unencrypted(names: Iterable[str]) -> list[str]:
+def unencrypted_warning(names: Iterable[str]) -> list[str]:
     """Returns a list with one warning, which says that the volumes in `names` are not encrypted in the backup.
 
     The warning omits volumes of databases, because a database encrypts its own data. If no other volume remains, the
     list is empty.
     """
-    listed = ", ".join(name for name in names if not _OF_DATABASE.match(name))
-    said = (
-        f"records and snapshots of volume {listed} are not encrypted in the store; set SIXFOLD_VOLUME_KMS_KEY, then run "
+    joined_names = ", ".join(name for name in names if not _DATABASE_VOLUME.match(name))
+    warning = (
+        f"records and snapshots of volume {joined_names} are not encrypted in the store; set SIXFOLD_VOLUME_KMS_KEY, then run "
         "`sixfold volume rotate-backup-key --reencrypt`"
     )
-    return [said] if listed else []
+    return [warning] if joined_names else []
 
 
-def url_of(url: str) -> str:
+def volumes_url(url: str) -> str:
     """Returns the URL of the volumes' backups inside the backup at `url`."""
     return f"{url.rstrip('/')}/volumes"
 
 
-class _Announced(NamedTuple):
+class _Announcement(NamedTuple):
     end: int
     volume: str
     lsn: int
@@ -50,7 +50,7 @@ class DurableLsns:
 
     def __init__(self, process: Process) -> None:
         self._process = process
-        self._last: dict[str, _Announced] = {}
+        self._last: dict[str, _Announcement] = {}
 
     async def read(self, left_out: Iterable[str]) -> dict[str, int]:
         """Returns the durable log sequence number of each volume that has records. Raises BusError.
@@ -60,7 +60,7 @@ class DurableLsns:
         """
         bus = self._process.require_bus()
         topics = [topic for topic in left_out if topic == _DURABLE or topic.startswith(f"{_DURABLE}.")]
-        self._last = {topic: self._last.get(topic, _Announced(0, "", 0)) for topic in topics}
+        self._last = {topic: self._last.get(topic, _Announcement(0, "", 0)) for topic in topics}
         for topic, last in self._last.items():
             partition = TopicPartition(topic, 0)
             end = (await bus.offsets(partition)).end
@@ -71,21 +71,21 @@ class DurableLsns:
                 except ValueError:
                     event = None  # not an announcement
                 if isinstance(event, VolumeDurableAdvanced) and event.durable_lsn:
-                    self._last[topic] = _Announced(end, event.volume, event.durable_lsn)
-        return {each.volume: each.lsn for each in self._last.values() if each.lsn}
+                    self._last[topic] = _Announcement(end, event.volume, event.durable_lsn)
+        return {announcement.volume: announcement.lsn for announcement in self._last.values() if announcement.lsn}
 
 
-def behind(lsns: Mapping[str, int], cut_ms: int, backups: Iterable[VolumeBackup]) -> dict[str, int]:
+def find_lagging(lsns: Mapping[str, int], cut_ms: int, backups: Iterable[VolumeBackup]) -> dict[str, int]:
     """Finds the volumes whose backups end before a restore point. Returns the end time of each such backup.
 
     `lsns` has each volume's LSN at the restore point. `cut_ms` is the time of the restore point.
     """
-    by_name = {each.volume: each for each in backups}
-    found = {}
+    by_name = {volume_backup.volume: volume_backup for volume_backup in backups}
+    lagging = {}
     for volume, lsn in lsns.items():
         backup = by_name.get(volume)
         if backup is None:
-            found[volume] = 0
+            lagging[volume] = 0
         elif backup.last_lsn < lsn and backup.latest_ms < cut_ms:
-            found[volume] = backup.latest_ms
-    return found
+            lagging[volume] = backup.latest_ms
+    return lagging

@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from sixfold.errors import UsageError, message_of
+from sixfold.errors import UsageError, get_message
 from sixfold.process import Process
 from sixfold_functions.deploy import catalog
 
@@ -30,14 +30,14 @@ ALARMS_MAX = 1000
 NAME_CHARS_MAX = 255
 TEXT_CHARS_MAX = 4096
 """Maximum length of a URL and of a query."""
-QUERY_S = 5.0
+QUERY_TIMEOUT_S = 5.0
 """Time limit of one query."""
-ANSWER_BYTES_MAX = 256 * 1024
+RESPONSE_BYTES_MAX = 256 * 1024
 _REASON_CHARS_MAX = 300
 _HAS_SERIES = re.compile(rb'"result"\s*:\s*\[\s*\{')
 
 
-class State(NamedTuple):
+class AlarmState(NamedTuple):
     """The state of an alarm now."""
 
     value: str
@@ -54,27 +54,29 @@ async def reason_to_stop(process: Process, names: Sequence[str], *, ignore_error
     """
     if not names:
         return ""
-    known = (await catalog.read(process)).all("alarm")
-    found = [name for name in dict.fromkeys(names) if name in known]
-    states = await asyncio.gather(*(state_of(process, known[name]) for name in found))
+    alarms = (await catalog.read(process)).all("alarm")
+    existing_names = [name for name in dict.fromkeys(names) if name in alarms]
+    states = await asyncio.gather(*(evaluate(process, alarms[name]) for name in existing_names))
     return "; ".join(
         f"alarm {name} {'could not be read' if state.failed else 'is on'}: {state.reason[:_REASON_CHARS_MAX]}"
-        for name, state in zip(found, states, strict=True)
+        for name, state in zip(existing_names, states, strict=True)
         if state.value == ALARM or (state.failed and not ignore_errors)
     )
 
 
-async def state_of(process: Process, alarm: catalog.Document) -> State:
+async def evaluate(process: Process, alarm: catalog.Document) -> AlarmState:
     """Returns the state of an alarm. Asks Prometheus if the alarm has a query and was not set to `ALARM`."""
     source = alarm.get("prometheus")
     if source is None or alarm["StateValue"] == ALARM:
-        return State(alarm["StateValue"], alarm["StateReason"])
+        return AlarmState(alarm["StateValue"], alarm["StateReason"])
     prometheus = await process.resources.get(_open_prometheus)
     try:
-        found = await prometheus.has_result(source["url"], source["query"])
+        has_result = await prometheus.has_result(source["url"], source["query"])
     except _QueryError as error:
-        return State(UNKNOWN, f"Prometheus {error}", failed=True)
-    return State(ALARM if found else OK, f"the query {source['query']} has {'a' if found else 'no'} result")
+        return AlarmState(UNKNOWN, f"Prometheus {error}", failed=True)
+    return AlarmState(
+        ALARM if has_result else OK, f"the query {source['query']} has {'a' if has_result else 'no'} result"
+    )
 
 
 def new_alarm(name: str, now_s: float) -> catalog.Document:
@@ -104,17 +106,17 @@ def with_query(alarm: catalog.Document, url: str, query: str) -> catalog.Documen
 
 
 class _QueryError(Exception):
-    """Prometheus gave no usable answer. The caller puts the word "Prometheus" before the message."""
+    """Prometheus gave no usable response. The caller puts the word "Prometheus" before the message."""
 
 
-class _Data(msgspec.Struct, rename="camel"):
+class _QueryData(msgspec.Struct, rename="camel"):
     result_type: str = ""
     result: list[msgspec.Raw] = []
 
 
-class _Answer(msgspec.Struct):
+class _QueryResponse(msgspec.Struct):
     status: str
-    data: _Data = msgspec.field(default_factory=_Data)
+    data: _QueryData = msgspec.field(default_factory=_QueryData)
     error: str = ""
 
 
@@ -126,36 +128,36 @@ class _Prometheus:
 
     async def has_result(self, url: str, query: str) -> bool:
         """Returns whether a query selects any series. Raises _QueryError."""
-        status, body = await self._ask(url, query)
-        if len(body) > ANSWER_BYTES_MAX and status == 200 and _HAS_SERIES.search(body):
+        status, body = await self._query(url, query)
+        if len(body) > RESPONSE_BYTES_MAX and status == 200 and _HAS_SERIES.search(body):
             return True  # an alarm with very many series is on, not unreadable
         try:
-            answer = msgspec.json.decode(body, type=_Answer)
+            response = msgspec.json.decode(body, type=_QueryResponse)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-            raise _QueryError(f"answered HTTP {status} without the result of a query; check the URL") from None
-        if answer.status != "success":
-            raise _QueryError(f"refused the query: {answer.error[:_REASON_CHARS_MAX]}")
-        if answer.data.result_type not in ("vector", "matrix"):
-            raise _QueryError(f"answered with a {answer.data.result_type[:20]}; expected series, as of `up == 0`")
-        return bool(answer.data.result)
+            raise _QueryError(f"responded with HTTP {status} without the result of a query; check the URL") from None
+        if response.status != "success":
+            raise _QueryError(f"rejected the query: {response.error[:_REASON_CHARS_MAX]}")
+        if response.data.result_type not in ("vector", "matrix"):
+            raise _QueryError(f"responded with a {response.data.result_type[:20]}; expected series, as of `up == 0`")
+        return bool(response.data.result)
 
-    async def _ask(self, url: str, query: str) -> tuple[int, bytes]:
+    async def _query(self, url: str, query: str) -> tuple[int, bytes]:
         import httpx
 
         body = b""
         try:
             async with (
-                asyncio.timeout(QUERY_S),
+                asyncio.timeout(QUERY_TIMEOUT_S),
                 self._http.stream("GET", f"{url}/api/v1/query", params={"query": query}) as response,
             ):
                 async for chunk in response.aiter_raw():
                     body += chunk
-                    if len(body) > ANSWER_BYTES_MAX:
+                    if len(body) > RESPONSE_BYTES_MAX:
                         break
         except TimeoutError:
-            raise _QueryError(f"did not answer within {QUERY_S:g} s") from None
+            raise _QueryError(f"did not respond within {QUERY_TIMEOUT_S:g} s") from None
         except (httpx.HTTPError, httpx.InvalidURL) as error:
-            raise _QueryError(f"cannot be reached: {message_of(error)}") from error
+            raise _QueryError(f"cannot be reached: {get_message(error)}") from error
         return response.status_code, body
 
     async def close(self) -> None:
@@ -165,7 +167,7 @@ class _Prometheus:
 async def _open_prometheus(_process: Process) -> _Prometheus:
     import httpx  # most systems have no such alarm, and need not load it
 
-    # Compression is off, so that the limit on an answer's size holds. Idle connections are not kept, because the server
+    # Compression is off, so that the limit on a response's size holds. Idle connections are not kept, because the server
     # may close one just when it is reused, and that error would stop a deployment.
     limits = httpx.Limits(max_keepalive_connections=0)
     headers = {"Accept-Encoding": "identity"}

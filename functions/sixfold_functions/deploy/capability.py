@@ -19,7 +19,7 @@ capability = Capability(
     routes="sixfold_functions.deploy.routes:routes",
     panels=("sixfold_functions.deploy.api.panels:panel",),
     commands="sixfold_functions.deploy.cli.main:app",
-    unprotected="sixfold_functions.sandbox:unprotected",
+    security_warning="sixfold_functions.sandbox:security_warning",
     services=(
         Service(
             name="deploy.agent",

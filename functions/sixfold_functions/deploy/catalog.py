@@ -51,8 +51,8 @@ class Catalog(Documents):
         """Ids by (application id, group name), and by ("", application name)."""
 
     def index(self, kind: str, key: str, before: Document | None, after: Document | None) -> None:
-        name = after and _name_of(kind, after)
-        if before and (old := _name_of(kind, before)) and self._ids.get(old) == key:
+        name = after and _index_name(kind, after)
+        if before and (old := _index_name(kind, before)) and self._ids.get(old) == key:
             del self._ids[old]
         if name:
             self._ids[name] = key
@@ -63,15 +63,15 @@ class Catalog(Documents):
 
     def group(self, application: str, name: str) -> Document | None:
         """Returns the deployment group `name` of the application `application`, or None."""
-        found = self.application(application)
-        return found and self.all("group").get(self._ids.get((found["applicationId"], name), ""))
+        owner = self.application(application)
+        return owner and self.all("group").get(self._ids.get((owner["applicationId"], name), ""))
 
-    def selected(self, group: Mapping[str, Any]) -> list[Document]:
+    def select_instances(self, group: Mapping[str, Any]) -> list[Document]:
         """Returns the instances that belong to a deployment group through its tag filters or fleets, sorted by name."""
-        return [each for _, each in sorted(self.all("instance").items()) if selects(group, each)]
+        return [instance for _, instance in sorted(self.all("instance").items()) if selects(group, instance)]
 
 
-def _name_of(kind: str, document: Document) -> tuple[str, str] | None:
+def _index_name(kind: str, document: Document) -> tuple[str, str] | None:
     if kind == "application":
         return "", document["applicationName"]
     return (document["applicationId"], document["deploymentGroupName"]) if kind == "group" else None
@@ -83,7 +83,7 @@ def selects(group: Mapping[str, Any], instance: Document) -> bool:
     An instance matches a list of filters if it matches one of them, and a tag set if it matches all its lists. Filters
     for EC2 and for on-premises instances mean the same. Source: CodeDeploy user guide, "Tagging instances".
     """
-    if any(each["name"] == instance.get("fleet") for each in group.get("autoScalingGroups", ())):
+    if any(fleet["name"] == instance.get("fleet") for fleet in group.get("autoScalingGroups", ())):
         return True
     sets = (
         [[*group.get("ec2TagFilters", ()), *group.get("onPremisesInstanceTagFilters", ())]],
@@ -96,19 +96,19 @@ def selects(group: Mapping[str, Any], instance: Document) -> bool:
 def matches(filters: Iterable[Mapping[str, str]], instance: Document) -> bool:
     """Returns whether a tag of the instance matches one of CodeDeploy's `TagFilter`s."""
     return any(
-        (each.get("Type") == "VALUE_ONLY" or tag.get("Key") == each.get("Key"))
-        and (each.get("Type") == "KEY_ONLY" or tag.get("Value", "") == each.get("Value", ""))
-        for each in filters
+        (tag_filter.get("Type") == "VALUE_ONLY" or tag.get("Key") == tag_filter.get("Key"))
+        and (tag_filter.get("Type") == "KEY_ONLY" or tag.get("Value", "") == tag_filter.get("Value", ""))
+        for tag_filter in filters
         for tag in instance.get("tags", ())
     )
 
 
-def tag_of(instance: Document, key: str) -> str:
+def get_tag(instance: Document, key: str) -> str:
     """Returns the value of an instance's tag; empty if it has none."""
-    return next((each.get("Value", "") for each in instance.get("tags", ()) if each.get("Key") == key), "")
+    return next((tag.get("Value", "") for tag in instance.get("tags", ()) if tag.get("Key") == key), "")
 
 
-def ip_address(text: str) -> str:
+def normalize_ip_address(text: str) -> str:
     """Returns an IP address in its normal form; empty if `text` is not an IP address."""
     try:
         return "" if "%" in text else str(ipaddress.ip_address(text))  # the zone after a % may be any text
@@ -145,15 +145,15 @@ def new_instance(name: str, suffix: str, now_s: float) -> Document:
 
 
 STORE = Store(DeployCatalogChanged, Catalog)
-read, changing, write = STORE.read, STORE.changing, STORE.write
+read, changing, write = STORE.read, STORE.lock, STORE.write
 
 
 async def snapshot(bus: Bus, registry: TypeRegistry) -> Catalog:
     """Reads the catalog once, for a caller without a Process. The topic must exist. Raises BusError."""
-    known = Catalog()
-    view = TopicView(bus, registry, SystemClock(), "deploy.catalog", known.apply)
+    catalog = Catalog()
+    view = TopicView(bus, registry, SystemClock(), "deploy.catalog", catalog.apply)
     try:
         await view.catch_up()
     finally:
         await view.close()
-    return known
+    return catalog

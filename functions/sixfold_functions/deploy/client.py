@@ -28,11 +28,11 @@ E = TypeVar("E", bound=Event)
 
 HISTORY_MAX = 20_000
 """Number of deployments that a History keeps. It forgets the oldest ones that have ended."""
-ACCEPT_S = 30.0
+ACCEPT_TIMEOUT_S = 30.0
 """How long `create` waits for the deploy functions."""
-CLOCKS_APART_MS = 5_000
+CLOCK_SKEW_MS = 5_000
 """Allowed clock skew between machines. A reader that seeks to the time in an event starts this much earlier."""
-_LOOK_S_MIN, _LOOK_S_MAX = 0.01, 0.25
+_POLL_INTERVAL_S_MIN, _POLL_INTERVAL_S_MAX = 0.01, 0.25
 
 
 class NotAcceptedError(SixfoldError):
@@ -46,7 +46,7 @@ class History:
         self.deployments: dict[str, DeploymentChanged] = {}
         """By id."""
         self._groups: dict[str, dict[str, DeploymentChanged]] = {}
-        self.view = process.follower("deploy.status", self._apply)
+        self.view = process.topic_view("deploy.status", self._apply)
 
     def _apply(self, event: Event) -> None:
         if not isinstance(event, DeploymentChanged):
@@ -54,14 +54,16 @@ class History:
         self.deployments[event.deployment_id] = event
         self._groups.setdefault(event.group_id, {})[event.deployment_id] = event
         if len(self.deployments) > HISTORY_MAX:
-            oldest = next((each for each in self.deployments.values() if each.status in model.ENDED), None)
+            oldest = next(
+                (deployment for deployment in self.deployments.values() if deployment.status in model.ENDED), None
+            )
             if oldest is not None:
                 del self.deployments[oldest.deployment_id], self._groups[oldest.group_id][oldest.deployment_id]
 
     def newest_first(self, group_id: str = "") -> list[DeploymentChanged]:
         """Returns the deployments of a group, or of all groups."""
-        found = self._groups.get(group_id, {}) if group_id else self.deployments
-        return sorted(found.values(), key=lambda each: each.created_at_ms)[::-1]
+        deployments = self._groups.get(group_id, {}) if group_id else self.deployments
+        return sorted(deployments.values(), key=lambda deployment: deployment.created_at_ms)[::-1]
 
     def get(self, deployment_id: str) -> DeploymentChanged:
         """Returns a deployment. Raises UsageError if there is none with this id."""
@@ -79,39 +81,39 @@ async def _open_history(process: Process) -> History:
     return History(process)
 
 
-async def history(process: Process) -> History:
+async def read_history(process: Process) -> History:
     """Returns the up-to-date history of all deployments. Raises BusError."""
-    found = await process.resources.get(_open_history)
-    await found.view.catch_up()
-    return found
+    history = await process.resources.get(_open_history)
+    await history.view.catch_up()
+    return history
 
 
-async def create(process: Process, wanted: DeploymentRequested, *, source: str) -> DeploymentChanged:
+async def create(process: Process, request: DeploymentRequested, *, source: str) -> DeploymentChanged:
     """Requests a deployment and returns its first state. A second request with the same id has no effect.
 
-    Raises NotAcceptedError if the request is not accepted within 30 seconds (`ACCEPT_S`).
+    Raises NotAcceptedError if the request is not accepted within 30 seconds (`ACCEPT_TIMEOUT_S`).
     """
-    await history(process)
-    await Publisher(process.require_bus(), source=source, clock=process.clock).publish(wanted)
-    await process.clock.sleep(_LOOK_S_MIN)
-    return await accepted(process, wanted.deployment_id)
+    await read_history(process)
+    await Publisher(process.require_bus(), source=source, clock=process.clock).publish(request)
+    await process.clock.sleep(_POLL_INTERVAL_S_MIN)
+    return await wait_until_accepted(process, request.deployment_id)
 
 
-async def accepted(process: Process, deployment_id: str) -> DeploymentChanged:
+async def wait_until_accepted(process: Process, deployment_id: str) -> DeploymentChanged:
     """Waits until the system has accepted a requested deployment, and returns the deployment's state.
 
-    Raises NotAcceptedError after `ACCEPT_S` seconds.
+    Raises NotAcceptedError after `ACCEPT_TIMEOUT_S` seconds.
     """
-    deadline_s, wait_s = process.clock.monotonic() + ACCEPT_S, _LOOK_S_MIN
+    deadline_s, wait_s = process.clock.monotonic() + ACCEPT_TIMEOUT_S, _POLL_INTERVAL_S_MIN
     outcome = "The request is stored, and the deployment begins when the deploy functions run"
     with Wait(f"waiting until deployment {deployment_id} is accepted", needs="functions", outcome=outcome):
         while process.clock.monotonic() < deadline_s:
-            if found := (await history(process)).deployments.get(deployment_id):
-                return found
+            if deployment := (await read_history(process)).deployments.get(deployment_id):
+                return deployment
             await process.clock.sleep(wait_s)
-            wait_s = min(2 * wait_s, _LOOK_S_MAX)
+            wait_s = min(2 * wait_s, _POLL_INTERVAL_S_MAX)
     raise NotAcceptedError(
-        f"deployment {deployment_id} was requested, but not accepted within {ACCEPT_S:g} s. It begins when "
+        f"deployment {deployment_id} was requested, but not accepted within {ACCEPT_TIMEOUT_S:g} s. It begins when "
         "the deploy functions run; check them with `sixfold status`"
     )
 
@@ -180,7 +182,7 @@ async def target_changes(
     """
     if deployment.status in model.ENDED and not deployment.targets:
         return
-    start = Start("timestamp", deployment.created_at_ms - CLOCKS_APART_MS)
+    start = Start("timestamp", deployment.created_at_ms - CLOCK_SKEW_MS)
     open_targets = set[str]()
     changes = records(process, DeploymentTargetChanged, start=start, follow=follow, key=deployment.deployment_id)
     async with contextlib.aclosing(changes):
@@ -194,29 +196,29 @@ async def target_changes(
                 return
 
 
-async def targets(process: Process, deployment: DeploymentChanged) -> dict[str, Target]:
+async def read_targets(process: Process, deployment: DeploymentChanged) -> dict[str, Target]:
     """Returns the instances of a deployment by name, in the order in which they are deployed."""
-    found: dict[str, Target] = {}
+    targets: dict[str, Target] = {}
     async for event in target_changes(process, deployment):
-        found.setdefault(event.instance, Target(instance=event.instance)).apply(event)
-    return found
+        targets.setdefault(event.instance, Target(instance=event.instance)).apply(event)
+    return targets
 
 
 async def group_tags(process: Process, application: str, group: str) -> dict[str, str]:
     """Returns the tags of a deployment group, or an empty dict if the group does not exist."""
-    found = (await catalog.read(process)).group(application, group) or {}
-    return {each["Key"]: each.get("Value", "") for each in found.get("tags", ())}
+    document = (await catalog.read(process)).group(application, group) or {}
+    return {tag["Key"]: tag.get("Value", "") for tag in document.get("tags", ())}
 
 
-async def alarm_state(process: Process, name: str) -> alarms.State | None:
+async def alarm_state(process: Process, name: str) -> alarms.AlarmState | None:
     """Returns the state of an alarm now; None if there is no such alarm."""
-    found = (await catalog.read(process)).all("alarm").get(name)
-    return None if found is None else await alarms.state_of(process, found)
+    alarm = (await catalog.read(process)).all("alarm").get(name)
+    return None if alarm is None else await alarms.evaluate(process, alarm)
 
 
 async def last_seen(process: Process) -> dict[str, int]:
     """Returns when the agent of each instance last asked for commands, in Unix milliseconds; exact to a minute."""
-    return {each.instance: each.seen_at_ms async for each in read(process, AgentSeen)}
+    return {event.instance: event.seen_at_ms async for event in read(process, AgentSeen)}
 
 
 async def read(process: Process, cls: type[E], *, start: Start = EARLIEST) -> AsyncIterator[E]:
@@ -237,8 +239,8 @@ async def records(
     spec = (await bus.topics()).get(topic)
     if spec is None:
         return  # no deployment has been requested on this bus yet
-    partitions = [TopicPartition(topic, number) for number in range(spec.partitions)]
-    wanted = None if key is None else key.encode()
+    partitions = [TopicPartition(topic, partition) for partition in range(spec.partitions)]
+    encoded_key = None if key is None else key.encode()
     async with bus.assign(partitions, start=start) as consumer:
         batches = (
             reader.follow(consumer)
@@ -248,14 +250,14 @@ async def records(
         async with contextlib.aclosing(batches):
             async for batch in batches:
                 for record in batch:
-                    event = _decoded(process, cls, record) if wanted in (None, record.key) else None
+                    event = _decode(process, cls, record) if encoded_key in (None, record.key) else None
                     if event is not None:
                         yield record, event
 
 
-def _decoded(process: Process, cls: type[E], record: Record) -> E | None:
+def _decode(process: Process, cls: type[E], record: Record) -> E | None:
     """Returns the decoded event, or None for other types and for records that cannot be decoded."""
-    if record.value is None or cloudevents.attributes_of(record.headers).type != cls.__event__.type:
+    if record.value is None or cloudevents.parse_attributes(record.headers).type != cls.__event__.type:
         return None
     try:
         event = process.registry.decode(record.value, record.headers)

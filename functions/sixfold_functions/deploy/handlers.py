@@ -19,7 +19,7 @@ import msgspec
 
 from sixfold import Context, Retry, function
 from sixfold import clock as clocks
-from sixfold.errors import message_of
+from sixfold.errors import get_message
 from sixfold_events import Event
 from sixfold_events.types.deploy import (
     AgentCommandIssued,
@@ -43,13 +43,13 @@ from sixfold_events.types.deploy import (
     TrafficChangeRequested,
 )
 from sixfold_functions.deploy import alarms, catalog, fleet, model, plan, rollout, settings, signed_command
-from sixfold_functions.deploy.plan import CannotBeginError
+from sixfold_functions.deploy.plan import PlanError
 from sixfold_functions.deploy.revision import sources
 from sixfold_functions.deploy.traffic import balancer
 
 RETRY = Retry()
 """Ten attempts in about 90 seconds. An error that lasts longer, such as a full disk, needs an operator."""
-TASK_S, TASK_MARGIN_S = 1500.0, 900.0
+TASK_TIMEOUT_S, TASK_MARGIN_S = 1500.0, 900.0
 """Time limit for fetching a revision and starting instances.
 
 The margin leaves time to end these instances after a timeout, before the function itself times out.
@@ -78,8 +78,8 @@ _NO_GROUP = "invalid"
 async def start(event: DeploymentRequested | DeploymentStopRequested | DeployCatalogChanged, ctx: Context) -> None:
     """Finds the groups that a request or a changed instance concerns, and tells `deploy.step`."""
     if isinstance(event, DeploymentRequested):
-        problem = _problem_of(event)
-        group_id = _NO_GROUP if problem else await _group_id_of(event, ctx)
+        problem = _validate_request(event)
+        group_id = _NO_GROUP if problem else await _ensure_group(event, ctx)
         spec = DeploymentSpec(**msgspec.structs.asdict(event))
         ctx.emit(DeploymentAccepted(group_id=group_id, spec=spec, problem=problem))
     elif isinstance(event, DeploymentStopRequested):
@@ -93,25 +93,25 @@ async def start(event: DeploymentRequested | DeploymentStopRequested | DeployCat
             )
             ctx.emit(stop)
     elif event.entry.startswith(("instance/", "balancer/")):
-        known = await catalog.read(ctx.process)
-        ctx.emit(*balancer.requests_after(event, known))
+        deploy_catalog = await catalog.read(ctx.process)
+        ctx.emit(*balancer.requests_after(event, deploy_catalog))
         if event.entry.startswith("instance/"):
-            ctx.emit(*_memberships(event, known, ctx.record.timestamp_ms))
+            ctx.emit(*_build_membership_events(event, deploy_catalog, ctx.record.timestamp_ms))
 
 
-def _problem_of(request: DeploymentRequested) -> str:
+def _validate_request(request: DeploymentRequested) -> str:
     """Returns what is wrong with the form of a request; empty if nothing is."""
-    for what, text in (("application", request.application), ("group", request.group)):
+    for label, text in (("application", request.application), ("group", request.group)):
         if not catalog.NAME.fullmatch(text):
-            return f"{what} is {text[:120]!r}; expected {catalog.NAMES}"
-    for what, text in (("deployment id", request.deployment_id), ("revision", request.revision)):
+            return f"{label} is {text[:120]!r}; expected {catalog.NAMES}"
+    for label, text in (("deployment id", request.deployment_id), ("revision", request.revision)):
         if not _IDENTIFIER.fullmatch(text):
-            return f"{what} is {text[:220]!r}; expected 1 to 200 letters, digits or . @ _ : -"
-    for what, text in (("location", request.location), ("options", request.options)):
+            return f"{label} is {text[:220]!r}; expected 1 to 200 letters, digits or . @ _ : -"
+    for label, text in (("location", request.location), ("options", request.options)):
         try:
             msgspec.json.decode(text or "{}", type=dict)
         except msgspec.DecodeError as error:
-            return f"{what} is not a JSON object: {error}"
+            return f"{label} is not a JSON object: {error}"
     if _file_exists_behavior(request.options) not in ("DISALLOW", "OVERWRITE", "RETAIN"):
         return "fileExistsBehavior is not known; expected DISALLOW, OVERWRITE or RETAIN"
     return ""
@@ -121,13 +121,13 @@ def _file_exists_behavior(options: str) -> str:
     return str(json.loads(options or "{}").get("fileExistsBehavior", "DISALLOW"))
 
 
-async def _group_id_of(request: DeploymentRequested, ctx: Context) -> str:
+async def _ensure_group(request: DeploymentRequested, ctx: Context) -> str:
     """Returns the id of the request's group. Creates the group and its application if they do not exist."""
-    known = await catalog.read(ctx.process)
-    group = known.group(request.application, request.group)
+    deploy_catalog = await catalog.read(ctx.process)
+    group = deploy_catalog.group(request.application, request.group)
     if group is None:
         changes: list[catalog.Change] = []
-        application = known.application(request.application)
+        application = deploy_catalog.application(request.application)
         if application is None:
             application = catalog.new_application(request.application, str(uuid.uuid4()), ctx.clock.now())
             changes.append(("application", application["applicationId"], application))
@@ -136,7 +136,7 @@ async def _group_id_of(request: DeploymentRequested, ctx: Context) -> str:
     return str(group["deploymentGroupId"])
 
 
-def _memberships(change: DeployCatalogChanged, known: catalog.Catalog, at_ms: int) -> list[Event]:
+def _build_membership_events(change: DeployCatalogChanged, deploy_catalog: catalog.Catalog, at_ms: int) -> list[Event]:
     """Returns an event for each deployment group that an instance has joined or left through `change`.
 
     Also returns requests to remove the instance from the load balancers of the groups that it has left. An instance
@@ -144,16 +144,19 @@ def _memberships(change: DeployCatalogChanged, known: catalog.Catalog, at_ms: in
     """
     name = change.entry.removeprefix("instance/")
     before, after = json.loads(change.previous or "{}"), json.loads(change.document or "{}")
-    found, left, kept = list[Event](), set[str](), set[str]()
-    for group_id, group in known.all("group").items():
-        was, is_now = catalog.selects(group, before), catalog.selects(group, after)
-        joined = is_now and after.get("hasAgent") and not (was and before.get("hasAgent"))
-        if joined or (was and not is_now):
-            found.append(GroupMembershipChanged(group_id=group_id, instance=name, joined=is_now, at_ms=at_ms))
-        if was or is_now:
-            (kept if is_now else left).update(plan.balancers_of(group))
-    removals = [TrafficChangeRequested(balancer=each, instance=name, action="remove") for each in sorted(left - kept)]
-    return [*found, *removals]
+    events, old_balancers, current_balancers = list[Event](), set[str](), set[str]()
+    for group_id, group in deploy_catalog.all("group").items():
+        was_member, is_member = catalog.selects(group, before), catalog.selects(group, after)
+        joined = is_member and after.get("hasAgent") and not (was_member and before.get("hasAgent"))
+        if joined or (was_member and not is_member):
+            events.append(GroupMembershipChanged(group_id=group_id, instance=name, joined=is_member, at_ms=at_ms))
+        if was_member or is_member:
+            (current_balancers if is_member else old_balancers).update(plan.balancer_names(group))
+    removals = [
+        TrafficChangeRequested(balancer=balancer_name, instance=name, action="remove")
+        for balancer_name in sorted(old_balancers - current_balancers)
+    ]
+    return [*events, *removals]
 
 
 @function(
@@ -179,17 +182,17 @@ async def step(event: rollout.GroupEvent, ctx: Context) -> None:
     now_ms = ctx.record.timestamp_ms
     after, effects = rollout.decide(before, event, now_ms, limits)
     try:
-        commands = await _signed(effects, event.group_id, limits, ctx)
+        commands = await _sign_commands(effects, event.group_id, limits, ctx)
     except Exception as error:
-        if not _is_last(ctx):
+        if not _is_last_attempt(ctx):
             raise
-        reason = f"could not sign the commands to the instances: {message_of(error)}"
-        after, more = rollout.give_up(after, now_ms, limits, reason)
-        effects, commands = [*effects, *more], []
+        reason = f"could not sign the commands to the instances: {get_message(error)}"
+        after, failure_effects = rollout.fail_deployment(after, now_ms, limits, reason)
+        effects, commands = [*effects, *failure_effects], []
     if after != before:
         groups.put(event.group_id, msgspec.msgpack.encode(after))
-    ctx.emit(*commands, *(each for each in effects if isinstance(each, Event)))
-    for timer in (each for each in effects if isinstance(each, model.Timer)):
+    ctx.emit(*commands, *(effect for effect in effects if isinstance(effect, Event)))
+    for timer in (effect for effect in effects if isinstance(effect, model.Timer)):
         if timer.due_ms:
             due = datetime.datetime.fromtimestamp(timer.due_ms / 1000, datetime.UTC)
             ctx.schedule(due, DeploymentTimerFired(group_id=after.id, due_at_ms=timer.due_ms), name=after.id)
@@ -197,23 +200,23 @@ async def step(event: rollout.GroupEvent, ctx: Context) -> None:
             ctx.unschedule(after.id)
 
 
-def _is_last(ctx: Context) -> bool:
+def _is_last_attempt(ctx: Context) -> bool:
     """Returns whether the record becomes a dead letter if this attempt fails."""
     return ctx.attempt >= RETRY.attempts_max
 
 
-async def _signed(
+async def _sign_commands(
     effects: list[rollout.Effect], group_id: str, limits: model.Limits, ctx: Context
 ) -> list[AgentCommandIssued]:
     """Returns a signed event for each agent command in `effects`, in the same order."""
-    found = [each for each in effects if isinstance(each, model.AgentCommand)]
-    if not found:
+    commands = [effect for effect in effects if isinstance(effect, model.AgentCommand)]
+    if not commands:
         return []
     signer = await ctx.resource(signed_command.open_signer)
     instances = (await catalog.read(ctx.process)).all("instance")
     now_ms, issued = clocks.now_ms(ctx.clock), []  # not the record's time, or commands would expire in an outage
-    for spec, instance, command_id, events, ignore_failures in found:
-        address = catalog.tag_of(instances.get(instance, {}), catalog.ADDRESS_TAG)
+    for spec, instance, command_id, events, ignore_failures in commands:
+        address = catalog.get_tag(instances.get(instance, {}), catalog.ADDRESS_TAG)
         command = signed_command.Command(
             command_id=command_id,
             instance=instance,
@@ -227,10 +230,10 @@ async def _signed(
             events=events,
             ignore_failures=ignore_failures,
             file_exists_behavior=_file_exists_behavior(spec.options),
-            environment={"INSTANCE_ADDRESS": address, **sources.environment_of(spec.location)},
-            heartbeat_ms=limits.answer_ms // 4,
+            environment={"INSTANCE_ADDRESS": address, **sources.bundle_environment(spec.location)},
+            heartbeat_ms=limits.agent_timeout_ms // 4,
             # A command to stop must outlast the one that it stops, which may still arrive.
-            expires_at_ms=now_ms + (limits.answer_ms if events else limits.step_ms_max),
+            expires_at_ms=now_ms + (limits.agent_timeout_ms if events else limits.step_ms_max),
         )
         payload, signature = signed_command.sign(command, signer)
         issued.append(
@@ -255,7 +258,7 @@ async def _signed(
     reads=DeployCatalogChanged,
     ordering="key",
     concurrency=TASKS_MAX,
-    timeout_s=TASK_S + TASK_MARGIN_S,
+    timeout_s=TASK_TIMEOUT_S + TASK_MARGIN_S,
     retry=RETRY,
 )
 async def task(event: PreparationRequested | AlarmCheckRequested | RetirementRequested, ctx: Context) -> None:
@@ -273,96 +276,103 @@ async def task(event: PreparationRequested | AlarmCheckRequested | RetirementReq
             )
     else:
         prepared = DeploymentPrepared(group_id=event.group_id, deployment_id=event.spec.deployment_id)
-        limit = asyncio.timeout(TASK_S)
+        limit = asyncio.timeout(TASK_TIMEOUT_S)
         try:
             async with limit:
                 artifact, planned = await _prepare(event.group_id, event.spec, ctx)
             prepared = msgspec.structs.replace(prepared, artifact=artifact, plan=planned)
-        except CannotBeginError as error:
+        except PlanError as error:
             prepared = msgspec.structs.replace(prepared, error_code=error.code, problem=str(error))
         except Exception as error:
-            if not (limit.expired() or _is_last(ctx)):
+            if not (limit.expired() or _is_last_attempt(ctx)):
                 raise
-            said = f"it took over {TASK_S:g} s" if limit.expired() else message_of(error)
-            problem = f"could not be prepared in {ctx.attempt} attempts: {said}"
-            await _terminate(fleet.copied_for(await catalog.read(ctx.process), prepared.deployment_id), ctx)
+            cause = f"it took over {TASK_TIMEOUT_S:g} s" if limit.expired() else get_message(error)
+            problem = f"could not be prepared in {ctx.attempt} attempts: {cause}"
+            await _terminate(fleet.list_copied_instances(await catalog.read(ctx.process), prepared.deployment_id), ctx)
             prepared = msgspec.structs.replace(prepared, error_code="INTERNAL_ERROR", problem=problem)
         ctx.emit(prepared)
 
 
 async def _prepare(group_id: str, spec: DeploymentSpec, ctx: Context) -> tuple[str, Plan]:
-    """Returns the artifact and the plan of a deployment. Raises CannotBeginError before any instance is touched."""
-    known = await catalog.read(ctx.process)
-    group = known.all("group").get(group_id)
+    """Returns the artifact and the plan of a deployment. Raises PlanError before any instance is touched."""
+    deploy_catalog = await catalog.read(ctx.process)
+    group = deploy_catalog.all("group").get(group_id)
     if group is None:
-        raise CannotBeginError("DEPLOYMENT_GROUP_MISSING", f"group {spec.group!r} was deleted")
+        raise PlanError("DEPLOYMENT_GROUP_MISSING", f"group {spec.group!r} was deleted")
     if group.get("computePlatform", "Server") != "Server":
         platform = group["computePlatform"]
         code = "INVALID_LAMBDA_CONFIGURATION" if platform == "Lambda" else "ECS_UPDATE_ERROR"
-        raise CannotBeginError(code, f"the compute platform is {platform}; Sixfold deploys only to servers")
-    chosen = plan.settings_of(group, spec)
-    config = plan.config_of(spec.config or group["deploymentConfigName"], known.all("config"))
-    zones = {each["instanceName"]: catalog.tag_of(each, catalog.ZONE_TAG) for each in known.selected(group)}
-    green = _named_replacements(known, chosen, spec, zones)
-    outline = plan.outline(chosen, spec, config)
-    if outline.balancer and outline.balancer not in known.all("balancer"):
-        raise CannotBeginError(
+        raise PlanError(code, f"the compute platform is {platform}; Sixfold deploys only to servers")
+    group_settings = plan.effective_settings(group, spec)
+    config = plan.resolve_config(spec.config or group["deploymentConfigName"], deploy_catalog.all("config"))
+    zones = {
+        instance["instanceName"]: catalog.get_tag(instance, catalog.ZONE_TAG)
+        for instance in deploy_catalog.select_instances(group)
+    }
+    green = _select_replacements(deploy_catalog, group_settings, spec, zones)
+    outline = plan.outline(group_settings, spec, config)
+    if outline.balancer and outline.balancer not in deploy_catalog.all("balancer"):
+        raise PlanError(
             "ELB_INVALID_INSTANCE",
             f"there is no load balancer {outline.balancer!r}; create it with `sixfold deploy balancer create`",
         )
     if reason := await alarms.reason_to_stop(ctx.process, outline.alarms, ignore_errors=outline.ignore_alarm_errors):
-        raise CannotBeginError("ALARM_ACTIVE", reason)
-    artifact = await sources.checked_artifact(ctx.process, spec)
-    if not plan.is_blue_green(chosen, spec):
-        return artifact, plan.in_place(outline, chosen, spec, config, zones)
-    selection = _selection_of(chosen["targetInstances"] or {})
+        raise PlanError("ALARM_ACTIVE", reason)
+    artifact = await sources.resolve_artifact(ctx.process, spec)
+    if not plan.is_blue_green(group_settings, spec):
+        return artifact, plan.in_place(outline, group_settings, spec, config, zones)
+    selection = _to_selection(group_settings["targetInstances"] or {})
     if not green:
-        original = chosen["autoScalingGroups"][0]["name"]
+        original = group_settings["autoScalingGroups"][0]["name"]
         copy, green = await fleet.copy(ctx.process, original, spec.deployment_id, size=len(zones))
         selection = {"autoScalingGroups": [{"name": copy}]}
-    return artifact, plan.blue_green(outline, chosen, config, list(zones), green, selection)
+    return artifact, plan.blue_green(outline, group_settings, config, list(zones), green, selection)
 
 
-def _named_replacements(
-    known: catalog.Catalog, chosen: plan.Document, spec: DeploymentSpec, zones: dict[str, str]
+def _select_replacements(
+    deploy_catalog: catalog.Catalog, group_settings: plan.Document, spec: DeploymentSpec, zones: dict[str, str]
 ) -> list[str]:
     """Returns the replacement instances that a blue/green deployment request selects; empty for other deployments.
 
-    Raises CannotBeginError if the deployment would have no instances, or too many.
+    Raises PlanError if the deployment would have no instances, or too many.
     """
     green: list[str] = []
-    if plan.is_blue_green(chosen, spec) and not (plan.starts_instances(chosen) and chosen.get("autoScalingGroups")):
-        named = known.selected(_selection_of(chosen["targetInstances"] or {}))
-        green = [each["instanceName"] for each in named if each["instanceName"] not in zones]
+    if plan.is_blue_green(group_settings, spec) and not (
+        plan.starts_instances(group_settings) and group_settings.get("autoScalingGroups")
+    ):
+        candidates = deploy_catalog.select_instances(_to_selection(group_settings["targetInstances"] or {}))
+        green = [instance["instanceName"] for instance in candidates if instance["instanceName"] not in zones]
         if not green:
-            raise CannotBeginError(
+            raise PlanError(
                 "NO_INSTANCES",
                 "a blue/green deployment needs new instances: a fleet of the group to copy, or `targetInstances` "
                 "that are not in the group",
             )
-    count = len(green) or sum(not spec.only or each in spec.only for each in zones)
+    count = len(green) or sum(not spec.only or instance in spec.only for instance in zones)
     if not count:
-        fleets = sorted({each["fleet"] for each in known.all("instance").values() if each.get("fleet")})
-        raise CannotBeginError(
+        fleets = sorted(
+            {instance["fleet"] for instance in deploy_catalog.all("instance").values() if instance.get("fleet")}
+        )
+        raise PlanError(
             "NO_INSTANCES",
             f"group {spec.group!r} has no instances; fleets with instances: {', '.join(fleets[:20]) or 'none'}. Add "
             "an instance with `sixfold deploy register` and start its agent",
         )
     if max(count, len(zones)) > plan.INSTANCES_MAX:
-        raise CannotBeginError(
+        raise PlanError(
             "OVER_MAX_INSTANCES", f"group {spec.group!r} has more than {plan.INSTANCES_MAX} instances; split it"
         )
     return green
 
 
-def _selection_of(targets: plan.Document) -> catalog.Document:
+def _to_selection(targets: plan.Document) -> catalog.Document:
     """Converts CodeDeploy's `TargetInstances` to the settings with which a deployment group selects instances."""
-    found = {
-        "autoScalingGroups": [{"name": each} for each in targets.get("autoScalingGroups", ())],
+    selection = {
+        "autoScalingGroups": [{"name": name} for name in targets.get("autoScalingGroups", ())],
         "ec2TagFilters": targets.get("tagFilters"),
         "ec2TagSet": targets.get("ec2TagSet"),
     }
-    return {member: value for member, value in found.items() if value}
+    return {member: value for member, value in selection.items() if value}
 
 
 async def _retire(event: RetirementRequested, ctx: Context) -> None:
@@ -372,18 +382,24 @@ async def _retire(event: RetirementRequested, ctx: Context) -> None:
     termination, also terminates the removed instances that belong to no deployment group.
     """
     retirement = event.retirement
-    async with catalog.changing(ctx.process) as known:
-        group = known.all("group").get(event.group_id)
+    async with catalog.changing(ctx.process) as deploy_catalog:
+        group = deploy_catalog.all("group").get(event.group_id)
         if group is not None and retirement.selection:
-            kept = {member: value for member, value in group.items() if member not in catalog.SELECTORS}
-            await catalog.write(ctx.process, ("group", event.group_id, {**kept, **json.loads(retirement.selection)}))
+            retained = {member: value for member, value in group.items() if member not in catalog.SELECTORS}
+            await catalog.write(
+                ctx.process, ("group", event.group_id, {**retained, **json.loads(retirement.selection)})
+            )
     for instance in retirement.instances:
         ctx.emit(TrafficChangeRequested(balancer=event.balancer, instance=instance, action="remove"))
     if retirement.terminate:
-        found = [known.all("instance").get(each) for each in retirement.instances]
-        groups = known.all("group").values()
-        unused = [each for each in found if each and not any(catalog.selects(group, each) for group in groups)]
-        await _terminate([each["instanceName"] for each in unused], ctx)
+        instances = [deploy_catalog.all("instance").get(instance) for instance in retirement.instances]
+        groups = deploy_catalog.all("group").values()
+        unused = [
+            instance
+            for instance in instances
+            if instance and not any(catalog.selects(group, instance) for group in groups)
+        ]
+        await _terminate([instance["instanceName"] for instance in unused], ctx)
 
 
 async def _terminate(instances: list[str], ctx: Context) -> None:

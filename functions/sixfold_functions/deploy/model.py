@@ -17,7 +17,7 @@ import msgspec
 from sixfold_events import Event
 from sixfold_events.types.deploy import DeploymentChanged, DeploymentFinished, DeploymentSpec, Phase, Plan, Retirement
 
-KNOWN_MAX = 100
+RECENT_IDS_MAX = 100
 """Number of deployment ids that a group remembers to detect repeated requests."""
 QUEUE_MAX = 100
 """Number of deployments that can wait in a group."""
@@ -27,7 +27,7 @@ JOIN = "join"
 """The `creator` of a deployment to instances that joined the group."""
 WEIGHT = 100
 """Weight of an instance in a load balancer, except while traffic moves in steps."""
-_NAMED_MAX = 5
+_LISTED_NAMES_MAX = 5
 
 CREATED, QUEUED, PENDING, IN_PROGRESS = "Created", "Queued", "Pending", "InProgress"
 READY, BAKING = "Ready", "Baking"
@@ -59,7 +59,7 @@ OLD_SCRIPTS = ("BeforeBlockTraffic", "AfterBlockTraffic", "ApplicationStop")
 """The lifecycle events whose scripts come from the installed revision."""
 
 
-def deployment_id_of(seed: str) -> str:
+def derive_deployment_id(seed: str) -> str:
     """Returns an id in CodeDeploy's form, for example `d-4ZK7Q2MNA`. The same seed gives the same id."""
     return "d-" + base64.b32encode(hashlib.sha256(seed.encode()).digest()).decode()[:9]
 
@@ -72,7 +72,7 @@ def is_repair(spec: DeploymentSpec) -> bool:
     return spec.creator == JOIN or spec.creator.startswith(ROLLBACK)
 
 
-def repair_of(good: DeploymentSpec, deployment_id: str, creator: str, only: list[str]) -> DeploymentSpec:
+def build_repair(good: DeploymentSpec, deployment_id: str, creator: str, only: list[str]) -> DeploymentSpec:
     """Returns a deployment that repairs some instances by installing the revision of an earlier deployment again.
 
     `good` is the earlier deployment. `only` lists the instances to repair.
@@ -86,7 +86,7 @@ def repair_of(good: DeploymentSpec, deployment_id: str, creator: str, only: list
 class Limits:
     """Timeouts of a rollout, in milliseconds."""
 
-    answer_ms: int = 60_000
+    agent_timeout_ms: int = 60_000
     """An agent that has a command sends reports or heartbeats. After this long without one, it is considered dead."""
     step_ms_max: int = 3_600_000
     """Maximum duration of a lifecycle event, as in CodeDeploy. Also the longest wait for a busy instance."""
@@ -110,7 +110,7 @@ class Target(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """Position at which its current command began."""
     position: int
     """Position of the lifecycle event that runs or is next."""
-    begun: bool = False
+    started: bool = False
     """Whether the start of that lifecycle event was reported."""
     due_ms: int
     """Deadline for the next report or heartbeat."""
@@ -128,7 +128,7 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True):
     """None until it is prepared."""
     phase: int = 0
     """Index of the current phase."""
-    taken: int = 0
+    started_count: int = 0
     """How many of the phase's instances were started or skipped."""
     targets: dict[str, Target] = {}
     """Instances in progress."""
@@ -159,7 +159,7 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True):
         return f"{self.id}/{instance}/{self.phase}.{self.targets[instance].first}"
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether the deployment may take one more instance out of service.
 
         Failed instances count as out of service, except in a rollback or a deployment to newly joined instances.
@@ -167,7 +167,7 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True):
         assert self.plan is not None, "a deployment has instances once it is prepared"
         phase, busy = self.current_phase, len(self.targets)
         failed = 0 if is_repair(self.spec) else len(self.failures)
-        failed_here = failed and sum(self.statuses[each] == FAILED for each in phase.instances)
+        failed_here = failed and sum(self.statuses[instance] == FAILED for instance in phase.instances)
         return busy + failed < self.plan.down_max and busy + failed_here < phase.down_max
 
     @property
@@ -178,7 +178,7 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def deadline_ms(self) -> int:
         """The next time at which a timeout, the end of a wait or an alarm check is due; 0 if there is none."""
-        times = [min(each.due_ms, each.limit_ms) for each in self.targets.values()]
+        times = [min(target.due_ms, target.limit_ms) for target in self.targets.values()]
         times += [self.alarms_at_ms, 0 if self.paused and self.plan else self.wait_until_ms]
         return min(filter(None, times), default=0)
 
@@ -201,8 +201,8 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True):
         )
         if self.status not in ENDED:
             return [changed]
-        same = {name: getattr(changed, name) for name in DeploymentFinished.__struct_fields__}
-        return [changed, DeploymentFinished(**same)]
+        finished_fields = {name: getattr(changed, name) for name in DeploymentFinished.__struct_fields__}
+        return [changed, DeploymentFinished(**finished_fields)]
 
 
 class Group(msgspec.Struct, frozen=True, kw_only=True):
@@ -219,7 +219,7 @@ class Group(msgspec.Struct, frozen=True, kw_only=True):
     """Instances whose last deployment failed. They come first in the next one."""
     joined: tuple[str, ...] = ()
     """Instances that wait for the last good revision."""
-    known: tuple[str, ...] = ()
+    recent_ids: tuple[str, ...] = ()
     """Ids of the most recent deployments, newest last."""
     abandoned: tuple[str, ...] = ()
     """Ids of deployments that ended during their preparation. That preparation may still start instances."""
@@ -246,19 +246,19 @@ class Timer(NamedTuple):
     due_ms: int
 
 
-def without(retirement: Retirement, instances: frozenset[str]) -> Retirement:
+def exclude_instances(retirement: Retirement, instances: frozenset[str]) -> Retirement:
     """Returns a copy of `retirement`, the plan to take instances out of service, that leaves out `instances`."""
-    kept = [each for each in retirement.instances if each not in instances]
-    return msgspec.structs.replace(retirement, instances=kept)
+    remaining = [instance for instance in retirement.instances if instance not in instances]
+    return msgspec.structs.replace(retirement, instances=remaining)
 
 
-def named(items: Sequence[str]) -> str:
+def join_names(items: Sequence[str]) -> str:
     """Joins the first few `items` for a message, and adds how many more there are."""
-    more = len(items) - _NAMED_MAX
-    return "; ".join(items[:_NAMED_MAX]) + (f"; and {more} more" if more > 0 else "")
+    more = len(items) - _LISTED_NAMES_MAX
+    return "; ".join(items[:_LISTED_NAMES_MAX]) + (f"; and {more} more" if more > 0 else "")
 
 
-def still_serving(instances: Sequence[str]) -> str:
+def format_still_serving(instances: Sequence[str]) -> str:
     """Returns a sentence about new instances that could not be taken out of the traffic; empty if there are none."""
-    advice = "Remove them with `sixfold deploy forget` when the old instances are healthy"
-    return f". These new instances may still get traffic: {named(instances)}. {advice}" if instances else ""
+    advice = "Remove them with `sixfold deploy deregister` when the old instances are healthy"
+    return f". These new instances may still get traffic: {join_names(instances)}. {advice}" if instances else ""

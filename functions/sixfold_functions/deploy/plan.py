@@ -37,12 +37,12 @@ CONFIGS = (
     "OneAtATime, HalfAtATime, AllAtOnce, the name of your own configuration, or how many instances must stay in "
     "service, for example 4 or 75%"
 )
-"""Describes the values that `config_of` accepts, for help texts and error messages."""
+"""Describes the values that `resolve_config` accepts, for help texts and error messages."""
 _WEIGHT_MAX = 256
 _MINUTE_MS = 60_000
 
 
-class CannotBeginError(Exception):
+class PlanError(Exception):
     """A deployment cannot begin. `code` is CodeDeploy's `ErrorCode`."""
 
     def __init__(self, code: str, message: str) -> None:
@@ -61,19 +61,19 @@ class Extras(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     """How long each of these steps lasts."""
 
 
-def config_of(name: str, stored: Mapping[str, Document]) -> Document:
-    """Returns the deployment configuration `name`. Raises CannotBeginError if there is none.
+def resolve_config(name: str, stored: Mapping[str, Document]) -> Document:
+    """Returns the deployment configuration `name`. Raises PlanError if there is none.
 
     `name` is a configuration in `stored`, a built-in one such as OneAtATime, or the number or percentage of instances
     that must stay in service.
     """
-    for full in (name, PREFIX + name):
-        if found := stored.get(full) or BUILT_IN.get(full):
-            return {**found, "deploymentConfigName": full}
-    if short := re.fullmatch(r"([0-9]{1,4})|([0-9]{1,2})%", name):
-        kind = "HOST_COUNT" if short[1] else "FLEET_PERCENT"
-        return {"deploymentConfigName": name, "minimumHealthyHosts": {"type": kind, "value": int(short[1] or short[2])}}
-    raise CannotBeginError("HEALTH_CONSTRAINTS_INVALID", f"config is {name[:120]!r}; expected {CONFIGS}")
+    for full_name in (name, PREFIX + name):
+        if config := stored.get(full_name) or BUILT_IN.get(full_name):
+            return {**config, "deploymentConfigName": full_name}
+    if match := re.fullmatch(r"([0-9]{1,4})|([0-9]{1,2})%", name):
+        kind = "HOST_COUNT" if match[1] else "FLEET_PERCENT"
+        return {"deploymentConfigName": name, "minimumHealthyHosts": {"type": kind, "value": int(match[1] or match[2])}}
+    raise PlanError("HEALTH_CONSTRAINTS_INVALID", f"config is {name[:120]!r}; expected {CONFIGS}")
 
 
 def down_max(config: Document, instances: int) -> int:
@@ -91,7 +91,7 @@ def _spare(healthy_min: Document, instances: int) -> int:
     return max(0, instances - value)
 
 
-def settings_of(group: Document, spec: DeploymentSpec) -> Document:
+def effective_settings(group: Document, spec: DeploymentSpec) -> Document:
     """Returns the settings of a deployment group. The options of the deployment `spec` override them."""
     options = json.loads(spec.options or "{}")
     settings = {**group, "targetInstances": options.get("targetInstances")}
@@ -112,22 +112,24 @@ def is_blue_green(settings: Document, spec: DeploymentSpec) -> bool:
     return settings.get("deploymentStyle", {}).get("deploymentType") == "BLUE_GREEN" and not spec.only
 
 
-def balancers_of(group: Document) -> list[str]:
+def balancer_names(group: Document) -> list[str]:
     """Returns the names of a group's load balancers."""
     info = group.get("loadBalancerInfo", {})
-    return [each.get("name", "") for each in (*info.get("targetGroupInfoList", ()), *info.get("elbInfoList", ()))]
+    return [
+        balancer.get("name", "") for balancer in (*info.get("targetGroupInfoList", ()), *info.get("elbInfoList", ()))
+    ]
 
 
 def outline(settings: Document, spec: DeploymentSpec, config: Document) -> Plan:
     """Returns a plan that has the load balancer, alarms and rollback settings, but no phases yet.
 
-    Raises CannotBeginError if the deployment controls traffic and the group does not have exactly one load balancer.
+    Raises PlanError if the deployment controls traffic and the group does not have exactly one load balancer.
     """
     balancer = ""
     if settings.get("deploymentStyle", {}).get("deploymentOption") == "WITH_TRAFFIC_CONTROL":
-        names = balancers_of(settings)
+        names = balancer_names(settings)
         if len(names) != 1:
-            raise CannotBeginError(
+            raise PlanError(
                 "ELB_INVALID_INSTANCE", f"the group has {len(names)} load balancers; traffic control needs exactly one"
             )
         balancer = names[0]
@@ -137,7 +139,7 @@ def outline(settings: Document, spec: DeploymentSpec, config: Document) -> Plan:
         phases=[],
         config=config["deploymentConfigName"],
         balancer=balancer,
-        alarms=[each.get("name", "") for each in alarms.get("alarms", ())] if watched else [],
+        alarms=[alarm.get("name", "") for alarm in alarms.get("alarms", ())] if watched else [],
         ignore_alarm_errors=alarms.get("ignorePollAlarmFailure", False),
         rollback_on=rollback.get("events", []) if rollback.get("enabled") else [],
     )
@@ -146,27 +148,31 @@ def outline(settings: Document, spec: DeploymentSpec, config: Document) -> Plan:
 def in_place(plan: Plan, settings: Document, spec: DeploymentSpec, config: Document, zones: Mapping[str, str]) -> Plan:
     """Adds the phases of an in-place deployment to `plan`. `zones` has the zone of each instance of the group.
 
-    Raises CannotBeginError if the configuration lets no instance go out of service.
+    Raises PlanError if the configuration lets no instance go out of service.
     """
     repair = model.is_repair(spec)
-    chosen = [each for each in zones if not spec.only or each in spec.only]
+    instances = [instance for instance in zones if not spec.only or instance in spec.only]
     spare = down_max(config, len(zones))
-    whole = Phase(
-        instances=chosen,
+    single_phase = Phase(
+        instances=instances,
         events=[*model.BLOCK, *model.INSTALL, *model.ALLOW] if plan.balancer else [*model.INSTALL],
-        down_max=len(chosen) if spec.creator == model.JOIN else max(spare, repair),
-        failures_max=len(chosen) if repair else _failures_max(settings, spare, len(chosen)),
+        down_max=len(instances) if spec.creator == model.JOIN else max(spare, repair),
+        failures_max=len(instances) if repair else _failures_max(settings, spare, len(instances)),
         up_min=int(spare < len(zones)),
     )
-    phases = _by_zone(whole, config["zonalConfig"], zones) if "zonalConfig" in config and not repair else [whole]
-    for each in phases:
-        if not each.down_max:
-            raise CannotBeginError(
+    phases = (
+        _split_by_zone(single_phase, config["zonalConfig"], zones)
+        if "zonalConfig" in config and not repair
+        else [single_phase]
+    )
+    for phase in phases:
+        if not phase.down_max:
+            raise PlanError(
                 "HEALTH_CONSTRAINTS",
-                f"the configuration {plan.config} keeps all {len(each.instances)} instances in service; choose a "
+                f"the configuration {plan.config} keeps all {len(phase.instances)} instances in service; choose a "
                 "smaller number",
             )
-    return replace(plan, phases=phases, down_max=whole.down_max)
+    return replace(plan, phases=phases, down_max=single_phase.down_max)
 
 
 def _failures_max(settings: Document, spare: int, instances: int) -> int:
@@ -177,16 +183,16 @@ def _extras(settings: Document) -> Extras:
     return msgspec.convert(settings.get("sixfold", {}), Extras)
 
 
-def _by_zone(whole: Phase, zonal: Document, zones: Mapping[str, str]) -> list[Phase]:
-    """Splits the deployment phase `whole` into one phase per zone, with a waiting time between the phases."""
+def _split_by_zone(single_phase: Phase, zonal: Document, zones: Mapping[str, str]) -> list[Phase]:
+    """Splits the deployment phase `single_phase` into one phase per zone, with a waiting time between the phases."""
     phases: list[Phase] = []
-    for zone in sorted({zones[each] for each in whole.instances}):
-        size = sum(each == zone for each in zones.values())
+    for zone in sorted({zones[instance] for instance in single_phase.instances}):
+        size = sum(instance_zone == zone for instance_zone in zones.values())
         wait_s = zonal.get("monitorDurationInSeconds", 0)
         phase = replace(
-            whole,
-            instances=[each for each in whole.instances if zones[each] == zone],
-            down_max=min(whole.down_max, _spare(zonal.get("minimumHealthyHostsPerZone", {}), size)),
+            single_phase,
+            instances=[instance for instance in single_phase.instances if zones[instance] == zone],
+            down_max=min(single_phase.down_max, _spare(zonal.get("minimumHealthyHostsPerZone", {}), size)),
             wait_ms=1000 * (wait_s if phases else zonal.get("firstZoneMonitorDurationInSeconds", wait_s)),
         )
         phases.append(phase)
@@ -200,27 +206,36 @@ def blue_green(
 
     `selection` holds the settings that make the deployment group use the new instances once the deployment succeeds.
     """
-    given, extras = settings.get("blueGreenDeploymentConfiguration", {}), _extras(settings)
-    ready, old = given.get("deploymentReadyOption", {}), given.get("terminateBlueInstancesOnDeploymentSuccess", {})
-    new = Phase(instances=list(green), failures_max=_failures_max(settings, down_max(config, len(green)), len(green)))
-    install = replace(new, events=[*model.INSTALL])
+    configuration, extras = settings.get("blueGreenDeploymentConfiguration", {}), _extras(settings)
+    ready, termination = (
+        configuration.get("deploymentReadyOption", {}),
+        configuration.get("terminateBlueInstancesOnDeploymentSuccess", {}),
+    )
+    green_phase = Phase(
+        instances=list(green), failures_max=_failures_max(settings, down_max(config, len(green)), len(green))
+    )
+    install = replace(green_phase, events=[*model.INSTALL])
     if ready.get("actionOnTimeout") == "STOP_DEPLOYMENT":
         wait_ms = _MINUTE_MS * (ready.get("waitTimeInMinutes") or READY_MINUTES)
         install = replace(install, wait_ms=wait_ms, wait_status=model.READY)
     steps = [
-        Phase(failures_max=new.failures_max, weights=weights(percent, blue, green), wait_ms=int(extras.step_s * 1000))
+        Phase(
+            failures_max=green_phase.failures_max,
+            weights=weights(percent, blue, green),
+            wait_ms=int(extras.step_s * 1000),
+        )
         for percent in (extras.traffic_steps if blue else ())
     ]
-    allow = replace(steps[0] if steps else new, instances=list(green), events=[*model.ALLOW])
-    terminate = old.get("action") == "TERMINATE"
+    allow = replace(steps[0] if steps else green_phase, instances=list(green), events=[*model.ALLOW])
+    terminate = termination.get("action") == "TERMINATE"
     block = Phase(
         instances=list(blue),
         events=[*model.BLOCK],
-        failures_max=new.failures_max,
+        failures_max=green_phase.failures_max,
         up_min=1,
         ignore_agent_failures=True,
         weights=dict.fromkeys(green, model.WEIGHT) if steps else {},
-        wait_ms=_MINUTE_MS * old.get("terminationWaitTimeInMinutes", 0) if terminate and blue else 0,
+        wait_ms=_MINUTE_MS * termination.get("terminationWaitTimeInMinutes", 0) if terminate and blue else 0,
         wait_status=model.BAKING,
     )
     return replace(
@@ -254,17 +269,17 @@ def switch_back(plan: Plan, statuses: Mapping[str, str]) -> Plan:
     The original instances get the traffic again, and then the new ones lose it. If no original instance is healthy, the
     last new one keeps its traffic.
     """
-    blue = [each for each, label in plan.labels.items() if label == "Blue"]
-    green = [each for each, label in plan.labels.items() if label == "Green"]
-    whatever = Phase(failures_max=len(plan.labels), ignore_agent_failures=True)
+    blue = [instance for instance, label in plan.labels.items() if label == "Blue"]
+    green = [instance for instance, label in plan.labels.items() if label == "Green"]
+    lenient_phase = Phase(failures_max=len(plan.labels), ignore_agent_failures=True)
     allow = replace(
-        whatever,
-        instances=[each for each in blue if statuses[each] != model.SKIPPED],
+        lenient_phase,
+        instances=[instance for instance in blue if statuses[instance] != model.SKIPPED],
         events=[*model.ALLOW],
         weights=dict.fromkeys(blue, model.WEIGHT),
     )
     return Plan(
-        phases=[allow, replace(whatever, instances=green, events=[*model.BLOCK], up_min=int(bool(blue)))],
+        phases=[allow, replace(lenient_phase, instances=green, events=[*model.BLOCK], up_min=int(bool(blue)))],
         config=plan.config,
         balancer=plan.balancer,
         labels=plan.labels,

@@ -22,7 +22,7 @@ FLEET = "production"
 _FLEET, _ADDRESS = "fleet", "address"
 
 
-def credential_of(data_dir: Path, instance: str, fleet: str = "", address: str = "") -> Path:
+def ensure_credential(data_dir: Path, instance: str, fleet: str = "", address: str = "") -> Path:
     """Creates the credential of an instance if it has none. Returns the path of its token file.
 
     `fleet` and `address`, if given, are stored with the credential. They are used when the instance's agent first
@@ -30,9 +30,9 @@ def credential_of(data_dir: Path, instance: str, fleet: str = "", address: str =
     """
     if fleet and not catalog.NAME.fullmatch(fleet):
         raise UsageError(f"fleet is {fleet[:120]!r}; expected {catalog.NAMES}")
-    known = credentials.find(data_dir, kind=KIND, name=instance)
-    given = {name: value for name, value in ((_FLEET, fleet), (_ADDRESS, address)) if value}
-    attributes = {**(known.attributes if known else {}), **given}
+    existing = credentials.find(data_dir, kind=KIND, name=instance)
+    new_attributes = {name: value for name, value in ((_FLEET, fleet), (_ADDRESS, address)) if value}
+    attributes = {**(existing.attributes if existing else {}), **new_attributes}
     return credentials.create(data_dir, kind=KIND, name=instance, attributes=attributes)
 
 
@@ -42,7 +42,7 @@ def local_credential(data_dir: Path, instance: str) -> Path:
     Returns the path of the token file. A new instance joins the fleet (group of instances) named `production`.
     """
     fleet = "" if credentials.find(data_dir, kind=KIND, name=instance) else FLEET
-    return credential_of(data_dir, instance, fleet, loopback_address(data_dir, instance))
+    return ensure_credential(data_dir, instance, fleet, loopback_address(data_dir, instance))
 
 
 def loopback_address(data_dir: Path, instance: str) -> str:
@@ -60,27 +60,29 @@ async def register(
     Raises UsageError for an invalid name or address.
     """
     address = (tags or {}).get(catalog.ADDRESS_TAG, "")
-    if address and not catalog.ip_address(address):
+    if address and not catalog.normalize_ip_address(address):
         raise UsageError(f"the address is {address[:80]!r}; expected an IP address, for example 10.0.0.7")
-    credential = credential_of(process.data_dir, instance, fleet, address)
-    async with catalog.changing(process) as known:
-        document = _changed(_entry(known, instance, process.clock.now()), fleet, tags or {})
+    credential = ensure_credential(process.data_dir, instance, fleet, address)
+    async with catalog.changing(process) as deploy_catalog:
+        document = _with_fleet_and_tags(
+            _get_or_new_instance(deploy_catalog, instance, process.clock.now()), fleet, tags or {}
+        )
         await catalog.write(process, ("instance", instance, {**document, "launched": True} if launched else document))
     return credential
 
 
-async def enrol(process: Process, agent: Principal) -> None:
+async def register_agent(process: Process, agent: Principal) -> None:
     """Records that an instance has a deployment agent.
 
     If the instance has no fleet or no address yet, the missing value is taken from the agent's credential.
     """
     if (await catalog.read(process)).all("instance").get(agent.name, {}).get("hasAgent"):
         return
-    async with catalog.changing(process) as known:
-        document = _entry(known, agent.name, process.clock.now())
-        address = catalog.tag_of(document, catalog.ADDRESS_TAG) or agent.attributes.get(_ADDRESS, "")
+    async with catalog.changing(process) as deploy_catalog:
+        document = _get_or_new_instance(deploy_catalog, agent.name, process.clock.now())
+        address = catalog.get_tag(document, catalog.ADDRESS_TAG) or agent.attributes.get(_ADDRESS, "")
         fleet = document.get("fleet") or agent.attributes.get(_FLEET, "")
-        document = _changed(document, fleet, {catalog.ADDRESS_TAG: address} if address else {})
+        document = _with_fleet_and_tags(document, fleet, {catalog.ADDRESS_TAG: address} if address else {})
         await catalog.write(process, ("instance", agent.name, {**document, "hasAgent": True}))
 
 
@@ -91,11 +93,11 @@ async def deregister(process: Process, instance: str) -> None:
         await catalog.write(process, ("instance", instance, None))
 
 
-def _entry(known: catalog.Catalog, instance: str, now_s: float) -> catalog.Document:
-    return known.all("instance").get(instance) or catalog.new_instance(instance, secrets.token_hex(5), now_s)
+def _get_or_new_instance(deploy_catalog: catalog.Catalog, instance: str, now_s: float) -> catalog.Document:
+    return deploy_catalog.all("instance").get(instance) or catalog.new_instance(instance, secrets.token_hex(5), now_s)
 
 
-def _changed(document: catalog.Document, fleet: str, tags: Mapping[str, str]) -> catalog.Document:
-    merged = {each["Key"]: each.get("Value", "") for each in document["tags"]} | dict(tags)
+def _with_fleet_and_tags(document: catalog.Document, fleet: str, tags: Mapping[str, str]) -> catalog.Document:
+    merged = {tag["Key"]: tag.get("Value", "") for tag in document["tags"]} | dict(tags)
     changed = {**document, "tags": [{"Key": key, "Value": value} for key, value in merged.items()]}
     return {**changed, "fleet": fleet} if fleet else changed

@@ -72,24 +72,24 @@ class _Decision:
 
     # Events.
 
-    def accepted(self, event: DeploymentAccepted) -> None:
-        if event.spec.deployment_id in self.group.known:
+    def on_accepted(self, event: DeploymentAccepted) -> None:
+        if event.spec.deployment_id in self.group.recent_ids:
             return
-        deployment = self._new(event.spec)
+        deployment = self._create_deployment(event.spec)
         if event.problem:
-            self._finished(deployment, model.FAILED, "INVALID_REVISION", event.problem)
+            self._finish(deployment, model.FAILED, "INVALID_REVISION", event.problem)
         elif len(self.group.queue) >= model.QUEUE_MAX:
             reason = f"{model.QUEUE_MAX} deployments already wait in this group; stop some, or try again later"
-            self._finished(deployment, model.FAILED, "THROTTLED", reason)
+            self._finish(deployment, model.FAILED, "THROTTLED", reason)
         else:
             ahead = self.group.current
             reason = f"waits until {ahead.id} ends, because a group has one deployment at a time" if ahead else ""
             self._changed[deployment.id] = deployment = replace(deployment, reason=reason)
             self.group = replace(self.group, queue=(*self.group.queue, deployment))
 
-    def prepared(self, event: DeploymentPrepared) -> None:
+    def on_prepared(self, event: DeploymentPrepared) -> None:
         if event.deployment_id in self.group.abandoned:
-            self.group = replace(self.group, abandoned=_less(self.group.abandoned, event.deployment_id))
+            self.group = replace(self.group, abandoned=_without(self.group.abandoned, event.deployment_id))
             if event.plan:
                 self._retire(event.plan, event.plan.after_failure)
         elif self._is_running(event.deployment_id) and self.running.plan is None:
@@ -98,19 +98,21 @@ class _Decision:
                 self._end(status, event.error_code, event.problem)
                 return
             self._set(spec=replace(self.running.spec, artifact=event.artifact))
-            self._begin(event.plan)
+            self._start(event.plan)
 
-    def signalled(self, event: DeploymentSignalled) -> None:
-        queued = next((each for each in self.group.queue if each.id == event.deployment_id), None)
+    def on_signalled(self, event: DeploymentSignalled) -> None:
+        queued = next((deployment for deployment in self.group.queue if deployment.id == event.deployment_id), None)
         if queued and event.signal == "stop":
-            self.group = replace(self.group, queue=tuple(each for each in self.group.queue if each is not queued))
-            self._finished(queued, model.STOPPED, "MANUAL_STOP", event.reason)
+            self.group = replace(
+                self.group, queue=tuple(deployment for deployment in self.group.queue if deployment is not queued)
+            )
+            self._finish(queued, model.STOPPED, "MANUAL_STOP", event.reason)
         if not self._is_running(event.deployment_id) or self.running.switches_back:
             return  # if a blue/green rollback stopped halfway, two revisions would share the traffic forever
         match event.signal, self.running.status:
             case "stop", _:
-                wanted = "DEPLOYMENT_STOP_ON_REQUEST" if event.rollback is None else event.rollback
-                self._abort(model.STOPPED, "MANUAL_STOP", event.reason, rollback=wanted)
+                rollback = "DEPLOYMENT_STOP_ON_REQUEST" if event.rollback is None else event.rollback
+                self._abort(model.STOPPED, "MANUAL_STOP", event.reason, rollback=rollback)
             case "alarm", _:
                 self._abort(model.STOPPED, "ALARM_ACTIVE", event.reason, rollback="DEPLOYMENT_STOP_ON_ALARM")
             case "pause" | "resume", _:
@@ -119,49 +121,49 @@ class _Decision:
                 self._announce(paused=False)
                 self._next_phase()
 
-    def reported(self, event: DeploymentStepReported) -> None:
+    def on_reported(self, event: DeploymentStepReported) -> None:
         instance, step = event.instance, event.step
         target = self.running.targets.get(instance) if self._is_running(event.deployment_id) else None
         if target is None or event.command_id != self.running.command_id(instance):
             return  # late, repeated, or from another instance
         expected = self.running.current_phase.events[target.position]
-        due_ms = self.now_ms + self.limits.answer_ms
+        due_ms = self.now_ms + self.limits.agent_timeout_ms
         if step is None:
             self._put(instance, replace(target, due_ms=max(target.due_ms, due_ms)))
             if event.waits_for:
-                self._tell(instance, message=f"waits until {event.waits_for} has ended on this instance")
+                self._emit_target_changed(instance, message=f"waits until {event.waits_for} has ended on this instance")
         elif step.status == model.FAILED:
-            self._step_failed(instance, replace(step, lifecycle_event=expected))
-        elif step.lifecycle_event != expected or (step.status == model.IN_PROGRESS and target.begun):
+            self._fail_step(instance, replace(step, lifecycle_event=expected))
+        elif step.lifecycle_event != expected or (step.status == model.IN_PROGRESS and target.started):
             return  # a repeated report, which must not extend the deadline, or one that leaves out a lifecycle event
         elif step.status == model.IN_PROGRESS:
             limit_ms = self.now_ms + max(0, min(event.budget_ms, self.limits.step_ms_max)) + self.limits.grace_ms
-            self._put(instance, replace(target, begun=True, due_ms=due_ms, limit_ms=limit_ms))
-            self._tell(instance, step=step)
+            self._put(instance, replace(target, started=True, due_ms=due_ms, limit_ms=limit_ms))
+            self._emit_target_changed(instance, step=step)
         else:
-            self._tell(instance, step=step)
+            self._emit_target_changed(instance, step=step)
             if target.position + 1 < target.first + len(self._events_from(target.first)):
-                following = Target(first=target.first, position=target.position + 1, due_ms=due_ms, limit_ms=due_ms)
-                self._put(instance, following)
+                next_target = Target(first=target.first, position=target.position + 1, due_ms=due_ms, limit_ms=due_ms)
+                self._put(instance, next_target)
             else:
-                self._command(instance, target.position + 1)
+                self._send_command(instance, target.position + 1)
 
-    def timer_fired(self, event: DeploymentTimerFired) -> None:
+    def on_timer_fired(self, event: DeploymentTimerFired) -> None:
         self.group = replace(self.group, armed_ms=0)
         if self.group.current is None:
             return
         running = self.running.id
         if self.now_ms > event.due_at_ms + self.limits.late_ms:
             # The agents could not report while the system was down, so extend their deadlines.
-            later_ms = self.now_ms + self.limits.answer_ms // 2
+            later_ms = self.now_ms + self.limits.agent_timeout_ms // 2
             targets = {
-                name: replace(each, due_ms=max(each.due_ms, later_ms), limit_ms=max(each.limit_ms, later_ms))
-                for name, each in self.running.targets.items()
+                name: replace(target, due_ms=max(target.due_ms, later_ms), limit_ms=max(target.limit_ms, later_ms))
+                for name, target in self.running.targets.items()
             }
             self._set(targets=targets)
         for instance, target in self.running.targets.items():
             if self._is_running(running) and self.now_ms >= min(target.due_ms, target.limit_ms):
-                self._lost(instance, target)
+                self._on_agent_timeout(instance, target)
         if self._is_running(running) and 0 < self.running.alarms_at_ms <= self.now_ms:
             self._set(alarms_at_ms=self.now_ms + self.limits.alarms_ms)
             check = AlarmCheckRequested(
@@ -172,22 +174,22 @@ class _Decision:
             )
             self.effects.append(check)
 
-    def _lost(self, instance: str, target: Target) -> None:
+    def _on_agent_timeout(self, instance: str, target: Target) -> None:
         name = self.running.current_phase.events[target.position]
         advice = (
             "Check that the function deploy.traffic is running"
             if name in model.TRAFFIC
-            else f"Check that its agent is running, or remove a dead instance with `sixfold deploy forget {instance}`"
+            else f"Check that its agent is running, or remove a dead instance with `sixfold deploy deregister {instance}`"
         )
         if not self.running.current_phase.ignore_agent_failures:  # the next command must not be stopped too
             self._stop_agent(instance)
         message = f"no report in time. {advice}"
-        self._step_failed(instance, Step(lifecycle_event=name, status=model.FAILED, message=message))
+        self._fail_step(instance, Step(lifecycle_event=name, status=model.FAILED, message=message))
 
-    def membership_changed(self, event: GroupMembershipChanged) -> None:
+    def on_membership_changed(self, event: GroupMembershipChanged) -> None:
         instance = event.instance
         status = self.group.current.statuses.get(instance) if self.group.current else None
-        joined = _less(self.group.joined, instance)
+        joined = _without(self.group.joined, instance)
         if event.joined:
             waits = (
                 status in (None, model.PENDING, model.FAILED, model.SKIPPED) and event.at_ms >= self.group.last_good_ms
@@ -200,33 +202,33 @@ class _Decision:
         if status == model.IN_PROGRESS:
             self._stop_agent(instance)
         if status == model.IN_PROGRESS and not self.plan.labels:
-            self._target_failed(instance, "removed from the group")
+            self._fail_target(instance, "removed from the group")
         else:
             self._put(instance, None)
-            self._move(instance, model.SKIPPED, message="removed from the group")
+            self._set_status(instance, model.SKIPPED, message="removed from the group")
 
     # Decisions.
 
-    def go_on(self) -> None:
+    def advance(self) -> None:
         """Takes all steps that are possible now: starts deployments, sends commands, and ends waiting periods."""
-        while self._go_one_step():
+        while self._advance_once():
             pass
 
-    def _go_one_step(self) -> bool:
+    def _advance_once(self) -> bool:
         deployment = self.group.current
         if deployment is None:
-            return self._take_next()
+            return self._start_next()
         if deployment.wait_until_ms:
             return self._end_wait()
         phase = deployment.current_phase
-        if deployment.taken < len(phase.instances):
-            instance = phase.instances[deployment.taken]
+        if deployment.started_count < len(phase.instances):
+            instance = phase.instances[deployment.started_count]
             if deployment.statuses[instance] in model.TARGET_ENDED:
-                self._set(taken=deployment.taken + 1)
-            elif deployment.has_room and not deployment.paused:
-                self._set(taken=deployment.taken + 1)
-                self._move(instance, model.IN_PROGRESS)
-                self._command(instance, 0)
+                self._set(started_count=deployment.started_count + 1)
+            elif deployment.has_capacity and not deployment.paused:
+                self._set(started_count=deployment.started_count + 1)
+                self._set_status(instance, model.IN_PROGRESS)
+                self._send_command(instance, 0)
             elif deployment.targets or deployment.paused:
                 return False
             else:
@@ -239,22 +241,24 @@ class _Decision:
             self._next_phase()
         return True
 
-    def _take_next(self) -> bool:
+    def _start_next(self) -> bool:
         """Makes the next deployment the current one. Returns whether there is one."""
         good, joined = self.group.last_good, self.group.joined
         if self.group.queue:
             deployment, *queue = self.group.queue
             self.group = replace(self.group, queue=tuple(queue))
         elif good and joined:
-            seed = f"{self.group.id}/{self.group.known[-1]}/{model.JOIN}"
-            deployment = self._new(model.repair_of(good, model.deployment_id_of(seed), model.JOIN, list(joined)))
+            seed = f"{self.group.id}/{self.group.recent_ids[-1]}/{model.JOIN}"
+            deployment = self._create_deployment(
+                model.build_repair(good, model.derive_deployment_id(seed), model.JOIN, list(joined))
+            )
             self.group = replace(self.group, joined=())
         else:
             return False
         self.group = replace(self.group, current=deployment)
         self._announce(status=model.CREATED, reason="", wait_until_ms=self.now_ms + self.limits.prepare_ms)
         if deployment.plan:
-            self._begin(deployment.plan)
+            self._start(deployment.plan)
         else:
             self.effects.append(PreparationRequested(group_id=self.group.id, spec=deployment.spec))
         return True
@@ -273,11 +277,11 @@ class _Decision:
             self._next_phase()
         return True
 
-    def _begin(self, plan: Plan) -> None:
+    def _start(self, plan: Plan) -> None:
         unhealthy = self.group.unhealthy
         phases = [
-            replace(each, instances=sorted(each.instances, key=lambda name: name not in unhealthy))
-            for each in plan.phases
+            replace(phase, instances=sorted(phase.instances, key=lambda name: name not in unhealthy))
+            for phase in plan.phases
         ]
         planned: dict[str, list[str]] = {}
         for phase in phases:
@@ -290,7 +294,7 @@ class _Decision:
             alarms_at_ms=self.now_ms + self.limits.alarms_ms if plan.alarms else 0,
         )
         for instance, events in planned.items():
-            self._tell(instance, label=plan.labels.get(instance, ""), planned=events)
+            self._emit_target_changed(instance, label=plan.labels.get(instance, ""), planned=events)
         self._enter_phase(0)
 
     def _next_phase(self) -> None:
@@ -307,10 +311,10 @@ class _Decision:
             if not model.is_repair(deployment.spec):
                 self.group = replace(self.group, last_good=deployment.spec, last_good_ms=deployment.created_ms)
             self._retire(self.plan, self.plan.after_success)
-            self._end(model.SUCCEEDED, "", model.named(deployment.failures))
+            self._end(model.SUCCEEDED, "", model.join_names(deployment.failures))
 
     def _enter_phase(self, index: int) -> None:
-        self._set(phase=index, taken=0, wait_until_ms=0)
+        self._set(phase=index, started_count=0, wait_until_ms=0)
         self.effects.extend(
             TrafficChangeRequested(balancer=self.plan.balancer, instance=instance, action="weigh", weight=weight)
             for instance, weight in self.running.current_phase.weights.items()
@@ -321,16 +325,18 @@ class _Decision:
         rest = self.running.current_phase.events[first:]
         return tuple(itertools.takewhile(lambda name: name not in model.TRAFFIC, rest)) or tuple(rest[:1])
 
-    def _command(self, instance: str, first: int) -> None:
+    def _send_command(self, instance: str, first: int) -> None:
         """Tells `instance` to run the phase's lifecycle events from index `first`. If none remain, ends its phase."""
         phase, spec, events = self.running.current_phase, self.running.spec, self._events_from(first)
         if not events:
             self._put(instance, None)
-            again = any(instance in each.instances for each in self.plan.phases[self.running.phase + 1 :])
-            self._move(instance, model.READY if again else model.SUCCEEDED)
+            has_later_phase = any(
+                instance in later_phase.instances for later_phase in self.plan.phases[self.running.phase + 1 :]
+            )
+            self._set_status(instance, model.READY if has_later_phase else model.SUCCEEDED)
             return
         limit_ms = self.now_ms + self.limits.step_ms_max
-        due_ms = limit_ms if events[0] in model.TRAFFIC else self.now_ms + self.limits.answer_ms
+        due_ms = limit_ms if events[0] in model.TRAFFIC else self.now_ms + self.limits.agent_timeout_ms
         self._put(instance, Target(first=first, position=first, due_ms=due_ms, limit_ms=limit_ms))
         command_id = self.running.command_id(instance)
         if events[0] not in model.TRAFFIC:
@@ -349,19 +355,21 @@ class _Decision:
             command_id=command_id,
         )
         self.effects.append(change)
-        self._tell(instance, step=Step(lifecycle_event=events[0], status=model.IN_PROGRESS, started_at_ms=self.now_ms))
+        self._emit_target_changed(
+            instance, step=Step(lifecycle_event=events[0], status=model.IN_PROGRESS, started_at_ms=self.now_ms)
+        )
 
-    def _step_failed(self, instance: str, step: Step) -> None:
+    def _fail_step(self, instance: str, step: Step) -> None:
         first = self.running.targets[instance].first
         if self.running.current_phase.ignore_agent_failures and step.lifecycle_event not in model.TRAFFIC:
-            self._tell(instance, step=step)
-            self._command(instance, first + len(self._events_from(first)))
+            self._emit_target_changed(instance, step=step)
+            self._send_command(instance, first + len(self._events_from(first)))
         else:
-            self._target_failed(instance, f"{step.lifecycle_event} failed: {step.message}".rstrip(": "), step)
+            self._fail_target(instance, f"{step.lifecycle_event} failed: {step.message}".rstrip(": "), step)
 
-    def _target_failed(self, instance: str, message: str, step: Step | None = None) -> None:
+    def _fail_target(self, instance: str, message: str, step: Step | None = None) -> None:
         self._put(instance, None)
-        self._move(instance, model.FAILED, message=message, step=step)
+        self._set_status(instance, model.FAILED, message=message, step=step)
         self._set(failures=(*self.running.failures, f"{instance}: {message[:_FAILURE_CHARS_MAX]}"))
         # An original instance that cannot be taken out would keep serving the old revision beside the new one.
         stays = self.plan.labels.get(instance) == "Blue" and not model.is_repair(self.running.spec)
@@ -370,7 +378,7 @@ class _Decision:
 
     def _fail(self) -> None:
         self._abort(
-            model.FAILED, "HEALTH_CONSTRAINTS", model.named(self.running.failures), rollback="DEPLOYMENT_FAILURE"
+            model.FAILED, "HEALTH_CONSTRAINTS", model.join_names(self.running.failures), rollback="DEPLOYMENT_FAILURE"
         )
 
     def _abort(self, status: str, code: str, reason: str, *, rollback: bool | str) -> None:
@@ -381,19 +389,19 @@ class _Decision:
         """
         deployment = self.running
         if deployment.plan is None:
-            self.group = replace(self.group, abandoned=(*self.group.abandoned, deployment.id)[-model.KNOWN_MAX :])
+            self.group = replace(self.group, abandoned=(*self.group.abandoned, deployment.id)[-model.RECENT_IDS_MAX :])
             self._end(status, code, reason)
             return
         for instance, before in deployment.statuses.items():
             if before == model.IN_PROGRESS:
                 self._stop_agent(instance)
                 self._withdraw_block(instance)
-                why = reason if status == model.STOPPED else "stopped, because another instance failed"
-                self._move(instance, model.FAILED, message=why)
+                message = reason if status == model.STOPPED else "stopped, because another instance failed"
+                self._set_status(instance, model.FAILED, message=message)
             elif before not in model.TARGET_ENDED:
-                self._move(instance, model.SKIPPED)
-        wanted = rollback in deployment.plan.rollback_on if isinstance(rollback, str) else rollback
-        self._end(status, code, reason + self._roll_back(wanted=wanted))
+                self._set_status(instance, model.SKIPPED)
+        is_requested = rollback in deployment.plan.rollback_on if isinstance(rollback, str) else rollback
+        self._end(status, code, reason + self._roll_back(is_requested=is_requested))
 
     def _withdraw_block(self, instance: str) -> None:
         """Cancels the removal of a healthy instance from the load balancer, because the deployment ends early."""
@@ -401,52 +409,58 @@ class _Decision:
         if blocking and not self.plan.labels and instance not in self.group.unhealthy:
             self.effects.append(TrafficChangeRequested(balancer=self.plan.balancer, instance=instance, action="allow"))
 
-    def _roll_back(self, *, wanted: bool) -> str:
+    def _roll_back(self, *, is_requested: bool) -> str:
         """Queues a rollback of the running deployment if needed. Returns a sentence about it for users, or ""."""
         deployment, plan, good = self.running, self.plan, self.group.last_good
         touched = [name for name, status in deployment.statuses.items() if status != model.SKIPPED]
-        undo_id, creator = model.deployment_id_of(f"{deployment.id}/rollback"), model.ROLLBACK + deployment.id
+        rollback_id, creator = model.derive_deployment_id(f"{deployment.id}/rollback"), model.ROLLBACK + deployment.id
         if model.is_repair(deployment.spec):
             if plan.after_failure is None:
                 return ""
-            serving = [each for each in plan.after_failure.instances if deployment.statuses[each] != model.SUCCEEDED]
-            self._retire(plan, model.without(plan.after_failure, frozenset(serving)))
-            return model.still_serving(serving)
+            serving = [
+                instance
+                for instance in plan.after_failure.instances
+                if deployment.statuses[instance] != model.SUCCEEDED
+            ]
+            self._retire(plan, model.exclude_instances(plan.after_failure, frozenset(serving)))
+            return model.format_still_serving(serving)
         if plan.labels and deployment.phase == 0:
             self._retire(plan, plan.after_failure)
             return ". The new instances had no traffic"
         if plan.labels:  # blue/green is always rolled back, or two revisions would share the traffic forever
-            spec = model.repair_of(good or deployment.spec, undo_id, creator, touched)
-            undo = replace(self._new(spec), plan=plans.switch_back(plan, deployment.statuses))
-            said = f". Deployment {undo_id} moves the traffic back"
-        elif not (wanted and touched):
+            spec = model.build_repair(good or deployment.spec, rollback_id, creator, touched)
+            rollback = replace(self._create_deployment(spec), plan=plans.switch_back(plan, deployment.statuses))
+            sentence = f". Deployment {rollback_id} moves the traffic back"
+        elif not (is_requested and touched):
             return ""
         elif good is None:
             return ". No rollback: no revision has succeeded in this group yet"
         else:
-            undo = self._new(replace(model.repair_of(good, undo_id, creator, touched), config=deployment.spec.config))
-            said = f". Rolling back to {good.revision} by deployment {undo_id}"
-        self._set(rollback_id=undo_id)
-        self.group = replace(self.group, queue=(undo, *self.group.queue))
-        return said
+            rollback = self._create_deployment(
+                replace(model.build_repair(good, rollback_id, creator, touched), config=deployment.spec.config)
+            )
+            sentence = f". Rolling back to {good.revision} by deployment {rollback_id}"
+        self._set(rollback_id=rollback_id)
+        self.group = replace(self.group, queue=(rollback, *self.group.queue))
+        return sentence
 
-    def give_up(self, reason: str) -> None:
+    def fail_without_commands(self, reason: str) -> None:
         """Marks the running deployment as failed, without sending a command to any instance."""
         deployment = self.group.current
         if deployment is not None:
             for instance, status in deployment.statuses.items():
                 if status not in model.TARGET_ENDED:
-                    self._move(instance, model.FAILED if status == model.IN_PROGRESS else model.SKIPPED)
+                    self._set_status(instance, model.FAILED if status == model.IN_PROGRESS else model.SKIPPED)
             green = deployment.plan and deployment.plan.after_failure
             if green and (deployment.phase or deployment.switches_back):
-                reason += model.still_serving(green.instances)
+                reason += model.format_still_serving(green.instances)
             elif green:
                 self._retire(self.plan, green)
             self._end(model.FAILED, "INTERNAL_ERROR", reason)
 
     def _retire(self, plan: Plan, retirement: Retirement | None) -> None:
         if retirement is not None:
-            joined = tuple(each for each in self.group.joined if each not in retirement.instances)
+            joined = tuple(instance for instance in self.group.joined if instance not in retirement.instances)
             self.group = replace(self.group, joined=joined, unhealthy=self.group.unhealthy - set(retirement.instances))
             event = RetirementRequested(group_id=self.group.id, balancer=plan.balancer, retirement=retirement)
             self.effects.append(event)
@@ -459,9 +473,11 @@ class _Decision:
     def _is_running(self, deployment_id: str) -> bool:
         return self.group.current is not None and self.group.current.id == deployment_id
 
-    def _new(self, spec: DeploymentSpec) -> Deployment:
+    def _create_deployment(self, spec: DeploymentSpec) -> Deployment:
         """Creates a deployment and remembers its id, so that a repeated request has no effect."""
-        self.group = replace(self.group, known=(*self.group.known, spec.deployment_id)[-model.KNOWN_MAX :])
+        self.group = replace(
+            self.group, recent_ids=(*self.group.recent_ids, spec.deployment_id)[-model.RECENT_IDS_MAX :]
+        )
         return Deployment(spec=spec, created_ms=self.now_ms, status=model.QUEUED)
 
     def _set(self, **fields: object) -> None:
@@ -476,10 +492,10 @@ class _Decision:
         self._set(**fields)
 
     def _end(self, status: str, code: str, reason: str) -> None:
-        self._finished(self.running, status, code, reason)
+        self._finish(self.running, status, code, reason)
         self.group = replace(self.group, current=None)
 
-    def _finished(self, deployment: Deployment, status: str, code: str, reason: str) -> None:
+    def _finish(self, deployment: Deployment, status: str, code: str, reason: str) -> None:
         assert status in model.NEXT[deployment.status]
         self._changed[deployment.id] = replace(deployment, status=status, error_code=code, reason=reason, paused=False)
 
@@ -491,18 +507,18 @@ class _Decision:
             targets[instance] = target
         self._set(targets=targets)
 
-    def _move(self, instance: str, status: str, *, message: str = "", step: Step | None = None) -> None:
+    def _set_status(self, instance: str, status: str, *, message: str = "", step: Step | None = None) -> None:
         self._announce(statuses={**self.running.statuses, instance: status})
-        self._tell(instance, message=message, step=step)
+        self._emit_target_changed(instance, message=message, step=step)
         unhealthy = self.group.unhealthy
         if status == model.IN_PROGRESS and not self.plan.labels:
-            self.group = replace(self.group, joined=_less(self.group.joined, instance))
+            self.group = replace(self.group, joined=_without(self.group.joined, instance))
         elif status == model.FAILED:
             self.group = replace(self.group, unhealthy=unhealthy | {instance})
         elif status == model.SUCCEEDED and instance in unhealthy:
             self.group = replace(self.group, unhealthy=unhealthy - {instance})
 
-    def _tell(self, instance: str, **fields: object) -> None:
+    def _emit_target_changed(self, instance: str, **fields: object) -> None:
         event = DeploymentTargetChanged(
             deployment_id=self.running.id,
             instance=instance,
@@ -523,8 +539,8 @@ class _Decision:
         return self.group, self.effects
 
 
-def _less(names: tuple[str, ...], name: str) -> tuple[str, ...]:
-    return tuple(each for each in names if each != name)
+def _without(names: tuple[str, ...], name: str) -> tuple[str, ...]:
+    return tuple(other for other in names if other != name)
 
 
 def decide(group: Group, event: GroupEvent, now_ms: int, limits: Limits) -> tuple[Group, list[Effect]]:
@@ -535,24 +551,24 @@ def decide(group: Group, event: GroupEvent, now_ms: int, limits: Limits) -> tupl
     decision = _Decision(group, now_ms, limits)
     match event:
         case DeploymentAccepted():
-            decision.accepted(event)
+            decision.on_accepted(event)
         case DeploymentPrepared():
-            decision.prepared(event)
+            decision.on_prepared(event)
         case DeploymentSignalled():
-            decision.signalled(event)
+            decision.on_signalled(event)
         case DeploymentStepReported():
-            decision.reported(event)
+            decision.on_reported(event)
         case DeploymentTimerFired():
-            decision.timer_fired(event)
+            decision.on_timer_fired(event)
         case GroupMembershipChanged():
-            decision.membership_changed(event)
-    decision.go_on()
+            decision.on_membership_changed(event)
+    decision.advance()
     return decision.result()
 
 
-def give_up(group: Group, now_ms: int, limits: Limits, reason: str) -> tuple[Group, list[Effect]]:
+def fail_deployment(group: Group, now_ms: int, limits: Limits, reason: str) -> tuple[Group, list[Effect]]:
     """Fails the running deployment with `reason`. For use when no command can be sent to an instance."""
     decision = _Decision(group, now_ms, limits)
-    decision.give_up(reason)
-    decision.go_on()
+    decision.fail_without_commands(reason)
+    decision.advance()
     return decision.result()

@@ -33,14 +33,14 @@ from sixfold_functions.deploy.agent import messages
 from sixfold_functions.deploy.api import service as api
 from sixfold_functions.iam.client import has_profile
 
-SEEN_EVERY_S = 60.0
+AGENT_SEEN_INTERVAL_S = 60.0
 """Minimum interval between two AgentSeen events of an agent."""
 DOWNLOADS_MAX = 16
 """Number of artifacts that a gateway sends at the same time."""
-DOWNLOADS_EACH_MAX = 2
+DOWNLOADS_PER_CALLER_MAX = 2
 """Number of artifacts that one caller can download at the same time, so that it cannot block all others."""
 DOWNLOAD_WAIT_S = 10.0
-"""How long a download waits for a free slot. Then the answer is 503, and the agent retries."""
+"""How long a download waits for a free slot. Then the response is 503, and the agent retries."""
 DOWNLOAD_S_MAX = 600.0
 """Time limit of one download, so that agents that do not read cannot keep the others waiting."""
 _SOURCE = "/gateway/deploy"
@@ -55,8 +55,8 @@ def routes(gateway: Gateway) -> Sequence[Route]:
     The consumer of the topic `deploy.commands` starts and stops with the gateway.
     """
     agents = _Agents(gateway.process)
-    gateway.on_start.append(agents.hub.start)
-    gateway.on_stop.append(agents.hub.stop)
+    gateway.on_start.append(agents.command_queue.start)
+    gateway.on_stop.append(agents.command_queue.stop)
     api.register(gateway)
     return (
         Route(path="/deploy/agents/{instance}/commands", endpoint=agents.commands, allow=("agent",)),
@@ -75,43 +75,43 @@ class _Agents:
     """Handles the HTTP requests that deployment agents send to the gateway."""
 
     def __init__(self, process: Process) -> None:
-        self.hub = AgentCommandQueue(process)
+        self.command_queue = AgentCommandQueue(process)
         self._process = process
         self._bus = process.require_bus()
-        self._seen: dict[str, float] = {}
+        self._last_seen_s: dict[str, float] = {}
         self._downloads = asyncio.Semaphore(DOWNLOADS_MAX)
-        self._own_downloads = weakref.WeakValueDictionary[Principal, asyncio.Semaphore]()
+        self._caller_downloads = weakref.WeakValueDictionary[Principal, asyncio.Semaphore]()
 
     async def commands(self, request: Request) -> Response:
-        """Answers an agent's long poll with the commands for its instance that follow the offset in the request."""
-        agent = _own(request)
+        """Responds to an agent's long poll with the commands for its instance that follow the offset in the request."""
+        agent = _authorize_instance(request)
         after, wait = request.query_params.get("after", "-1"), request.query_params.get("wait", "0")
         if not re.fullmatch(r"-1|[0-9]{1,18}", after) or not re.fullmatch(r"[0-9]{1,4}(\.[0-9]{1,3})?", wait):
             raise Problem(
                 400,
                 f"found after={after[:40]!r} and wait={wait[:40]!r}; expected after=NUMBER (-1 for the start) and wait=SECONDS",
             )
-        await self._note(agent, first=after == "-1" and float(wait) == 0)
-        found = await self.hub.wait(agent.name, int(after), min(float(wait), messages.WAIT_S_MAX))
-        role = bool(found) and await has_profile(self._process, agent.name)
-        return Response(msgspec.json.encode(messages.Commands(found, role)), media_type="application/json")
+        await self._record_seen(agent, first=after == "-1" and float(wait) == 0)
+        envelopes = await self.command_queue.wait(agent.name, int(after), min(float(wait), messages.WAIT_S_MAX))
+        role = bool(envelopes) and await has_profile(self._process, agent.name)
+        return Response(msgspec.json.encode(messages.Commands(envelopes, role)), media_type="application/json")
 
-    async def _note(self, agent: Principal, *, first: bool) -> None:
+    async def _record_seen(self, agent: Principal, *, first: bool) -> None:
         """Records that the instance has an agent, and publishes the event `AgentSeen`.
 
         Does so at the agent's first poll, for which `first` is true, and after that at most once a minute.
         """
         now_s = self._process.clock.monotonic()
-        if not first and now_s - self._seen.get(agent.name, float("-inf")) < SEEN_EVERY_S:
+        if not first and now_s - self._last_seen_s.get(agent.name, float("-inf")) < AGENT_SEEN_INTERVAL_S:
             return
-        await registration.enrol(self._process, agent)
-        seen = AgentSeen(instance=agent.name, seen_at_ms=clocks.now_ms(self._process.clock))
-        await publisher.Publisher(self._bus, source=_SOURCE, clock=self._process.clock).publish(seen)
-        self._seen[agent.name] = now_s
+        await registration.register_agent(self._process, agent)
+        event = AgentSeen(instance=agent.name, seen_at_ms=clocks.now_ms(self._process.clock))
+        await publisher.Publisher(self._bus, source=_SOURCE, clock=self._process.clock).publish(event)
+        self._last_seen_s[agent.name] = now_s
 
     async def reports(self, request: Request) -> Response:
         """Publishes an agent's reports. A repeated report is harmless."""
-        instance = _own(request).name
+        instance = _authorize_instance(request).name
         try:
             reports = msgspec.json.decode(await request.body(), type=list[messages.Report])
         except ClientDisconnect:  # the agent gets no response; it will send the reports again
@@ -120,16 +120,16 @@ class _Agents:
             raise Problem(400, f"expected a list of reports as JSON: {error}") from error
         if len(reports) > messages.REPORTS_MAX:
             raise Problem(400, f"found {len(reports)} reports; send at most {messages.REPORTS_MAX} at a time")
-        if any(each.lifecycle_event in model.TRAFFIC for each in reports):
+        if any(report.lifecycle_event in model.TRAFFIC for report in reports):
             raise Problem(403, "only the load balancer reports on BlockTraffic and AllowTraffic")
-        events = [_event_of(each, instance) for each in reports]
+        events = [_to_event(report, instance) for report in reports]
         await publisher.Publisher(self._bus, source=_SOURCE, clock=self._process.clock).publish(*events)
         return Response(status_code=204)
 
     async def artifact(self, request: Request) -> Response:
         """Streams an artifact to an instance that has a command to install it, or to an operator."""
         digest, principal = request.path_params["digest"], _principal(request)
-        if principal.kind == "agent" and not await self.hub.may_download(principal.name, digest):
+        if principal.kind == "agent" and not await self.command_queue.may_download(principal.name, digest):
             raise Problem(403, f"instance {principal.name!r} has no command to install artifact {digest[:80]!r}")
         store = self._process.objects
         try:
@@ -137,22 +137,22 @@ class _Agents:
         except content_store.ObjectNotFoundError as error:
             raise Problem(404, str(error)) from error
         response = _Download(store.open(digest), media_type="application/gzip", headers={"Content-Length": str(size)})
-        own = self._own_downloads.setdefault(principal, asyncio.Semaphore(DOWNLOADS_EACH_MAX))
-        response.turns = (own, self._downloads)
+        caller_slots = self._caller_downloads.setdefault(principal, asyncio.Semaphore(DOWNLOADS_PER_CALLER_MAX))
+        response.semaphores = (caller_slots, self._downloads)
         return response
 
 
 class _Download(StreamingResponse):
     """A response that waits for a free download slot before it is sent."""
 
-    turns: tuple[asyncio.Semaphore, ...]
+    semaphores: tuple[asyncio.Semaphore, ...]
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        async with contextlib.AsyncExitStack() as held:
+        async with contextlib.AsyncExitStack() as stack:
             try:
                 async with asyncio.timeout(DOWNLOAD_WAIT_S):
-                    for turn in self.turns:
-                        await held.enter_async_context(turn)
+                    for semaphore in self.semaphores:
+                        await stack.enter_async_context(semaphore)
             except TimeoutError:
                 busy = Response("many instances are downloading; ask again", 503, {"Retry-After": "1"})
                 await busy(scope, receive, send)
@@ -160,7 +160,7 @@ class _Download(StreamingResponse):
             await asyncio.wait_for(super().__call__(scope, receive, send), DOWNLOAD_S_MAX)
 
 
-def _event_of(report: messages.Report, instance: str) -> DeploymentStepReported:
+def _to_event(report: messages.Report, instance: str) -> DeploymentStepReported:
     step = Step(**{name: getattr(report, name) for name in Step.__struct_fields__})
     return DeploymentStepReported(
         group_id=report.group_id,
@@ -178,7 +178,7 @@ def _principal(request: Request) -> Principal:
     return principal
 
 
-def _own(request: Request) -> Principal:
+def _authorize_instance(request: Request) -> Principal:
     """Returns the instance whose agent sent the request. Raises Problem if the URL names another instance."""
     instance, principal = request.path_params["instance"], _principal(request)
     if principal.name != instance:
@@ -188,11 +188,11 @@ def _own(request: Request) -> Principal:
 
 # The commands that wait for their agents.
 
-DOWNLOADS_MS = 24 * 3600 * 1000
+DOWNLOAD_WINDOW_MS = 24 * 3600 * 1000
 """How long an instance may download the artifact of a command; longer than any deployment takes."""
 COMMANDS_MAX = 64
 """Maximum number of commands and of artifacts kept per instance. It gets one command at a time from each group."""
-BEHIND_S = 2.0
+CATCH_UP_TIMEOUT_S = 2.0
 """How long a download waits for the command that permits it. The agent may have received the command from another
 gateway, which has read more of the topic than this one."""
 _RETRY_S = 1.0
@@ -221,30 +221,32 @@ class AgentCommandQueue:
 
     async def wait(self, instance: str, after: int, wait_s: float) -> list[messages.Envelope]:
         """Returns the instance's unexpired commands after offset `after`. Waits up to `wait_s` seconds for one."""
-        return await self._until(instance, lambda: self._after(instance, after), wait_s)
+        return await self._wait_until(instance, lambda: self._commands_after(instance, after), wait_s)
 
     async def may_download(self, instance: str, digest: str) -> bool:
         """Returns whether a command of the last 24 hours tells the instance to install the artifact `digest`."""
-        return await self._until(instance, lambda: self._gives(instance, digest), BEHIND_S)
+        return await self._wait_until(instance, lambda: self._permits_download(instance, digest), CATCH_UP_TIMEOUT_S)
 
-    async def _until(self, instance: str, look: Callable[[], T], wait_s: float) -> T:
-        """Waits up to `wait_s` until `look` returns a true value. Calls it after each new command for the instance."""
+    async def _wait_until(self, instance: str, check: Callable[[], T], wait_s: float) -> T:
+        """Waits up to `wait_s` until `check` returns a true value. Calls it after each new command for the instance."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + wait_s
         while True:
-            found = look()
-            if found or self._closed or loop.time() >= deadline:
-                return found
+            outcome = check()
+            if outcome or self._closed or loop.time() >= deadline:
+                return outcome
             arrival = self._arrivals.setdefault(instance, asyncio.Event())
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(deadline):
                     await arrival.wait()
 
-    def _gives(self, instance: str, digest: str) -> bool:
-        since_ms = clocks.now_ms(self._process.clock) - DOWNLOADS_MS
-        return any(each == digest and at_ms >= since_ms for each, at_ms in self._artifacts.get(instance, {}).values())
+    def _permits_download(self, instance: str, digest: str) -> bool:
+        since_ms = clocks.now_ms(self._process.clock) - DOWNLOAD_WINDOW_MS
+        return any(
+            artifact == digest and at_ms >= since_ms for artifact, at_ms in self._artifacts.get(instance, {}).values()
+        )
 
-    def _after(self, instance: str, after: int) -> list[messages.Envelope]:
+    def _commands_after(self, instance: str, after: int) -> list[messages.Envelope]:
         now_ms = clocks.now_ms(self._process.clock)
         return [
             messages.Envelope(offset, event.payload, event.signature)
@@ -258,25 +260,25 @@ class AgentCommandQueue:
         If the bus fails, it reads the commands of the last 24 hours again.
         """
         while True:
-            since = Start("timestamp", clocks.now_ms(self._process.clock) - DOWNLOADS_MS)
+            since = Start("timestamp", clocks.now_ms(self._process.clock) - DOWNLOAD_WINDOW_MS)
             try:
-                following = client.records(self._process, AgentCommandIssued, start=since, follow=True)
-                async with contextlib.aclosing(following):
-                    async for record, event in following:
-                        self._take(record, event)
+                records = client.records(self._process, AgentCommandIssued, start=since, follow=True)
+                async with contextlib.aclosing(records):
+                    async for record, event in records:
+                        self._add(record, event)
             except SixfoldError as error:
-                log.warning("cannot read commands", action="deploy.hub.waiting", reason=str(error))
+                log.warning("cannot read commands", action="deploy.commands.waiting", reason=str(error))
             await self._process.clock.sleep(_RETRY_S)
 
-    def _take(self, record: Record, event: AgentCommandIssued) -> None:
+    def _add(self, record: Record, event: AgentCommandIssued) -> None:
         instance, now_ms = event.instance, clocks.now_ms(self._process.clock)
         withdrawn = event.deployment_id if event.stops else None
-        kept = [
-            (offset, each)
-            for offset, each in self._commands.get(instance, {}).items()
-            if each.expires_at_ms >= now_ms and each.deployment_id != withdrawn
+        retained = [
+            (offset, command)
+            for offset, command in self._commands.get(instance, {}).items()
+            if command.expires_at_ms >= now_ms and command.deployment_id != withdrawn
         ]
-        self._commands[instance] = dict([*kept, (record.offset, event)][-COMMANDS_MAX:])
+        self._commands[instance] = dict([*retained, (record.offset, event)][-COMMANDS_MAX:])
         artifacts = self._artifacts.setdefault(instance, {})
         if event.stops:
             artifacts.pop(event.deployment_id, None)
@@ -289,7 +291,7 @@ class AgentCommandQueue:
             arrival.set()
 
     async def _release(self) -> None:
-        """Answers all waiting polls when the gateway stops, so that the shutdown does not wait for them."""
+        """Responds to all waiting polls when the gateway stops, so that the shutdown does not wait for them."""
         await self._process.stopping.wait()
         self._closed = True
         for arrival in self._arrivals.values():

@@ -10,7 +10,7 @@ from sixfold.errors import UsageError
 from sixfold.process import Process
 from sixfold_functions.deploy import model
 
-ANSWER = "SIXFOLD_DEPLOY_ANSWER_S"
+AGENT_TIMEOUT_VARIABLE = "SIXFOLD_DEPLOY_AGENT_TIMEOUT_S"
 """Seconds without a report or heartbeat after which an instance that has a command fails; 60 by default. An agent sends
 four heartbeats in this time."""
 
@@ -19,20 +19,20 @@ four heartbeats in this time."""
 class Settings:
     """Timeouts of a rollout, in seconds."""
 
-    answer_s: float = 60.0
-    """`ANSWER`. CodeDeploy gives an event five minutes to start; an agent on a long poll needs less than a second."""
+    agent_timeout_s: float = 60.0
+    """`AGENT_TIMEOUT_VARIABLE`. CodeDeploy gives an event five minutes to start; an agent on a long poll needs less than a second."""
 
     @property
     def limits(self) -> model.Limits:
-        return model.Limits(answer_ms=int(self.answer_s * 1000))
+        return model.Limits(agent_timeout_ms=int(self.agent_timeout_s * 1000))
 
 
 def read(environment: Mapping[str, str]) -> Settings:
     """Reads the settings from `environment`. Raises UsageError for values that are not positive numbers."""
-    return Settings(answer_s=_seconds(environment, ANSWER, Settings.answer_s))
+    return Settings(agent_timeout_s=_parse_seconds(environment, AGENT_TIMEOUT_VARIABLE, Settings.agent_timeout_s))
 
 
-def _seconds(environment: Mapping[str, str], name: str, default: float) -> float:
+def _parse_seconds(environment: Mapping[str, str], name: str, default: float) -> float:
     text = environment.get(name, "")
     if not text:
         return default

@@ -26,7 +26,7 @@ _PURPOSE = b"sixfold.deploy.command.v1\0"
 """Signed together with the payload, so that signatures for other purposes are not valid for commands."""
 
 
-class CommandRefusedError(SixfoldError):
+class CommandRejectedError(SixfoldError):
     """The agent must not run this command. The message says why."""
 
 
@@ -63,27 +63,27 @@ def sign(command: Command, key: Ed25519PrivateKey) -> tuple[bytes, bytes]:
 
 
 def verify(payload: bytes, signature: bytes, key: Ed25519PublicKey) -> Command:
-    """Decodes a command. Raises CommandRefusedError if the signature does not match `key`."""
+    """Decodes a command. Raises CommandRejectedError if the signature does not match `key`."""
     try:
         key.verify(signature, _PURPOSE + payload)
     except InvalidSignature:
-        raise CommandRefusedError(
+        raise CommandRejectedError(
             "the signature does not match this system's public key; copy signing.pub from the system again if it has changed"
         ) from None
     try:
         return msgspec.json.decode(payload, type=Command)
     except msgspec.DecodeError as error:
-        raise CommandRefusedError(
+        raise CommandRejectedError(
             f"the signature is valid, but the payload is not; update the agent if it is older than the system: {error}"
         ) from error
 
 
-def admit(command: Command, instance: str, now_ms: int) -> None:
-    """Raises CommandRefusedError if the command is for another instance or has expired."""
+def check_target_and_expiry(command: Command, instance: str, now_ms: int) -> None:
+    """Raises CommandRejectedError if the command is for another instance or has expired."""
     if command.instance != instance:
-        raise CommandRefusedError(f"the command is for instance {command.instance!r}; this is {instance!r}")
+        raise CommandRejectedError(f"the command is for instance {command.instance!r}; this is {instance!r}")
     if now_ms > command.expires_at_ms:
-        raise CommandRefusedError(f"the command expired {(now_ms - command.expires_at_ms) // 1000} s ago")
+        raise CommandRejectedError(f"the command expired {(now_ms - command.expires_at_ms) // 1000} s ago")
 
 
 PRIVATE_NAME = "signing.key"
@@ -94,14 +94,14 @@ class SigningKeyError(SixfoldError):
     """A key file is invalid or readable by other users."""
 
 
-def ensure(data_dir: Path) -> Path:
+def ensure_key_pair(data_dir: Path) -> Path:
     """Creates the key pair if it does not exist. Returns the path of the public key.
 
     Several processes can call this at the same time.
     """
-    folder = data_dir / "deploy"
-    private_files.make_folder(folder)
-    private_path, public_path = folder / PRIVATE_NAME, folder / PUBLIC_NAME
+    directory = data_dir / "deploy"
+    private_files.make_directory(directory)
+    private_path, public_path = directory / PRIVATE_NAME, directory / PUBLIC_NAME
     if not private_path.exists():
         pem = Ed25519PrivateKey.generate().private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
@@ -109,7 +109,7 @@ def ensure(data_dir: Path) -> Path:
         private_files.write_new(private_path, pem)
     if not public_path.exists():
         pem = (
-            private_key(private_path)
+            read_private_key(private_path)
             .public_key()
             .public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
         )
@@ -117,7 +117,7 @@ def ensure(data_dir: Path) -> Path:
     return public_path
 
 
-def private_key(path: Path) -> Ed25519PrivateKey:
+def read_private_key(path: Path) -> Ed25519PrivateKey:
     """Reads a private key. Raises SigningKeyError if others can read the file or it holds no Ed25519 key."""
     try:
         private_files.check(path)
@@ -134,7 +134,7 @@ def private_key(path: Path) -> Ed25519PrivateKey:
     return key
 
 
-def public_key(path: Path) -> Ed25519PublicKey:
+def read_public_key(path: Path) -> Ed25519PublicKey:
     """Reads a public key. Raises SigningKeyError if the file holds no Ed25519 key."""
     try:
         key = serialization.load_pem_public_key(path.read_bytes())
@@ -149,5 +149,5 @@ def public_key(path: Path) -> Ed25519PublicKey:
 
 def open_signer(process: Process) -> Ed25519PrivateKey:
     """Opens the signing key as a resource of a handler: `await ctx.resource(signed_command.open_signer)`."""
-    ensure(process.data_dir)
-    return private_key(process.data_dir / "deploy" / PRIVATE_NAME)
+    ensure_key_pair(process.data_dir)
+    return read_private_key(process.data_dir / "deploy" / PRIVATE_NAME)

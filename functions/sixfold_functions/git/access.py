@@ -63,14 +63,14 @@ class GitPermissions:
         again when its refs are known.
         """
         for ref in refs or ("",):
-            if not await self.allows(principal, action, repository, ref):
+            if not await self.is_allowed(principal, action, repository, ref):
                 where = f" for {ref}" if ref else ""
-                who = f"{principal.kind} {principal.name}" if principal else "an anonymous caller"
+                caller = f"{principal.kind} {principal.name}" if principal else "an anonymous caller"
                 raise ForbiddenError(
-                    f"{who} is not allowed to do {action} on {arn(repository)}{where}; ask an operator to allow it in an IAM policy"
+                    f"{caller} is not allowed to do {action} on {arn(repository)}{where}; ask an operator to allow it in an IAM policy"
                 )
 
-    async def allows(self, principal: Principal | None, action: str, repository: str, ref: str = "") -> bool:
+    async def is_allowed(self, principal: Principal | None, action: str, repository: str, ref: str = "") -> bool:
         """Returns whether the policies allow `action`.
 
         A push without `ref` is allowed if the policies allow it for some ref.
@@ -78,9 +78,9 @@ class GitPermissions:
         session = None if principal is None else principal.session
         if not isinstance(session, iam.Session):
             return principal is not None and principal.kind == "operator"
-        opened = await self._process.resources.get(iam.open_directory)
-        directory = await opened.current(age_s_max=iam.FRESH_S)
-        tags = await catalog.tag_keys(self._process, repository, age_s_max=iam.FRESH_S)
+        directory_cache = await self._process.resources.get(iam.open_directory)
+        directory = await directory_cache.current(age_s_max=iam.FRESH_S)
+        tags = await catalog.read_tag_keys(self._process, repository, age_s_max=iam.FRESH_S)
         now_s = self._process.clock.now()
         permits = functools.partial(iam.permits, directory, session, action, arn(repository), now_s=now_s)
         verdict = permits(tags | ({REFERENCES: (ref,)} if ref else {}))
@@ -89,14 +89,14 @@ class GitPermissions:
             return verdict.allowed
         # A pattern matches itself, so trying each pattern of the policies as a ref shows whether any ref is allowed.
         samples = (_UNNAMED_REF, *iam.condition_values(directory, session, REFERENCES, now_s))
-        return any(permits({**tags, REFERENCES: (each,)}).allowed for each in samples)
+        return any(permits({**tags, REFERENCES: (sample_ref,)}).allowed for sample_ref in samples)
 
 
 # Authentication: the user name is an access key id, the password a signature (`credential_helper.py`).
 
-AGE_S = 900
+SIGNATURE_AGE_S_MAX = 900
 """Maximum age of a signature. A long clone sends its last request late; AWS also accepts 15 minutes."""
-AHEAD_S = 300
+CLOCK_SKEW_S_MAX = 300
 _PASSWORD = re.compile(r"(\d{8}T\d{6})Z[0-9a-f]{64}", re.ASCII)
 _REPOSITORY = re.compile(
     r"(/(?:git|v1/repos)/[^/]+?)(?:\.git)?/(?:info/refs|git-upload-pack|git-receive-pack|info/lfs/.+)"
@@ -106,19 +106,19 @@ _SIGNED_SUFFIXES = ("", ".git", ".git/info/lfs")
 
 
 @functools.cache
-def _regions_of_aws() -> tuple[str, ...]:
+def _load_aws_regions() -> tuple[str, ...]:
     import botocore.session  # slow, and our own helper does not need it
 
     return tuple(botocore.session.Session().get_available_regions("codecommit"))
 
 
-def regions() -> Iterator[str]:
+def iter_regions() -> Iterator[str]:
     """Yields the AWS regions to try when checking a git password.
 
     The password is an AWS signature, which depends on a region but does not say on which one.
     """
     yield credential_helper.REGION
-    yield from _regions_of_aws()
+    yield from _load_aws_regions()
 
 
 class GitPasswords:
@@ -132,29 +132,29 @@ class GitPasswords:
 
         Returns the owner of the access key, or None if the password is not valid.
         """
-        found, place = _PASSWORD.fullmatch(password), _REPOSITORY.fullmatch(scope["path"])
-        if found is None or place is None:
+        password_match, path_match = _PASSWORD.fullmatch(password), _REPOSITORY.fullmatch(scope["path"])
+        if password_match is None or path_match is None:
             return None
-        signed_s = _unix(found[1])
-        if signed_s is None or not -AHEAD_S <= self._clock.now() - signed_s <= AGE_S:
+        signed_s = _parse_timestamp(password_match[1])
+        if signed_s is None or not -CLOCK_SKEW_S_MAX <= self._clock.now() - signed_s <= SIGNATURE_AGE_S_MAX:
             return None
         access_key, _, session_token = user.partition("%")
-        known = await signer(access_key, session_token or None)
-        if known is None:
+        credentials = await signer(access_key, session_token or None)
+        if credentials is None:
             return None
-        secret, principal = known
+        secret, principal = credentials
         host = next((value.decode("latin-1") for name, value in scope["headers"] if name == b"host"), "")
         host = host.rpartition(":")[0] or host
-        for region in regions():
-            for path in (place[1] + suffix for suffix in _SIGNED_SUFFIXES):
-                expected = credential_helper.password(secret, host=host, path=path, at_s=signed_s, region=region)
+        for region in iter_regions():
+            for path in (path_match[1] + suffix for suffix in _SIGNED_SUFFIXES):
+                expected = credential_helper.create_password(secret, host=host, path=path, at_s=signed_s, region=region)
                 if hmac.compare_digest(expected, password):
                     return principal
         return None
 
 
-def _unix(stamp: str) -> int | None:
+def _parse_timestamp(stamp: str) -> int | None:
     try:
-        return calendar.timegm(time.strptime(stamp, credential_helper.STAMP))
+        return calendar.timegm(time.strptime(stamp, credential_helper.TIMESTAMP_FORMAT))
     except ValueError:
         return None

@@ -16,5 +16,7 @@ capability = Capability(
     panels=("sixfold_functions.git.api.panels:repositories", "sixfold_functions.git.api.panels:pulls"),
     commands="sixfold_functions.git.cli.main:app",
     checks={"git": "sixfold_functions.git.storage.command:problems"},
-    verbs={"pr": ("sixfold_functions.git.review.cli.pull_requests:app", "Open, review and merge pull requests.")},
+    command_groups={
+        "pr": ("sixfold_functions.git.review.cli.pull_requests:app", "Open, review and merge pull requests.")
+    },
 )

@@ -52,11 +52,11 @@ def arn(repository: str) -> str:
     return f"arn:aws:codecommit:{account.REGION}:{account.ACCOUNT}:{repository}"
 
 
-async def tag_keys(process: Process, repository: str, *, age_s_max: float = 0.0) -> dict[str, tuple[str, ...]]:
+async def read_tag_keys(process: Process, repository: str, *, age_s_max: float = 0.0) -> dict[str, tuple[str, ...]]:
     """Returns a repository's AWS resource tags as IAM condition keys; empty if the repository does not exist."""
-    known = await STORE.read(process, age_s_max=age_s_max)
+    catalog = await STORE.read(process, age_s_max=age_s_max)
     try:
-        tags = known.repository(GitRepositories(process.data_dir).id_of(repository)).get("tags", {})
+        tags = catalog.repository(GitRepositories(process.data_dir).get_id(repository)).get("tags", {})
     except GitError:
         return {}
     return {f"aws:ResourceTag/{key}": (value,) for key, value in tags.items()}

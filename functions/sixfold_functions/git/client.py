@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from sixfold.process import Process
-from sixfold_functions.git.catalog import arn, tag_keys
+from sixfold_functions.git.catalog import arn, read_tag_keys
 from sixfold_functions.git.storage.command import GIT_TIMEOUT_S, git, git_bytes
 from sixfold_functions.git.storage.errors import (
     FileNotInCommitError,
@@ -46,7 +46,7 @@ __all__ = [
     "git",
     "git_bytes",
     "open_repositories",
-    "tag_keys",
+    "read_tag_keys",
 ]
 
 

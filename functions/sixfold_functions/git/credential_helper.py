@@ -24,15 +24,15 @@ else:
 
 LINES_MAX = 100
 OPERATOR = "bootstrap"
-"""Access key id of the operator, who can read the data folder."""
+"""Access key id of the operator, who can read the data directory."""
 REGION = "local"
-STAMP = "%Y%m%dT%H%M%S"
+TIMESTAMP_FORMAT = "%Y%m%dT%H%M%S"
 _INNER, _OUTER = (bytes(byte ^ pad for byte in range(256)) for pad in (0x36, 0x5C))
 
 
-def password(secret: str, *, host: str, path: str, at_s: float, region: str = REGION) -> str:
+def create_password(secret: str, *, host: str, path: str, at_s: float, region: str = REGION) -> str:
     """Creates a password for git over HTTP: a timestamp, and a signature of `host` (without port) and `path`."""
-    stamp = time.strftime(STAMP, time.gmtime(at_s))
+    stamp = time.strftime(TIMESTAMP_FORMAT, time.gmtime(at_s))
     scope = f"{stamp[:8]}/{region}/codecommit/aws4_request"
     request = sha256(f"GIT\n{path}\n\nhost:{host}\n\nhost\n".encode()).hexdigest()
     key = f"AWS4{secret}".encode()
@@ -47,39 +47,39 @@ def _hmac(key: bytes, message: bytes) -> bytes:
     return sha256(block.translate(_OUTER) + sha256(block.translate(_INNER) + message).digest()).digest()
 
 
-def helper(url: str, access_key: str, secret_file: str) -> str:
+def build_helper_command(url: str, access_key: str, secret_file: str) -> str:
     """Returns the shell command that runs this file, for git's setting `credential.<url>.helper`.
 
-    The command works from any folder, and ignores git's `store` and `erase` requests.
+    The command works from any directory, and ignores git's `store` and `erase` requests.
     """
     import os.path  # imported here because they take longer than the rest of a call
     import shlex
 
-    words = [sys.executable, "-I", "-S", __file__, url, access_key, os.path.abspath(secret_file)]
-    return f'!f() {{ test "$1" != get || {shlex.join(words)}; }}; f'
+    args = [sys.executable, "-I", "-S", __file__, url, access_key, os.path.abspath(secret_file)]
+    return f'!f() {{ test "$1" != get || {shlex.join(args)}; }}; f'
 
 
 def respond(url: str, access_key: str, secret_file: str, lines: "Iterable[str]", at_s: float) -> str:
-    """Returns the answer to a `get` request of git, or an empty string if the request is not for `url`.
+    """Returns the response to a `get` request of git, or an empty string if the request is not for `url`.
 
     `secret_file` contains the secret key, and optionally a session token on the second line.
     """
-    wanted: dict[str, str] = {}
+    attributes: dict[str, str] = {}
     for _, line in zip(range(LINES_MAX), lines, strict=False):
         name, separator, value = line.rstrip("\n").partition("=")
         if not separator:
             break  # a blank line ends the request
-        wanted[name] = value
+        attributes[name] = value
     protocol, _, host = url.partition("://")
-    if (wanted.get("protocol"), wanted.get("host")) != (protocol, host) or "path" not in wanted:
+    if (attributes.get("protocol"), attributes.get("host")) != (protocol, host) or "path" not in attributes:
         return ""
     try:
         with open(secret_file) as file:
             secret, *token = file.read().split()
     except (OSError, ValueError):
         return ""
-    signed = password(secret, host=host.rpartition(":")[0] or host, path=f"/{wanted['path']}", at_s=at_s)
-    return f"username={'%'.join((access_key, *token))}\npassword={signed}\n"
+    signature = create_password(secret, host=host.rpartition(":")[0] or host, path=f"/{attributes['path']}", at_s=at_s)
+    return f"username={'%'.join((access_key, *token))}\npassword={signature}\n"
 
 
 if __name__ == "__main__":

@@ -18,7 +18,7 @@ from sixfold_functions.git import client
 from sixfold_functions.git.push_events import PushEventPublisher
 from sixfold_functions.git.storage import packing
 
-AGAIN_S = 1.0
+RETRY_DELAY_S = 1.0
 """Delay between attempts to publish missed events."""
 log = structlog.get_logger()
 
@@ -27,56 +27,56 @@ class RepositoryMaintenance:
     """Packs git repositories, and publishes the push events that were missed earlier. Each gateway process runs one."""
 
     def __init__(
-        self, repositories: client.GitRepositories, publication: PushEventPublisher, clock: clocks.Clock
+        self, repositories: client.GitRepositories, event_publisher: PushEventPublisher, clock: clocks.Clock
     ) -> None:
         self._repositories = repositories
-        self.publication = publication
+        self.event_publisher = event_publisher
         self._clock = clock
-        self._late: set[str] = set()
-        self._has_late = asyncio.Event()
-        self._untidy: set[str] = set()
-        self._has_untidy = asyncio.Event()
+        self._unpublished: set[str] = set()
+        self._has_unpublished = asyncio.Event()
+        self._unpacked: set[str] = set()
+        self._has_unpacked = asyncio.Event()
 
     async def publish(
-        self, name: str, refs: Collection[str], durable: Callable[[], Awaitable[None]] | None = None
+        self, name: str, refs: Collection[str], on_durable: Callable[[], Awaitable[None]] | None = None
     ) -> bool:
         """Publishes the events of a push to the repository `name`. Returns False if that failed.
 
         After a failure or a cancellation, the method `run` publishes the events later. Each attempt calls the callback
-        `durable` as soon as the events are stored in their topic.
+        `on_durable` as soon as the events are stored in their topic.
         """
         attempts = self._repositories.settings.publish_attempts_max
         try:
             for attempt in range(1, attempts + 1):
-                if await self._published(name, refs, durable, attempt):
-                    self._changed(name)
+                if await self._try_publish(name, refs, on_durable, attempt):
+                    self._schedule_repack(name)
                     return True
         except asyncio.CancelledError:
-            self.late(name)
+            self.schedule_catch_up(name)
             raise
-        self.late(name)
+        self.schedule_catch_up(name)
         return False
 
-    def late(self, name: str) -> None:
+    def schedule_catch_up(self, name: str) -> None:
         """Schedules a check of the repository `name`, which may have ref updates that are not published yet."""
-        self._late.add(name)
-        self._has_late.set()
+        self._unpublished.add(name)
+        self._has_unpublished.set()
 
-    def _changed(self, name: str) -> None:
-        self._untidy.add(name)
-        self._has_untidy.set()
+    def _schedule_repack(self, name: str) -> None:
+        self._unpacked.add(name)
+        self._has_unpacked.set()
 
     async def run(self) -> None:
         """Publishes missed `git.pushed` events and repacks repositories, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._publish_late(), name="git.sweep.publish")
-            tasks.create_task(self._pack_untidy(), name="git.sweep.pack")
+            tasks.create_task(self._publish_missed(), name="git.sweep.publish")
+            tasks.create_task(self._repack_changed(), name="git.sweep.pack")
 
-    async def _published(
-        self, name: str, refs: Collection[str], durable: Callable[[], Awaitable[None]] | None, attempt: int
+    async def _try_publish(
+        self, name: str, refs: Collection[str], on_durable: Callable[[], Awaitable[None]] | None, attempt: int
     ) -> bool:
         try:
-            await self.publication.publish(name, refs, durable=durable)
+            await self.event_publisher.publish(name, refs, on_durable=on_durable)
         except Exception as error:  # catch everything, because the refs are already updated
             log.warning(
                 "events of a push not published; will retry",
@@ -88,51 +88,51 @@ class RepositoryMaintenance:
             return False
         return True
 
-    async def _publish_late(self) -> None:
-        while not await self._look_at_all():
-            await self._clock.sleep(AGAIN_S)
+    async def _publish_missed(self) -> None:
+        while not await self._scan_repositories():
+            await self._clock.sleep(RETRY_DELAY_S)
         while True:
-            self._has_late.clear()
-            for name in sorted(self._late):
+            self._has_unpublished.clear()
+            for name in sorted(self._unpublished):
                 await self._catch_up(name)
-            if self._late:
-                await self._clock.sleep(AGAIN_S)
+            if self._unpublished:
+                await self._clock.sleep(RETRY_DELAY_S)
             else:
-                await self._has_late.wait()
+                await self._has_unpublished.wait()
 
-    async def _pack_untidy(self) -> None:
+    async def _repack_changed(self) -> None:
         while True:
-            self._has_untidy.clear()
-            while self._untidy:
-                name = self._untidy.pop()
+            self._has_unpacked.clear()
+            while self._unpacked:
+                name = self._unpacked.pop()
                 try:
                     await packing.repack_if_needed(self._repositories.path(name), self._repositories.settings)
                 except client.RepositoryNotFoundError:
                     pass  # the repository was deleted after the push
                 except Exception as error:  # retried after the next push
                     log.warning("repository not packed", action="git.packed", repository=name, error=str(error))
-            await self._has_untidy.wait()
+            await self._has_unpacked.wait()
 
-    async def _look_at_all(self) -> bool:
+    async def _scan_repositories(self) -> bool:
         try:
             await asyncio.to_thread(self._repositories.remove_deleted)
-            self._late.update(await asyncio.to_thread(self._repositories.names))
+            self._unpublished.update(await asyncio.to_thread(self._repositories.names))
         except OSError as error:
             log.warning("cannot list the repositories; will retry", action="git.late", error=str(error))
             return False
         return True
 
     async def _catch_up(self, name: str) -> None:
-        self._late.discard(name)  # before publishing, because a push may mark it again in the meantime
+        self._unpublished.discard(name)  # before publishing, because a push may mark it again in the meantime
         try:
-            async with self._repositories.writing(name):
-                await self.publication.publish(name)
-            self._changed(name)
+            async with self._repositories.lock_for_writing(name):
+                await self.event_publisher.publish(name)
+            self._schedule_repack(name)
         except client.RepositoryNotFoundError:
-            await self._look_at_all()  # it may have another name now
+            await self._scan_repositories()  # it may have another name now
         except Exception as error:  # a damaged repository must not block the events of others
             log.warning("missed events not published; will retry", action="git.late", repository=name, error=str(error))
-            self._late.add(name)
+            self._unpublished.add(name)
 
 
 def open_maintenance(process: Process) -> RepositoryMaintenance:
@@ -141,5 +141,5 @@ def open_maintenance(process: Process) -> RepositoryMaintenance:
     A gateway process does not need this function: it uses the `RepositoryMaintenance` that it already runs.
     """
     repositories = client.open_repositories(process)
-    publication = PushEventPublisher(repositories, process.require_bus(), process.clock)
-    return RepositoryMaintenance(repositories, publication, process.clock)
+    event_publisher = PushEventPublisher(repositories, process.require_bus(), process.clock)
+    return RepositoryMaintenance(repositories, event_publisher, process.clock)

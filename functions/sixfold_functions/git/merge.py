@@ -10,7 +10,15 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from sixfold_functions.git import client, object_database
-from sixfold_functions.git.object_database import EXECUTABLE, FILE, FOLDER, Commit, Entry, ObjectDatabase, TreeEditor
+from sixfold_functions.git.object_database import (
+    DIRECTORY,
+    EXECUTABLE,
+    FILE,
+    Commit,
+    ObjectDatabase,
+    TreeEditor,
+    TreeEntry,
+)
 from sixfold_functions.git.storage import command
 
 VERSION_MIN = (2, 38)
@@ -24,12 +32,12 @@ class Conflict(NamedTuple):
     """A path that git could not merge, with its tree entries in the merge base, the destination and the source."""
 
     path: str
-    base: Entry | None
-    destination: Entry | None
-    source: Entry | None
+    base: TreeEntry | None
+    destination: TreeEntry | None
+    source: TreeEntry | None
 
     @property
-    def sides(self) -> dict[str, Entry | None]:
+    def sides(self) -> dict[str, TreeEntry | None]:
         """The tree entries at this path, under the keys `base`, `destination` and `source`."""
         return {"base": self.base, "destination": self.destination, "source": self.source}
 
@@ -42,7 +50,7 @@ class MergeHunk(NamedTuple):
     """For each side: the line numbers (from 0) and the content."""
 
 
-def base_of(objects: ObjectDatabase, destination: str, source: str) -> str:
+def find_base(objects: ObjectDatabase, destination: str, source: str) -> str:
     """Returns the newest commit that two commits share; empty if their histories are unrelated."""
     return objects.git("merge-base", destination, source, codes=(0, 1))[1].decode().strip()
 
@@ -67,14 +75,14 @@ class Merge:
         self._by_line = by_line
         self.destination = destination
         self.source = source
-        self.base = base_of(objects, destination.oid, source.oid)
+        self.base = find_base(objects, destination.oid, source.oid)
         self.conflicts: dict[str, Conflict] = {}
         self._is_resolvable = bool(self.base)
         self._moved_aside: list[str] = []
         if self.base in ("", source.oid):
             tree = destination.tree
         else:
-            tree = source.tree if self.base == destination.oid else self._merged()
+            tree = source.tree if self.base == destination.oid else self._merge_trees()
         self.tree = TreeEditor(objects, tree)
         for path in self._moved_aside:
             self.tree.delete(path)
@@ -84,14 +92,14 @@ class Merge:
         """Whether the merge succeeded: no conflict is left, and the attribute `tree` has the complete result."""
         return self._is_resolvable and not self.conflicts
 
-    def _merged(self) -> str:
+    def _merge_trees(self) -> str:
         if (version := command.version()) < VERSION_MIN:
             raise command.GitMissingError(
                 f"a merge needs git {VERSION_MIN[0]}.{VERSION_MIN[1]} or later; the gateway has git {version[0]}."
                 f"{version[1]}; install a newer one, or merge in a clone and push"
             )
         self._objects.quarantine()
-        # The `binary` driver never merges contents. Detection of renamed folders is off, because git reports such a
+        # The `binary` driver never merges contents. Detection of renamed directories is off, because git reports such a
         # conflict without entries that could resolve it.
         options = ("-c", f"merge.default={'text' if self._by_line else 'binary'}", "-c", "merge.directoryRenames=false")
         tips = (self.destination.oid, self.source.oid)
@@ -99,15 +107,15 @@ class Merge:
             *options, "merge-tree", "--write-tree", "-z", "--no-messages", *tips, codes=(0, 1)
         )
         tree, *rows = filter(None, output.decode(errors="surrogateescape").split("\0"))
-        stages: dict[str, dict[str, Entry]] = {}
+        stages: dict[str, dict[str, TreeEntry]] = {}
         for row in rows:
             head, _, path = row.partition("\t")
             mode, oid, stage = head.split()
-            stages.setdefault(path, {})[stage] = Entry(int(mode, 8), oid)
+            stages.setdefault(path, {})[stage] = TreeEntry(int(mode, 8), oid)
         if len(stages) > CONFLICTS_MAX:
             raise client.TooLargeError(f"{len(stages)} files conflict; the limit is {CONFLICTS_MAX}; merge in a clone")
-        self.conflicts = {path: Conflict(path, *map(found.get, "123")) for path, found in stages.items()}
-        # If a path has different types on the two sides (file, folder, link), git moves one to `<path>~<commit>`.
+        self.conflicts = {path: Conflict(path, *map(entries.get, "123")) for path, entries in stages.items()}
+        # If a path has different types on the two sides (file, directory, link), git moves one to `<path>~<commit>`.
         self._moved_aside = [path for path in stages if path.rpartition("~")[2] in tips]
         for path in self._moved_aside:
             del self.conflicts[path]
@@ -118,21 +126,21 @@ class Merge:
     def sides_at(self, path: str) -> Conflict:
         """Returns the entries at `path` in the merge base, the destination and the source, even without a conflict."""
         commits = (self._objects.commit(self.base), self.destination, self.source)
-        return Conflict(path, *(each and self._objects.entry(each.tree, path) for each in commits))
+        return Conflict(path, *(commit and self._objects.entry(commit.tree, path) for commit in commits))
 
-    def settle(self, path: str, entry: Entry | None, *, keep_folder: bool = False) -> None:
+    def resolve(self, path: str, entry: TreeEntry | None, *, keep_directory: bool = False) -> None:
         """Puts `entry` at `path` in the merged tree, which resolves a conflict there. Raises PathConflictError.
 
         If `entry` is None, the path is deleted.
         """
         was_conflict = self.conflicts.pop(path, None) is not None
         if entry is None:
-            self.tree.delete(path, keep_folder=keep_folder)
-        elif entry.mode != FOLDER or not was_conflict or self.tree.file(path):
+            self.tree.delete(path, keep_directory=keep_directory)
+        elif entry.mode != DIRECTORY or not was_conflict or self.tree.file(path):
             if was_conflict:
                 self.tree.delete(path)
             self.tree.put(path, entry)
-        # Otherwise the folder is there already, with its merged files.
+        # Otherwise the directory is there already, with its merged files.
 
     def accept(self, side: str) -> None:
         """Resolves all conflicts in favor of one side of the merge. `side` is "source" or "destination".
@@ -141,55 +149,55 @@ class Merge:
         """
         for path, conflict in list(self.conflicts.items()):
             entry = conflict.sides[side]
-            if entry and self._by_line and (texts := self.texts(conflict)):
+            if entry and self._by_line and (texts := self.read_texts(conflict)):
                 favor = "--theirs" if side == "source" else "--ours"
                 with object_database.as_files(texts["destination"], texts["base"], texts["source"]) as paths:
                     _, content = self._objects.git("merge-file", "--stdout", favor, *paths)
-                merged = self.tree.file(path) or entry
-                entry = Entry(
-                    entry.mode if has_mode_conflict(conflict) else merged.mode, self._objects.add_blob(content)
+                merged_entry = self.tree.file(path) or entry
+                entry = TreeEntry(
+                    entry.mode if has_mode_conflict(conflict) else merged_entry.mode, self._objects.add_blob(content)
                 )
-            self.settle(path, entry)
+            self.resolve(path, entry)
 
-    def texts(self, conflict: Conflict) -> dict[str, bytes] | None:
+    def read_texts(self, conflict: Conflict) -> dict[str, bytes] | None:
         """Returns the content of a conflicting file in the base, the destination and the source.
 
         Returns None if a version is binary, or if the source or the destination has no file there. Raises
         TooLargeError.
         """
-        found = {}
+        texts = {}
         for side, entry in conflict.sides.items():
             is_file = entry is not None and entry.mode in (FILE, EXECUTABLE)
-            found[side] = (entry and is_file and self._objects.blob(entry.oid, TEXT_BYTES_MAX)) or b""
-            if object_database.is_binary(found[side]) or (side != "base" and not is_file):
+            texts[side] = (entry and is_file and self._objects.blob(entry.oid, TEXT_BYTES_MAX)) or b""
+            if object_database.is_binary(texts[side]) or (side != "base" and not is_file):
                 return None
-        return found
+        return texts
 
-    def hunks(self, conflict: Conflict) -> list[MergeHunk]:
+    def compute_hunks(self, conflict: Conflict) -> list[MergeHunk]:
         """Returns the changed parts of a text file, in order.
 
         If this merge was created with `by_line=False`, the whole file is one part.
         """
-        texts = self.texts(conflict)
+        texts = self.read_texts(conflict)
         if texts is None or texts["source"] == texts["destination"] == texts["base"]:
             return []
         lines = {side: io.BytesIO(text).readlines() for side, text in texts.items()}
-        parts: Sequence[dict[str, range]] = [{side: range(len(each)) for side, each in lines.items()}]
+        parts: Sequence[dict[str, range]] = [{side: range(len(side_lines)) for side, side_lines in lines.items()}]
         if self._by_line:
             changes = [
                 (side, hunk)
                 for side in ("destination", "source")
-                for hunk in object_database.changed_lines(
+                for hunk in object_database.diff_lines(
                     self._objects, texts["base"], texts[side], "--histogram", "--unified=0"
                 )
             ]
-            parts = list(_overlapping(changes))
-        found = []
+            parts = list(_group_overlapping(changes))
+        hunks = []
         for part in parts:
             sides = {side: (span, b"".join(lines[side][span.start : span.stop])) for side, span in part.items()}
-            differ = len({content for _, content in sides.values()}) == len(sides)
-            found.append(MergeHunk(conflict.path in self.conflicts and (differ or not self._by_line), sides))
-        return found
+            sides_differ = len({content for _, content in sides.values()}) == len(sides)
+            hunks.append(MergeHunk(conflict.path in self.conflicts and (sides_differ or not self._by_line), sides))
+        return hunks
 
 
 def has_mode_conflict(conflict: Conflict) -> bool:
@@ -198,14 +206,14 @@ def has_mode_conflict(conflict: Conflict) -> bool:
     return {destination, source} == {FILE, EXECUTABLE} and base not in (destination, source)
 
 
-def _overlapping(changes: Sequence[tuple[str, object_database.Hunk]]) -> Iterator[dict[str, range]]:
+def _group_overlapping(changes: Sequence[tuple[str, object_database.Hunk]]) -> Iterator[dict[str, range]]:
     """Groups the changes of source and destination that affect the same or adjacent lines, as git does.
 
     For each group, yields its range of lines in the base, the destination and the source.
     """
     groups: list[list[tuple[str, object_database.Hunk]]] = []
     stops: list[int] = []
-    for change in sorted(changes, key=lambda each: each[1].before.start):
+    for change in sorted(changes, key=lambda change: change[1].before.start):
         if groups and change[1].before.start <= stops[-1]:
             groups[-1].append(change)
             stops[-1] = max(stops[-1], change[1].before.stop)
@@ -214,7 +222,7 @@ def _overlapping(changes: Sequence[tuple[str, object_database.Hunk]]) -> Iterato
             stops.append(change[1].before.stop)
     shift = {"base": 0, "destination": 0, "source": 0}
     for group, stop in zip(groups, stops, strict=True):
-        starts = {side: group[0][1].before.start + each for side, each in shift.items()}
+        starts = {side: group[0][1].before.start + offset for side, offset in shift.items()}
         for side, hunk in group:
             shift[side] += len(hunk.after) - len(hunk.before)
-        yield {side: range(starts[side], stop + each) for side, each in shift.items()}
+        yield {side: range(starts[side], stop + offset) for side, offset in shift.items()}

@@ -2,8 +2,8 @@
 
 All calls block, so async code runs them in a thread.
 
-New objects wait in memory, or in a quarantine folder if git makes them. `store` packs them, has `git index-pack --strict`
-check and sync the pack, and only then moves it into the repository. So nothing is left of a refused or abandoned change.
+New objects wait in memory, or in a quarantine directory if git makes them. `store` packs them, has `git index-pack --strict`
+check and sync the pack, and only then moves it into the repository. So nothing is left of a rejected or abandoned change.
 
 Sources: git's `gitformat-pack`, and "Quarantine environment" in `git-receive-pack`.
 """
@@ -30,7 +30,7 @@ from sixfold_functions.git import client
 from sixfold_functions.git.storage import command
 from sixfold_functions.git.storage.object_reader import OID
 
-FILE, EXECUTABLE, SYMLINK, FOLDER, SUBMODULE = 0o100644, 0o100755, 0o120000, 0o40000, 0o160000
+FILE, EXECUTABLE, SYMLINK, DIRECTORY, SUBMODULE = 0o100644, 0o100755, 0o120000, 0o40000, 0o160000
 TIMEOUT_S = 60.0
 """Timeout of a git command. Clients of AWS's APIs wait for 60 s."""
 OUTPUT_BYTES_MAX = 32 << 20
@@ -46,8 +46,8 @@ class UnsafeObjectError(client.GitError):
     """A new git object fails git's integrity checks (fsck). Git would also reject this object in a push."""
 
 
-class Entry(NamedTuple):
-    """An entry of a tree: a file, a link, a folder or a submodule."""
+class TreeEntry(NamedTuple):
+    """An entry of a tree: a file, a link, a directory or a submodule."""
 
     mode: int
     oid: str
@@ -71,7 +71,7 @@ class Commit(NamedTuple):
     author: Person
     committer: Person
     message: str
-    more: str
+    extra_headers: str
     """Other headers, for example a signature."""
 
 
@@ -92,10 +92,10 @@ def read_ref(repository: Path, ref: str) -> str:
 
 
 @contextlib.contextmanager
-def opened(repositories: client.GitRepositories, name: str) -> Iterator[ObjectDatabase]:
+def open_database(repositories: client.GitRepositories, name: str) -> Iterator[ObjectDatabase]:
     """Opens the git object database of the repository `name`, for use by one thread. Raises RepositoryNotFoundError."""
     path = repositories.path(name)
-    environment = command.serving_environment(path, repositories.settings)
+    environment = command.build_serving_environment(path, repositories.settings)
     with contextlib.ExitStack() as cleanup:
         # With a pushed replace ref, git would return another object than the requested one.
         yield ObjectDatabase(path, {**environment, "GIT_DIR": str(path), "GIT_NO_REPLACE_OBJECTS": "1"}, cleanup)
@@ -124,16 +124,16 @@ class ObjectDatabase:
             platform.limit_memory(child.pid, MEMORY_BYTES_MAX)
         return child
 
-    def git(self, *arguments: str, given: bytes = b"", codes: Collection[int] = (0,)) -> tuple[int, bytes]:
-        """Runs git with `given` as its standard input. Returns git's exit code and output.
+    def git(self, *arguments: str, stdin: bytes = b"", codes: Collection[int] = (0,)) -> tuple[int, bytes]:
+        """Runs git with `stdin` as its standard input. Returns git's exit code and output.
 
         Raises GitCommandError unless the exit code is in `codes`. Raises TooLargeError if git exceeds this module's
         limit for time, output or memory.
         """
-        with tempfile.TemporaryFile() as source, tempfile.TemporaryFile() as complaint:
-            source.write(given)
+        with tempfile.TemporaryFile() as source, tempfile.TemporaryFile() as stderr_file:
+            source.write(stdin)
             source.seek(0)
-            child = self._start(arguments, source, complaint)
+            child = self._start(arguments, source, stderr_file)
             assert child.stdout is not None
             timeout = threading.Timer(TIMEOUT_S, child.kill)
             timeout.start()
@@ -143,23 +143,23 @@ class ObjectDatabase:
                 code = child.wait()
             finally:
                 timeout.cancel()
-            complaint.seek(0)
-            said = complaint.read(2000).decode(errors="replace").strip()
-            if len(output) > OUTPUT_BYTES_MAX or code < 0 or said.startswith("fatal: Out of memory"):
+            stderr_file.seek(0)
+            stderr = stderr_file.read(2000).decode(errors="replace").strip()
+            if len(output) > OUTPUT_BYTES_MAX or code < 0 or stderr.startswith("fatal: Out of memory"):
                 raise client.TooLargeError(
                     f"git needed more than {TIMEOUT_S:.0f} s, {OUTPUT_BYTES_MAX >> 20} MiB of output or "
                     f"{MEMORY_BYTES_MAX >> 30} GiB of memory; do this in a clone"
                 )
             if code not in codes:
-                raise client.GitCommandError(f"git failed with exit code {code}: {said}")
+                raise client.GitCommandError(f"git failed with exit code {code}: {stderr}")
             return code, output
 
     def quarantine(self) -> Path:
-        """Makes git write new objects to a temporary folder from now on, and returns the folder."""
+        """Makes git write new objects to a temporary directory from now on, and returns the directory."""
         if self._quarantine is None:
-            # If a crash leaves this folder behind, maintenance finds it by its prefix and removes it.
-            folder = tempfile.TemporaryDirectory(prefix="tmp_objdir-api-", dir=self.path / "objects")
-            self._quarantine = Path(self._cleanup.enter_context(folder))
+            # If a crash leaves this directory behind, maintenance finds it by its prefix and removes it.
+            directory = tempfile.TemporaryDirectory(prefix="tmp_objdir-api-", dir=self.path / "objects")
+            self._quarantine = Path(self._cleanup.enter_context(directory))
             (self._quarantine / "pack").mkdir()
             (self._quarantine / "info").mkdir()
             (self._quarantine / "info" / "alternates").write_text("..\n")
@@ -196,38 +196,38 @@ class ObjectDatabase:
             raise client.GitCommandError(f"git cat-file exited while it read {name}; check the machine's memory")
         return head[0], head[1], content[:-1]
 
-    def _content(self, oid: str, kind: str, bytes_max: int = client.OBJECT_BYTES_MAX) -> bytes | None:
-        found = self._read(oid, bytes_max) if OID.fullmatch(oid) else None
-        return found[2] if found and found[1] == kind else None
+    def _read_content(self, oid: str, kind: str, bytes_max: int = client.OBJECT_BYTES_MAX) -> bytes | None:
+        raw_object = self._read(oid, bytes_max) if OID.fullmatch(oid) else None
+        return raw_object[2] if raw_object and raw_object[1] == kind else None
 
     def blob(self, oid: str, bytes_max: int) -> bytes | None:
         """Returns the content of the blob with the id `oid`; None if there is no such blob.
 
         Raises TooLargeError if it is larger than `bytes_max`.
         """
-        return self._content(oid, "blob", bytes_max)
+        return self._read_content(oid, "blob", bytes_max)
 
-    def tree(self, oid: str) -> dict[str, Entry]:
+    def tree(self, oid: str) -> dict[str, TreeEntry]:
         """Returns the entries of the Git tree with the object id `oid`, by name. An empty id gives an empty dict."""
-        content = self._content(oid, "tree") if oid else b""
+        content = self._read_content(oid, "tree") if oid else b""
         if content is None:
             raise client.GitCommandError(f"{self.path} lacks the tree {oid}; check it with git fsck")
         return {
-            name.decode(errors="surrogateescape"): Entry(_canonical(mode), each.decode())
-            for name, mode, each in parse_tree(content, 20)
+            name.decode(errors="surrogateescape"): TreeEntry(_normalize_mode(mode), oid_bytes.decode())
+            for name, mode, oid_bytes in parse_tree(content, 20)
         }
 
-    def entry(self, tree: str, path: str) -> Entry | None:
+    def entry(self, tree: str, path: str) -> TreeEntry | None:
         """Returns the entry at a path in a tree, or None. The empty path is the tree itself."""
-        found: Entry | None = Entry(FOLDER, tree)
+        entry: TreeEntry | None = TreeEntry(DIRECTORY, tree)
         for name in path.split("/") if path else ():
-            found = self.tree(found.oid).get(name) if found and found.mode == FOLDER else None
-        return found
+            entry = self.tree(entry.oid).get(name) if entry and entry.mode == DIRECTORY else None
+        return entry
 
     def commit(self, oid: str) -> Commit | None:
         """Returns the commit with a full id, or None."""
-        content = self._content(oid, "commit")
-        return None if content is None else _parsed(oid, content)
+        content = self._read_content(oid, "commit")
+        return None if content is None else _parse_commit(oid, content)
 
     def resolve(self, revision: str) -> Commit | None:
         """Returns the commit of an id, a branch, a tag, a full ref, `HEAD` or an abbreviated id; or None."""
@@ -235,8 +235,8 @@ class ObjectDatabase:
         oid = next(filter(None, (read_ref(self.path, ref) for ref in refs)), revision)
         if not (OID.fullmatch(oid) or _ABBREVIATED.fullmatch(oid)):  # git would evaluate it as an expression
             return None
-        found = self._read(f"{oid}^{{commit}}", client.OBJECT_BYTES_MAX)
-        return found and _parsed(found[0], found[2])
+        raw_object = self._read(f"{oid}^{{commit}}", client.OBJECT_BYTES_MAX)
+        return raw_object and _parse_commit(raw_object[0], raw_object[2])
 
     # Writing.
 
@@ -249,57 +249,60 @@ class ObjectDatabase:
         """Adds a blob and returns its id."""
         return self._add("blob", content)
 
-    def add_tree(self, entries: Mapping[str, Entry]) -> str:
+    def add_tree(self, entries: Mapping[str, TreeEntry]) -> str:
         """Adds a tree and returns its id."""
-        named = [(name.encode(errors="surrogateescape"), entry) for name, entry in entries.items()]
-        named.sort(key=lambda each: each[0] + (b"/" if each[1].mode == FOLDER else b""))
-        return self._add("tree", b"".join(b"%o %s\0%s" % (e.mode, name, bytes.fromhex(e.oid)) for name, e in named))
+        named_entries = [(name.encode(errors="surrogateescape"), entry) for name, entry in entries.items()]
+        named_entries.sort(key=lambda pair: pair[0] + (b"/" if pair[1].mode == DIRECTORY else b""))
+        return self._add(
+            "tree",
+            b"".join(b"%o %s\0%s" % (entry.mode, name, bytes.fromhex(entry.oid)) for name, entry in named_entries),
+        )
 
     def add_commit(self, tree: str, parents: Iterable[str], author: Person, message: str) -> str:
         """Adds a commit and returns its id. The caller has checked that `author` has no line break, `<` or `>`."""
         person = f"{author.name} <{author.email}> {author.date}"
-        lines = [f"tree {tree}", *(f"parent {each}" for each in parents), f"author {person}", f"committer {person}"]
+        lines = [f"tree {tree}", *(f"parent {parent}" for parent in parents), f"author {person}", f"committer {person}"]
         return self._add("commit", "\n".join([*lines, "", message]).encode(errors="replace"))
 
     def store(self) -> None:
         """Checks the new objects and makes them durable in the repository. Raises UnsafeObjectError."""
-        folder = self.quarantine()
-        for loose in folder.glob("??/*"):
-            if made := self._read(loose.parent.name + loose.name, OUTPUT_BYTES_MAX):
-                self._added[made[0]] = made[1:]
+        directory = self.quarantine()
+        for loose in directory.glob("??/*"):
+            if raw_object := self._read(loose.parent.name + loose.name, OUTPUT_BYTES_MAX):
+                self._added[raw_object[0]] = raw_object[1:]
         try:
-            self.git("index-pack", "--stdin", "--strict", given=_pack(self._added.values()))
+            self.git("index-pack", "--stdin", "--strict", stdin=_pack(self._added.values()))
         except client.GitCommandError as error:
             if "fsck error" in str(error):
                 raise UnsafeObjectError(str(error).partition(": ")[2].partition("\n")[0]) from None
             raise
         packs = self.path / "objects" / "pack"
-        for file in sorted((folder / "pack").iterdir(), key=lambda each: each.suffix == ".idx"):
+        for file in sorted((directory / "pack").iterdir(), key=lambda path: path.suffix == ".idx"):
             file.rename(packs / file.name)  # the index last, because git finds a pack by it
         platform.sync_path(packs)
         self._added.clear()
 
 
-def _canonical(mode: int) -> int:
+def _normalize_mode(mode: int) -> int:
     """Converts a file mode to one of git's standard modes. Old trees can have other modes, such as 100664."""
     kind = mode & 0o170000
     return kind if kind != 0o100000 else EXECUTABLE if mode & 0o100 else FILE
 
 
-def _parsed(oid: str, content: bytes) -> Commit:
+def _parse_commit(oid: str, content: bytes) -> Commit:
     """Parses a commit. Unlike dulwich, it accepts the malformed dates that old histories have."""
     head, _, message = content.decode(errors="replace").partition("\n\n")
     fields: dict[str, list[str]] = {"tree": [], "parent": [], "author": [], "committer": []}
-    more: list[str] = []
+    extra_headers: list[str] = []
     for line in head.split("\n"):
         name, _, value = line.partition(" ")
-        if name in fields and not more:
+        if name in fields and not extra_headers:
             fields[name].append(value)
         else:
-            more.append(line)
+            extra_headers.append(line)
     people = [_PERSON.fullmatch("".join(fields[role][:1])) for role in ("author", "committer")]
-    author, committer = (Person(*found.groups()) if found else Person("", "", "") for found in people)
-    return Commit(oid, fields["tree"][0], fields["parent"], author, committer, message, "\n".join(more))
+    author, committer = (Person(*match.groups()) if match else Person("", "", "") for match in people)
+    return Commit(oid, fields["tree"][0], fields["parent"], author, committer, message, "\n".join(extra_headers))
 
 
 def _pack(objects: Collection[tuple[str, bytes]]) -> bytes:
@@ -316,83 +319,85 @@ def _pack(objects: Collection[tuple[str, bytes]]) -> bytes:
 
 # Changing files in a tree.
 
-KEEP = ".gitkeep"
-"""The empty file that keeps a folder, since git has no empty folders."""
+GITKEEP = ".gitkeep"
+"""The empty file that keeps a directory, since git has no empty directories."""
 DEPTH_MAX = 200
-"""Maximum number of folders in a path that is changed."""
+"""Maximum number of directories in a path that is changed."""
 
-_Folder = dict[str, "Entry | _Folder"]
+_Directory = dict[str, "TreeEntry | _Directory"]
 
 
 class PathConflictError(client.GitError):
     """A file cannot be written, because another entry is in the way. `mode` is the mode of that entry."""
 
     def __init__(self, path: str, mode: int) -> None:
-        super().__init__(f"{path} is {'a folder' if mode == FOLDER else 'not a folder'}; choose another path")
+        super().__init__(f"{path} is {'a directory' if mode == DIRECTORY else 'not a directory'}; choose another path")
         self.mode = mode
 
 
 class TreeEditor:
-    """Edits a git tree: adds, changes and removes files. Reads only the folders on the changed paths."""
+    """Edits a git tree: adds, changes and removes files. Reads only the directories on the changed paths."""
 
     def __init__(self, objects: ObjectDatabase, tree: str) -> None:
         """Starts from the git tree with the id `tree`. An empty id means a tree without files."""
         self._objects = objects
-        self._root: _Folder = dict(objects.tree(tree))
+        self._root: _Directory = dict(objects.tree(tree))
 
-    def _folders(self, path: str) -> tuple[list[_Folder], list[str]]:
-        """Returns the existing folders on `path`, starting with the root, and the parts of `path`."""
-        folders, names = [self._root], path.split("/")
+    def _walk(self, path: str) -> tuple[list[_Directory], list[str]]:
+        """Returns the existing directories on `path`, starting with the root, and the parts of `path`."""
+        directories, names = [self._root], path.split("/")
         if len(names) > DEPTH_MAX:
             raise client.TooLargeError(f"a path has {len(names)} parts; the limit is {DEPTH_MAX}; use a clone")
         for name in names[:-1]:
-            inner = folders[-1].get(name)
-            if isinstance(inner, Entry) and inner.mode == FOLDER:
-                inner = folders[-1][name] = dict(self._objects.tree(inner.oid))
+            inner = directories[-1].get(name)
+            if isinstance(inner, TreeEntry) and inner.mode == DIRECTORY:
+                inner = directories[-1][name] = dict(self._objects.tree(inner.oid))
             if not isinstance(inner, dict):
                 break
-            folders.append(inner)
-        return folders, names
+            directories.append(inner)
+        return directories, names
 
-    def file(self, path: str) -> Entry | None:
-        """Returns the file, link or submodule at a path; None for a folder or nothing."""
-        folders, names = self._folders(path)
-        found = folders[-1].get(names[-1]) if len(folders) == len(names) else None
-        return found if isinstance(found, Entry) and found.mode != FOLDER else None
+    def file(self, path: str) -> TreeEntry | None:
+        """Returns the file, link or submodule at a path; None for a directory or nothing."""
+        directories, names = self._walk(path)
+        entry = directories[-1].get(names[-1]) if len(directories) == len(names) else None
+        return entry if isinstance(entry, TreeEntry) and entry.mode != DIRECTORY else None
 
-    def put(self, path: str, entry: Entry) -> None:
+    def put(self, path: str, entry: TreeEntry) -> None:
         """Adds or replaces a file. Raises PathConflictError."""
-        folders, names = self._folders(path)
-        folder, rest = folders[-1], names[len(folders) - 1 :]
-        if (found := folder.get(rest[0])) is not None:
-            mode = found.mode if isinstance(found, Entry) else FOLDER
-            if len(rest) > 1 or mode == FOLDER:
-                raise PathConflictError("/".join(names[: len(folders)]), mode)
+        directories, names = self._walk(path)
+        directory, rest = directories[-1], names[len(directories) - 1 :]
+        if (existing := directory.get(rest[0])) is not None:
+            mode = existing.mode if isinstance(existing, TreeEntry) else DIRECTORY
+            if len(rest) > 1 or mode == DIRECTORY:
+                raise PathConflictError("/".join(names[: len(directories)]), mode)
         for name in rest[:-1]:
-            inner: _Folder = {}
-            folder[name], folder = inner, inner
-        folder[rest[-1]] = entry
+            inner: _Directory = {}
+            directory[name], directory = inner, inner
+        directory[rest[-1]] = entry
 
-    def delete(self, path: str, *, keep_folder: bool = False) -> None:
-        """Removes the file or folder at `path`. Also removes folders that become empty, unless `keep_folder` is set."""
-        folders, names = self._folders(path)
-        if len(folders) < len(names):
+    def delete(self, path: str, *, keep_directory: bool = False) -> None:
+        """Removes the file or directory at `path`. Also removes directories that become empty, unless `keep_directory` is set."""
+        directories, names = self._walk(path)
+        if len(directories) < len(names):
             return
-        for folder, name in reversed(list(zip(folders, names, strict=True))):
-            folder.pop(name, None)
-            if keep_folder and not folder and folder is not self._root:
-                folder[KEEP] = Entry(FILE, self._objects.add_blob(b""))
-            if folder:
+        for directory, name in reversed(list(zip(directories, names, strict=True))):
+            directory.pop(name, None)
+            if keep_directory and not directory and directory is not self._root:
+                directory[GITKEEP] = TreeEntry(FILE, self._objects.add_blob(b""))
+            if directory:
                 break
 
     def write(self) -> str:
         """Adds the changed git trees to the object database, and returns the id of the root tree."""
-        return self._written(self._root).oid
+        return self._write_node(self._root).oid
 
-    def _written(self, item: Entry | _Folder) -> Entry:
-        if isinstance(item, Entry):
-            return item
-        return Entry(FOLDER, self._objects.add_tree({name: self._written(each) for name, each in item.items()}))
+    def _write_node(self, node: TreeEntry | _Directory) -> TreeEntry:
+        if isinstance(node, TreeEntry):
+            return node
+        return TreeEntry(
+            DIRECTORY, self._objects.add_tree({name: self._write_node(child) for name, child in node.items()})
+        )
 
 
 # Comparing trees and files with git, and the commits that changed a file.
@@ -406,8 +411,8 @@ class FileChange(NamedTuple):
     """A file that differs between two git trees. `before` is None if it was added, and `after` if it was deleted."""
 
     path: str
-    before: Entry | None
-    after: Entry | None
+    before: TreeEntry | None
+    after: TreeEntry | None
 
 
 class Hunk(NamedTuple):
@@ -424,48 +429,48 @@ def is_binary(content: bytes) -> bool:
     return b"\0" in content[:8000]
 
 
-def changed_files(objects: ObjectDatabase, before: str, after: str) -> list[FileChange]:
+def diff_trees(objects: ObjectDatabase, before: str, after: str) -> list[FileChange]:
     """Returns the files that differ between two trees. An empty id is a tree without files."""
     _, output = objects.git("diff-tree", "-r", "-z", "--no-renames", before or EMPTY_TREE, after or EMPTY_TREE)
     fields = output.decode(errors="replace").split("\0")
-    found = []
+    changes = []
     for head, path in zip(fields[:-1:2], fields[1::2], strict=True):
         mode_before, mode_after, oid_before, oid_after, _ = head.removeprefix(":").split()
-        sides = (Entry(int(mode_before, 8), oid_before), Entry(int(mode_after, 8), oid_after))
-        found.append(FileChange(path, *(side if side.mode else None for side in sides)))
-    return found
+        sides = (TreeEntry(int(mode_before, 8), oid_before), TreeEntry(int(mode_after, 8), oid_after))
+        changes.append(FileChange(path, *(side if side.mode else None for side in sides)))
+    return changes
 
 
 @contextlib.contextmanager
 def as_files(*contents: bytes) -> Iterator[list[str]]:
     """Yields the paths of temporary files with `contents`."""
-    with tempfile.TemporaryDirectory(prefix="sixfold-diff-") as folder:
-        paths = [Path(folder, str(index)) for index in range(len(contents))]
+    with tempfile.TemporaryDirectory(prefix="sixfold-diff-") as directory:
+        paths = [Path(directory, str(index)) for index in range(len(contents))]
         for path, content in zip(paths, contents, strict=True):
             path.write_bytes(content)
         yield [str(path) for path in paths]
 
 
-def changed_lines(objects: ObjectDatabase, before: bytes, after: bytes, *options: str) -> list[Hunk]:
+def diff_lines(objects: ObjectDatabase, before: bytes, after: bytes, *options: str) -> list[Hunk]:
     """Returns the hunks of `git diff` with `options` for two texts."""
     with as_files(before, after) as paths:
         _, output = objects.git("diff", "--no-index", "--no-ext-diff", "--text", *options, "--", *paths, codes=(0, 1))
     hunks: list[Hunk] = []
     for line in output.split(b"\n"):
         if header := _HUNK_HEADER.match(line):
-            hunks.append(Hunk(_range(header[1], header[2]), _range(header[3], header[4]), []))
+            hunks.append(Hunk(_parse_range(header[1], header[2]), _parse_range(header[3], header[4]), []))
         elif hunks and line[:1] in (b" ", b"+", b"-"):
             hunks[-1].lines.append(line)
     return hunks
 
 
-def _range(first: bytes, count: bytes | None) -> range:
+def _parse_range(first: bytes, count: bytes | None) -> range:
     length = 1 if count is None else int(count)
     start = int(first) - 1 if length else int(first)  # an empty range names the line before it
     return range(start, start + length)
 
 
-def file_history(objects: ObjectDatabase, commit: str, path: str, count: int) -> dict[str, list[str]]:
+def list_file_history(objects: ObjectDatabase, commit: str, path: str, count: int) -> dict[str, list[str]]:
     """Returns the newest `count` commits that changed a path, starting at `commit`.
 
     The result maps the id of each commit to the ids of its children among these commits.

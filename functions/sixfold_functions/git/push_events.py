@@ -24,7 +24,7 @@ from sixfold_events.types.git import GitPushed
 from sixfold_functions.git import reflog
 from sixfold_functions.git.storage.repositories import GitRepositories, is_ref_name, read_refs
 
-LOOK_BACK_BYTES = 8192
+LOOKBACK_BYTES = 8192
 """How far to read back in a reflog to find the last published line.
 
 A line has about 150 bytes, or up to 4 KiB with push options.
@@ -40,10 +40,10 @@ class Deletion(msgspec.Struct, frozen=True):
     options: tuple[str, ...]
 
 
-class Published(msgspec.Struct):
+class PublishedState(msgspec.Struct):
     """Records which ref updates of a repository are published as events. It is stored in `published.json`."""
 
-    refs: dict[str, reflog.Known] = {}
+    refs: dict[str, reflog.PublishedPosition] = {}
     deletions: dict[str, Deletion] = {}
 
 
@@ -61,51 +61,57 @@ class PushEventPublisher:
         return sum([await self.publish(name) for name in self._repositories.names()])
 
     async def publish(
-        self, name: str, refs: Collection[str] | None = None, *, durable: Callable[[], Awaitable[None]] | None = None
+        self, name: str, refs: Collection[str] | None = None, *, on_durable: Callable[[], Awaitable[None]] | None = None
     ) -> int:
         """Publishes the unpublished updates of `refs` (None: all refs). Returns their number.
 
-        Calls the callback `durable` as soon as the events are stored, before the remaining work. Raises BusError if the
+        Calls the callback `on_durable` as soon as the events are stored, before the remaining work. Raises BusError if the
         bus rejects the events; the updates then stay unpublished.
         """
         path = self._repositories.path(name)
-        async with self._lock(path).held(self._clock):
-            published, moves = await asyncio.to_thread(self._unpublished, name, refs)
-            await self._send(name, moves)
-            if durable is not None:
-                await durable()
-            if moves:
+        async with self._lock(path).hold(self._clock):
+            published, updates = await asyncio.to_thread(self._find_unpublished, name, refs)
+            await self._send(name, updates)
+            if on_durable is not None:
+                await on_durable()
+            if updates:
                 await asyncio.to_thread(_store, path, published)
-                log.info("events published", action="git.published", repository=name, events=len(moves))
-            return len(moves)
+                log.info("events published", action="git.published", repository=name, events=len(updates))
+            return len(updates)
 
-    async def before_deletion(self, name: str, refs: Collection[str], who: str, options: Sequence[str] = ()) -> None:
+    async def prepare_deletion(
+        self, name: str, refs: Collection[str], deleter: str, options: Sequence[str] = ()
+    ) -> None:
         """Prepares the deletion of `refs` from the repository `name`. Raises BusError.
 
-        Publishes the unpublished updates of these refs as events, and stores that the user `who` deletes the refs.
+        Publishes the unpublished updates of these refs as events, and stores that the user `deleter` deletes the refs.
         """
         path = self._repositories.path(name)
-        async with self._lock(path).held(self._clock):
-            published, moves = await asyncio.to_thread(self._unpublished, name, refs)
-            await self._send(name, moves)
+        async with self._lock(path).hold(self._clock):
+            published, updates = await asyncio.to_thread(self._find_unpublished, name, refs)
+            await self._send(name, updates)
             for ref in refs:
-                if (old := published.refs.get(ref, reflog.Known()).commit) != reflog.NO_COMMIT:
-                    published.deletions[ref] = Deletion(old, who, tuple(options))
+                if (old := published.refs.get(ref, reflog.PublishedPosition()).commit) != reflog.NO_COMMIT:
+                    published.deletions[ref] = Deletion(old, deleter, tuple(options))
             await asyncio.to_thread(_store, path, published)
 
     def _lock(self, path: Path) -> FileLock:
         return self._locks.setdefault(path.name, FileLock(path / "sixfold" / "lock"))
 
-    async def _send(self, name: str, moves: Sequence[reflog.Move]) -> None:
-        if not moves:
+    async def _send(self, name: str, updates: Sequence[reflog.RefUpdate]) -> None:
+        if not updates:
             return
-        if any(move.old == reflog.NO_COMMIT for move in moves):
+        if any(update.old == reflog.NO_COMMIT for update in updates):
             await self._repositories.adopt_default_branch(name)  # before the events, whose consumers may ask for it
-        repository_id, batch = self._repositories.id_of(name), self._repositories.settings.publish_batch
-        for start in range(0, len(moves), batch):
-            await self._bus.publish([self._record(name, repository_id, move) for move in moves[start : start + batch]])
+        repository_id, batch = self._repositories.get_id(name), self._repositories.settings.publish_batch
+        for start in range(0, len(updates), batch):
+            await self._bus.publish(
+                [self._build_record(name, repository_id, update) for update in updates[start : start + batch]]
+            )
 
-    def _unpublished(self, name: str, refs: Collection[str] | None) -> tuple[Published, list[reflog.Move]]:
+    def _find_unpublished(
+        self, name: str, refs: Collection[str] | None
+    ) -> tuple[PublishedState, list[reflog.RefUpdate]]:
         path = self._repositories.path(name)
         published = _load(path)
         now_ms = clocks.now_ms(self._clock)
@@ -114,44 +120,46 @@ class PushEventPublisher:
         refs = {*refs, *published.deletions}  # a failed attempt may have deleted refs without publishing that
         names = sorted(ref for ref in refs if is_ref_name(ref) and not ref.startswith(reflog.SERVER_REFS))
         values = read_refs(path, names)
-        found: list[reflog.Move] = []
+        all_updates: list[reflog.RefUpdate] = []
         for ref in names:
-            known = published.refs.get(ref, reflog.Known())
-            log_id, before, lines = _read_log(path / "logs" / ref, known)
-            moves, after = reflog.moves(ref, known, values.get(ref, reflog.NO_COMMIT), before, lines, now_ms)
-            if moves:
+            position = published.refs.get(ref, reflog.PublishedPosition())
+            log_id, before, lines = _read_log(path / "logs" / ref, position)
+            updates, after = reflog.find_unpublished_updates(
+                ref, position, values.get(ref, reflog.NO_COMMIT), before, lines, now_ms
+            )
+            if updates:
                 deletion = published.deletions.pop(ref, None)
-                found += [_with_deleter(move, deletion) for move in moves]
+                all_updates += [_with_deleter(update, deletion) for update in updates]
                 published.refs[ref] = msgspec.structs.replace(after, log_id=log_id)
-        return published, found
+        return published, all_updates
 
-    def _record(self, name: str, repository_id: str, move: reflog.Move) -> NewRecord:
+    def _build_record(self, name: str, repository_id: str, update: reflog.RefUpdate) -> NewRecord:
         event = GitPushed(
             repository=name,
-            ref=move.ref,
-            old=move.old,
-            new=move.new,
-            pusher=move.who,
-            pushed_at_ms=move.at_ms,
-            options=list(move.options),
+            ref=update.ref,
+            old=update.old,
+            new=update.new,
+            pusher=update.who,
+            pushed_at_ms=update.at_ms,
+            options=list(update.options),
         )
-        identifier = reflog.event_id(repository_id, move)
-        return publisher.record_of(event, source=f"/git/{name}", clock=self._clock, event_id=identifier)
+        identifier = reflog.event_id(repository_id, update)
+        return publisher.create_record(event, source=f"/git/{name}", clock=self._clock, event_id=identifier)
 
 
-def _with_deleter(move: reflog.Move, deletion: Deletion | None) -> reflog.Move:
-    if deletion is None or (move.old, move.new) != (deletion.old, reflog.NO_COMMIT):
-        return move
-    return msgspec.structs.replace(move, who=deletion.who, options=deletion.options)
+def _with_deleter(update: reflog.RefUpdate, deletion: Deletion | None) -> reflog.RefUpdate:
+    if deletion is None or (update.old, update.new) != (deletion.old, reflog.NO_COMMIT):
+        return update
+    return msgspec.structs.replace(update, who=deletion.who, options=deletion.options)
 
 
-def _read_log(path: Path, known: reflog.Known) -> tuple[int, str | None, list[reflog.Line]]:
-    """Reads the lines of a reflog that are not yet published as events. `known` says how far it was published.
+def _read_log(path: Path, position: reflog.PublishedPosition) -> tuple[int, str | None, list[reflog.ReflogLine]]:
+    """Reads the lines of a reflog that are not yet published as events. `position` says how far it was published.
 
     Returns the reflog's `log_id`, the ref's last published commit, and the new lines. The commit is None if the reflog
     is missing or replaced.
     """
-    start = max(0, known.log_bytes - LOOK_BACK_BYTES)
+    start = max(0, position.log_bytes - LOOKBACK_BYTES)
     try:
         with path.open("rb") as file:
             log_id = zlib.crc32(file.readline())
@@ -159,29 +167,29 @@ def _read_log(path: Path, known: reflog.Known) -> tuple[int, str | None, list[re
             data = file.read()
     except (FileNotFoundError, IsADirectoryError, NotADirectoryError):
         return 0, None, []
-    if known.log_bytes == 0:
-        return log_id, known.commit if known.commit == reflog.NO_COMMIT else None, reflog.parse_log(data)
+    if position.log_bytes == 0:
+        return log_id, position.commit if position.commit == reflog.NO_COMMIT else None, reflog.parse_log(data)
     if start:
         first = data.find(b"\n") + 1
         start, data = start + first, data[first:]
     lines = reflog.parse_log(data, start)
-    before = next((line.new for line in lines if line.end == known.log_bytes and line.new == known.commit), None)
+    before = next((line.new for line in lines if line.end == position.log_bytes and line.new == position.commit), None)
     if before is not None:
-        return log_id, before, [line for line in lines if line.end > known.log_bytes]
+        return log_id, before, [line for line in lines if line.end > position.log_bytes]
     lines = reflog.parse_log(path.read_bytes())
-    if log_id != known.log_id:
+    if log_id != position.log_id:
         return log_id, None, lines
     # The same reflog lacks published lines, after a power failure or a restore. Git does not sync reflogs.
-    first = max((index for index, line in enumerate(lines) if line.old == known.commit), default=len(lines))
-    return log_id, known.commit, lines[first:]
+    first = max((index for index, line in enumerate(lines) if line.old == position.commit), default=len(lines))
+    return log_id, position.commit, lines[first:]
 
 
-def _load(path: Path) -> Published:
+def _load(path: Path) -> PublishedState:
     try:
-        return msgspec.json.decode((path / "sixfold" / "published.json").read_bytes(), type=Published)
+        return msgspec.json.decode((path / "sixfold" / "published.json").read_bytes(), type=PublishedState)
     except FileNotFoundError:
-        return Published()
+        return PublishedState()
 
 
-def _store(path: Path, published: Published) -> None:
+def _store(path: Path, published: PublishedState) -> None:
     private_files.replace(path / "sixfold" / "published.json", msgspec.json.encode(published))

@@ -24,7 +24,7 @@ _LINE = re.compile(rb"([0-9a-f]{40}) ([0-9a-f]{40}) (.*) <([^>]*)> (\d+) [+-]\d{
 _OPTIONS = re.compile(rb"options\+((?:[0-9a-f]{2})+)@localhost")
 
 
-class Known(msgspec.Struct, frozen=True):
+class PublishedPosition(msgspec.Struct, frozen=True):
     """How far the updates of a git ref have been published as events: a position in the ref's reflog."""
 
     commit: str = NO_COMMIT
@@ -37,7 +37,7 @@ class Known(msgspec.Struct, frozen=True):
     """Checksum of the reflog's first line; 0 if unknown. It tells a reflog that lost lines from a new one."""
 
 
-class Line(msgspec.Struct, frozen=True):
+class ReflogLine(msgspec.Struct, frozen=True):
     """A line of a reflog."""
 
     old: str
@@ -49,7 +49,7 @@ class Line(msgspec.Struct, frozen=True):
     options: tuple[str, ...] = ()
 
 
-class Move(msgspec.Struct, frozen=True):
+class RefUpdate(msgspec.Struct, frozen=True):
     """An update of a ref from commit `old` to commit `new`."""
 
     ref: str
@@ -57,12 +57,12 @@ class Move(msgspec.Struct, frozen=True):
     new: str
     who: str
     at_ms: int
-    number: int
+    index: int
     """Index of this update among all updates of the ref, starting at 0."""
     options: tuple[str, ...] = ()
 
 
-def name_problem(name: str) -> str:
+def check_name(name: str) -> str:
     """Returns an error message if `name` is not a valid repository name, otherwise an empty string."""
     if not NAME.fullmatch(name):
         return f"{name[:120]!r} is not a valid repository name; expected 1 to 100 letters, digits, '.', '_' or '-'"
@@ -73,7 +73,7 @@ def name_problem(name: str) -> str:
     return ""
 
 
-def address_of(options: Sequence[str]) -> str:
+def encode_options(options: Sequence[str]) -> str:
     """Encodes the options of a push as an email address, which git uses as the committer's address.
 
     The address is the only free text that `git receive-pack` writes to the reflog, so the options are kept in it.
@@ -81,15 +81,15 @@ def address_of(options: Sequence[str]) -> str:
     return f"options+{msgspec.json.encode(options).hex()}@localhost" if options else "sixfold@localhost"
 
 
-def _options_in(address: bytes) -> tuple[str, ...]:
-    found = _OPTIONS.fullmatch(address)
+def _decode_options(address: bytes) -> tuple[str, ...]:
+    match = _OPTIONS.fullmatch(address)
     try:
-        return msgspec.json.decode(bytes.fromhex(found[1].decode()), type=tuple[str, ...]) if found else ()
+        return msgspec.json.decode(bytes.fromhex(match[1].decode()), type=tuple[str, ...]) if match else ()
     except ValueError:
         return ()
 
 
-def parse_log(data: bytes, start: int = 0) -> list[Line]:
+def parse_log(data: bytes, start: int = 0) -> list[ReflogLine]:
     """Parses the complete lines of a reflog. `start` is the offset of `data` in its file.
 
     An incomplete last line is ignored.
@@ -97,48 +97,57 @@ def parse_log(data: bytes, start: int = 0) -> list[Line]:
     lines = []
     for raw in data.splitlines(keepends=True):
         start += len(raw)
-        found = _LINE.fullmatch(raw.rstrip(b"\n"))
-        if found and raw.endswith(b"\n"):
-            old, new, who = (each.decode(errors="replace") for each in found.groups()[:3])
-            lines.append(Line(old, new, who, int(found[5]) * 1000, start, _options_in(found[4])))
+        match = _LINE.fullmatch(raw.rstrip(b"\n"))
+        if match and raw.endswith(b"\n"):
+            old, new, pusher = (group.decode(errors="replace") for group in match.groups()[:3])
+            lines.append(ReflogLine(old, new, pusher, int(match[5]) * 1000, start, _decode_options(match[4])))
     return lines
 
 
-def moves(
-    ref: str, known: Known, current: str, before: str | None, lines: Sequence[Line], now_ms: int
-) -> tuple[list[Move], Known]:
+def find_unpublished_updates(
+    ref: str,
+    published_position: PublishedPosition,
+    current: str,
+    before: str | None,
+    lines: Sequence[ReflogLine],
+    now_ms: int,
+) -> tuple[list[RefUpdate], PublishedPosition]:
     """Returns the unpublished updates of `ref`, oldest first, and the position to store after publishing them.
 
-    `known` is the position up to which updates are already published, and `lines` has the reflog's lines after it.
+    `published_position` is the position up to which updates are already published, and `lines` has the reflog's lines after it.
     `before` is the ref's value that the reflog shows at that position; None if the reflog was replaced, for example
     after a deletion. `current` is the ref's value (NO_COMMIT if the ref does not exist), read before the reflog.
     """
-    found: list[Move] = []
-    position = known.commit
+    updates: list[RefUpdate] = []
+    position = published_position.commit
 
-    def go(new: str, who: str = "", at_ms: int = now_ms, options: tuple[str, ...] = ()) -> None:
+    def advance(new: str, pusher: str = "", at_ms: int = now_ms, options: tuple[str, ...] = ()) -> None:
         nonlocal position
         if new != position:
-            found.append(Move(ref, position, new, who, at_ms, known.moves + len(found), options))
+            updates.append(
+                RefUpdate(ref, position, new, pusher, at_ms, published_position.moves + len(updates), options)
+            )
             position = new
 
-    happened = [] if current == NO_COMMIT else _happened(lines, current)
-    if before is None and happened and happened[0].old != NO_COMMIT:
+    applied_lines = [] if current == NO_COMMIT else _filter_applied(lines, current)
+    if before is None and applied_lines and applied_lines[0].old != NO_COMMIT:
         # The reflog was rewritten: its lines up to the last published value are already published.
-        published = max((index for index, line in enumerate(happened) if line.new == known.commit), default=-1)
-        happened = happened[published + 1 :]
-    read = known.log_bytes if before is not None else 0
+        published = max(
+            (index for index, line in enumerate(applied_lines) if line.new == published_position.commit), default=-1
+        )
+        applied_lines = applied_lines[published + 1 :]
+    read_bytes = published_position.log_bytes if before is not None else 0
     if current == NO_COMMIT:
-        read = 0  # git deletes the reflog together with the ref
-    for line in happened:
-        go(line.old)  # fills a gap: the reflog was deleted with the ref, or lost its end in a power failure
-        go(line.new, line.who, line.at_ms, line.options)
-        read = line.end
-    go(current)
-    return found, Known(position, read, known.moves + len(found))
+        read_bytes = 0  # git deletes the reflog together with the ref
+    for line in applied_lines:
+        advance(line.old)  # fills a gap: the reflog was deleted with the ref, or lost its end in a power failure
+        advance(line.new, line.who, line.at_ms, line.options)
+        read_bytes = line.end
+    advance(current)
+    return updates, PublishedPosition(position, read_bytes, published_position.moves + len(updates))
 
 
-def _happened(lines: Sequence[Line], current: str) -> list[Line]:
+def _filter_applied(lines: Sequence[ReflogLine], current: str) -> list[ReflogLine]:
     """Returns the reflog lines whose update really happened, up to the last one that sets the ref to `current`.
 
     An earlier update happened if its new value is the old value of the next line.
@@ -147,7 +156,7 @@ def _happened(lines: Sequence[Line], current: str) -> list[Line]:
     return [line for index, line in enumerate(lines[: last + 1]) if index == last or lines[index + 1].old == line.new]
 
 
-def event_id(repository_id: str, move: Move) -> str:
-    """Returns the id for the event that reports the ref update `move`. The same update always gets the same id."""
-    text = f"git.pushed\0{repository_id}\0{move.ref}\0{move.number}\0{move.old}\0{move.new}"
+def event_id(repository_id: str, update: RefUpdate) -> str:
+    """Returns the id for the event that reports the ref update `update`. The same update always gets the same id."""
+    text = f"git.pushed\0{repository_id}\0{update.ref}\0{update.index}\0{update.old}\0{update.new}"
     return hashlib.blake2b(text.encode(), digest_size=16).hexdigest()

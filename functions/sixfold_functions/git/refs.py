@@ -13,29 +13,29 @@ from sixfold_functions.git.review import protection
 from sixfold_functions.git.storage import command, packing
 
 
-class RefusedError(client.GitError):
+class RefRejectedError(client.GitError):
     """The ref is protected, or its repository is archived."""
 
 
-class MovedError(client.GitError):
+class RefMovedError(client.GitError):
     """The ref does not have the expected value, or its name conflicts with another ref, as `a` does with `a/b`."""
 
 
 async def check(
-    process: Process, principal: Principal | None, repository: str, ref: str, change: protection.Change
+    process: Process, principal: Principal | None, repository: str, ref: str, change: protection.RefChange
 ) -> None:
-    """Raises RefusedError if the repository is archived, or if the ref is protected against the change."""
+    """Raises RejectedError if the repository is archived, or if the ref is protected against the change."""
     repositories = client.open_repositories(process)
     if change == "delete":
-        kept = await repositories.run(repository, "config", "--bool", "--default=no", "receive.denyDeletes")
-        if kept.strip() == b"true":
-            raise RefusedError(f"repository '{repository}' was created with --fast-forward-only; keep {ref}")
-    if (await catalog.STORE.read(process)).repository(repositories.id_of(repository)).get("archived"):
-        raise RefusedError(
+        deny_deletes = await repositories.run(repository, "config", "--bool", "--default=no", "receive.denyDeletes")
+        if deny_deletes.strip() == b"true":
+            raise RefRejectedError(f"repository '{repository}' was created with --fast-forward-only; keep {ref}")
+    if (await catalog.STORE.read(process)).repository(repositories.get_id(repository)).get("archived"):
+        raise RefRejectedError(
             f"repository '{repository}' is archived; an operator can run: sixfold git unarchive {repository}"
         )
-    if reason := await protection.refusal(process, principal, repository, ref, change):
-        raise RefusedError(reason)
+    if reason := await protection.get_rejection_reason(process, principal, repository, ref, change):
+        raise RefRejectedError(reason)
 
 
 async def update(
@@ -46,40 +46,40 @@ async def update(
     new: str,
     *,
     principal: Principal | None,
-    change: protection.Change | None = None,
-    before: Callable[[], Awaitable[None]] | None = None,
+    change: protection.RefChange | None = None,
+    on_allowed: Callable[[], Awaitable[None]] | None = None,
 ) -> None:
-    """Moves `ref` from `old` to `new` durably, and publishes `git.pushed`. Raises RefusedError and MovedError.
+    """Moves `ref` from `old` to `new` durably, and publishes `git.pushed`. Raises RejectedError and RefMovedError.
 
     If `old` is NO_COMMIT, the ref is created. If `new` is NO_COMMIT, the ref is deleted. The caller must first check
     IAM's policies and store the object `new`. `change` is the kind of change, for the rules of protected refs. If
     `change` is None, an update is assumed to be a fast-forward, without a check.
 
-    The callback `before` runs after the change is allowed and before the ref moves. If publishing the event fails, the
+    The callback `on_allowed` runs after the change is allowed and before the ref moves. If publishing the event fails, the
     ref stays moved and the gateway publishes the event later.
     """
     repositories = client.open_repositories(process)
     path = repositories.path(repository)
     change = change or ("create" if old == NO_COMMIT else "delete" if new == NO_COMMIT else "update")
     actor = f"{principal.kind}:{principal.name}" if principal else ""
-    environment = command.serving_environment(path, repositories.settings, pusher=actor)
+    environment = command.build_serving_environment(path, repositories.settings, pusher=actor)
     maintenance = await process.resources.get(open_maintenance)
-    async with repositories.writing(repository):
+    async with repositories.lock_for_writing(repository):
         # Check while holding the lock: a rename or archiving cannot come between the check and the change.
         await check(process, principal, repository, ref, change)
-        if before is not None:
-            await before()
+        if on_allowed is not None:
+            await on_allowed()
         if new == NO_COMMIT:
-            await maintenance.publication.before_deletion(repository, [ref], actor)
+            await maintenance.event_publisher.prepare_deletion(repository, [ref], actor)
         packing.remove_stale_ref_locks(path, [ref])
         try:
             await client.git(f"--git-dir={path}", "update-ref", "--no-deref", ref, new, old, extra=environment)
         except BaseException as error:
-            maintenance.late(repository)  # git may have moved the ref before it was stopped
-            is_elsewhere = (object_database.read_ref(path, ref) or NO_COMMIT) != old or "exists; cannot create" in str(
+            maintenance.schedule_catch_up(repository)  # git may have moved the ref before it was stopped
+            has_moved = (object_database.read_ref(path, ref) or NO_COMMIT) != old or "exists; cannot create" in str(
                 error
             )
-            if isinstance(error, client.GitCommandError) and is_elsewhere:
-                raise MovedError(f"{ref} is not at {old[:12]}; read it again") from None
+            if isinstance(error, client.GitCommandError) and has_moved:
+                raise RefMovedError(f"{ref} is not at {old[:12]}; read it again") from None
             raise
         await maintenance.publish(repository, [ref])

@@ -42,23 +42,23 @@ class NewRepository(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 def routes(gateway: Gateway, settings: GitSettings | None = None) -> Sequence[Route]:
     """Returns git's HTTP routes. Makes repository maintenance and the SSH server start and stop with the gateway."""
-    process, limits = gateway.process, settings or GitSettings()
-    repositories = client.GitRepositories(process.data_dir, limits)
-    publication = PushEventPublisher(repositories, process.require_bus(), process.clock)
-    sweep = RepositoryMaintenance(repositories, publication, process.clock)
-    process.resources.provide(open_maintenance, sweep)
-    service = GitService(process, repositories, sweep)
+    process, git_settings = gateway.process, settings or GitSettings()
+    repositories = client.GitRepositories(process.data_dir, git_settings)
+    event_publisher = PushEventPublisher(repositories, process.require_bus(), process.clock)
+    maintenance = RepositoryMaintenance(repositories, event_publisher, process.clock)
+    process.resources.provide(open_maintenance, maintenance)
+    service = GitService(process, repositories, maintenance)
     ssh = SshListener(process, service, gateway.url)
     gateway.passwords.extend((GitPasswords(process.clock).principal, LfsTokens(process).principal))
     codecommit.register(gateway)
-    running: list[asyncio.Task[None]] = []
+    tasks: list[asyncio.Task[None]] = []
 
     async def start() -> None:
-        running.append(asyncio.create_task(sweep.run(), name="git.sweep"))
-        running.append(asyncio.create_task(ssh.run(), name="git.ssh"))
+        tasks.append(asyncio.create_task(maintenance.run(), name="git.sweep"))
+        tasks.append(asyncio.create_task(ssh.run(), name="git.ssh"))
 
     async def stop() -> None:
-        for task in running:
+        for task in tasks:
             task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await task
@@ -68,35 +68,39 @@ def routes(gateway: Gateway, settings: GitSettings | None = None) -> Sequence[Ro
 
     async def create(request: Request) -> Response:
         try:
-            new = msgspec.json.decode(await request.body(), type=NewRepository)
-            await repositories.create(new.name, branch=new.branch, fast_forward_only=new.fast_forward_only)
+            new_repository = msgspec.json.decode(await request.body(), type=NewRepository)
+            await repositories.create(
+                new_repository.name, branch=new_repository.branch, fast_forward_only=new_repository.fast_forward_only
+            )
         except msgspec.DecodeError as error:
             return JSONResponse({"error": f'expected JSON like {{"name": "web"}}: {error}'}, status_code=400)
         except client.RepositoryExistsError as error:
             return JSONResponse({"error": str(error)}, status_code=409)
         except client.GitError as error:
             return JSONResponse({"error": str(error)}, status_code=400)
-        return JSONResponse({"name": new.name, "clone_url": f"{gateway.url}/git/{new.name}"}, status_code=201)
+        return JSONResponse(
+            {"name": new_repository.name, "clone_url": f"{gateway.url}/git/{new_repository.name}"}, status_code=201
+        )
 
-    async def listing(_: Request) -> Response:
+    async def list_repositories(_: Request) -> Response:
         names = await asyncio.to_thread(repositories.names)
         return JSONResponse([{"name": name, "clone_url": f"{gateway.url}/git/{name}"} for name in names])
 
-    async def ssh_server(_: Request) -> Response:
+    async def describe_ssh_server(_: Request) -> Response:
         try:
-            found = await ssh.describe()
+            description = await ssh.describe()
         except errors.SixfoldError as error:
             return JSONResponse({"error": str(error)}, status_code=503)
         missing = {
             "error": "no user has an SSH key, so the SSH server is off; add one: sixfold git ssh-key add USER FILE"
         }
-        return JSONResponse(found or missing, status_code=200 if found else 404)
+        return JSONResponse(description or missing, status_code=200 if description else 404)
 
     http, lfs = SmartHttp(service), LfsApi(service)
     return [
-        Route(path="/git", endpoint=listing),
+        Route(path="/git", endpoint=list_repositories),
         Route(path="/git", endpoint=create, methods=("POST",), body_bytes_max=BODY_BYTES_MAX),
-        Route(path="/git-ssh", endpoint=ssh_server, allow=KINDS),
+        Route(path="/git-ssh", endpoint=describe_ssh_server, allow=KINDS),
         *review.routes(gateway),
         *(route for prefix in PREFIXES for route in (*http.routes(prefix), *lfs.routes(prefix))),
     ]

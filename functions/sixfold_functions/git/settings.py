@@ -13,13 +13,13 @@ SSH_VARIABLE = "SIXFOLD_GIT_SSH"
 """Address of the SSH server for Git, as `HOST:PORT`; by default `127.0.0.1:6422`. It listens once a user has an SSH key."""
 
 
-def ssh_address(environment: Mapping[str, str]) -> tuple[str, int]:
+def parse_ssh_address(environment: Mapping[str, str]) -> tuple[str, int]:
     """Returns the host and the port of the SSH server. Raises UsageError."""
     text = environment.get(SSH_VARIABLE) or "127.0.0.1:6422"
-    found = re.fullmatch(r"\[?([\w.:-]+?)\]?:(\d{1,5})", text, re.ASCII)
-    if found is None or int(found[2]) > 65535:
+    match = re.fullmatch(r"\[?([\w.:-]+?)\]?:(\d{1,5})", text, re.ASCII)
+    if match is None or int(match[2]) > 65535:
         raise errors.UsageError(f"expected HOST:PORT in {SSH_VARIABLE}, found {text!r}; for example 0.0.0.0:6422")
-    return found[1], int(found[2])
+    return match[1], int(match[2])
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,7 +49,7 @@ class GitSettings:
     pushes_max: int = 4
     """Concurrent pushes per repository and gateway."""
     publish_attempts_max: int = 3
-    """Attempts to publish the events of a push before the client is told that they are delayed."""
+    """Attempts to publish the events of a push before the client is notified that they are delayed."""
     publish_batch: int = 500
     """Number of events per publish call; an efficient batch size for the bus."""
     packs_max: int = 50

@@ -46,7 +46,7 @@ class Destination(NamedTuple):
         return f"sns.{self.name}"
 
 
-def destination_of(arn: str) -> Destination | None:
+def parse_destination(arn: str) -> Destination | None:
     """Parses the ARN of a trigger's destination. Returns None unless it names a topic or a function of this account."""
     parts = _ARN.fullmatch(arn)
     if parts is None:
@@ -58,7 +58,7 @@ def destination_of(arn: str) -> Destination | None:
 def is_fired(trigger: Trigger, push: GitPushed) -> bool:
     """Returns whether a ref change fires a trigger. A trigger without branches watches all branches and tags."""
     kind = "create" if push.old == NO_COMMIT else "delete" if push.new == NO_COMMIT else "update"
-    refs = [f"refs/heads/{each.removeprefix('refs/heads/')}" for each in trigger.get("branches", ())]
+    refs = [f"refs/heads/{branch.removeprefix('refs/heads/')}" for branch in trigger.get("branches", ())]
     is_watched = push.ref in refs if refs else push.ref.startswith(("refs/heads/", "refs/tags/"))
     return is_watched and not {"all", f"{kind}Reference"}.isdisjoint(trigger["events"])
 
@@ -72,10 +72,10 @@ async def deliver(
     returns the event that invokes it; the caller must publish that event. `cause` is the id of the event or API call
     that caused this delivery.
     """
-    destination = destination_of(trigger["destinationArn"])
+    destination = parse_destination(trigger["destinationArn"])
     assert destination is not None, "PutRepositoryTriggers has checked it"
     event_id = str(uuid.uuid5(uuid.NAMESPACE_URL, f"{cause}/{trigger['name']}"))
-    at = datetime.datetime.fromtimestamp(push.pushed_at_ms / 1000, datetime.UTC)
+    pushed_at = datetime.datetime.fromtimestamp(push.pushed_at_ms / 1000, datetime.UTC)
     marks = {"created": True} if push.old == NO_COMMIT else {"deleted": True} if push.new == NO_COMMIT else {}
     reference = {"commit": push.old if push.new == NO_COMMIT else push.new, "ref": push.ref, **marks}
     record = {
@@ -87,12 +87,12 @@ async def deliver(
         "eventPartNumber": 1,
         "eventSource": "aws:codecommit",
         "eventSourceARN": f"arn:aws:codecommit:{destination.region}:{ACCOUNT}:{push.repository}",
-        "eventTime": at.isoformat(timespec="milliseconds").replace("+00:00", "+0000"),
+        "eventTime": pushed_at.isoformat(timespec="milliseconds").replace("+00:00", "+0000"),
         "eventTotalParts": 1,
         "eventTriggerConfigId": configuration_id,
         "eventTriggerName": trigger["name"],
         "eventVersion": "1.0",
-        "userIdentityARN": _arn_of(push.pusher),
+        "userIdentityARN": _to_arn(push.pusher),
     }
     payload = json.dumps({"Records": [record]})
     if not destination.is_topic:
@@ -105,7 +105,7 @@ async def deliver(
     return ""
 
 
-def _arn_of(pusher: str) -> str:
+def _to_arn(pusher: str) -> str:
     kind, _, name = pusher.partition(":")
     forms = {"operator": "iam::{}:root", "user": "iam::{}:user/{}", "role": "sts::{}:assumed-role/{}"}
     return "arn:aws:" + forms.get(kind, "sts::{}:federated-user/{}").format(ACCOUNT, name) if pusher else ""
@@ -121,7 +121,7 @@ def _arn_of(pusher: str) -> str:
 async def fire(push: GitPushed, ctx: Context) -> None:
     """Delivers a change of a ref to the topics and functions of its repository's triggers."""
     try:
-        repository_id = (await ctx.resource(client.open_repositories)).id_of(push.repository)
+        repository_id = (await ctx.resource(client.open_repositories)).get_id(push.repository)
     except (client.RepositoryNotFoundError, client.RepositoryNameError):
         return
     settings, bus = (await catalog.STORE.read(ctx.process)).repository(repository_id), ctx.process.require_bus()

@@ -19,7 +19,7 @@ from sixfold_functions.iam.directory import Directory, Role, open_directory, pro
 from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.topics import topics
 
-# The operator writes directly to `iam.directory`. On the embedded bus, only the owner of the data folder can do that;
+# The operator writes directly to `iam.directory`. On the embedded bus, only the owner of the data directory can do that;
 # on Kafka, the ACLs decide.
 
 _SOURCE = "/identity/administration"
@@ -32,7 +32,7 @@ async def register_issuer(
 
     An existing issuer gets these audiences and keys, and keeps its other tags. Raises UsageError for invalid values.
     """
-    known = (await _directory(process)).registrations.get(url)
+    existing = (await _load_directory(process)).registrations.get(url)
     now_ms = clocks.now_ms(process.clock)
     event = IssuerRegistered(
         entry=f"issuer/{url}",
@@ -40,13 +40,13 @@ async def register_issuer(
         audiences=list(audiences),
         jwks=jwks,
         registered_at_ms=now_ms,
-        tags={**(known.tags if known else {}), **(tags or {})},
+        tags={**(existing.tags if existing else {}), **(tags or {})},
     )
     try:
-        directory.issuer_of(event)
+        directory.parse_issuer(event)
     except directory.InvalidEntryError as error:
         raise errors.UsageError(str(error)) from error
-    await api_call.change(process, _SOURCE, "CreateOpenIDConnectProvider", url, event)
+    await api_call.publish_change(process, _SOURCE, "CreateOpenIDConnectProvider", url, event)
 
 
 _INSTANCES_SOURCE = "/identity/instances"
@@ -57,42 +57,48 @@ async def associate(process: Process, profile: str, instances: Sequence[str]) ->
 
     Raises UsageError if the profile does not exist.
     """
-    directory = await _directory(process)
-    found = directory.profiles.get(profile)
-    if found is None:
-        known = (
+    directory = await _load_directory(process)
+    profile_event = directory.profiles.get(profile)
+    if profile_event is None:
+        profile_names = (
             ", ".join(sorted(directory.profiles)) or "none; create one with `sixfold role create NAME --for-instances`"
         )
-        raise errors.UsageError(f"there is no instance profile {profile!r}; existing profiles: {known}")
+        raise errors.UsageError(f"there is no instance profile {profile!r}; existing profiles: {profile_names}")
     for instance in instances:
         event = InstanceProfileAssociated(
             entry=f"instance/{instance}",
             instance=instance,
-            profile=found.name,
-            profile_id=found.profile_id,
+            profile=profile_event.name,
+            profile_id=profile_event.profile_id,
             associated_at_ms=clocks.now_ms(process.clock),
         )
-        await _publish(process, "AssociateIamInstanceProfile", event, profile_arn(found.name, found.path))
+        await _publish(
+            process, "AssociateIamInstanceProfile", event, profile_arn(profile_event.name, profile_event.path)
+        )
 
 
 async def disassociate(process: Process, instances: Sequence[str]) -> None:
     """Removes the instance profiles from instances. Instances without a profile are not changed."""
-    directory = await _directory(process)
+    directory = await _load_directory(process)
     for instance in instances:
         event = directory.instances.get(instance)
         if event is not None:
-            gone = replace(event, associated_at_ms=clocks.now_ms(process.clock), deleted=True)
-            await _publish(process, "DisassociateIamInstanceProfile", gone, profile_arn(event.profile))
+            deletion = replace(event, associated_at_ms=clocks.now_ms(process.clock), deleted=True)
+            await _publish(process, "DisassociateIamInstanceProfile", deletion, profile_arn(event.profile))
 
 
 async def _publish(process: Process, action: str, event: InstanceProfileAssociated, resource: str) -> None:
-    told = {"InstanceId": event.instance}
-    await api_call.change(process, _INSTANCES_SOURCE, action, resource, event, service="ec2", parameters=told)
+    parameters = {"InstanceId": event.instance}
+    await api_call.publish_change(
+        process, _INSTANCES_SOURCE, action, resource, event, service="ec2", parameters=parameters
+    )
 
 
-async def profiles(process: Process) -> dict[str, str]:
+async def list_instance_profiles(process: Process) -> dict[str, str]:
     """Returns the instance profile of each instance that has one."""
-    return {each.instance: each.profile for each in (await _directory(process)).instances.values()}
+    return {
+        association.instance: association.profile for association in (await _load_directory(process)).instances.values()
+    }
 
 
 async def has_profile(process: Process, instance: str) -> bool:
@@ -100,13 +106,13 @@ async def has_profile(process: Process, instance: str) -> bool:
     return instance in (await (await process.resources.get(open_directory)).current()).instances
 
 
-async def _directory(process: Process) -> Directory:
+async def _load_directory(process: Process) -> Directory:
     """Returns IAM's current users, roles and policies. Creates IAM's topics first if they do not exist."""
     await process.require_bus().create_topics(topics)
     return await (await process.resources.get(open_directory)).current()
 
 
-def role_of(directory: Directory, instance: str) -> Role:
+def get_instance_role(directory: Directory, instance: str) -> Role:
     """Returns the role of an instance. Raises IamApiError (NoSuchEntity) if it has none."""
     association = directory.instances.get(instance)
     if association is None:

@@ -44,18 +44,18 @@ OPERATOR_SESSION_S = 900
 T = TypeVar("T")
 Tags = Mapping[str, str] | Iterable[Mapping[str, str]]
 """Tags in one of AWS's forms: a map, or a list with `Key` and `Value` or with `key` and `value`."""
-PAGE = 100
+PAGE_SIZE = 100
 _RESOURCE_CHARS_MAX = 400
 
 
-def caller_of(call: Call, now_s: int) -> sessions.Session:
+def get_caller_session(call: Call, now_s: int) -> sessions.Session:
     """Returns the caller's session, with the address and region of this API call. Raises AwsError.
 
     The operator's credential has no session, so one is created for it.
     """
     principal = call.principal
     if principal is not None and isinstance(principal.session, sessions.Session):
-        return principal.session.calling(call.source_ip, call.region, by_tls=call.by_tls)
+        return principal.session.with_call_context(call.source_ip, call.region, by_tls=call.is_tls)
     if principal is None or principal.kind != "operator":
         raise AwsError("AccessDenied", "This credential cannot be used for this API; sign with an access key")
     return sessions.Session(
@@ -66,41 +66,41 @@ def caller_of(call: Call, now_s: int) -> sessions.Session:
         issued_at_s=now_s,
         expires_at_s=now_s + OPERATOR_SESSION_S,
         temporary=False,
-    ).calling(call.source_ip, call.region, by_tls=call.by_tls)
+    ).with_call_context(call.source_ip, call.region, by_tls=call.is_tls)
 
 
-class Recorder:
+class CallRecorder:
     """Publishes records of API calls to the topic `iam.calls`, from which the audit trail is built."""
 
     def __init__(self, process: Process, source: str) -> None:
         self._publisher = Publisher(process.require_bus(), source=source, clock=process.clock)
         self._clock = process.clock
 
-    async def record(self, called: IamCallRecorded) -> None:
+    async def record(self, record: IamCallRecorded) -> None:
         """Publishes the record of an API call.
 
         Raises IamApiError (ServiceUnavailable) if that fails. The API call must then be rejected.
         """
         try:
-            await self._publisher.publish(called)
+            await self._publisher.publish(record)
         except BusError as error:
             raise IamApiError(
                 "ServiceUnavailable", "The call was rejected because it cannot be recorded; try again"
             ) from error
 
-    async def of_session(
+    async def record_call(
         self,
         call: Call,
         session: sessions.Session,
         *,
         resource: str = "",
         issued: sessions.Session | None = None,
-        refusal: IamApiError | None = None,
+        rejection: IamApiError | None = None,
         parameters: Mapping[str, str] | None = None,
     ) -> None:
         """Records an API call that `session` made, with its result, for the audit trail.
 
-        `issued` is the new session if the call created one. `refusal` is the error if the call was rejected. Raises
+        `issued` is the new session if the call created one. `rejection` is the error if the call was rejected. Raises
         IamApiError if the record cannot be published.
         """
         await self.record(
@@ -111,8 +111,8 @@ class Recorder:
                 resource=resource[:TEXT_CHARS_MAX],
                 access_key_id=issued.access_key_id if issued is not None else "",
                 session_name=issued.name if issued is not None else "",
-                error_code=refusal.code if refusal is not None else "",
-                error_message=refusal.message if refusal is not None else "",
+                error_code=rejection.code if rejection is not None else "",
+                error_message=rejection.message if rejection is not None else "",
                 called_at_ms=clocks.now_ms(self._clock),
                 service=call.service,
                 source_ip=call.source_ip,
@@ -122,7 +122,7 @@ class Recorder:
         )
 
 
-async def change(
+async def publish_change(
     process: Process,
     source: str,
     action: str,
@@ -154,7 +154,7 @@ WINDOW_S = 600.0
 WINDOW_RECORDS_MAX = 10
 """Maximum number of rejected calls without a credential that are recorded individually in a window. With the summary,
 these are at most 11 records in ten minutes: about 10 MB a day, whatever the number of calls."""
-SUMMED = "RefusedCalls"
+SUMMARY_ACTION = "RejectedCalls"
 """Action name of the summary record."""
 
 
@@ -167,63 +167,65 @@ class RejectedCallLog:
     def __init__(self, publish: Callable[[IamCallRecorded], Awaitable[None]], clock: clocks.Clock) -> None:
         self._publish = publish
         self._clock = clock
-        self._ends_s = float("-inf")
+        self._window_ends_s = float("-inf")
         self._recorded = 0
-        self._left_out = 0
-        self._summing: asyncio.Task[None] | None = None
+        self._omitted_count = 0
+        self._summary_task: asyncio.Task[None] | None = None
 
-    async def record(self, called: IamCallRecorded) -> None:
+    async def record(self, record: IamCallRecorded) -> None:
         """Records a rejected API call before the response is sent. Raises IamApiError if recording fails.
 
         Above a rate limit, calls of unknown callers are only counted.
         """
-        if called.principal:
-            await self._publish(called)
+        if record.principal:
+            await self._publish(record)
             return
         now_s = self._clock.monotonic()
-        if now_s >= self._ends_s:
-            self._ends_s, self._recorded = now_s + WINDOW_S, 0
+        if now_s >= self._window_ends_s:
+            self._window_ends_s, self._recorded = now_s + WINDOW_S, 0
         if self._recorded < WINDOW_RECORDS_MAX:
             self._recorded += 1
-            await self._publish(called)
+            await self._publish(record)
             return
-        self._left_out += 1
-        if self._summing is None or self._summing.done():
-            self._summing = asyncio.create_task(self._sum(self._ends_s - now_s), name="identity.refusals")
+        self._omitted_count += 1
+        if self._summary_task is None or self._summary_task.done():
+            self._summary_task = asyncio.create_task(
+                self._summarize_after(self._window_ends_s - now_s), name="identity.rejections"
+            )
 
     async def close(self) -> None:
         """Writes one audit record with the number of rejected calls that were not recorded individually."""
-        if self._summing is not None:
-            self._summing.cancel()
+        if self._summary_task is not None:
+            self._summary_task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
-                await self._summing
-        await self._record_sum()
+                await self._summary_task
+        await self._record_summary()
 
-    async def _sum(self, wait_s: float) -> None:
+    async def _summarize_after(self, wait_s: float) -> None:
         await self._clock.sleep(wait_s)
-        await self._record_sum()
+        await self._record_summary()
 
-    async def _record_sum(self) -> None:
-        count, self._left_out = self._left_out, 0
+    async def _record_summary(self) -> None:
+        count, self._omitted_count = self._omitted_count, 0
         if not count:
             return
         try:
             await self._publish(
                 IamCallRecorded(
                     call_id=str(uuid.uuid4()),
-                    action=SUMMED,
+                    action=SUMMARY_ACTION,
                     principal="",
                     resource="",
-                    error_code=SUMMED,
+                    error_code=SUMMARY_ACTION,
                     error_message=f"{count} more calls without a credential were rejected; they are not recorded individually",
                     called_at_ms=clocks.now_ms(self._clock),
                 )
             )
         except (IamApiError, errors.SixfoldError) as error:
-            self._left_out += count  # include them in the next summary
+            self._omitted_count += count  # include them in the next summary
             structlog.get_logger().error(
                 "rejected calls could not be recorded; they are added to the next summary",
-                action="identity.uncounted",
+                action="iam.audit.failed",
                 count=count,
                 reason=str(error),
             )
@@ -232,33 +234,33 @@ class RejectedCallLog:
 class ApiCall:
     """Checks the permissions of one AWS API call, and records the call in the audit trail.
 
-    A handler must call the method `allow` before it returns any data, and the method `record` before it changes
+    A handler must call the method `authorize` before it returns any data, and the method `record` before it changes
     anything.
     """
 
-    def __init__(self, process: Process, call: Call, recorder: Recorder) -> None:
+    def __init__(self, process: Process, call: Call, recorder: CallRecorder) -> None:
         """Identifies the caller. Raises AwsError if its credential cannot be used for AWS APIs."""
         self.process = process
         self.call = call
-        self.given = call.parameters
+        self.parameters = call.parameters
         self.now_s = round(process.clock.now(), 3)
-        self.session = caller_of(call, int(self.now_s))
+        self.session = get_caller_session(call, int(self.now_s))
         self._recorder = recorder
         self._recorded = False
 
     @staticmethod
-    def of_route(request: Request, service: str, operation: str, **given: str) -> Call:
+    def from_route(request: Request, service: str, operation: str, **parameters: str) -> Call:
         """Converts an authenticated HTTP request that is not part of an AWS API to a Call.
 
         Policies and the audit trail then treat it like an AWS operation.
         """
-        from sixfold.gateway.aws.endpoint import is_by_tls  # only a gateway has loaded it
+        from sixfold.gateway.aws.endpoint import is_tls  # only a gateway has loaded it
 
         scope, address = request.scope, request.client.host if request.client else ""
-        caller = (scope["principal"], address, "", scope.get("aws_region", ""), is_by_tls(scope))
-        return Call(str(uuid.uuid4()), service, operation, given, *caller)
+        caller = (scope["principal"], address, "", scope.get("aws_region", ""), is_tls(scope))
+        return Call(str(uuid.uuid4()), service, operation, parameters, *caller)
 
-    async def allow(
+    async def authorize(
         self, resource: str, *, action: str = "", tags: Tags = (), context: Mapping[str, tuple[str, ...]] | None = None
     ) -> None:
         """Raises AwsError unless the caller may perform `action` on `resource`, which has `tags`.
@@ -268,28 +270,30 @@ class ApiCall:
         if self.session.kind == ROOT:
             return
         action = action or f"{self.call.service}:{self.call.operation}"
-        wanted = _as_map(self.given.get("tags") or self.given.get("Tags") or ())
-        keys = (*wanted, *self.given.get("TagKeys", ()), *self.given.get("tagKeys", ()))
-        seen = {
+        request_tags = _as_map(self.parameters.get("tags") or self.parameters.get("Tags") or ())
+        keys = (*request_tags, *self.parameters.get("TagKeys", ()), *self.parameters.get("tagKeys", ()))
+        request_context = {
             **{f"aws:ResourceTag/{key}": (value,) for key, value in _as_map(tags).items()},
-            **{f"aws:RequestTag/{key}": (value,) for key, value in wanted.items()},
+            **{f"aws:RequestTag/{key}": (value,) for key, value in request_tags.items()},
             **({"aws:TagKeys": keys} if keys else {}),
             **(context or {}),
         }
         for age_s_max in (FRESH_S, 0.0):  # a permission that was just given counts at once
-            verdict = permits(await self.directory(age_s_max), self.session, action, resource, seen, self.now_s)
+            verdict = permits(
+                await self.directory(age_s_max), self.session, action, resource, request_context, self.now_s
+            )
             if verdict.allowed:
                 return
         raise AwsError(
             "AccessDeniedException",
             f"User: {session_arn(self.session)} is not authorized to perform: {action} on resource: "
-            f"{resource[:_RESOURCE_CHARS_MAX]} {verdict.refusal(action)}",
+            f"{resource[:_RESOURCE_CHARS_MAX]} {verdict.rejection(action)}",
         )
 
     async def directory(self, age_s_max: float = 0.0) -> Directory:
         """Returns IAM's users, roles and policies."""
-        opened = await self.process.resources.get(open_directory)
-        return await opened.current(age_s_max=age_s_max)
+        directory_view = await self.process.resources.get(open_directory)
+        return await directory_view.current(age_s_max=age_s_max)
 
     def is_recorded(self, member: str) -> bool:
         """Returns whether the parameter `member` is written to the audit trail.
@@ -298,22 +302,22 @@ class ApiCall:
         """
         return not member.lower().endswith("description")
 
-    async def record(self, refusal: AwsError | None = None, noted: Mapping[str, str] | None = None) -> None:
+    async def record(self, rejection: AwsError | None = None, details: Mapping[str, str] | None = None) -> None:
         """Writes this API call to the audit trail, at most once. Raises AwsError if that fails.
 
-        `refusal` is the error if the call was rejected. `noted` has values to record in addition to the parameters.
+        `rejection` is the error if the call was rejected. `details` has values to record in addition to the parameters.
         """
         if self._recorded:
             return
         self._recorded = True
         parameters = {
             name: value if isinstance(value, str) else json.dumps(value, default=str)
-            for name, value in {**self.given, **(noted or {})}.items()
+            for name, value in {**self.parameters, **(details or {})}.items()
             if self.is_recorded(name)
         }
-        error = None if refusal is None else IamApiError(refusal.code, refusal.message)
+        error = None if rejection is None else IamApiError(rejection.code, rejection.message)
         try:
-            await self._recorder.of_session(self.call, self.session, refusal=error, parameters=parameters)
+            await self._recorder.record_call(self.call, self.session, rejection=error, parameters=parameters)
         except IamApiError as failure:
             raise AwsError(failure.code, failure.message) from failure
 
@@ -322,7 +326,7 @@ class ApiCall:
         member: str,
         items: Iterable[tuple[str, T]],
         *,
-        size: int = PAGE,
+        size: int = PAGE_SIZE,
         cursor: str = "nextToken",
         code: str = "InvalidNextTokenException",
     ) -> Mapping[str, Any]:
@@ -333,20 +337,25 @@ class ApiCall:
         AwsError with `code` if that parameter is invalid.
         """
         prefix, after = f"{self.call.operation}/", None
-        if given := self.given.get(cursor):
+        if token := self.parameters.get(cursor):
             try:
-                text = base64.urlsafe_b64decode(given).decode()
+                text = base64.urlsafe_b64decode(token).decode()
             except ValueError:
                 text = ""
             if not text.startswith(prefix):
                 raise AwsError(code, f"The {cursor} is not valid; pass the one of the previous page")
             after = text.removeprefix(prefix)
-        rest = sorted((each for each in items if after is None or each[0] > after), key=lambda each: each[0])
-        more = base64.urlsafe_b64encode((prefix + rest[size - 1][0]).encode()).decode() if len(rest) > size else None
-        return {member: [value for _, value in rest[:size]], cursor: more}
+        rest = sorted(
+            (keyed_item for keyed_item in items if after is None or keyed_item[0] > after),
+            key=lambda keyed_item: keyed_item[0],
+        )
+        next_token = (
+            base64.urlsafe_b64encode((prefix + rest[size - 1][0]).encode()).decode() if len(rest) > size else None
+        )
+        return {member: [value for _, value in rest[:size]], cursor: next_token}
 
 
 def _as_map(tags: Tags) -> Mapping[str, str]:
     if isinstance(tags, Mapping):
         return tags
-    return {each.get("Key", each.get("key", "")): each.get("Value", each.get("value", "")) for each in tags}
+    return {tag.get("Key", tag.get("key", "")): tag.get("Value", tag.get("value", "")) for tag in tags}

@@ -25,7 +25,7 @@ from sixfold_functions.root_key.root_key import RootKeyError
 from sixfold_functions.root_key.vault import open_vault
 
 
-async def session_keys(process: Process) -> sessions.SessionKeys:
+async def get_session_keys(process: Process) -> sessions.SessionKeys:
     """Returns the keys from which session tokens and secret keys are derived.
 
     Raises IamApiError (ServiceUnavailable) if the root key cannot be opened.
@@ -39,7 +39,7 @@ async def session_keys(process: Process) -> sessions.SessionKeys:
 
 # Last use of access keys. Recorded at most once a minute per key, so that a busy key causes little load.
 
-EVERY_S = 60.0
+RECORD_INTERVAL_S = 60.0
 TEXT_CHARS_MAX = 64
 
 
@@ -50,7 +50,7 @@ class AccessKeyUsage:
         self._process = process
         self._publisher = Publisher(process.require_bus(), source="/identity/last-use", clock=process.clock)
 
-    async def signed(self, principal: Principal, service: str, region: str) -> None:
+    async def record_use(self, principal: Principal, service: str, region: str) -> None:
         """Stores the time at which a user's access key signed a request, at most once a minute for each key.
 
         Raises SignatureError if that fails. The request is then rejected.
@@ -58,10 +58,10 @@ class AccessKeyUsage:
         session = principal.session
         if not isinstance(session, sessions.Session) or session.kind != sessions.USER or session.temporary:
             return
-        opened = await self._process.resources.get(open_directory)
-        last = opened.directory.used.get(session.access_key_id)
+        directory_view = await self._process.resources.get(open_directory)
+        last = directory_view.directory.used.get(session.access_key_id)
         now_ms = clocks.now_ms(self._process.clock)
-        if last is not None and now_ms - last.used_at_ms < EVERY_S * 1000:
+        if last is not None and now_ms - last.used_at_ms < RECORD_INTERVAL_S * 1000:
             return
         used = AccessKeyUsed(
             entry=f"access-key-used/{session.access_key_id}",
@@ -80,7 +80,7 @@ TOKENS_MAX = 1_000
 """Number of decrypted session tokens in the cache; at most 8 MiB in total. The oldest are removed first."""
 
 
-class _Known(NamedTuple):
+class _CachedSession(NamedTuple):
     """A session from a decrypted token, with its secret key and its owner."""
 
     session: sessions.Session
@@ -88,7 +88,7 @@ class _Known(NamedTuple):
     principal: Principal
 
     def __repr__(self) -> str:
-        return f"_Known({self.session.access_key_id})"
+        return f"_CachedSession({self.session.access_key_id})"
 
 
 class AccessKeyResolver:
@@ -97,7 +97,7 @@ class AccessKeyResolver:
     def __init__(self, process: Process) -> None:
         self._process = process
         self._keys: sessions.SessionKeys | None = None
-        self._tokens: dict[tuple[str, str], _Known] = {}
+        self._tokens: dict[tuple[str, str], _CachedSession] = {}
 
     async def sign(self, access_key: str, session_token: str | None) -> tuple[str, Principal] | None:
         """Returns (secret key, owner) of an access key, or None if it is unknown or inactive.
@@ -106,17 +106,17 @@ class AccessKeyResolver:
         """
         try:
             if session_token is None:
-                return await self._of_user(access_key)
-            keys = await session_keys(self._process)
-            known = self._session_in(keys, access_key, session_token)
-            sessions.check_time(known.session, self._process.clock.now())
-        except IamApiError as refusal:
-            raise sigv4.SignatureError(refusal.code, refusal.message, refusal.status) from refusal
-        if not access_key.startswith(sessions.TEMPORARY):
+                return await self._resolve_user_key(access_key)
+            keys = await get_session_keys(self._process)
+            cached = self._get_session(keys, access_key, session_token)
+            sessions.check_time(cached.session, self._process.clock.now())
+        except IamApiError as rejection:
+            raise sigv4.SignatureError(rejection.code, rejection.message, rejection.status) from rejection
+        if not access_key.startswith(sessions.SESSION_KEY_PREFIX):
             return None  # an internal session that acts for a user; not a credential
-        return known.secret, known.principal
+        return cached.secret, cached.principal
 
-    def _session_in(self, keys: sessions.SessionKeys, access_key: str, token: str) -> _Known:
+    def _get_session(self, keys: sessions.SessionKeys, access_key: str, token: str) -> _CachedSession:
         """Returns the session that a token contains, from the cache if possible.
 
         A caller sends its token with every call.
@@ -124,24 +124,24 @@ class AccessKeyResolver:
         if keys != self._keys:
             self._tokens.clear()
             self._keys = keys
-        known = self._tokens.get((access_key, token))
-        if known is None:
+        cached = self._tokens.get((access_key, token))
+        if cached is None:
             session = sessions.open_token(keys, access_key, token)
             kind = "operator" if session.kind == sessions.ROOT else session.kind
             name = f"{session.role}/{session.name}" if session.kind == sessions.ROLE else session.name
-            known = _Known(session, sessions.secret(keys, access_key), Principal(kind, name, session))
+            cached = _CachedSession(session, sessions.derive_secret(keys, access_key), Principal(kind, name, session))
             if len(self._tokens) >= TOKENS_MAX:
                 del self._tokens[next(iter(self._tokens))]
-            self._tokens[access_key, token] = known
-        return known
+            self._tokens[access_key, token] = cached
+        return cached
 
-    async def _of_user(self, access_key: str) -> tuple[str, Principal] | None:
-        if not access_key.startswith(sessions.LASTING):
+    async def _resolve_user_key(self, access_key: str) -> tuple[str, Principal] | None:
+        if not access_key.startswith(sessions.USER_KEY_PREFIX):
             return None
-        opened = await self._process.resources.get(open_directory)
+        directory_view = await self._process.resources.get(open_directory)
         now_s = int(self._process.clock.now())
         for age_s_max in (FRESH_S, 0.0):
-            directory = await opened.current(age_s_max=age_s_max)
+            directory = await directory_view.current(age_s_max=age_s_max)
             key = directory.keys.get(access_key)
             user = directory.users.get(key.user) if key is not None and key.active else None
             if user is not None:
@@ -156,7 +156,7 @@ class AccessKeyResolver:
                     expires_at_s=now_s + OPERATOR_SESSION_S,
                     temporary=False,
                 )
-                return sessions.secret(await session_keys(self._process), access_key), Principal(
+                return sessions.derive_secret(await get_session_keys(self._process), access_key), Principal(
                     sessions.USER, user.name, session
                 )
         return None

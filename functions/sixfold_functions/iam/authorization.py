@@ -19,7 +19,7 @@ from sixfold_functions.iam.directory import (
     ROOT_ARN,
     Directory,
     InvalidEntryError,
-    Named,
+    NamedPolicy,
     Role,
     User,
     role_arn,
@@ -35,7 +35,7 @@ _TYPES = {
     sessions.USER: "User",
     sessions.FEDERATED: "FederatedUser",
 }
-_ROOTS = document.Verdict(True, "the account's root")
+_ROOT_VERDICT = document.Verdict(True, "the account's root")
 
 
 def user_id(session: sessions.Session) -> str:
@@ -71,7 +71,7 @@ def arns(session: sessions.Session) -> tuple[str, ...]:
     return tuple(dict.fromkeys((session_arn(session), principal_arn(session), *user)))
 
 
-def entity_of(directory: Directory, session: sessions.Session) -> Role | User | None:
+def find_entity(directory: Directory, session: sessions.Session) -> Role | User | None:
     """Returns the role or user behind a session, or None if it was deleted.
 
     A new role or user with the same name does not count.
@@ -93,42 +93,46 @@ def permits(
     context: Context,
     now_s: float,
     *,
-    supposing: bool = False,
+    is_simulation: bool = False,
 ) -> document.Verdict:
     """Decides whether the session's policies allow `action` on `resource`. The operator may do everything.
 
-    `context` has the values of condition keys. The session's own values, such as its ARN, override them. If `supposing`
+    `context` has the values of condition keys. The session's own values, such as its ARN, override them. If `is_simulation`
     is True, the values in `context` override the session's values instead.
 
-    If the session's role or user was deleted, nothing is allowed. The result's field `denied` is True if the refusal is
+    If the session's role or user was deleted, nothing is allowed. The result's field `denied` is True if the rejection is
     final: no KMS key policy or grant can allow the request either.
     """
     if session.kind == sessions.ROOT:
-        return _ROOTS
+        return _ROOT_VERDICT
     try:
-        own, boundary, narrowing = policies_of(directory, session)
+        identity_policies, boundary, session_policies = collect_policies(directory, session)
     except (InvalidEntryError, document.MalformedPolicyError) as error:
         return document.Verdict(False, str(error), denied=True)
-    if session.kind == sessions.FEDERATED and not narrowing:
+    if session.kind == sessions.FEDERATED and not session_policies:
         return document.Verdict(
             False,
             "a federated user needs session policies that allow the request; there are none",
             denied=True,
             source="session policy",
         )
-    own_context = principal_context(directory, session, now_s)
-    seen = {**own_context, **context} if supposing else {**context, **own_context}
-    request = document.Request(action, resource, seen)
-    verdict = _ROOTS if _is_roots(session) else document.evaluate([each.policy for each in own], request)
+    session_context = principal_context(directory, session, now_s)
+    request_context = {**session_context, **context} if is_simulation else {**context, **session_context}
+    request = document.Request(action, resource, request_context)
+    verdict = (
+        _ROOT_VERDICT
+        if _is_root_federation(session)
+        else document.evaluate([named_policy.policy for named_policy in identity_policies], request)
+    )
     if boundary is not None and not verdict.denied:
-        verdict = _bounded(verdict, document.evaluate([boundary.policy], request), session)
-    if verdict.denied or not narrowing:
+        verdict = _apply_boundary(verdict, document.evaluate([boundary.policy], request), session)
+    if verdict.denied or not session_policies:
         return verdict
-    narrowed = document.evaluate([each.policy for each in narrowing], request)
-    conditional = verdict.conditional or narrowed.conditional
-    if not narrowed.allowed:
-        return narrowed._replace(
-            statement=f"session policy: {narrowed.statement}",
+    session_verdict = document.evaluate([named_policy.policy for named_policy in session_policies], request)
+    conditional = verdict.conditional or session_verdict.conditional
+    if not session_verdict.allowed:
+        return session_verdict._replace(
+            statement=f"session policy: {session_verdict.statement}",
             denied=True,
             conditional=conditional,
             source="session policy",
@@ -136,7 +140,7 @@ def permits(
     return verdict._replace(conditional=conditional)
 
 
-def _bounded(verdict: document.Verdict, limit: document.Verdict, session: sessions.Session) -> document.Verdict:
+def _apply_boundary(verdict: document.Verdict, limit: document.Verdict, session: sessions.Session) -> document.Verdict:
     """Restricts `verdict` by `limit`, the decision of a permissions boundary. A boundary never adds permissions."""
     conditional = verdict.conditional or limit.conditional
     if limit.allowed:
@@ -153,23 +157,25 @@ def _bounded(verdict: document.Verdict, limit: document.Verdict, session: sessio
 class Policies(NamedTuple):
     """All policies that apply to a session."""
 
-    own: list[Named]
+    identity_policies: list[NamedPolicy]
     """Policies of the role, or of the user and its groups."""
-    boundary: Named | None
-    narrowing: list[Named]
+    boundary: NamedPolicy | None
+    session_policies: list[NamedPolicy]
     """Session policies, which only restrict the session."""
 
 
-def policies_of(directory: Directory, session: sessions.Session) -> Policies:
+def collect_policies(directory: Directory, session: sessions.Session) -> Policies:
     """Returns the policies that apply to a session. Raises InvalidEntryError or MalformedPolicyError."""
-    narrowing = [Named("session policy", document.permission(text)) for text in session.policies]
-    narrowing += directory.attached(session.policy_arns)
-    if _is_roots(session):
-        return Policies([], None, narrowing)
-    entity = entity_of(directory, session)
+    session_policies = [
+        NamedPolicy("session policy", document.parse_permission_policy(text)) for text in session.policies
+    ]
+    session_policies += directory.resolve_attached(session.policy_arns)
+    if _is_root_federation(session):
+        return Policies([], None, session_policies)
+    entity = find_entity(directory, session)
     if entity is None:
         raise InvalidEntryError(f"the {'role' if session.kind == sessions.ROLE else 'user'} was deleted")
-    return Policies(directory.policies_of(entity), directory.boundary_of(entity), narrowing)
+    return Policies(directory.get_policies(entity), directory.get_boundary(entity), session_policies)
 
 
 def condition_values(directory: Directory, session: sessions.Session, key: str, now_s: float) -> list[str]:
@@ -178,77 +184,85 @@ def condition_values(directory: Directory, session: sessions.Session, key: str, 
     Policy variables in these values are replaced.
     """
     try:
-        own, boundary, narrowing = policies_of(directory, session)
+        identity_policies, boundary, session_policies = collect_policies(directory, session)
     except (InvalidEntryError, document.MalformedPolicyError):
         return []
-    context = condition_keys.folded(principal_context(directory, session, now_s))
-    statements = (each for named in (*own, *narrowing, *([boundary] if boundary else [])) for each in named.policy)
+    context = condition_keys.lower_case_keys(principal_context(directory, session, now_s))
+    statements = (
+        statement
+        for named_policy in (*identity_policies, *session_policies, *([boundary] if boundary else []))
+        for statement in named_policy.policy
+    )
     return [
         str(value)
-        for each in statements
-        for condition in (each if each.variables is None else document.in_context(each, context)).conditions
+        for statement in statements
+        for condition in (
+            statement if statement.variables is None else document.resolve_statement(statement, context)
+        ).conditions
         if condition_keys.fold(condition.key) == condition_keys.fold(key)
         for value in condition.values
     ]
 
 
-def _is_roots(session: sessions.Session) -> bool:
+def _is_root_federation(session: sessions.Session) -> bool:
     """Returns whether this is a federated session that the operator created. Only session policies restrict it."""
     return session.kind == sessions.FEDERATED and not session.user
 
 
 def principal_context(directory: Directory, session: sessions.Session, now_s: float) -> dict[str, tuple[str, ...]]:
     """Returns the condition keys that describe the caller and the call."""
-    seen = {f"{condition_keys.TAG}{name}": values for name, values in tags_of(directory, session).items()}
-    seen |= of_call(now_s, session.source_ip, session.region, by_tls=session.by_tls)
-    seen["aws:PrincipalArn"] = (principal_arn(session),)
-    seen["aws:PrincipalAccount"] = seen["aws:ResourceAccount"] = (ACCOUNT,)
-    seen["aws:PrincipalIsAWSService"] = seen["aws:ViaAWSService"] = ("false",)
-    seen["aws:PrincipalType"] = (_TYPES.get(session.kind, session.kind),)
-    seen["aws:userid"] = (user_id(session),)
+    context = {f"{condition_keys.TAG}{name}": values for name, values in principal_tags(directory, session).items()}
+    context |= call_condition_keys(now_s, session.source_ip, session.region, by_tls=session.by_tls)
+    context["aws:PrincipalArn"] = (principal_arn(session),)
+    context["aws:PrincipalAccount"] = context["aws:ResourceAccount"] = (ACCOUNT,)
+    context["aws:PrincipalIsAWSService"] = context["aws:ViaAWSService"] = ("false",)
+    context["aws:PrincipalType"] = (_TYPES.get(session.kind, session.kind),)
+    context["aws:userid"] = (user_id(session),)
     if session.kind == sessions.USER:
-        seen["aws:username"] = (session.name,)
+        context["aws:username"] = (session.name,)
     if session.temporary:
-        seen["aws:TokenIssueTime"] = (time(session.issued_at_s),)
+        context["aws:TokenIssueTime"] = (format_time(session.issued_at_s),)
     if session.issuer:
-        seen["aws:FederatedProvider"] = (session.issuer,)
+        context["aws:FederatedProvider"] = (session.issuer,)
     if session.source_identity:
-        seen["aws:SourceIdentity"] = (session.source_identity,)
-    return seen
+        context["aws:SourceIdentity"] = (session.source_identity,)
+    return context
 
 
-def tags_of(directory: Directory, session: sessions.Session) -> dict[str, tuple[str, ...]]:
+def principal_tags(directory: Directory, session: sessions.Session) -> dict[str, tuple[str, ...]]:
     """Returns the tags of the role or user, overridden by those of the session.
 
     Tag names are case-insensitive.
     """
-    entity = entity_of(directory, session) if session.kind != sessions.ROOT else None
-    own = {condition_keys.fold(name) for name in session.tags}
+    entity = find_entity(directory, session) if session.kind != sessions.ROOT else None
+    session_tag_names = {condition_keys.fold(name) for name in session.tags}
     tags = {} if entity is None else entity.event.tags
     return {
-        **{name: (value,) for name, value in tags.items() if condition_keys.fold(name) not in own},
+        **{name: (value,) for name, value in tags.items() if condition_keys.fold(name) not in session_tag_names},
         **{name: tuple(values) for name, values in session.tags.items()},
     }
 
 
-def of_call(now_s: float, source_ip: str = "", region: str = "", *, by_tls: bool = False) -> dict[str, tuple[str, ...]]:
+def call_condition_keys(
+    now_s: float, source_ip: str = "", region: str = "", *, by_tls: bool = False
+) -> dict[str, tuple[str, ...]]:
     """Returns the policy condition keys of every request: time, region, use of TLS and, if known, source address."""
-    seen: dict[str, tuple[str, ...]] = {
-        "aws:CurrentTime": (time(now_s),),
+    context: dict[str, tuple[str, ...]] = {
+        "aws:CurrentTime": (format_time(now_s),),
         "aws:EpochTime": (str(int(now_s)),),
         "aws:RequestedRegion": (region or account.REGION,),
         "aws:SecureTransport": ("true" if by_tls else "false",),
     }
     if source_ip:
-        seen["aws:SourceIp"] = (source_ip,)
-    return seen
+        context["aws:SourceIp"] = (source_ip,)
+    return context
 
 
-def time(at_s: float) -> str:
+def format_time(at_s: float) -> str:
     """Formats Unix seconds as in policies: `2026-01-31T12:00:00Z`."""
-    return _second(int(at_s))
+    return _format_second(int(at_s))
 
 
 @functools.lru_cache(maxsize=1024)
-def _second(at_s: int) -> str:
+def _format_second(at_s: int) -> str:
     return f"{datetime.datetime.fromtimestamp(at_s, datetime.UTC):%Y-%m-%dT%H:%M:%SZ}"

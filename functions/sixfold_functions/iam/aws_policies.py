@@ -32,12 +32,12 @@ def find(arn: str) -> AwsPolicy | None:
 
     The file is read for each new ARN, because all policies together take 10 MB of memory.
     """
-    found = _read().get(arn.removeprefix(PREFIX)) if arn.startswith(PREFIX) else None
-    return None if found is None else _policy(arn.removeprefix(PREFIX), *found)
+    version_and_document = _read().get(arn.removeprefix(PREFIX)) if arn.startswith(PREFIX) else None
+    return None if version_and_document is None else _policy(arn.removeprefix(PREFIX), *version_and_document)
 
 
 @functools.cache
-def listed() -> Mapping[str, AwsPolicy]:
+def list_all() -> Mapping[str, AwsPolicy]:
     """Returns all AWS managed policies by ARN, without their documents."""
     return {f"{PREFIX}{name}": _policy(name, version, "") for name, (version, _) in _read().items()}
 
@@ -48,5 +48,5 @@ def _policy(path_and_name: str, version: str, document: str) -> AwsPolicy:
 
 
 def _read() -> dict[str, tuple[str, str]]:
-    found: dict[str, tuple[str, str]] = json.loads(lzma.decompress(_FILE.read_bytes()))
-    return found
+    policies: dict[str, tuple[str, str]] = json.loads(lzma.decompress(_FILE.read_bytes()))
+    return policies

@@ -23,7 +23,7 @@ capability = Capability(
     ),
     in_every_zone=True,
     panels=("sixfold_functions.iam.api.panels:panel",),
-    verbs={
+    command_groups={
         "identity": ("sixfold_functions.iam.cli.issuers:app", "Create web identity tokens for tests."),
         "issuer": ("sixfold_functions.iam.cli.issuers:issuer_app", "Manage issuers of web identity tokens."),
         "role": ("sixfold_functions.iam.cli.roles:app", "Manage roles, their trust policies and their permissions."),

@@ -22,22 +22,22 @@ from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.iam.admin import associate as associate_profile
 from sixfold_functions.iam.admin import disassociate as disassociate_profile
 from sixfold_functions.iam.admin import has_profile, register_issuer
-from sixfold_functions.iam.admin import profiles as instance_profiles
-from sixfold_functions.iam.api.ssh_keys import active_ssh_key_id, has_ssh_keys, session_of_ssh_key
-from sixfold_functions.iam.api_call import ApiCall, Recorder, caller_of
-from sixfold_functions.iam.authentication import session_keys
+from sixfold_functions.iam.admin import list_instance_profiles as instance_profiles
+from sixfold_functions.iam.api.ssh_keys import active_ssh_key_id, find_ssh_key_session, has_ssh_keys
+from sixfold_functions.iam.api_call import ApiCall, CallRecorder, get_caller_session
+from sixfold_functions.iam.authentication import get_session_keys
 from sixfold_functions.iam.authorization import arns, condition_values, permits, principal_context, session_arn
 from sixfold_functions.iam.directory import (
     FRESH_S,
     Directory,
+    DirectoryView,
     InvalidEntryError,
-    OpenDirectory,
     Role,
     open_directory,
     role_arn,
 )
 from sixfold_functions.iam.errors import IamApiError
-from sixfold_functions.iam.explain import Explained, explain, session_of
+from sixfold_functions.iam.explain import Explanation, build_session, explain
 from sixfold_functions.iam.sts import assume_role as assuming
 from sixfold_functions.iam.sts.sessions import (
     FEDERATED,
@@ -48,9 +48,9 @@ from sixfold_functions.iam.sts.sessions import (
     SessionKeys,
     access_key_id,
     check_time,
+    derive_secret,
     mint,
     open_token,
-    secret,
 )
 from sixfold_functions.policy import trust_policy
 
@@ -63,13 +63,13 @@ __all__ = [
     "ROOT",
     "USER",
     "ApiCall",
+    "CallRecorder",
     "Credentials",
     "Directory",
-    "Explained",
+    "DirectoryView",
+    "Explanation",
     "IamApiError",
     "InvalidEntryError",
-    "OpenDirectory",
-    "Recorder",
     "Role",
     "Session",
     "SessionKeys",
@@ -79,11 +79,14 @@ __all__ = [
     "arns",
     "associate_profile",
     "assume_role",
-    "caller_of",
+    "build_session",
     "check_time",
     "condition_values",
+    "derive_secret",
     "disassociate_profile",
     "explain",
+    "find_ssh_key_session",
+    "get_caller_session",
     "has_profile",
     "has_ssh_keys",
     "instance_profiles",
@@ -96,15 +99,12 @@ __all__ = [
     "principal_context",
     "register_issuer",
     "role_arn",
-    "secret",
     "session_arn",
     "session_for_pipeline",
-    "session_of",
-    "session_of_ssh_key",
     "trusts_service",
 ]
 
-ANSWER_CHARS_MAX = 65_536
+RESPONSE_CHARS_MAX = 65_536
 
 
 class StsError(errors.SixfoldError):
@@ -119,7 +119,7 @@ async def assume_role(
     http: httpx.AsyncClient, *, role: str, token: str, session_name: str = "sixfold", duration_s: int = 3600
 ) -> Credentials:
     """Exchanges a web identity token for credentials of `role` (name or ARN). Raises StsError."""
-    answer = await http.post(
+    response = await http.post(
         "/",
         data={
             "Action": "AssumeRoleWithWebIdentity",
@@ -130,9 +130,9 @@ async def assume_role(
             "DurationSeconds": str(duration_s),
         },
     )
-    text = answer.text[:ANSWER_CHARS_MAX]
-    if answer.status_code != 200:
-        raise StsError(_element(text, "Code") or f"HTTP {answer.status_code}", _element(text, "Message"))
+    text = response.text[:RESPONSE_CHARS_MAX]
+    if response.status_code != 200:
+        raise StsError(_element(text, "Code") or f"HTTP {response.status_code}", _element(text, "Message"))
     expires = datetime.datetime.fromisoformat(_element(text, "Expiration"))
     return Credentials(
         access_key_id=_element(text, "AccessKeyId"),
@@ -149,10 +149,10 @@ def session_for_pipeline(directory: Directory, role: str, pipeline: str, now_s: 
     pipeline.
     """
     source = f"arn:aws:codepipeline:{account.REGION}:{account.ACCOUNT}:{pipeline}"
-    asker = assuming.service(trust_policy.PIPELINES, now_s, by_tls=False, source_arn=source, ref=ref)
-    known = directory.roles.get(role)
-    wanted = assuming.Wanted(known.arn if known else role_arn(role), "pipeline")
-    return assuming.assume(directory, asker, wanted, "", now_s)
+    caller = assuming.service_caller(trust_policy.PIPELINES, now_s, by_tls=False, source_arn=source, ref=ref)
+    existing = directory.roles.get(role)
+    request = assuming.AssumeRoleRequest(existing.arn if existing else role_arn(role), "pipeline")
+    return assuming.assume(directory, caller, request, "", now_s)
 
 
 async def issue_for_pipeline(process: Process, session: Session, name: str) -> Credentials:
@@ -160,26 +160,26 @@ async def issue_for_pipeline(process: Process, session: Session, name: str) -> C
 
     `name` becomes the session's name. Raises IamApiError.
     """
-    named = replace(session, access_key_id=access_key_id(os.urandom), name=name)
-    made = mint(await session_keys(process), named, os.urandom)
-    called = IamCallRecorded(
+    named_session = replace(session, access_key_id=access_key_id(os.urandom), name=name)
+    credentials = mint(await get_session_keys(process), named_session, os.urandom)
+    record = IamCallRecorded(
         call_id=str(uuid.uuid4()),
         action="AssumeRole",
         principal=trust_policy.PIPELINES,
         resource=role_arn(session.role),
         session_name=name,
-        access_key_id=named.access_key_id,
+        access_key_id=named_session.access_key_id,
         called_at_ms=round(process.clock.now() * 1000),
     )
-    await Recorder(process, "/identity/lending").record(called)
-    return made
+    await CallRecorder(process, "/identity/lending").record(record)
+    return credentials
 
 
 def trusts_service(directory: Directory, arn: str, service: str, source_arn: str, now_s: float) -> bool:
     """Returns whether the role `arn` exists, and `service` may assume it for the resource `source_arn`."""
-    asker = assuming.service(service, now_s, by_tls=False, source_arn=source_arn)
+    caller = assuming.service_caller(service, now_s, by_tls=False, source_arn=source_arn)
     try:
-        assuming.assume(directory, asker, assuming.Wanted(arn, "service"), "", now_s)
+        assuming.assume(directory, caller, assuming.AssumeRoleRequest(arn, "service"), "", now_s)
     except IamApiError:
         return False
     return True
@@ -187,10 +187,10 @@ def trusts_service(directory: Directory, arn: str, service: str, source_arn: str
 
 async def operator_credentials(http: httpx.AsyncClient) -> Credentials:
     """Requests credentials of the operator. `http` must send the bootstrap credential. Raises StsError."""
-    answer = await http.post("/identity/operator-session")
-    if answer.status_code != 200:
-        raise StsError(f"HTTP {answer.status_code}", answer.text[:200])
-    body = answer.json()
+    response = await http.post("/identity/operator-session")
+    if response.status_code != 200:
+        raise StsError(f"HTTP {response.status_code}", response.text[:200])
+    body = response.json()
     return Credentials(
         access_key_id=body["AccessKeyId"],
         secret_access_key=body["SecretAccessKey"],
@@ -200,5 +200,5 @@ async def operator_credentials(http: httpx.AsyncClient) -> Credentials:
 
 
 def _element(xml: str, name: str) -> str:
-    found = re.search(rf"<{name}>([^<]*)</{name}>", xml)
-    return html.unescape(found.group(1)) if found else ""
+    match = re.search(rf"<{name}>([^<]*)</{name}>", xml)
+    return html.unescape(match.group(1)) if match else ""

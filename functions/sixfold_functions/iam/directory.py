@@ -37,7 +37,7 @@ SESSION_S_MIN, SESSION_S_MAX, SESSION_S_DEFAULT = 900, 43_200, 3600
 """Limits of DurationSeconds, as in AWS's STS API reference."""
 AUDIENCES_MAX = 100
 """The same limit as AWS's for client ids of a provider."""
-ONCE = "sixfold:once"
+SINGLE_USE_TAG = "sixfold:once"
 """Tag of an issuer. If its value is `true`, each token of the issuer can be used for one session only
 (`sts/service.py`)."""
 
@@ -54,7 +54,7 @@ class InvalidEntryError(ValueError):
     """A user, role, policy or other IAM entity is invalid or missing. The message has the details."""
 
 
-class Named(NamedTuple):
+class NamedPolicy(NamedTuple):
     """A parsed policy with the name by which `sixfold policy explain` refers to it."""
 
     label: str
@@ -66,7 +66,7 @@ class Role(NamedTuple):
 
     event: RoleDefined
     trust: document.Policy
-    inline: tuple[Named, ...]
+    inline: tuple[NamedPolicy, ...]
 
     @property
     def name(self) -> str:
@@ -93,7 +93,7 @@ class User(NamedTuple):
     """A user with its parsed policies."""
 
     event: UserChanged
-    inline: tuple[Named, ...]
+    inline: tuple[NamedPolicy, ...]
 
     @property
     def name(self) -> str:
@@ -115,7 +115,7 @@ class Group(NamedTuple):
     """A group with its parsed policies."""
 
     event: GroupChanged
-    inline: tuple[Named, ...]
+    inline: tuple[NamedPolicy, ...]
 
     @property
     def name(self) -> str:
@@ -133,7 +133,7 @@ class Group(NamedTuple):
         return self.event.group_id
 
 
-class Managed(NamedTuple):
+class ManagedPolicy(NamedTuple):
     """A parsed managed policy."""
 
     event: PolicyChanged
@@ -152,27 +152,29 @@ AWS_POLICY_ID = "ANPAAWSMANAGEDPOLICY0"
 
 
 @functools.lru_cache(maxsize=256)
-def _of_aws(arn: str) -> Managed | None:
+def _load_aws_policy(arn: str) -> ManagedPolicy | None:
     """Returns the managed policy that AWS publishes under `arn`, or None.
 
     The policy may use condition keys of AWS services that Sixfold does not have. These keys are never set in a request.
     """
-    found = aws_policies.find(arn)
-    return None if found is None else Managed(aws_policy_event(found), document.read(found.document))
+    aws_policy = aws_policies.find(arn)
+    return (
+        None if aws_policy is None else ManagedPolicy(aws_policy_event(aws_policy), document.parse(aws_policy.document))
+    )
 
 
-def aws_policy_event(found: aws_policies.AwsPolicy) -> PolicyChanged:
+def aws_policy_event(aws_policy: aws_policies.AwsPolicy) -> PolicyChanged:
     """Returns a policy of AWS in the form in which the account's own managed policies are stored."""
     return PolicyChanged(
         entry="",
-        name=found.name,
+        name=aws_policy.name,
         policy_id=AWS_POLICY_ID,
         created_at_ms=0,
         updated_at_ms=0,
-        document=found.document,
-        versions={found.version: found.document},
-        default_version=found.version,
-        path=found.path,
+        document=aws_policy.document,
+        versions={aws_policy.version: aws_policy.document},
+        default_version=aws_policy.version,
+        path=aws_policy.path,
     )
 
 
@@ -187,7 +189,7 @@ class Directory:
     groups: dict[str, Group] = field(default_factory=dict)
     keys: dict[str, AccessKeyChanged] = field(default_factory=dict)
     used: dict[str, AccessKeyUsed] = field(default_factory=dict)
-    managed: dict[str, Managed] = field(default_factory=dict)
+    managed: dict[str, ManagedPolicy] = field(default_factory=dict)
     """Managed policies by ARN."""
     profiles: dict[str, InstanceProfileChanged] = field(default_factory=dict)
     instances: dict[str, InstanceProfileAssociated] = field(default_factory=dict)
@@ -206,20 +208,20 @@ class Directory:
             self.issuers.pop(event.url, None)
             self.registrations.pop(event.url, None)
             if not event.deleted:
-                self.issuers[event.url] = issuer_of(event)
+                self.issuers[event.url] = parse_issuer(event)
                 self.registrations[event.url] = event
         elif isinstance(event, RoleDefined):
             self.roles.pop(event.name, None)
             if not event.deleted:
-                self.roles[event.name] = role_of(event)
+                self.roles[event.name] = parse_role(event)
         elif isinstance(event, UserChanged):
             self.users.pop(event.name, None)
             if not event.deleted:
-                self.users[event.name] = user_of(event)
+                self.users[event.name] = parse_user(event)
         elif isinstance(event, GroupChanged):
             self.groups.pop(event.name, None)
             if not event.deleted:
-                self.groups[event.name] = group_of(event)
+                self.groups[event.name] = parse_group(event)
         elif isinstance(event, AccessKeyChanged):
             self.keys.pop(event.access_key_id, None)
             if not event.deleted:
@@ -229,8 +231,8 @@ class Directory:
         elif isinstance(event, PolicyChanged):
             self.managed.pop(policy_arn(event.name, event.path), None)
             if not event.deleted:
-                found = managed_of(event)
-                self.managed[found.arn] = found
+                managed = parse_managed_policy(event)
+                self.managed[managed.arn] = managed
         elif isinstance(event, InstanceProfileChanged):
             self.profiles.pop(event.name, None)
             if not event.deleted:
@@ -240,46 +242,48 @@ class Directory:
             if not event.deleted:
                 self.instances[event.instance] = event
 
-    def managed_policy(self, arn: str) -> Managed | None:
+    def managed_policy(self, arn: str) -> ManagedPolicy | None:
         """Returns a managed policy of the account or of AWS, or None."""
-        return self.managed.get(arn) or _of_aws(arn)
+        return self.managed.get(arn) or _load_aws_policy(arn)
 
-    def policies_of(self, entity: Role | User) -> list[Named]:
+    def get_policies(self, entity: Role | User) -> list[NamedPolicy]:
         """Returns all policies that apply to a role or user. Raises InvalidEntryError if one is missing.
 
         A missing policy might contain a deny, so no decision is possible without it.
         """
-        groups = self.groups_of(entity.name) if isinstance(entity, User) else []
+        groups = self.get_groups(entity.name) if isinstance(entity, User) else []
         return [
             *entity.inline,
-            *self.attached(entity.event.attached),
+            *self.resolve_attached(entity.event.attached),
             *(
-                Named(f"{label} of group {group.name}", found)
+                NamedPolicy(f"{label} of group {group.name}", policy)
                 for group in groups
-                for label, found in (*group.inline, *self.attached(group.event.attached))
+                for label, policy in (*group.inline, *self.resolve_attached(group.event.attached))
             ),
         ]
 
-    def boundary_of(self, entity: Role | User) -> Named | None:
+    def get_boundary(self, entity: Role | User) -> NamedPolicy | None:
         """Returns the permissions boundary of a role or user, or None.
 
         Raises InvalidEntryError if the boundary's policy is missing.
         """
-        return next(self.attached([entity.event.boundary])) if entity.event.boundary else None
+        return next(self.resolve_attached([entity.event.boundary])) if entity.event.boundary else None
 
-    def groups_of(self, user: str) -> list[Group]:
+    def get_groups(self, user: str) -> list[Group]:
         """Returns the groups of a user, sorted by name."""
-        return sorted((each for each in self.groups.values() if user in each.event.members), key=lambda each: each.name)
+        return sorted(
+            (group for group in self.groups.values() if user in group.event.members), key=lambda group: group.name
+        )
 
-    def attached(self, arns: list[str] | tuple[str, ...]) -> Iterator[Named]:
+    def resolve_attached(self, arns: list[str] | tuple[str, ...]) -> Iterator[NamedPolicy]:
         """Yields the managed policy for each ARN in `arns`. Raises InvalidEntryError if a policy does not exist."""
         for arn in arns:
-            found = self.managed_policy(arn)
-            if found is None:
+            managed = self.managed_policy(arn)
+            if managed is None:
                 raise InvalidEntryError(
                     f"the managed policy {arn} does not exist; until it is created or detached, nothing is allowed"
                 )
-            yield Named(arn, found.policy)
+            yield NamedPolicy(arn, managed.policy)
 
     def principal_id(self, arn: str) -> str | None:
         """Returns the unique id of the role or user with this ARN; for a session, that of its role.
@@ -295,13 +299,13 @@ class Directory:
         if kind not in ("role", "user"):
             return ""
         entities: Mapping[str, Role | User] = self.roles if kind == "role" else self.users
-        found = entities.get(name.rpartition("/")[2])
-        return None if found is None or found.arn != arn else found.unique_id
+        entity = entities.get(name.rpartition("/")[2])
+        return None if entity is None or entity.arn != arn else entity.unique_id
 
-    def keys_of(self, user: str) -> list[AccessKeyChanged]:
+    def get_access_keys(self, user: str) -> list[AccessKeyChanged]:
         """Returns the access keys of a user, oldest first."""
-        found = [each for each in self.keys.values() if each.user == user]
-        return sorted(found, key=lambda each: (each.created_at_ms, each.access_key_id))
+        user_keys = [key for key in self.keys.values() if key.user == user]
+        return sorted(user_keys, key=lambda key: (key.created_at_ms, key.access_key_id))
 
 
 def role_arn(name: str, path: str = "/") -> str:
@@ -329,7 +333,7 @@ def profile_arn(name: str, path: str = "/") -> str:
     return f"arn:aws:iam::{ACCOUNT}:instance-profile{path}{name}"
 
 
-def issuer_of(event: IssuerRegistered) -> oidc.Issuer:
+def parse_issuer(event: IssuerRegistered) -> oidc.Issuer:
     """Validates the event that registers an OIDC token issuer, and returns the issuer. Raises InvalidEntryError."""
     if not _URL.match(event.url) or trust_policy.issuer_key(event.url) in _RESERVED:
         raise InvalidEntryError(
@@ -338,22 +342,22 @@ def issuer_of(event: IssuerRegistered) -> oidc.Issuer:
     if len(event.audiences) > AUDIENCES_MAX or not all(event.audiences):
         raise InvalidEntryError(f"issuer {event.url}: expected 1 to {AUDIENCES_MAX} audiences, none empty")
     if not event.jwks:
-        if wrong := unreachable(event.url):
-            raise InvalidEntryError(f"issuer {event.url}: {wrong}")
-        return oidc.Issuer(event.url, tuple(event.audiences), oidc.KeySet(()), fetched=True, once=_once(event))
+        if problem := issuer_url_problem(event.url):
+            raise InvalidEntryError(f"issuer {event.url}: {problem}")
+        return oidc.Issuer(event.url, tuple(event.audiences), oidc.KeySet(()), fetched=True, once=_is_single_use(event))
     if not event.audiences:
         raise InvalidEntryError(f"issuer {event.url}: expected 1 to {AUDIENCES_MAX} audiences, none empty")
     try:
-        return oidc.Issuer(event.url, tuple(event.audiences), oidc.parse(event.jwks), once=_once(event))
+        return oidc.Issuer(event.url, tuple(event.audiences), oidc.parse_jwks(event.jwks), once=_is_single_use(event))
     except oidc.MalformedKeySetError as error:
         raise InvalidEntryError(f"issuer {event.url}: {error}") from error
 
 
-def _once(event: IssuerRegistered) -> bool:
-    return event.tags.get(ONCE) == "true"
+def _is_single_use(event: IssuerRegistered) -> bool:
+    return event.tags.get(SINGLE_USE_TAG) == "true"
 
 
-def unreachable(url: str) -> str | None:
+def issuer_url_problem(url: str) -> str | None:
     """Returns why public keys may not be fetched from the OIDC issuer at `url`, or None if the URL is acceptable."""
     try:
         parts = urlsplit(url)
@@ -371,54 +375,57 @@ def issuer_arn(url: str) -> str:
     return f"arn:aws:iam::{ACCOUNT}:oidc-provider/{trust_policy.issuer_key(url)}"
 
 
-def role_of(event: RoleDefined) -> Role:
+def parse_role(event: RoleDefined) -> Role:
     """Validates a role and parses its policies. Raises InvalidEntryError."""
     if not _ROLE_NAME.match(event.name):
         raise InvalidEntryError(f"role name is {event.name!r}; expected 1 to 64 letters, digits or +=,.@_-")
-    what = f"role {event.name}"
+    label = f"role {event.name}"
     if not _PATH.match(event.path):
-        raise InvalidEntryError(f"{what}: path {event.path!r}, expected / or /…/")
+        raise InvalidEntryError(f"{label}: path {event.path!r}, expected / or /…/")
     if not SESSION_S_MIN <= event.session_s_max <= SESSION_S_MAX:
         raise InvalidEntryError(
-            f"{what}: sessions of {event.session_s_max} s, expected {SESSION_S_MIN} to {SESSION_S_MAX}"
+            f"{label}: sessions of {event.session_s_max} s, expected {SESSION_S_MIN} to {SESSION_S_MAX}"
         )
     try:
         trust = trust_policy.parse(event.trust_policy)
     except document.MalformedPolicyError as error:
-        raise InvalidEntryError(f"{what}: trust policy: {error}") from error
-    return Role(event, trust, _inline(what, event.policies))
+        raise InvalidEntryError(f"{label}: trust policy: {error}") from error
+    return Role(event, trust, _parse_inline(label, event.policies))
 
 
-def user_of(event: UserChanged) -> User:
+def parse_user(event: UserChanged) -> User:
     """Validates a user and parses its policies. Raises InvalidEntryError."""
     if not _NAME.match(event.name) or len(event.name) > 64 or not _PATH.match(event.path):
         raise InvalidEntryError(f"user {event.path}{event.name}: expected 1 to 64 letters, digits or any of +=,.@_-")
-    return User(event, _inline(f"user {event.name}", event.policies))
+    return User(event, _parse_inline(f"user {event.name}", event.policies))
 
 
-def group_of(event: GroupChanged) -> Group:
+def parse_group(event: GroupChanged) -> Group:
     """Validates a group and parses its policies. Raises InvalidEntryError."""
     if not _NAME.match(event.name) or not _PATH.match(event.path):
         raise InvalidEntryError(f"group {event.path}{event.name}: expected 1 to 128 letters, digits or any of +=,.@_-")
-    return Group(event, _inline(f"group {event.name}", event.policies))
+    return Group(event, _parse_inline(f"group {event.name}", event.policies))
 
 
-def managed_of(event: PolicyChanged) -> Managed:
+def parse_managed_policy(event: PolicyChanged) -> ManagedPolicy:
     """Validates and parses a managed policy. Raises InvalidEntryError."""
     if not _NAME.match(event.name) or not _PATH.match(event.path):
         raise InvalidEntryError(f"policy {event.path}{event.name}: expected 1 to 128 letters, digits or any of +=,.@_-")
-    return Managed(event, _permission(f"policy {event.name}", event.document))
+    return ManagedPolicy(event, _parse_permission(f"policy {event.name}", event.document))
 
 
-def _inline(what: str, policies: Mapping[str, str]) -> tuple[Named, ...]:
-    return tuple(Named(name, _permission(f"{what}: permission policy {name}", text)) for name, text in policies.items())
+def _parse_inline(label: str, policies: Mapping[str, str]) -> tuple[NamedPolicy, ...]:
+    return tuple(
+        NamedPolicy(name, _parse_permission(f"{label}: permission policy {name}", text))
+        for name, text in policies.items()
+    )
 
 
-def _permission(what: str, text: str) -> document.Policy:
+def _parse_permission(label: str, text: str) -> document.Policy:
     try:
-        return document.permission(text)
+        return document.parse_permission_policy(text)
     except document.MalformedPolicyError as error:
-        raise InvalidEntryError(f"{what}: {error}") from error
+        raise InvalidEntryError(f"{label}: {error}") from error
 
 
 FRESH_S = 0.25
@@ -426,14 +433,14 @@ FRESH_S = 0.25
 read."""
 
 
-class OpenDirectory:
+class DirectoryView:
     """Keeps this process's copy of the IAM users, roles and policies up to date with the topic `iam.directory`."""
 
     def __init__(self, process: Process) -> None:
         self.directory = Directory()
         self.on_ssh_key: list[Callable[[], None]] = []
         """Called when this process reads the state of a user who has an SSH key."""
-        self._follower = process.follower("iam.directory", self._apply)
+        self._follower = process.topic_view("iam.directory", self._apply)
 
     def _apply(self, event: object) -> None:
         self.directory.apply(event)
@@ -451,6 +458,6 @@ class OpenDirectory:
         await self._follower.close()
 
 
-def open_directory(process: Process) -> OpenDirectory:
+def open_directory(process: Process) -> DirectoryView:
     """Creates this process's view of IAM's users, roles and policies. Pass this function to `process.resources.get`."""
-    return OpenDirectory(process)
+    return DirectoryView(process)

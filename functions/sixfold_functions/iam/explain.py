@@ -21,20 +21,20 @@ from sixfold_functions.policy.document import Principal, Request
 from sixfold_functions.policy.explain import Finding
 
 
-class Explained(NamedTuple):
+class Explanation(NamedTuple):
     """The decision about a call, with the result of every statement of the caller's policies.
 
     For AssumeRole, it includes the role's trust policy.
     """
 
     allowed: bool
-    because: str
+    reason: str
     findings: tuple[Finding, ...]
     missing: tuple[str, ...] = ()
     """Condition keys that the policies use but the request does not have."""
 
 
-def session_of(
+def build_session(
     directory: Directory, principal: str, now_s: float, *, tags: Mapping[str, str], policies: tuple[str, ...] = ()
 ) -> sessions.Session:
     """Creates a session without credentials, to evaluate the policies of a role or user.
@@ -78,67 +78,74 @@ def session_of(
 
 def explain(
     directory: Directory, session: sessions.Session, action: str, resource: str, context: Context, now_s: float
-) -> Explained:
+) -> Explanation:
     """Explains why `session` may or may not do `action` on `resource`.
 
     Raises InvalidEntryError if a policy is missing or invalid.
     """
-    own, boundary, narrowing = authorization.policies_of(directory, session)
+    identity_policies, boundary, session_policies = authorization.collect_policies(directory, session)
     role = directory.roles.get(resource.rpartition("/")[2])
     if action == trust_policy.ASSUME and role is not None:
-        context = {**condition_keys.of_resource_tags(role.event.tags), **context}
+        context = {**condition_keys.from_resource_tags(role.event.tags), **context}
     request = Request(action, resource, {**authorization.principal_context(directory, session, now_s), **context})
-    named = [(f"identity policy {each.label}", each.policy) for each in own]
-    narrow = [
-        ("session policy" if each.label == "session policy" else f"session policy {each.label}", each.policy)
-        for each in narrowing
+    granting = [(f"identity policy {named_policy.label}", named_policy.policy) for named_policy in identity_policies]
+    restricting = [
+        (
+            "session policy" if named_policy.label == "session policy" else f"session policy {named_policy.label}",
+            named_policy.policy,
+        )
+        for named_policy in session_policies
     ]
     if boundary is not None:
-        narrow.append((f"permissions boundary {boundary.label}", boundary.policy))
-    found = policy_explain.findings([*named, *narrow], request)
-    missing = tuple(policy_explain.missing([*named, *narrow], request))
-    verdict = authorization.permits(directory, session, action, resource, context, now_s, supposing=True)
+        restricting.append((f"permissions boundary {boundary.label}", boundary.policy))
+    findings = policy_explain.evaluate_statements([*granting, *restricting], request)
+    missing = tuple(policy_explain.missing_keys([*granting, *restricting], request))
+    verdict = authorization.permits(directory, session, action, resource, context, now_s, is_simulation=True)
     if action != trust_policy.ASSUME:
-        return Explained(verdict.allowed, _because(verdict.allowed, found, bool(narrow)), tuple(found), missing)
-    return _assuming(directory, session, resource, context, now_s, found, missing)
+        return Explanation(
+            verdict.allowed, _format_reason(verdict.allowed, findings, bool(restricting)), tuple(findings), missing
+        )
+    return _explain_assume_role(directory, session, resource, context, now_s, findings, missing)
 
 
-def _assuming(
+def _explain_assume_role(
     directory: Directory,
     session: sessions.Session,
     resource: str,
     context: Context,
     now_s: float,
-    found: list[Finding],
+    findings: list[Finding],
     missing: tuple[str, ...],
-) -> Explained:
-    supposed = {name: tuple(values) for name, values in context.items()}
-    asker = assume_role.caller(directory, session, now_s)
-    asker = asker._replace(context={**asker.context, **supposed})
+) -> Explanation:
+    overrides = {name: tuple(values) for name, values in context.items()}
+    caller = assume_role.session_caller(directory, session, now_s)
+    caller = caller._replace(context={**caller.context, **overrides})
     try:
         role = directory.roles.get(role_name(resource))
-    except IamApiError as refusal:
-        raise InvalidEntryError(refusal.message) from refusal
+    except IamApiError as rejection:
+        raise InvalidEntryError(rejection.message) from rejection
     if role is None or role.arn != resource:
-        return Explained(False, "there is no such role", tuple(found), missing)
+        return Explanation(False, "there is no such role", tuple(findings), missing)
     account = Principal("AWS", ROOT_ARN)
-    request = Request(trust_policy.ASSUME, resource, asker.context, (*asker.principals, account))
-    found = [*found, *policy_explain.findings([("trust policy", role.trust)], request)]
-    allowed = assume_role.permitted(role, asker, trust_policy.ASSUME, supposed)
-    return Explained(allowed, _because(allowed, found, bool(session.policies)), tuple(found), missing)
+    request = Request(trust_policy.ASSUME, resource, caller.context, (*caller.principals, account))
+    findings = [*findings, *policy_explain.evaluate_statements([("trust policy", role.trust)], request)]
+    allowed = assume_role.is_permitted(role, caller, trust_policy.ASSUME, overrides)
+    return Explanation(allowed, _format_reason(allowed, findings, bool(session.policies)), tuple(findings), missing)
 
 
-_NARROWING = ("session policy", "permissions boundary")
+_RESTRICTING_SOURCES = ("session policy", "permissions boundary")
 """Policies that only restrict and never allow anything."""
 
 
-def _because(allowed: bool, found: list[Finding], narrowed: bool) -> str:
-    denying = next((each for each in found if each.applies and each.effect == "Deny"), None)
+def _format_reason(allowed: bool, findings: list[Finding], is_restricted: bool) -> str:
+    denying = next((finding for finding in findings if finding.applies and finding.effect == "Deny"), None)
     if denying is not None:
         return f"{denying.statement} of {denying.source} denies it"
-    allowing = [each for each in found if each.applies and not each.source.startswith(_NARROWING)]
+    allowing = [
+        finding for finding in findings if finding.applies and not finding.source.startswith(_RESTRICTING_SOURCES)
+    ]
     if allowed and allowing:
         return f"{allowing[-1].statement} of {allowing[-1].source} allows it"
-    if allowing and narrowed:
+    if allowing and is_restricted:
         return "the session policies or the permissions boundary do not allow it"
     return "no statement allows it"

@@ -24,13 +24,13 @@ from sixfold.process import Process
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.iam import admin
 from sixfold_functions.iam.api.instance_profiles import PASSED_TO
-from sixfold_functions.iam.api.service import Iam
-from sixfold_functions.iam.api_call import ApiCall, Recorder, Tags
-from sixfold_functions.iam.authentication import AccessKeyResolver, AccessKeyUsage, session_keys
+from sixfold_functions.iam.api.service import IamService
+from sixfold_functions.iam.api_call import ApiCall, CallRecorder, Tags
+from sixfold_functions.iam.authentication import AccessKeyResolver, AccessKeyUsage, get_session_keys
 from sixfold_functions.iam.directory import open_directory
 from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.sts import assume_role, sessions
-from sixfold_functions.iam.sts.service import FAILED, Sts
+from sixfold_functions.iam.sts.service import INTERNAL_FAILURE, StsService
 
 SESSION_S_MAX = 3600
 """Maximum lifetime of the credentials; shorter if the role's own maximum is shorter."""
@@ -41,28 +41,28 @@ def routes(gateway: Gateway) -> Sequence[Route]:
 
     Also registers the IAM and STS APIs and the verification of access keys at the gateway.
     """
-    sts = Sts(gateway.process)
+    sts = StsService(gateway.process)
     # The first start creates the root key and logs where it is. If a sealed root key cannot be opened, that is found
     # now.
     gateway.on_start.append(sts.open)
     gateway.on_stop.append(sts.close)
     gateway.aws.append(sts.service())
-    gateway.aws.append(Iam(gateway.process).service())
+    gateway.aws.append(IamService(gateway.process).service())
     gateway.signers.append(AccessKeyResolver(gateway.process).sign)
-    gateway.on_signed.append(AccessKeyUsage(gateway.process).signed)
-    gateway.on_unanswered.append(sts.refused)
-    recorder = Recorder(gateway.process, "/gateway/dashboard")
+    gateway.on_signed.append(AccessKeyUsage(gateway.process).record_use)
+    gateway.on_rejected.append(sts.record_unknown_operation)
+    recorder = CallRecorder(gateway.process, "/gateway/dashboard")
 
     async def permit(call: Call, resource: str, tags: Tags, context: Mapping[str, tuple[str, ...]]) -> None:
-        await ApiCall(gateway.process, call, recorder).allow(resource, tags=tags, context=context)
+        await ApiCall(gateway.process, call, recorder).authorize(resource, tags=tags, context=context)
 
     gateway.permissions.append(permit)
 
     async def operator_session(request: Request) -> Response:
         try:
             credentials = await sts.operator_session(request.scope["principal"].name)
-        except IamApiError as refusal:
-            return JSONResponse({"error": str(refusal)}, status_code=refusal.status)
+        except IamApiError as rejection:
+            return JSONResponse({"error": str(rejection)}, status_code=rejection.status)
         return JSONResponse(
             {
                 "Version": 1,
@@ -78,7 +78,7 @@ def routes(gateway: Gateway) -> Sequence[Route]:
         Route(path="/identity/operator-session", endpoint=operator_session, methods=("POST",)),
         Route(
             path="/identity/instance-credentials",
-            endpoint=InstanceCredentialsService(gateway.process).answer,
+            endpoint=InstanceCredentialsService(gateway.process).handle,
             methods=("POST",),
             allow=("agent",),
         ),
@@ -90,23 +90,23 @@ class InstanceCredentialsService:
 
     def __init__(self, process: Process) -> None:
         self._process = process
-        self._recorder = Recorder(process, "/identity/lending")
+        self._recorder = CallRecorder(process, "/identity/lending")
 
-    async def answer(self, request: Request) -> Response:
+    async def handle(self, request: Request) -> Response:
         """Returns new credentials in the format of AWS's container credentials endpoint."""
         source_ip = request.client.host if request.client else ""
         try:
-            role_arn, made = await self._issue(
-                request.scope["principal"].name, source_ip, by_tls=endpoint.is_by_tls(request.scope)
+            role_arn, credentials = await self._issue(
+                request.scope["principal"].name, source_ip, by_tls=endpoint.is_tls(request.scope)
             )
-        except IamApiError as refusal:
-            raise Problem(refusal.status, refusal.message, code=refusal.code) from refusal
-        expiration = datetime.datetime.fromtimestamp(made.expires_at_s, datetime.UTC)
+        except IamApiError as rejection:
+            raise Problem(rejection.status, rejection.message, code=rejection.code) from rejection
+        expiration = datetime.datetime.fromtimestamp(credentials.expires_at_s, datetime.UTC)
         return JSONResponse(
             {
-                "AccessKeyId": made.access_key_id,
-                "SecretAccessKey": made.secret_access_key,
-                "Token": made.session_token,
+                "AccessKeyId": credentials.access_key_id,
+                "SecretAccessKey": credentials.secret_access_key,
+                "Token": credentials.session_token,
                 "Expiration": f"{expiration:%Y-%m-%dT%H:%M:%SZ}",
                 "RoleArn": role_arn,
             },
@@ -115,7 +115,7 @@ class InstanceCredentialsService:
 
     async def _issue(self, instance: str, source_ip: str, *, by_tls: bool) -> tuple[str, sessions.Credentials]:
         """Returns (ARN of the instance's role, credentials). Raises IamApiError."""
-        called = IamCallRecorded(
+        record = IamCallRecorded(
             call_id=str(uuid.uuid4()),
             action="AssumeRole",
             principal=PASSED_TO,
@@ -125,18 +125,23 @@ class InstanceCredentialsService:
             called_at_ms=clocks.now_ms(self._process.clock),
         )
         try:
-            keys, now_s = await session_keys(self._process), self._process.clock.now()
+            keys, now_s = await get_session_keys(self._process), self._process.clock.now()
             directory = await (await self._process.resources.get(open_directory)).current()
-            role = admin.role_of(directory, instance)
-            called = replace(called, resource=role.arn)
-            wanted = assume_role.Wanted(role.arn, instance, min(role.session_s_max, SESSION_S_MAX))
-            asker, new_id = assume_role.service(PASSED_TO, now_s, by_tls=by_tls), sessions.access_key_id(os.urandom)
-            made = sessions.mint(keys, assume_role.assume(directory, asker, wanted, new_id, now_s), os.urandom)
-        except IamApiError as refusal:
-            await self._recorder.record(replace(called, error_code=refusal.code, error_message=refusal.message))
+            role = admin.get_instance_role(directory, instance)
+            record = replace(record, resource=role.arn)
+            request = assume_role.AssumeRoleRequest(role.arn, instance, min(role.session_s_max, SESSION_S_MAX))
+            caller, new_id = (
+                assume_role.service_caller(PASSED_TO, now_s, by_tls=by_tls),
+                sessions.access_key_id(os.urandom),
+            )
+            credentials = sessions.mint(keys, assume_role.assume(directory, caller, request, new_id, now_s), os.urandom)
+        except IamApiError as rejection:
+            await self._recorder.record(replace(record, error_code=rejection.code, error_message=rejection.message))
             raise
         except Exception:
-            await self._recorder.record(replace(called, error_code=FAILED.code, error_message=FAILED.message))
+            await self._recorder.record(
+                replace(record, error_code=INTERNAL_FAILURE.code, error_message=INTERNAL_FAILURE.message)
+            )
             raise
-        await self._recorder.record(replace(called, access_key_id=new_id))
-        return role.arn, made
+        await self._recorder.record(replace(record, access_key_id=new_id))
+        return role.arn, credentials

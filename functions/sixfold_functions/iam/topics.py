@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from sixfold.bus.base import Cleanup, TopicSpec
 
-TOKENS_KEPT_MS = 26 * 3600 * 1000
+TOKEN_RETENTION_MS = 26 * 3600 * 1000
 """How long the ids of used web identity tokens are stored: longer than the maximum lifetime of a token (24 hours) plus
 the allowed clock difference."""
 
@@ -13,7 +13,7 @@ topics = (
     TopicSpec(name="iam.directory", partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None),
     # One partition: if two calls use the same token, the first record counts for all gateways. Not compacted, because
     # compaction would keep the last one.
-    TopicSpec(name="identity.tokens", partitions=1, retention_ms=TOKENS_KEPT_MS),
+    TopicSpec(name="identity.tokens", partitions=1, retention_ms=TOKEN_RETENTION_MS),
     # One partition, because the audit entries form a single chain.
     TopicSpec(name="iam.calls", partitions=1),
 )

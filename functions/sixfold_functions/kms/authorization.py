@@ -30,10 +30,8 @@ from sixfold_functions.policy.document import Principal, Verdict
 from sixfold_functions.root_key.file_format import DomainKeys
 
 # Condition keys of a call: its parameters and the properties of the key.
-#
 # If a parameter is missing, its default value is used, as in AWS. A caller can therefore not bypass a condition by
 # omitting a parameter.
-#
 # Source: AWS KMS Developer Guide, "AWS KMS condition keys".
 
 Values = dict[str, tuple[str, ...]]
@@ -52,7 +50,7 @@ _NAME: Defaults = {"PolicyName": ("PolicyName", "default")}
 _SERVICE: Defaults = {"GrantIsForAWSResource": ("", False)}
 """Always false: no AWS service makes calls on behalf of a user."""
 
-OF_REQUEST: Mapping[str, Defaults] = {
+REQUEST_CONDITION_KEYS: Mapping[str, Defaults] = {
     "CreateGrant": {
         **_SERVICE,
         "GranteePrincipal": ("GranteePrincipal", None),
@@ -92,62 +90,63 @@ OF_REQUEST: Mapping[str, Defaults] = {
 }
 
 
-def of_request(operation: str, parameters: Mapping[str, Any]) -> Values:
+def request_condition_keys(operation: str, parameters: Mapping[str, Any]) -> Values:
     """Returns the policy condition keys, such as `kms:SigningAlgorithm`, for the parameters of a KMS call."""
-    found = {}
-    for name, (parameter, default) in OF_REQUEST.get(operation, {}).items():
+    context = {}
+    for name, (parameter, default) in REQUEST_CONDITION_KEYS.get(operation, {}).items():
         value = parameters.get(parameter)
         value = default if value is None else value
         if value is not None:
-            found[f"kms:{name}"] = tuple(map(_text, value)) if isinstance(value, list | dict) else (_text(value),)
-    return found
+            context[f"kms:{name}"] = (
+                tuple(map(_to_text, value)) if isinstance(value, list | dict) else (_to_text(value),)
+            )
+    return context
 
 
-def _text(value: Any) -> str:
+def _to_text(value: Any) -> str:
     if isinstance(value, bool):
         return str(value).lower()
     return value.isoformat() if isinstance(value, datetime.datetime) else str(value)
 
 
-def of_kind(spec: str, usage: str, origin: str, multi_region: str) -> Values:
+def spec_condition_keys(spec: str, usage: str, origin: str, multi_region: str) -> Values:
     """Returns the condition keys for the spec, usage, origin and multi-Region property of a key."""
-    found: Values = {
+    context: Values = {
         "kms:KeySpec": (spec,),
         "kms:KeyUsage": (usage,),
         "kms:KeyOrigin": (origin,),
-        "kms:MultiRegion": (_text(bool(multi_region)),),
+        "kms:MultiRegion": (_to_text(bool(multi_region)),),
     }
-    return found | ({"kms:MultiRegionKeyType": (multi_region,)} if multi_region else {})
+    return context | ({"kms:MultiRegionKeyType": (multi_region,)} if multi_region else {})
 
 
-def of_key(key: KeyChanged) -> Values:
+def key_condition_keys(key: KeyChanged) -> Values:
     """Returns the properties of a KMS key that policy conditions can test: spec, usage, origin and multi-Region."""
-    return of_kind(key.spec, key.usage, key.origin, key.multi_region)
+    return spec_condition_keys(key.spec, key.usage, key.origin, key.multi_region)
 
 
 # Key policies.
 
 ROOT_ARN = f"arn:aws:iam::{key_store.ACCOUNT}:root"
-NAME = "default"
+POLICY_NAME = "default"
 """The only valid name of a key policy."""
-DEFAULT = (
+DEFAULT_KEY_POLICY = (
     '{"Version":"2012-10-17","Id":"key-default-1","Statement":[{"Sid":"Enable IAM User Permissions","Effect":"Allow",'
     f'"Principal":{{"AWS":"{ROOT_ARN}"}},"Action":"kms:*","Resource":"*"}}]}}'
 )
 """AWS's default key policy: IAM policies decide who may use the key."""
 
 
-def policy_of_key(key: KeyChanged) -> policies.Policy:
+def get_key_policy(key: KeyChanged) -> policies.Policy:
     """Returns the parsed key policy, or the default policy if the key has none."""
-    return policies.of_key(key.policy or DEFAULT)
+    return policies.parse_key_policy(key.policy or DEFAULT_KEY_POLICY)
 
 
 # Cache of authorization results.
-#
 # Only results that do not depend on request conditions are stored. They are valid for one state of keys, roles, users
 # and policies, which the user of the cache passes in.
 
-ANSWERS_MAX = 10_000
+DECISIONS_MAX = 10_000
 
 
 class DecisionCache:
@@ -155,25 +154,25 @@ class DecisionCache:
 
     def __init__(self) -> None:
         self._state: object = None
-        self._answers: dict[tuple[Hashable, Hashable], object] = {}
+        self._decisions: dict[tuple[Hashable, Hashable], object] = {}
 
-    def at(self, state: object) -> DecisionCache:
+    def for_version(self, state: object) -> DecisionCache:
         """Returns this cache, and clears it first if `state` has changed since the last call.
 
         `state` identifies the version of all keys and policies on which the results depend.
         """
-        if state != self._state or len(self._answers) > ANSWERS_MAX:
-            self._answers.clear()
+        if state != self._state or len(self._decisions) > DECISIONS_MAX:
+            self._decisions.clear()
             self._state = state
         return self
 
-    def get(self, caller: Hashable, question: Hashable) -> object:
-        """Returns the cached result of the permission check `question` for `caller`; None if it is not cached."""
-        return self._answers.get((caller, question))
+    def get(self, caller: Hashable, cache_key: Hashable) -> object:
+        """Returns the cached result of the permission check `cache_key` for `caller`; None if it is not cached."""
+        return self._decisions.get((caller, cache_key))
 
-    def keep(self, caller: Hashable, question: Hashable, answer: object) -> None:
+    def put(self, caller: Hashable, cache_key: Hashable, decision: object) -> None:
         """Stores an authorization result. The result must not depend on the policy conditions of one request."""
-        self._answers[caller, question] = answer
+        self._decisions[caller, cache_key] = decision
 
 
 Change = KeyChanged | AliasChanged | GrantChanged
@@ -208,7 +207,7 @@ class Caller:
     """Evaluates the caller's own policies for (action, resource ARN, condition keys)."""
     context: Context = field(default_factory=dict)
     """Condition keys that describe the caller."""
-    look: Callable[[], Context] | None = None
+    get_conditions: Callable[[], Context] | None = None
     """Returns the condition keys that describe the caller now. Used instead of `context` if they can change while this
     object exists."""
     access_key_id: str = ""
@@ -223,7 +222,7 @@ class Caller:
     @property
     def conditions(self) -> Context:
         """The current values of the IAM condition keys that describe the caller."""
-        return self.context if self.look is None else self.look()
+        return self.context if self.get_conditions is None else self.get_conditions()
 
     @property
     def arns(self) -> tuple[str, ...]:
@@ -231,7 +230,7 @@ class Caller:
         role = (f"arn:aws:iam::{key_store.ACCOUNT}:role/{self.role}",) if self.role else ()
         return (self.arn, *(self.names or role))
 
-    def known_as(self, principal_ids: Mapping[str, str]) -> tuple[str, ...]:
+    def get_matching_arns(self, principal_ids: Mapping[str, str]) -> tuple[str, ...]:
         """Returns the ARNs by which a stored policy or grant refers to this caller.
 
         `principal_ids` maps ARNs to the unique ids that were stored with the policy or grant. If the id of an ARN
@@ -240,19 +239,19 @@ class Caller:
         return tuple(arn for arn in self.arns if principal_ids.get(arn, self.unique_id) == self.unique_id)
 
 
-class Service(NamedTuple):
+class OperationContext(NamedTuple):
     """What KMS operations work with: the key store, the keys that encrypt key material, randomness and the time."""
 
-    ring: KeyStore
+    key_store: KeyStore
     domain: DomainKeys
     entropy: Callable[[int], bytes]
     now_ms: int
-    loader: asymmetric.Loader
+    loader: asymmetric.PrivateKeyCache
     generate: Callable[[str], bytes] = asymmetric.generate
     """Generates a private key for a key spec."""
-    checked: Callable[[bytes], tuple[str, bytes]] = asymmetric.checked
+    validate_private_key: Callable[[bytes], tuple[str, bytes]] = asymmetric.validate_private_key
     """Validates an imported private key. Returns (key spec, private key)."""
-    settled: DecisionCache | None = None
+    decision_cache: DecisionCache | None = None
     """Cache of authorization results."""
     identify: policies.Identify = lambda _: ""
     """Returns the unique id of the principal with this ARN."""
@@ -266,7 +265,7 @@ class Call(NamedTuple):
     """Parameters as in AWS's API."""
     region: Region
     caller: Caller
-    service: Service
+    service: OperationContext
 
     def get(self, name: str, default: Any = None) -> Any:
         """Returns the request's parameter `name`, or `default` if the request does not have it."""
@@ -286,46 +285,48 @@ class Outcome:
     """For ReEncrypt, the ARN of the key that decrypted the input."""
 
 
-def invalid(message: str) -> KmsApiError:
+def validation_error(message: str) -> KmsApiError:
     """Creates the error for an invalid parameter."""
     return KmsApiError("ValidationException", message)
 
 
-def find(call: Call, named: str) -> KeyLookup:
-    """Looks up the KMS key for `named`: a key id, an alias or an ARN. Raises KmsApiError if its format is invalid."""
+def find(call: Call, key_ref: str) -> KeyLookup:
+    """Looks up the KMS key for `key_ref`: a key id, an alias or an ARN. Raises KmsApiError if its format is invalid."""
     region = call.region
     prefix = key_store.arn_prefix(region.name)
-    if named.startswith("arn:") and not named.startswith(prefix):
-        if named.startswith(f"arn:aws:kms:{region.name}:"):  # a key of another account
-            raise elsewhere(call)
-        raise KmsApiError("NotFoundException", f"Invalid arn {named.split(':')[3] if named.count(':') > 2 else named}")
-    local = named.removeprefix(prefix)
-    if not local.startswith("alias/") and not _KEY_ID.match(local.removeprefix("key/") if local != named else local):
-        raise KmsApiError("NotFoundException", f"Invalid keyId '{named}'")
-    return region.find(named)
+    if key_ref.startswith("arn:") and not key_ref.startswith(prefix):
+        if key_ref.startswith(f"arn:aws:kms:{region.name}:"):  # a key of another account
+            raise cross_account_error(call)
+        raise KmsApiError(
+            "NotFoundException", f"Invalid arn {key_ref.split(':')[3] if key_ref.count(':') > 2 else key_ref}"
+        )
+    local = key_ref.removeprefix(prefix)
+    if not local.startswith("alias/") and not _KEY_ID.match(local.removeprefix("key/") if local != key_ref else local):
+        raise KmsApiError("NotFoundException", f"Invalid keyId '{key_ref}'")
+    return region.find(key_ref)
 
 
-def elsewhere(call: Call, what: str = "this resource") -> KmsApiError:
+def cross_account_error(call: Call, resource: str = "this resource") -> KmsApiError:
     """Creates the error for a key, grant or ciphertext of another account or Region.
 
     The error does not show whether that key, grant or ciphertext exists.
     """
     return KmsApiError(
         "AccessDeniedException",
-        f"User: {call.caller.arn} is not authorized to perform: kms:{call.operation} on {what} because the resource does "
+        f"User: {call.caller.arn} is not authorized to perform: kms:{call.operation} on {resource} because the resource does "
         "not exist in this Region, no resource-based policies allow access, or a resource-based policy explicitly denies "
         "access",
     )
 
 
-def by_id(call: Call, named: str) -> str:
-    """Checks the key name `named` and returns it. Raises KmsApiError for an alias if the operation accepts no alias."""
-    if "alias/" in named and call.operation not in BY_ALIAS:
-        raise KmsApiError("NotFoundException", f"Invalid keyId '{named}'")
-    return named
+def reject_alias(call: Call, key_ref: str) -> str:
+    """Checks the key name `key_ref` and returns it. Raises KmsApiError for an alias if the operation accepts no alias."""
+    if "alias/" in key_ref and call.operation not in ALIAS_OPERATIONS:
+        raise KmsApiError("NotFoundException", f"Invalid keyId '{key_ref}'")
+    return key_ref
 
 
-BY_ALIAS = frozenset(
+ALIAS_OPERATIONS = frozenset(
     {"Decapsulate", "Decrypt", "DeriveSharedSecret", "DescribeKey", "Encapsulate", "Encrypt", "GenerateMac"}
     | {"GetPublicKey", "ReEncrypt", "Sign", "Verify", "VerifyMac"}
     | {f"GenerateDataKey{name}" for name in ("", "WithoutPlaintext", "Pair", "PairWithoutPlaintext")}
@@ -336,145 +337,152 @@ BY_ALIAS = frozenset(
 def check_region(name: str) -> None:
     """Raises KmsApiError if the name is not valid for a region."""
     if not key_store.REGIONS.match(name):
-        raise invalid(f"region: expected {key_store.REGION} or a name like eu-north-1, found {name[:64]!r}")
+        raise validation_error(f"region: expected {key_store.REGION} or a name like eu-north-1, found {name[:64]!r}")
 
 
-def use(call: Call, usage: str = "", *, named: str | None = None, action: str = "") -> KeyChanged:
+def get_usable_key(call: Call, usage: str = "", *, key_ref: str | None = None, action: str = "") -> KeyChanged:
     """Returns the KMS key that a request names. Raises KmsApiError if the key cannot be used.
 
     Checks the caller's permission, the key's state and, if `usage` is set, the key's usage.
     """
-    named, action = by_id(call, call.get("KeyId", "") if named is None else named), action or call.operation
-    question = (call.region.name, named, call.operation, action, usage)
-    settled = call.service.settled
-    known = None if settled is None else settled.get(call.caller, question)
-    if isinstance(known, KeyChanged):
-        return known
-    found = find(call, named)
-    key = allowed(call, found, action)
+    key_ref, action = (
+        reject_alias(call, call.get("KeyId", "") if key_ref is None else key_ref),
+        action or call.operation,
+    )
+    cache_key = (call.region.name, key_ref, call.operation, action, usage)
+    cache = call.service.decision_cache
+    cached = None if cache is None else cache.get(call.caller, cache_key)
+    if isinstance(cached, KeyChanged):
+        return cached
+    lookup = find(call, key_ref)
+    key = authorize(call, lookup, action)
     check_state(call.operation, key)
     if usage:
         check_usage(call.operation, key, usage)
     # Results for keys with imported material are not cached, because the material can expire without an event.
-    if settled is not None and settled.get(call.caller, (action, found.arn)) and key.origin == "AWS_KMS":
-        settled.keep(call.caller, question, key)
+    if cache is not None and cache.get(call.caller, (action, lookup.arn)) and key.origin == "AWS_KMS":
+        cache.put(call.caller, cache_key, key)
     return key
 
 
-def allowed(call: Call, found: KeyLookup, action: str) -> KeyChanged:
+def authorize(call: Call, lookup: KeyLookup, action: str) -> KeyChanged:
     """Returns the key if the caller may perform `action` with it. Raises KmsApiError."""
-    settled = call.service.settled
-    known = settled is not None and found.key is not None and settled.get(call.caller, (action, found.arn))
-    if not known and (verdict := _denial(call, found, action, conditions(call, found))) is not None:
+    cache = call.service.decision_cache
+    is_cached = cache is not None and lookup.key is not None and cache.get(call.caller, (action, lookup.arn))
+    if not is_cached and (verdict := _find_denial(call, lookup, action, build_conditions(call, lookup))) is not None:
         raise KmsApiError(
             "AccessDeniedException",
-            f"User: {call.caller.arn} is not authorized to perform: kms:{action} on resource: {found.arn} "
-            f"{verdict.refusal(f'kms:{action}')}",
+            f"User: {call.caller.arn} is not authorized to perform: kms:{action} on resource: {lookup.arn} "
+            f"{verdict.rejection(f'kms:{action}')}",
         )
-    if found.key is None:
-        if found.alias:
-            raise KmsApiError("NotFoundException", f"Alias {found.arn} is not found.")
-        raise KmsApiError("NotFoundException", f"Key '{found.arn}' does not exist")
-    return key_store.lapsed(found.key, call.service.now_ms)
+    if lookup.key is None:
+        if lookup.alias:
+            raise KmsApiError("NotFoundException", f"Alias {lookup.arn} is not found.")
+        raise KmsApiError("NotFoundException", f"Key '{lookup.arn}' does not exist")
+    return key_store.without_expired_material(lookup.key, call.service.now_ms)
 
 
-def allowed_anywhere(call: Call, resource: str = "*", kind: Context | None = None) -> None:
+def authorize_without_key(call: Call, resource: str = "*", extra_context: Context | None = None) -> None:
     """Checks the caller's permission for an operation that names no KMS key, such as CreateKey. Raises KmsApiError.
 
-    `resource` is the ARN that a policy must allow. `kind` holds extra condition keys for the policy, such as the type
+    `resource` is the ARN that a policy must allow. `extra_context` holds extra condition keys for the policy, such as the type
     of the new key.
     """
     action = f"kms:{call.operation}"
-    context = {"kms:CallerAccount": (key_store.ACCOUNT,), **tagging(call), **(kind or {})}
-    context |= of_request(call.operation, call.parameters)
+    context = {"kms:CallerAccount": (key_store.ACCOUNT,), **tag_condition_keys(call), **(extra_context or {})}
+    context |= request_condition_keys(call.operation, call.parameters)
     if not (verdict := call.caller.permits(action, resource, context)).allowed:
         raise KmsApiError(
             "AccessDeniedException",
             f"User: {call.caller.arn} is not authorized to perform: {action} on resource: {resource} "
-            f"{verdict.refusal(action)}",
+            f"{verdict.rejection(action)}",
         )
 
 
-def conditions(call: Call, found: KeyLookup) -> dict[str, tuple[str, ...]]:
+def build_conditions(call: Call, lookup: KeyLookup) -> dict[str, tuple[str, ...]]:
     """Returns the values that policy conditions can test for a request on a KMS key, by condition key."""
     pairs = call.get("EncryptionContext") or {}
     context: dict[str, tuple[str, ...]] = {f"kms:EncryptionContext:{name}": (value,) for name, value in pairs.items()}
     context["kms:EncryptionContextKeys"] = tuple(sorted(pairs))
     context["kms:CallerAccount"] = (key_store.ACCOUNT,)
-    if found.alias:
-        context["kms:RequestAlias"] = (found.alias,)
-    if found.key:
-        context["kms:ResourceAliases"] = call.region.aliases_of(found.key.key_id)
-        context |= {f"{condition_keys.RESOURCE_TAG}{name}": (value,) for name, value in found.key.tags.items()}
-        context |= of_key(found.key)
-    if call.operation in TAGGING:
-        context |= tagging(call)
-    return context | of_request(call.operation, call.parameters)
+    if lookup.alias:
+        context["kms:RequestAlias"] = (lookup.alias,)
+    if lookup.key:
+        context["kms:ResourceAliases"] = call.region.list_aliases(lookup.key.key_id)
+        context |= {f"{condition_keys.RESOURCE_TAG}{name}": (value,) for name, value in lookup.key.tags.items()}
+        context |= key_condition_keys(lookup.key)
+    if call.operation in TAG_OPERATIONS:
+        context |= tag_condition_keys(call)
+    return context | request_condition_keys(call.operation, call.parameters)
 
 
-TAGGING = frozenset({"TagResource", "UntagResource"})
+TAG_OPERATIONS = frozenset({"TagResource", "UntagResource"})
 """Operations on an existing key that add or remove tags."""
 
 
-def tagging(call: Call) -> dict[str, tuple[str, ...]]:
+def tag_condition_keys(call: Call) -> dict[str, tuple[str, ...]]:
     """Returns the condition keys for the tags that a call adds or removes."""
-    given = {each["TagKey"]: (each["TagValue"],) for each in call.get("Tags") or ()}
-    names = (*given, *(call.get("TagKeys") or ()))
-    context = {f"{condition_keys.REQUEST_TAG}{name}": value for name, value in given.items()}
+    tags = {tag["TagKey"]: (tag["TagValue"],) for tag in call.get("Tags") or ()}
+    names = (*tags, *(call.get("TagKeys") or ()))
+    context = {f"{condition_keys.REQUEST_TAG}{name}": value for name, value in tags.items()}
     return context | ({"aws:TagKeys": names} if names else {})
 
 
-def _denial(call: Call, found: KeyLookup, action: str, context: Context) -> Verdict | None:
+def _find_denial(call: Call, lookup: KeyLookup, action: str, context: Context) -> Verdict | None:
     """Returns the policy decision that denies `action` on a key; None if policies or a grant allow the action."""
-    verdict = _policies(call, found, f"kms:{action}", context)
-    if verdict.allowed and not verdict.conditional and call.service.settled is not None:
-        call.service.settled.keep(call.caller, (action, found.arn), True)
-    if verdict.allowed or (not verdict.denied and found.key is not None and grants_for(call, found.key.key_id, action)):
+    verdict = _evaluate_policies(call, lookup, f"kms:{action}", context)
+    if verdict.allowed and not verdict.conditional and call.service.decision_cache is not None:
+        call.service.decision_cache.put(call.caller, (action, lookup.arn), True)
+    if verdict.allowed or (
+        not verdict.denied and lookup.key is not None and find_grants(call, lookup.key.key_id, action)
+    ):
         return None
     return verdict
 
 
-def by_policy(call: Call, found: KeyLookup, action: str) -> bool:
+def is_allowed_by_policy(call: Call, lookup: KeyLookup, action: str) -> bool:
     """Returns whether policies alone allow the caller to perform `action` on a key. Grants are ignored."""
-    return _policies(call, found, f"kms:{action}", conditions(call, found)).allowed
+    return _evaluate_policies(call, lookup, f"kms:{action}", build_conditions(call, lookup)).allowed
 
 
-def _policies(call: Call, found: KeyLookup, action: str, context: Context) -> Verdict:
+def _evaluate_policies(call: Call, lookup: KeyLookup, action: str, context: Context) -> Verdict:
     """Returns the combined decision of the caller's own policies and the key policy."""
-    own = call.caller.permits(action, found.arn, context)
-    if own.denied or found.key is None:
-        return own
-    who = [Principal("AWS", arn) for arn in call.caller.known_as(found.key.principal_ids)]
+    identity_verdict = call.caller.permits(action, lookup.arn, context)
+    if identity_verdict.denied or lookup.key is None:
+        return identity_verdict
+    principals = [Principal("AWS", arn) for arn in call.caller.get_matching_arns(lookup.key.principal_ids)]
     root = Principal("AWS", ROOT_ARN)
-    policy = policy_of_key(found.key)
-    seen = {**context, **call.caller.conditions}
-    direct = policies.evaluate([policy], policies.Request(action, found.arn, seen, tuple(who)))
-    account = policies.evaluate([policy], policies.Request(action, found.arn, seen, (*who, root)))
-    conditional = own.conditional or direct.conditional or account.conditional
+    policy = get_key_policy(lookup.key)
+    full_context = {**context, **call.caller.conditions}
+    direct = policies.evaluate([policy], policies.Request(action, lookup.arn, full_context, tuple(principals)))
+    account = policies.evaluate([policy], policies.Request(action, lookup.arn, full_context, (*principals, root)))
+    conditional = identity_verdict.conditional or direct.conditional or account.conditional
     if direct.denied or account.denied:
         return account._replace(source=_KEY_POLICY)
     if direct.allowed:
         return direct._replace(conditional=conditional)
-    return own._replace(conditional=conditional) if account.allowed else account._replace(source=_KEY_POLICY)
+    return (
+        identity_verdict._replace(conditional=conditional) if account.allowed else account._replace(source=_KEY_POLICY)
+    )
 
 
 _KEY_POLICY = "resource-based policy"
 
 
-def grants_for(call: Call, key_id: str, operation: str) -> list[GrantChanged]:
+def find_grants(call: Call, key_id: str, operation: str) -> list[GrantChanged]:
     """Returns the grants that allow the caller to perform `operation` with the call's encryption context."""
     pairs = call.get("EncryptionContext") or {}
     return [
         grant
         for grant in call.region.grants.get(key_id, {}).values()
-        if grant.grantee in call.caller.known_as(grant.principal_ids)
+        if grant.grantee in call.caller.get_matching_arns(grant.principal_ids)
         and operation in grant.operations
-        and (operation not in CONTEXTUAL or not grant.context_equals or pairs == grant.context_equals)
-        and (operation not in CONTEXTUAL or pairs.items() >= grant.context_subset.items())
+        and (operation not in CONTEXT_OPERATIONS or not grant.context_equals or pairs == grant.context_equals)
+        and (operation not in CONTEXT_OPERATIONS or pairs.items() >= grant.context_subset.items())
     ]
 
 
-CONTEXTUAL = frozenset({"Encrypt", "Decrypt", "ReEncryptFrom", "ReEncryptTo"}) | {
+CONTEXT_OPERATIONS = frozenset({"Encrypt", "Decrypt", "ReEncryptFrom", "ReEncryptTo"}) | {
     f"GenerateDataKey{name}" for name in ("", "WithoutPlaintext", "Pair", "PairWithoutPlaintext")
 }
 """Operations with an encryption context. Constraints of grants apply only to them."""
@@ -482,9 +490,9 @@ CONTEXTUAL = frozenset({"Encrypt", "Decrypt", "ReEncryptFrom", "ReEncryptTo"}) |
 
 def check_state(operation: str, key: KeyChanged) -> None:
     """Raises KmsApiError if the operation is not allowed in the key's state."""
-    refusal = key_types.refusal(operation, key_types.of_key(key.state), key_store.key_arn(key))
-    if refusal is not None:
-        raise KmsApiError(refusal.code, refusal.message)
+    rejection = key_types.get_rejection(operation, key_types.parse_state(key.state), key_store.key_arn(key))
+    if rejection is not None:
+        raise KmsApiError(rejection.code, rejection.message)
 
 
 def check_usage(operation: str, key: KeyChanged, usage: str) -> None:
@@ -496,33 +504,35 @@ def check_usage(operation: str, key: KeyChanged, usage: str) -> None:
         )
 
 
-def dry_run(call: Call) -> None:
+def check_dry_run(call: Call) -> None:
     """Raises KmsApiError if the request has the parameter DryRun. Use this as the last check of an operation."""
     if call.get("DryRun"):
         raise KmsApiError("DryRunOperationException", "The request would have succeeded, but the DryRun option is set.")
 
 
-def algorithm(key: KeyChanged, wanted: str) -> str:
-    """Returns `wanted` if the key supports this algorithm. Raises KmsApiError otherwise."""
-    if wanted not in key_types.SPECS[key.spec].usages[key.usage]:
-        raise KmsApiError("InvalidKeyUsageException", f"Algorithm {wanted} is incompatible with key spec {key.spec}.")
-    return wanted
+def check_algorithm(key: KeyChanged, algorithm: str) -> str:
+    """Returns `algorithm` if the key supports this algorithm. Raises KmsApiError otherwise."""
+    if algorithm not in key_types.SPECS[key.spec].usages[key.usage]:
+        raise KmsApiError(
+            "InvalidKeyUsageException", f"Algorithm {algorithm} is incompatible with key spec {key.spec}."
+        )
+    return algorithm
 
 
-def material(call: Call, key: KeyChanged, version: str = "") -> bytes:
+def unwrap_material(call: Call, key: KeyChanged, version: str = "") -> bytes:
     """Returns the decrypted key material of `version`, by default the current version. Raises KmsApiError."""
-    return _unwrapped(key_store.unwrap, call, key, version)
+    return _unwrap(key_store.unwrap, call, key, version)
 
 
-def cipher(call: Call, key: KeyChanged, version: str = "") -> ciphertext.Key:
+def get_cipher(call: Call, key: KeyChanged, version: str = "") -> ciphertext.Key:
     """Returns the cipher of a symmetric key. Raises KmsApiError.
 
     `version` selects the version of the key's material; the default is the current one.
     """
-    return _unwrapped(key_store.cipher, call, key, version)
+    return _unwrap(key_store.get_cipher, call, key, version)
 
 
-def _unwrapped(unwrap: Callable[[DomainKeys, KeyChanged, str], T], call: Call, key: KeyChanged, version: str) -> T:
+def _unwrap(unwrap: Callable[[DomainKeys, KeyChanged, str], T], call: Call, key: KeyChanged, version: str) -> T:
     domain = call.service.domain
     if key.root_id != domain.root_id:
         raise KmsApiError(

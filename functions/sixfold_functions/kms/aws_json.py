@@ -17,48 +17,48 @@ if TYPE_CHECKING:
 SERVICE = "kms"
 
 
-def _operation(name: str) -> OperationModel | None:
+def _get_operation_model(name: str) -> OperationModel | None:
     from sixfold.gateway.aws import service
 
-    model = service.service(SERVICE)
+    model = service.load_model(SERVICE)
     return model.operation_model(name) if name in model.operation_names else None
 
 
-def parameters(operation: str, body: bytes) -> dict[str, Any]:
+def parse_parameters(operation: str, body: bytes) -> dict[str, Any]:
     """Parses and validates the parameters of a request. Raises KmsApiError."""
     if not body:
         return {}
     from sixfold.gateway.aws import parser, service, validation
 
-    model = _operation(operation)
+    model = _get_operation_model(operation)
     shape = None if model is None else model.input_shape
     try:
-        found = parser.json(shape, body)
-        validation.check(shape, found)
-    except service.AwsError as fault:
-        raise KmsApiError(fault.code, fault.message) from fault
-    return found
+        parameters = parser.parse_json(shape, body)
+        validation.check(shape, parameters)
+    except service.AwsError as error:
+        raise KmsApiError(error.code, error.message) from error
+    return parameters
 
 
-def encoded(operation: str, given: Mapping[str, Any]) -> bytes:
+def encode_parameters(operation: str, parameters: Mapping[str, Any]) -> bytes:
     """Encodes the parameters of a KMS request as JSON."""
     from sixfold.gateway.aws import serializer
 
-    model = _operation(operation)
-    return b"" if model is None else serializer.json(model.input_shape, given)
+    model = _get_operation_model(operation)
+    return b"" if model is None else serializer.serialize_json(model.input_shape, parameters)
 
 
-def result(operation: str, given: Mapping[str, Any]) -> bytes:
+def encode_result(operation: str, result: Mapping[str, Any]) -> bytes:
     """Encodes the result of a KMS operation as JSON."""
     from sixfold.gateway.aws import serializer
 
-    model = _operation(operation)
-    return b"" if model is None else serializer.json(model.output_shape, given)
+    model = _get_operation_model(operation)
+    return b"" if model is None else serializer.serialize_json(model.output_shape, result)
 
 
-def outcome(operation: str, body: bytes) -> dict[str, Any]:
+def parse_result(operation: str, body: bytes) -> dict[str, Any]:
     """Parses the JSON result of a KMS operation."""
     from sixfold.gateway.aws import parser
 
-    model = _operation(operation)
-    return {} if model is None else parser.json(model.output_shape, body)
+    model = _get_operation_model(operation)
+    return {} if model is None else parser.parse_json(model.output_shape, body)

@@ -4,7 +4,7 @@ async with KmsClient(bus, credentials) as kms:
     key = await kms.generate_data_key("alias/payments", {"topic": "payments"})
     again = await kms.decrypt(key.ciphertext_blob, {"topic": "payments"})
     cache = DataKeyCache(limits=Limits(uses_max=1000, age_max_s=60))
-    key = await cache.encrypting(kms, "alias/payments", {"topic": "payments"}, size_bytes=100)
+    key = await cache.get_encryption_key(kms, "alias/payments", {"topic": "payments"}, size_bytes=100)
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ from sixfold_functions.root_key.vault import Vault, open_vault
 
 # Requests to `kms.serve`, and its signed replies.
 
-RESULTS = "kms.replies"
-UNPROVEN_WAIT_S = 1.0
-"""How long to wait for a signed reply after an unsigned error, which anybody could have written."""
+REPLIES_TOPIC = "kms.replies"
+SIGNED_REPLY_WAIT_S = 1.0
+"""How long to wait for a signed reply after an unsigned error, which any producer could have written."""
 RETRY_S = 0.5
 """How long to wait after an error of the bus, before the replies are read again."""
 
@@ -54,7 +54,7 @@ class KmsError(errors.SixfoldError):
         self.message = message
 
 
-class NoAnswerError(errors.SixfoldError):
+class ReplyTimeoutError(errors.SixfoldError):
     """KMS did not reply to a request in time."""
 
 
@@ -73,13 +73,13 @@ class KeyRequestClient:
         self._exits = contextlib.AsyncExitStack()
 
     async def __aenter__(self) -> Self:
-        spec = (await self._bus.topics()).get(RESULTS)
+        spec = (await self._bus.topics()).get(REPLIES_TOPIC)
         if spec is None:
-            raise errors.UsageError(f"there is no topic {RESULTS}; start the system with `sixfold up` first")
-        partitions = [TopicPartition(RESULTS, number) for number in range(spec.partitions)]
+            raise errors.UsageError(f"there is no topic {REPLIES_TOPIC}; start the system with `sixfold up` first")
+        partitions = [TopicPartition(REPLIES_TOPIC, index) for index in range(spec.partitions)]
         self._exits.push_async_callback(self._consumer_exits.aclose)
-        reading = asyncio.create_task(self._read(await self._open(partitions), partitions), name="kms.client")
-        self._exits.push_async_callback(_stop, reading)
+        reader_task = asyncio.create_task(self._read(await self._open(partitions), partitions), name="kms.client")
+        self._exits.push_async_callback(_stop, reader_task)
         return self
 
     async def __aexit__(
@@ -87,39 +87,39 @@ class KeyRequestClient:
     ) -> None:
         await self._exits.aclose()
 
-    async def ask(self, request: KeyRequested, secret: str) -> KeyReplied:
-        """Sends a request and returns its signed reply. Raises KmsError or NoAnswerError.
+    async def request(self, request: KeyRequested, secret: str) -> KeyReplied:
+        """Sends a request and returns its signed reply. Raises KmsError or ReplyTimeoutError.
 
         `secret` is the secret key of the session that signed the request. An unsigned error is only used if no signed
         reply arrives.
         """
-        answers: asyncio.Queue[KeyReplied] = asyncio.Queue()
+        replies: asyncio.Queue[KeyReplied] = asyncio.Queue()
         key = request.request_id.encode()
-        self._waiting[key] = answers
+        self._waiting[key] = replies
         deadline_s = self._clock.monotonic() + self._timeout_s
-        unproven: KeyReplied | None = None
+        unsigned_reply: KeyReplied | None = None
         try:
             await self._publisher.publish(request)
             while True:
                 try:
                     with Wait(f"waiting for the reply of KMS to {request.operation}", needs="functions"):
                         async with asyncio.timeout(max(0.0, deadline_s - self._clock.monotonic())):
-                            answer = await answers.get()
+                            reply = await replies.get()
                 except TimeoutError:
                     break
                 try:
-                    signed_requests.check_reply(secret, request, answer)
-                except signed_requests.InvalidAnswerError:
-                    if unproven is None and answer.error_code:
-                        unproven = answer
-                        deadline_s = min(deadline_s, self._clock.monotonic() + UNPROVEN_WAIT_S)
+                    signed_requests.check_reply(secret, request, reply)
+                except signed_requests.InvalidReplyError:
+                    if unsigned_reply is None and reply.error_code:
+                        unsigned_reply = reply
+                        deadline_s = min(deadline_s, self._clock.monotonic() + SIGNED_REPLY_WAIT_S)
                     continue
-                return _allowed(answer)
+                return _raise_for_error(reply)
         finally:
             del self._waiting[key]
-        if unproven is not None:
-            return _allowed(unproven)
-        raise NoAnswerError(
+        if unsigned_reply is not None:
+            return _raise_for_error(unsigned_reply)
+        raise ReplyTimeoutError(
             f"{request.operation}: no reply within {self._timeout_s:g} s; check with `sixfold status` that `kms.serve` is running"
         )
 
@@ -149,18 +149,18 @@ class KeyRequestClient:
             for partition, records in fetched.items():
                 for record in records:
                     self._positions[partition] = record.offset + 1
-                    answers = self._waiting.get(record.key or b"")
-                    if answers is not None:
+                    replies = self._waiting.get(record.key or b"")
+                    if replies is not None:
                         with contextlib.suppress(DecodeError):
-                            answer = self._registry.decode(record.value, record.headers)
-                            assert isinstance(answer, KeyReplied)
-                            answers.put_nowait(answer)
+                            reply = self._registry.decode(record.value, record.headers)
+                            assert isinstance(reply, KeyReplied)
+                            replies.put_nowait(reply)
 
 
-def _allowed(answer: KeyReplied) -> KeyReplied:
-    if answer.error_code:
-        raise KmsError(answer.error_code, answer.error_message)
-    return answer
+def _raise_for_error(reply: KeyReplied) -> KeyReplied:
+    if reply.error_code:
+        raise KmsError(reply.error_code, reply.error_message)
+    return reply
 
 
 async def _stop(task: asyncio.Task[None]) -> None:
@@ -175,7 +175,7 @@ __all__ = [
     "KmsClient",
     "KmsError",
     "Limits",
-    "NoAnswerError",
+    "ReplyTimeoutError",
     "RootKeyError",
     "Vault",
     "open_vault",
@@ -198,23 +198,23 @@ class KmsClient:
         self._credentials = credentials
         self._region = region
         self._clock = clock or clocks.SystemClock()
-        self._asker = KeyRequestClient(bus, clock=self._clock, timeout_s=timeout_s)
+        self._request_client = KeyRequestClient(bus, clock=self._clock, timeout_s=timeout_s)
 
     async def __aenter__(self) -> Self:
-        await self._asker.__aenter__()
+        await self._request_client.__aenter__()
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self._asker.__aexit__(kind, error, trace)
+        await self._request_client.__aexit__(kind, error, trace)
 
     @property
     def caller(self) -> str:
         """The access key id of the credentials that this client uses."""
         return self._credentials.access_key_id
 
-    def use(self, credentials: Credentials) -> None:
+    def set_credentials(self, credentials: Credentials) -> None:
         """Uses other credentials from now on."""
         self._credentials = credentials
 
@@ -223,48 +223,54 @@ class KmsClient:
     ) -> DataKey:
         """Generates a data key. Returns it as plaintext, and also encrypted under the KMS key `key_id`.
 
-        `context` is the encryption context. Raises KmsError or NoAnswerError.
+        `context` is the encryption context. Raises KmsError or ReplyTimeoutError.
         """
         recipient = X25519PrivateKey.generate()
-        parameters = {"KeyId": key_id, "NumberOfBytes": number_of_bytes, "EncryptionContext": _checked(context)}
-        request = self._signed("GenerateDataKey", parameters, recipient)
-        answer = await self._ask(request)
-        plaintext = signed_requests.unseal(answer.sealed_plaintext, recipient, request)
-        return DataKey(answer.key_id, plaintext, answer.ciphertext_blob)
+        parameters = {
+            "KeyId": key_id,
+            "NumberOfBytes": number_of_bytes,
+            "EncryptionContext": _validate_context(context),
+        }
+        request = self._build_signed_request("GenerateDataKey", parameters, recipient)
+        reply = await self._send(request)
+        plaintext = signed_requests.unseal(reply.sealed_plaintext, recipient, request)
+        return DataKey(reply.key_id, plaintext, reply.ciphertext_blob)
 
     async def decrypt(self, blob: bytes, context: Mapping[str, str] | None = None, *, key_id: str = "") -> bytes:
-        """Decrypts a blob that was encrypted with `context`. Raises KmsError or NoAnswerError."""
+        """Decrypts a blob that was encrypted with `context`. Raises KmsError or ReplyTimeoutError."""
         recipient = X25519PrivateKey.generate()
-        parameters = {"CiphertextBlob": blob, "EncryptionContext": _checked(context)}
-        request = self._signed("Decrypt", parameters | ({"KeyId": key_id} if key_id else {}), recipient)
-        return signed_requests.unseal((await self._ask(request)).sealed_plaintext, recipient, request)
+        parameters = {"CiphertextBlob": blob, "EncryptionContext": _validate_context(context)}
+        request = self._build_signed_request("Decrypt", parameters | ({"KeyId": key_id} if key_id else {}), recipient)
+        return signed_requests.unseal((await self._send(request)).sealed_plaintext, recipient, request)
 
     async def create_key(self, *, alias: str = "", description: str = "") -> str:
-        """Creates a key, with an alias if `alias` is given. Returns the key's ARN. Raises KmsError or NoAnswerError.
+        """Creates a key, with an alias if `alias` is given. Returns the key's ARN. Raises KmsError or ReplyTimeoutError.
 
         As in AWS KMS, the key and the alias are created by two operations. If the second fails, the new key
         exists anyway, and the error's message contains the key's ARN.
         """
-        arn = (await self._ask(self._signed("CreateKey", {"Description": description}))).key_id
+        arn = (await self._send(self._build_signed_request("CreateKey", {"Description": description}))).key_id
         if not alias:
             return arn
         try:
             return await self.create_alias(alias, arn)
         except KmsError as error:
             raise KmsError(error.code, f"{error.message}; the new key {arn} has no alias") from error
-        except NoAnswerError as error:
-            raise NoAnswerError(f"{error}; the new key {arn} may have no alias") from error
+        except ReplyTimeoutError as error:
+            raise ReplyTimeoutError(f"{error}; the new key {arn} may have no alias") from error
 
     async def create_alias(self, alias: str, key_id: str) -> str:
-        """Creates an alias for a key. Returns the key's ARN. Raises KmsError or NoAnswerError."""
-        return (await self._ask(self._signed("CreateAlias", {"AliasName": alias, "TargetKeyId": key_id}))).key_id
+        """Creates an alias for a key. Returns the key's ARN. Raises KmsError or ReplyTimeoutError."""
+        return (
+            await self._send(self._build_signed_request("CreateAlias", {"AliasName": alias, "TargetKeyId": key_id}))
+        ).key_id
 
-    def _signed(
+    def _build_signed_request(
         self, operation: str, parameters: Mapping[str, Any], recipient: X25519PrivateKey | None = None
     ) -> KeyRequested:
         request = KeyRequested(
             request_id=str(uuid.UUID(bytes=os.urandom(16), version=4)),
-            lane=signed_requests.lane_of(operation, self._credentials.access_key_id),
+            partition_key=signed_requests.partition_key(operation, self._credentials.access_key_id),
             operation=operation,
             access_key_id=self._credentials.access_key_id,
             session_token=self._credentials.session_token,
@@ -278,15 +284,15 @@ class KmsClient:
             request, signature=signed_requests.sign(self._credentials.secret_access_key, request)
         )
 
-    async def _ask(self, request: KeyRequested) -> KeyReplied:
-        return await self._asker.ask(request, self._credentials.secret_access_key)
+    async def _send(self, request: KeyRequested) -> KeyReplied:
+        return await self._request_client.request(request, self._credentials.secret_access_key)
 
 
-def _checked(context: Mapping[str, str] | None) -> dict[str, str]:
+def _validate_context(context: Mapping[str, str] | None) -> dict[str, str]:
     """Validates an encryption context. Raises UsageError."""
     pairs = dict(context or {})
     try:
-        encryption_context.context(pairs)
+        encryption_context.encode(pairs)
     except encryption_context.InvalidContextError as error:
         raise errors.UsageError(str(error)) from error
     return pairs

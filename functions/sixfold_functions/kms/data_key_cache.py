@@ -71,7 +71,7 @@ class Counts:
     dropped_room: int = 0
 
 
-class Keys(Protocol):
+class DataKeySource(Protocol):
     """Interface of the KMS client from which the cache gets its data keys."""
 
     @property
@@ -104,7 +104,7 @@ class DataKeyCache:
         self._lock = threading.Lock()  # never held during a request
         self._entries: collections.OrderedDict[Hashable, _Entry] = collections.OrderedDict()
         self._by_age: collections.deque[tuple[float, Hashable, _Entry]] = collections.deque()
-        self._asked: dict[Hashable, concurrent.futures.Future[None]] = {}
+        self._in_flight: dict[Hashable, concurrent.futures.Future[None]] = {}
         self._counts = Counts()
 
     def counts(self) -> Counts:
@@ -115,7 +115,7 @@ class DataKeyCache:
     def __len__(self) -> int:
         """Returns the number of data keys, after removing expired ones."""
         with self._lock:
-            self._drop_old()
+            self._drop_expired()
             return len(self._entries)
 
     def clear(self) -> None:
@@ -124,7 +124,9 @@ class DataKeyCache:
             self._entries.clear()
             self._by_age.clear()
 
-    async def encrypting(self, keys: Keys, key_id: str, context: Mapping[str, str], size_bytes: int) -> DataKey:
+    async def get_encryption_key(
+        self, keys: DataKeySource, key_id: str, context: Mapping[str, str], size_bytes: int
+    ) -> DataKey:
         """Returns a cached or new data key for encrypting one message of `size_bytes`.
 
         Errors of the KMS client `keys` are passed on.
@@ -133,7 +135,7 @@ class DataKeyCache:
             with self._lock:
                 self._counts.misses += 1
             return await keys.generate_data_key(key_id, context)
-        name = ("encrypt", keys.caller, key_id, encryption_context.context(context))
+        name = ("encrypt", keys.caller, key_id, encryption_context.encode(context))
 
         def use(entry: _Entry) -> bool:
             if entry.bytes + size_bytes > self._limits.bytes_max:
@@ -145,59 +147,59 @@ class DataKeyCache:
                 self._drop(name, "dropped_uses")
             return True
 
-        return await self._found(name, use, lambda: keys.generate_data_key(key_id, context))
+        return await self._get_or_fetch(name, use, lambda: keys.generate_data_key(key_id, context))
 
-    async def decrypting(self, keys: Keys, blob: bytes, context: Mapping[str, str]) -> bytes:
+    async def get_decryption_key(self, keys: DataKeySource, blob: bytes, context: Mapping[str, str]) -> bytes:
         """Returns the plaintext of the encrypted data key `blob`, from the cache or from KMS.
 
         Errors of the KMS client `keys` are passed on, and are not cached.
         """
 
-        async def ask() -> DataKey:
+        async def fetch() -> DataKey:
             return DataKey("", await keys.decrypt(blob, context), blob)
 
-        name = ("decrypt", keys.caller, blob, encryption_context.context(context))
-        return (await self._found(name, lambda entry: True, ask)).plaintext
+        name = ("decrypt", keys.caller, blob, encryption_context.encode(context))
+        return (await self._get_or_fetch(name, lambda entry: True, fetch)).plaintext
 
-    async def _found(
-        self, name: Hashable, use: Callable[[_Entry], bool], ask: Callable[[], Awaitable[DataKey]]
+    async def _get_or_fetch(
+        self, name: Hashable, use: Callable[[_Entry], bool], fetch: Callable[[], Awaitable[DataKey]]
     ) -> DataKey:
         while True:
             with self._lock:
-                self._drop_old()
+                self._drop_expired()
                 entry = self._entries.get(name)
                 if entry is not None and use(entry):
                     if name in self._entries:
                         self._entries.move_to_end(name)
                     self._counts.hits += 1
                     return entry.key
-                under_way = self._asked.get(name)
-                if under_way is None:
-                    mine = self._asked[name] = concurrent.futures.Future()
-                    mine.set_running_or_notify_cancel()  # so that a cancelled waiter does not cancel it
+                pending = self._in_flight.get(name)
+                if pending is None:
+                    future = self._in_flight[name] = concurrent.futures.Future()
+                    future.set_running_or_notify_cancel()  # so that a cancelled waiter does not cancel it
                     self._counts.misses += 1
-            if under_way is not None:
-                await asyncio.wrap_future(under_way)
+            if pending is not None:
+                await asyncio.wrap_future(pending)
                 continue
-            return await self._request(name, mine, use, ask)
+            return await self._request(name, future, use, fetch)
 
     async def _request(
         self,
         name: Hashable,
-        mine: concurrent.futures.Future[None],
+        future: concurrent.futures.Future[None],
         use: Callable[[_Entry], bool],
-        ask: Callable[[], Awaitable[DataKey]],
+        fetch: Callable[[], Awaitable[DataKey]],
     ) -> DataKey:
-        """Gets a data key from KMS by calling `ask`, caches it under `name`, and counts its first use by calling `use`.
+        """Gets a data key from KMS by calling `fetch`, caches it under `name`, and counts its first use by calling `use`.
 
-        `mine` is a future on which other tasks wait if they need the same data key. This method completes it at the
+        `future` is a future on which other tasks wait if they need the same data key. This method completes it at the
         end, also after an error. The waiting tasks then check the cache again.
         """
-        begun_s = self._clock.monotonic()
+        started_s = self._clock.monotonic()
         try:
-            key = await ask()
+            key = await fetch()
             with self._lock:
-                entry = _Entry(key, begun_s + self._limits.age_max_s)
+                entry = _Entry(key, started_s + self._limits.age_max_s)
                 self._entries[name] = entry
                 self._by_age.append((entry.expires_s, name, entry))
                 use(entry)
@@ -207,14 +209,14 @@ class DataKeyCache:
             return key
         finally:
             with self._lock:
-                del self._asked[name]
-            mine.set_result(None)
+                del self._in_flight[name]
+            future.set_result(None)
 
-    def _drop(self, name: Hashable, why: str) -> None:
+    def _drop(self, name: Hashable, reason: str) -> None:
         if self._entries.pop(name, None) is not None:
-            setattr(self._counts, why, getattr(self._counts, why) + 1)
+            setattr(self._counts, reason, getattr(self._counts, reason) + 1)
 
-    def _drop_old(self) -> None:
+    def _drop_expired(self) -> None:
         now_s = self._clock.monotonic()
         while self._by_age and self._by_age[0][0] <= now_s:
             _, name, entry = self._by_age.popleft()
@@ -223,4 +225,6 @@ class DataKeyCache:
         # Entries that were removed for another reason stay in this queue until they expire. Remove them earlier if
         # there are too many.
         if len(self._by_age) > 2 * len(self._entries) + 64:
-            self._by_age = collections.deque(each for each in self._by_age if self._entries.get(each[1]) is each[2])
+            self._by_age = collections.deque(
+                queued for queued in self._by_age if self._entries.get(queued[1]) is queued[2]
+            )

@@ -24,8 +24,8 @@ from sixfold_functions.kms.authorization import (
     Change,
     DecisionCache,
     KmsApiError,
+    OperationContext,
     Outcome,
-    Service,
     check_region,
 )
 from sixfold_functions.kms.crypto import asymmetric, self_tests
@@ -47,12 +47,12 @@ OPERATOR_SESSION_S = 900
 
 KINDS = {identity.ROOT: "Root", identity.USER: "IAMUser", identity.FEDERATED: "FederatedUser"}
 """CloudTrail's names for the kinds of sessions. All others are `AssumedRole`."""
-Slowly = Callable[[Callable[[], Any]], Any]
+RunBlocking = Callable[[Callable[[], Any]], Any]
 """Runs a slow function in a thread and returns its result."""
 
 
-class _TakesLongError(Exception):
-    """Signals that a request cannot be answered until slow work is done, such as generating an RSA key."""
+class _BlockingWorkError(Exception):
+    """Signals that a request cannot be handled until slow work is done, such as generating an RSA key."""
 
     def __init__(self, work: Callable[[], Any]) -> None:
         super().__init__()
@@ -72,13 +72,13 @@ class AuthenticatedSession(NamedTuple):
 class KeyEngine:
     """Authenticates and performs KMS requests with the keys and policies that this process has read."""
 
-    def __init__(self, process: Process, vault: Vault, directory: identity.OpenDirectory) -> None:
-        self.ring = KeyStore()
-        self._settled = DecisionCache()
+    def __init__(self, process: Process, vault: Vault, directory: identity.DirectoryView) -> None:
+        self.key_store = KeyStore()
+        self._decision_cache = DecisionCache()
         self._callers: dict[tuple[int, str, str, bool], tuple[identity.Session, Caller]] = {}
         self._vault = vault
         self._directory = directory
-        self._keys = process.follower("kms.keys", self.ring.apply)
+        self._keys = process.topic_view("kms.keys", self.key_store.apply)
         self._clock = process.clock
         self._data_dir = process.data_dir
 
@@ -88,11 +88,11 @@ class KeyEngine:
         try:
             session = identity.open_token(keys, request.access_key_id, request.session_token)
             session = msgspec.structs.replace(session, region=request.region)
-        except identity.IamApiError as refusal:
-            raise KmsApiError(refusal.code, refusal.message) from refusal
-        return AuthenticatedSession(session, identity.secret(keys, session.access_key_id))
+        except identity.IamApiError as rejection:
+            raise KmsApiError(rejection.code, rejection.message) from rejection
+        return AuthenticatedSession(session, identity.derive_secret(keys, session.access_key_id))
 
-    def operator(self, name: str) -> AuthenticatedSession:
+    def create_operator_session(self, name: str) -> AuthenticatedSession:
         """Creates a session with the operator's (root) identity, for one KMS call that the system itself makes.
 
         Raises KmsApiError.
@@ -110,18 +110,18 @@ class KeyEngine:
 
     def with_secret(self, session: identity.Session) -> AuthenticatedSession:
         """Returns `session` together with its secret access key. Raises KmsApiError."""
-        return AuthenticatedSession(session, identity.secret(self._session_keys(), session.access_key_id))
+        return AuthenticatedSession(session, identity.derive_secret(self._session_keys(), session.access_key_id))
 
-    def signed(self, request: KeyRequested, authenticated: AuthenticatedSession) -> KeyRequested:
+    def sign_request(self, request: KeyRequested, authenticated: AuthenticatedSession) -> KeyRequested:
         """Returns `request` signed with the credentials of the given session. Raises KmsApiError."""
         credentials = identity.mint(self._session_keys(), authenticated.session, os.urandom)
-        named = msgspec.structs.replace(
+        unsigned = msgspec.structs.replace(
             request,
             access_key_id=credentials.access_key_id,
             session_token=credentials.session_token,
             signed_at_ms=clocks.now_ms(self._clock),
         )
-        return msgspec.structs.replace(named, signature=signed_requests.sign(authenticated.secret, named))
+        return msgspec.structs.replace(unsigned, signature=signed_requests.sign(authenticated.secret, unsigned))
 
     def _session_keys(self) -> identity.SessionKeys:
         try:
@@ -129,13 +129,13 @@ class KeyEngine:
         except RootKeyError as error:
             raise KmsApiError("KMSInternalException", "The key service cannot open its root key.") from error
 
-    def caller(self, authenticated: AuthenticatedSession, request: KeyRequested) -> Caller:
+    def verify_caller(self, authenticated: AuthenticatedSession, request: KeyRequested) -> Caller:
         """Verifies the request's signature and returns the caller. Raises KmsApiError."""
-        caller = self.caller_of(authenticated)
+        caller = self.build_caller(authenticated)
         signed_requests.check_signature(request, caller)
         return caller
 
-    def caller_of(self, authenticated: AuthenticatedSession) -> Caller:
+    def build_caller(self, authenticated: AuthenticatedSession) -> Caller:
         """Returns the caller that a session represents, with its current permissions."""
         session = authenticated.session
         return Caller(
@@ -149,33 +149,38 @@ class KeyEngine:
             permits=lambda action, resource, context: identity.permits(
                 self._directory.directory, session, action, resource, context, self._clock.now()
             ),
-            look=lambda: identity.principal_context(self._directory.directory, session, self._clock.now()),
+            get_conditions=lambda: identity.principal_context(self._directory.directory, session, self._clock.now()),
             names=identity.arns(session),
             unique_id=session.principal_id,
             access_key_id=session.access_key_id,
         )
 
-    def known(self, session: identity.Session, source_ip: str, region: str, *, by_tls: bool) -> Caller:
+    def get_caller(self, session: identity.Session, source_ip: str, region: str, *, by_tls: bool) -> Caller:
         """Returns the Caller object for a session, from a cache if possible.
 
         Requests with the same session and address get the same object, because authorization results are cached per
         object.
         """
-        place = id(session), source_ip, region, by_tls
-        found = self._callers.get(place)
-        if found is None:
-            found = session, self.caller_of(AuthenticatedSession(session.calling(source_ip, region, by_tls=by_tls), ""))
+        cache_key = id(session), source_ip, region, by_tls
+        cached = self._callers.get(cache_key)
+        if cached is None:
+            cached = (
+                session,
+                self.build_caller(
+                    AuthenticatedSession(session.with_call_context(source_ip, region, by_tls=by_tls), "")
+                ),
+            )
             if len(self._callers) >= CALLERS_MAX:
                 del self._callers[next(iter(self._callers))]
-            self._callers[place] = found  # keeps a reference to the session, so that its id() is not reused
-        return found[1]
+            self._callers[cache_key] = cached  # keeps a reference to the session, so that its id() is not reused
+        return cached[1]
 
     def check_time(self, authenticated: AuthenticatedSession, request: KeyRequested) -> None:
         """Raises KmsApiError if the session or the signature has expired."""
         try:
             identity.check_time(authenticated.session, self._clock.now())
-        except identity.IamApiError as refusal:
-            raise KmsApiError(refusal.code, refusal.message) from refusal
+        except identity.IamApiError as rejection:
+            raise KmsApiError(rejection.code, rejection.message) from rejection
         signed_requests.check_fresh(request, clocks.now_ms(self._clock))
 
     async def perform(
@@ -190,28 +195,30 @@ class KeyEngine:
         `recent` has changes by earlier requests that may not be in the topic `kms.keys` yet. Their commit can still
         fail, so they must not get into this process's keys or cached decisions.
         """
-        if signed_requests.changes(request.operation):  # a new epoch may have started since the last check
-            self._vault.look()
+        if signed_requests.is_mutating(request.operation):  # a new epoch may have started since the last check
+            self._vault.invalidate()
 
-        def decide(slowly: Slowly) -> Outcome:
-            service = self._service(slowly)
+        def decide(run_blocking: RunBlocking) -> Outcome:
+            service = self._build_context(run_blocking)
             if recent:
-                service = service._replace(ring=self.ring.after(recent), settled=None)
+                service = service._replace(key_store=self.key_store.with_events(recent), decision_cache=None)
             return signed_requests.perform(request, parameters, caller, service)
 
         return await self._run_with_latest_data(decide)
 
-    async def answer(self, operation: str, parameters: Mapping[str, Any], region: str, caller: Caller) -> Outcome:
+    async def perform_read(self, operation: str, parameters: Mapping[str, Any], region: str, caller: Caller) -> Outcome:
         """Performs an operation that does not change keys, aliases or grants. Raises KmsApiError."""
 
         check_region(region)
 
-        def decide(slowly: Slowly) -> Outcome:
-            return table.run(Call(operation, parameters, self.ring.of(region), caller, self._service(slowly)))
+        def decide(run_blocking: RunBlocking) -> Outcome:
+            return table.run(
+                Call(operation, parameters, self.key_store.region(region), caller, self._build_context(run_blocking))
+            )
 
         return await self._run_with_latest_data(decide)
 
-    async def _run_with_latest_data(self, decide: Callable[[Slowly], Outcome]) -> Outcome:
+    async def _run_with_latest_data(self, decide: Callable[[RunBlocking], Outcome]) -> Outcome:
         """Runs the KMS operation `decide`. If it is rejected, loads the latest keys and policies and runs it again."""
         await self.catch_up(FRESH_S)
         try:
@@ -221,7 +228,7 @@ class KeyEngine:
             return await self._run(decide)
 
     @staticmethod
-    async def _run(decide: Callable[[Slowly], Outcome]) -> Outcome:
+    async def _run(decide: Callable[[RunBlocking], Outcome]) -> Outcome:
         """Runs `decide` without blocking the event loop with slow work, such as generating an RSA key.
 
         `decide` gets a callback and passes slow work to it. The callback stops `decide` with an exception, and the work
@@ -229,33 +236,35 @@ class KeyEngine:
         """
         ready: list[asyncio.Future[Any]] = []
 
-        def slowly(work: Callable[[], Any]) -> Any:
+        def run_blocking(work: Callable[[], Any]) -> Any:
             if not ready:
-                raise _TakesLongError(work)
+                raise _BlockingWorkError(work)
             return ready.pop().result()
 
         while True:
             try:
-                return decide(slowly)
-            except _TakesLongError as needed:
-                ready.append(asyncio.ensure_future(asyncio.to_thread(needed.work)))
+                return decide(run_blocking)
+            except _BlockingWorkError as blocked:
+                ready.append(asyncio.ensure_future(asyncio.to_thread(blocked.work)))
                 await asyncio.wait(ready)
 
-    def _service(self, slowly: Slowly) -> Service:
+    def _build_context(self, run_blocking: RunBlocking) -> OperationContext:
         try:
             domain = self._vault.domain()
         except RootKeyError as error:
             raise KmsApiError("KMSInternalException", "The key service cannot open its root key.") from error
-        return Service(
-            ring=self.ring,
+        return OperationContext(
+            key_store=self.key_store,
             domain=domain,
             entropy=os.urandom,
             now_ms=clocks.now_ms(self._clock),
-            loader=asymmetric.Loader(loaded=domain.private_keys),
-            generate=lambda spec: _generated(spec, slowly),
-            checked=lambda private: slowly(lambda: asymmetric.checked(private)),
+            loader=asymmetric.PrivateKeyCache(loaded=domain.private_keys),
+            generate=lambda spec: _generate_private_key(spec, run_blocking),
+            validate_private_key=lambda private: run_blocking(lambda: asymmetric.validate_private_key(private)),
             identify=self._directory.directory.principal_id,
-            settled=self._settled.at((self._directory.directory.changes, self.ring.changes)),
+            decision_cache=self._decision_cache.for_version(
+                (self._directory.directory.changes, self.key_store.changes)
+            ),
         )
 
     async def rotate_domain_key(self) -> int:
@@ -265,10 +274,10 @@ class KeyEngine:
         Raises RootKeyError.
         """
         await self.catch_up(0.0)
-        self._vault.look()
-        await epochs.turn(self._data_dir, self.ring, self._vault.domain(), clocks.now_ms(self._clock))
-        self._vault.look()
-        return len(epochs.stale(self.ring.every_key(), self._vault.domain()))
+        self._vault.invalidate()
+        await epochs.advance_rotation(self._data_dir, self.key_store, self._vault.domain(), clocks.now_ms(self._clock))
+        self._vault.invalidate()
+        return len(epochs.find_stale_keys(self.key_store.iter_keys(), self._vault.domain()))
 
     async def catch_up(self, age_s_max: float) -> None:
         """Reads the latest changes of keys and policies, unless the last read was at most `age_s_max` seconds ago."""
@@ -280,26 +289,27 @@ class KeyEngine:
         await self._keys.close()
 
 
-def check_lane(request: KeyRequested, key: bytes | None, partition: int) -> None:
+def check_partition(request: KeyRequested, key: bytes | None, partition: int) -> None:
     """Raises KmsApiError if a KMS request has the wrong record key or is in the wrong partition.
 
     Without this check, a request could be replayed in another partition: each partition remembers only the ids of its
     own requests.
     """
-    lane = signed_requests.lane_of(request.operation, request.access_key_id)
-    expected = partitioner.partition_for(lane.encode(), REQUEST_PARTITIONS)
-    if request.lane != lane or key != lane.encode() or partition != expected:
+    partition_key = signed_requests.partition_key(request.operation, request.access_key_id)
+    expected = partitioner.partition_for(partition_key.encode(), REQUEST_PARTITIONS)
+    if request.partition_key != partition_key or key != partition_key.encode() or partition != expected:
         raise KmsApiError(
-            "ValidationException", f"the request is in partition {partition}, expected {expected} for lane {lane[:64]}"
+            "ValidationException",
+            f"the request is in partition {partition}, expected {expected} for partition key {partition_key[:64]}",
         )
 
 
-def _generated(spec: str, slowly: Slowly) -> bytes:
+def _generate_private_key(spec: str, run_blocking: RunBlocking) -> bytes:
     """Generates a private key. For RSA, this takes up to a second and runs in a thread."""
     if not spec.startswith("RSA_"):
         return asymmetric.generate(spec)
-    made: bytes = slowly(lambda: asymmetric.generate(spec))
-    return made
+    private_key: bytes = run_blocking(lambda: asymmetric.generate(spec))
+    return private_key
 
 
 async def open_engine(process: Process) -> KeyEngine:

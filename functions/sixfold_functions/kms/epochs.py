@@ -32,15 +32,15 @@ from sixfold_functions.kms import key_store
 from sixfold_functions.kms.crypto import ciphertext
 from sixfold_functions.kms.key_store import KeyStore
 from sixfold_functions.root_key import file_format, replication, root_key
-from sixfold_functions.root_key.file_format import Clear, DomainKeys
+from sixfold_functions.root_key.file_format import DomainKeys, PlaintextHeader
 
 # Re-encryption of key material for the newest epoch.
 
-RENEWALS_MAX = 500
+REWRAPS_MAX = 500
 """Maximum number of keys that one request re-encrypts, so that its transaction is not too large."""
 
 
-def stale(keys: Iterable[KeyChanged], domain: DomainKeys) -> list[KeyChanged]:
+def find_stale_keys(keys: Iterable[KeyChanged], domain: DomainKeys) -> list[KeyChanged]:
     """Returns the KMS keys whose material is still encrypted with an old domain key.
 
     Domain keys are the keys that encrypt key material. Material that no key in `domain` can decrypt is ignored.
@@ -52,13 +52,13 @@ def _is_stale(key: KeyChanged, domain: DomainKeys) -> bool:
     if key.root_id != domain.root_id or key.state == key_store.DELETED:
         return False
     return any(
-        _opens(domain, key, version)
+        _can_unwrap(domain, key, version)
         for version in key.versions
-        if key_store.epoch_of(key.versions[version]) != domain.epoch
+        if key_store.parse_epoch(key.versions[version]) != domain.epoch
     )
 
 
-def _opens(domain: DomainKeys, key: KeyChanged, version: str) -> bool:
+def _can_unwrap(domain: DomainKeys, key: KeyChanged, version: str) -> bool:
     try:
         key_store.unwrap(domain, key, version)
     except ciphertext.InvalidBlobError:
@@ -66,11 +66,11 @@ def _opens(domain: DomainKeys, key: KeyChanged, version: str) -> bool:
     return True
 
 
-def renewed(key: KeyChanged, domain: DomainKeys, entropy: Callable[[int], bytes]) -> KeyChanged:
+def rewrap(key: KeyChanged, domain: DomainKeys, entropy: Callable[[int], bytes]) -> KeyChanged:
     """Returns the KMS key with its key material re-encrypted with the newest domain key in `domain`."""
     versions = {
         version: key_store.wrap(domain, key.key_id, version, key_store.unwrap(domain, key, version), entropy)
-        if key_store.epoch_of(key.versions[version]) != domain.epoch and _opens(domain, key, version)
+        if key_store.parse_epoch(key.versions[version]) != domain.epoch and _can_unwrap(domain, key, version)
         else wrapped
         for version, wrapped in key.versions.items()
     }
@@ -85,7 +85,7 @@ After this time, no running request still uses the old key.
 """
 
 
-class Seen(NamedTuple):
+class RotationState(NamedTuple):
     """The facts that decide whether a domain key must be replaced or destroyed.
 
     A domain key encrypts the stored key material of KMS keys.
@@ -102,67 +102,73 @@ class Seen(NamedTuple):
     """Whether other zones have copies of the key set."""
 
 
-def turned(found: file_format.Root, clear: Clear, seen: Seen, new_key: bytes) -> tuple[file_format.Root, Clear]:
+def next_rotation_step(
+    root: file_format.KeySet, clear: PlaintextHeader, state: RotationState, new_key: bytes
+) -> tuple[file_format.KeySet, PlaintextHeader]:
     """Takes the next step in replacing the domain key, which encrypts stored key material, if a step is due.
 
     After a KMS key was deleted, `new_key` is added as a domain key. Older domain keys are removed when no material
-    needs them. `found` is the encrypted part of the root key file, and `clear` is the unencrypted part. Returns both
+    needs them. `root` is the encrypted part of the root key file, and `clear` is the unencrypted part. Returns both
     parts, changed or not.
     """
-    if len(found.epochs) > 1:
-        if seen.stale or seen.now_ms < clear.epoch_since_ms + GRACE_MS:
-            return found, clear
-        return file_format.without_old_epochs(found), msgspec.structs.replace(clear, shredded_ms=seen.now_ms)
-    if not found.next_key and seen.deleted_ms < clear.epoch_since_ms and seen.lost_epoch < found.epoch:
-        return found, clear
-    if not found.next_key and seen.shared:
-        return file_format.prepared(found, lambda _: new_key), clear
-    after = file_format.begun(found, lambda _: new_key)
-    return after, msgspec.structs.replace(clear, epoch=after.epoch, epoch_since_ms=seen.now_ms)
+    if len(root.epochs) > 1:
+        if state.stale or state.now_ms < clear.epoch_since_ms + GRACE_MS:
+            return root, clear
+        return file_format.without_old_epochs(root), msgspec.structs.replace(clear, shredded_ms=state.now_ms)
+    if not root.next_key and state.deleted_ms < clear.epoch_since_ms and state.lost_epoch < root.epoch:
+        return root, clear
+    if not root.next_key and state.shared:
+        return file_format.add_pending_key(root, lambda _: new_key), clear
+    new_root = file_format.start_epoch(root, lambda _: new_key)
+    return new_root, msgspec.structs.replace(clear, epoch=new_root.epoch, epoch_since_ms=state.now_ms)
 
 
-async def turn(data_dir: Path, ring: KeyStore, domain: DomainKeys, now_ms: int) -> Clear:
+async def advance_rotation(data_dir: Path, store: KeyStore, domain: DomainKeys, now_ms: int) -> PlaintextHeader:
     """Takes the next step in the rotation of the domain key, if one is due. The domain key encrypts key material.
 
     Writes the result to the root key file in `data_dir`, and returns the unencrypted part of that file. Several
     processes can call this at the same time. Raises RootKeyError.
     """
-    seen = Seen(ring.deleted_ms, ring.lost_epoch, len(stale(ring.every_key(), domain)), now_ms)
+    state = RotationState(store.deleted_ms, store.lost_epoch, len(find_stale_keys(store.iter_keys(), domain)), now_ms)
     new_key = os.urandom(file_format.KEY_BYTES)
 
-    def change(found: file_format.Root, clear: Clear) -> tuple[file_format.Root, Clear]:
-        # If another process has started an epoch in the meantime, `seen` is outdated.
-        if found.epoch != domain.epoch or replication.is_copy(data_dir):
-            return found, clear
-        due = turned(found, clear, seen._replace(shared=bool(replication.other_zones(data_dir))), new_key)
-        if due != (found, clear) and (behind := replication.zones_behind(data_dir, found, now_ms - GRACE_MS)):
+    def change(root: file_format.KeySet, clear: PlaintextHeader) -> tuple[file_format.KeySet, PlaintextHeader]:
+        # If another process has started an epoch in the meantime, `state` is outdated.
+        if root.epoch != domain.epoch or replication.is_copy(data_dir):
+            return root, clear
+        due = next_rotation_step(root, clear, state._replace(shared=bool(replication.other_zones(data_dir))), new_key)
+        if due != (root, clear) and (behind := replication.zones_behind(data_dir, root, now_ms - GRACE_MS)):
             structlog.get_logger().warning(
                 "the destruction of deleted keys waits for zones", action="kms.epoch.waits", zones=behind
             )
-            return found, clear
+            return root, clear
         return due
 
-    after = await asyncio.to_thread(root_key.edit, data_dir, change)
-    if after.epoch != domain.epoch:
-        structlog.get_logger().info("new epoch of the domain key started", action="kms.epoch.begun", epoch=after.epoch)
-    elif after.shredded_ms == now_ms:
+    clear_part = await asyncio.to_thread(root_key.edit, data_dir, change)
+    if clear_part.epoch != domain.epoch:
         structlog.get_logger().info(
-            "domain keys of earlier epochs destroyed", action="kms.epoch.shredded", epoch=after.epoch
+            "new epoch of the domain key started", action="kms.epoch.started", epoch=clear_part.epoch
         )
-    return after
+    elif clear_part.shredded_ms == now_ms:
+        structlog.get_logger().info(
+            "domain keys of earlier epochs destroyed", action="kms.epoch.shredded", epoch=clear_part.epoch
+        )
+    return clear_part
 
 
-def rotated(
-    data_dir: Path, found: file_format.Root, clear: Clear, now_ms: int, entropy: Callable[[int], bytes]
-) -> tuple[file_format.Root, Clear]:
+def rotate_root(
+    data_dir: Path, root: file_format.KeySet, clear: PlaintextHeader, now_ms: int, entropy: Callable[[int], bytes]
+) -> tuple[file_format.KeySet, PlaintextHeader]:
     """Returns the content of the root key file after a rotation of the root key: (encrypted part, plain part).
 
-    `found` and `clear` are these two parts before the rotation. A new domain key (a key that encrypts key material) is
+    `root` and `clear` are these two parts before the rotation. A new domain key (a key that encrypts key material) is
     added, unless the previous replacement of the domain key is unfinished. With several zones, only the home zone adds
     the new key, and the key is not used until all zones have it.
     """
-    after = found
-    if len(found.epochs) == 1 and not replication.is_copy(data_dir):
-        after = (file_format.prepared if replication.other_zones(data_dir) else file_format.begun)(found, entropy)
-    since_ms = clear.epoch_since_ms if after.epoch == found.epoch else now_ms
-    return after, msgspec.structs.replace(clear, epoch=after.epoch, epoch_since_ms=since_ms, rotated_ms=now_ms)
+    new_root = root
+    if len(root.epochs) == 1 and not replication.is_copy(data_dir):
+        new_root = (file_format.add_pending_key if replication.other_zones(data_dir) else file_format.start_epoch)(
+            root, entropy
+        )
+    since_ms = clear.epoch_since_ms if new_root.epoch == root.epoch else now_ms
+    return new_root, msgspec.structs.replace(clear, epoch=new_root.epoch, epoch_since_ms=since_ms, rotated_ms=now_ms)

@@ -18,24 +18,24 @@ from sixfold.files.gateway_client import OperatorSignature
 from sixfold.process import Process
 from sixfold_functions.iam.client import Credentials, StsError, assume_role, operator_credentials
 from sixfold_functions.kms import data_key_cache
-from sixfold_functions.kms.client import KmsClient, KmsError, NoAnswerError
+from sixfold_functions.kms.client import KmsClient, KmsError, ReplyTimeoutError
 
 PREFIX = "SIXFOLD_FIELDS_"
 VARIABLES = {
     "ROLE": "Role that this process uses to encrypt and decrypt fields of events. Without it the operator, with the credential "
-    "in the data folder.",
+    "in the data directory.",
     "TOKEN_FILE": "File that holds the web identity token for that role. It is read each time, so it can be replaced.",
-    "GATEWAY_URL": "URL of the gateway that issues sessions. Without it the gateway of the data folder.",
+    "GATEWAY_URL": "URL of the gateway that issues sessions. Without it the gateway of the data directory.",
 }
 """The environment variables by name without `PREFIX`, each with its description for the documentation."""
-ANSWER_S = 10.0
+RESPONSE_TIMEOUT_S = 10.0
 """Timeout of a request. KMS normally responds in milliseconds."""
 SESSION_S = 3600
-RENEWED_S = 300
+RENEWAL_MARGIN_S = 300
 """A session is replaced this long before it expires."""
 RENEWAL_RETRY_S = 30
 """If the gateway is unreachable, the old session is used for this long before the next attempt."""
-_AWAY = (
+_UNAVAILABLE_CODES = (
     "KMSInternalException",
     "ThrottlingException",
     "InternalFailure",
@@ -54,13 +54,13 @@ class Settings:
     gateway_url: str = ""
 
 
-def settings(environment: Mapping[str, str]) -> Settings:
+def read_settings(environment: Mapping[str, str]) -> Settings:
     """Reads the settings for field encryption from environment variables.
 
     Raises UsageError if a role is set without a token file, or a token file without a role.
     """
-    found = {name: environment.get(PREFIX + name, "") for name in VARIABLES}
-    role, token_file = found["ROLE"], found["TOKEN_FILE"]
+    variables = {name: environment.get(PREFIX + name, "") for name in VARIABLES}
+    role, token_file = variables["ROLE"], variables["TOKEN_FILE"]
     if bool(role) != bool(token_file):
         raise errors.UsageError(
             f"{PREFIX}ROLE and {PREFIX}TOKEN_FILE must be set together: the token is needed to assume the role; "
@@ -69,7 +69,7 @@ def settings(environment: Mapping[str, str]) -> Settings:
     return Settings(
         role=role,
         token_file=Path(token_file) if token_file else None,
-        gateway_url=found["GATEWAY_URL"],
+        gateway_url=variables["GATEWAY_URL"],
     )
 
 
@@ -81,9 +81,9 @@ class RoleKeys:
         self._settings = settings
         self.cache = data_key_cache.DataKeyCache(clock=process.clock, limits=limits)
         self._client: KmsClient | None = None
-        self._ends_s = self._renews_s = 0.0
+        self._expires_at_s = self._renews_at_s = 0.0
         self._exits = contextlib.AsyncExitStack()
-        self._opening = asyncio.Lock()
+        self._open_lock = asyncio.Lock()
 
     async def close(self) -> None:
         """Removes all data keys from memory and stops receiving replies."""
@@ -91,36 +91,36 @@ class RoleKeys:
         await self._exits.aclose()
 
     async def encrypting(self, key_id: str, context: Mapping[str, str], size_bytes: int) -> tuple[bytes, bytes]:
-        with _key_errors(f"a data key under {key_id}"):
-            found = await self.cache.encrypting(await self._keys(), key_id, context, size_bytes)
-            return found.plaintext, found.ciphertext_blob
+        with _translate_errors(f"a data key under {key_id}"):
+            data_key = await self.cache.get_encryption_key(await self._get_client(), key_id, context, size_bytes)
+            return data_key.plaintext, data_key.ciphertext_blob
 
     async def decrypting(self, blob: bytes, context: Mapping[str, str]) -> bytes:
-        with _key_errors("the data key of a field"):
-            return await self.cache.decrypting(await self._keys(), blob, context)
+        with _translate_errors("the data key of a field"):
+            return await self.cache.get_decryption_key(await self._get_client(), blob, context)
 
-    async def _keys(self) -> KmsClient:
-        async with self._opening:
-            if self._client is None or self._process.clock.now() > self._renews_s:
+    async def _get_client(self) -> KmsClient:
+        async with self._open_lock:
+            if self._client is None or self._process.clock.now() > self._renews_at_s:
                 try:
-                    session = await self._session()
+                    session = await self._create_session()
                 except (encryption.KeyServiceUnavailableError, httpx.TransportError):
                     now_s = self._process.clock.now()
-                    if self._client is None or now_s >= self._ends_s:
+                    if self._client is None or now_s >= self._expires_at_s:
                         raise
-                    self._renews_s = min(now_s + RENEWAL_RETRY_S, self._ends_s)
+                    self._renews_at_s = min(now_s + RENEWAL_RETRY_S, self._expires_at_s)
                     return self._client
-                self._ends_s, self._renews_s = session.expires_at_s, session.expires_at_s - RENEWED_S
+                self._expires_at_s, self._renews_at_s = session.expires_at_s, session.expires_at_s - RENEWAL_MARGIN_S
                 if self._client is None:
-                    made = KmsClient(
-                        self._process.require_bus(), session, clock=self._process.clock, timeout_s=ANSWER_S
+                    client = KmsClient(
+                        self._process.require_bus(), session, clock=self._process.clock, timeout_s=RESPONSE_TIMEOUT_S
                     )
-                    self._client = await self._exits.enter_async_context(made)
+                    self._client = await self._exits.enter_async_context(client)
                 else:
-                    self._client.use(session)
+                    self._client.set_credentials(session)
         return self._client
 
-    async def _session(self) -> Credentials:
+    async def _create_session(self) -> Credentials:
         process = self._process
         recorded = system_file.read(process.data_dir)
         url = self._settings.gateway_url or (recorded.gateway_url if recorded is not None else "")
@@ -129,9 +129,9 @@ class RoleKeys:
                 f"no gateway is running for {process.data_dir}, but encrypted fields need a session that it issues; "
                 f"start it with `sixfold up`, or set {PREFIX}GATEWAY_URL=http://HOST:6480"
             )
-        async with httpx.AsyncClient(base_url=url, trust_env=False, timeout=ANSWER_S) as http:
+        async with httpx.AsyncClient(base_url=url, trust_env=False, timeout=RESPONSE_TIMEOUT_S) as http:
             if self._settings.token_file is not None:
-                token = _token(self._settings.token_file)
+                token = _read_token(self._settings.token_file)
                 return await assume_role(http, role=self._settings.role, token=token, duration_s=SESSION_S)
             http.auth = OperatorSignature(process.data_dir, process.clock)
             return await operator_credentials(http)
@@ -139,10 +139,10 @@ class RoleKeys:
 
 def open_keys(process: Process) -> RoleKeys:
     """Creates this process's source of data keys for encrypted fields, with settings from the environment."""
-    return RoleKeys(process, settings(os.environ))
+    return RoleKeys(process, read_settings(os.environ))
 
 
-def _token(path: Path) -> str:
+def _read_token(path: Path) -> str:
     try:
         return path.read_text().strip()
     except (OSError, UnicodeDecodeError) as error:
@@ -150,18 +150,18 @@ def _token(path: Path) -> str:
 
 
 @contextlib.contextmanager
-def _key_errors(what: str) -> Iterator[None]:
-    """Converts errors of KMS to KeyServiceUnavailableError or KeyRefusedError.
+def _translate_errors(description: str) -> Iterator[None]:
+    """Converts errors of KMS to KeyServiceUnavailableError or KeyRejectedError.
 
-    `what` describes the requested key, for the error message.
+    `description` describes the requested key, for the error message.
     """
     try:
         yield
-    except (NoAnswerError, BusError, httpx.TransportError) as error:
+    except (ReplyTimeoutError, BusError, httpx.TransportError) as error:
         raise encryption.KeyServiceUnavailableError(
-            f"{what}: KMS does not respond ({str(error) or type(error).__name__})"
+            f"{description}: KMS does not respond ({str(error) or type(error).__name__})"
         ) from error
     except (KmsError, StsError) as error:
-        if error.code in _AWAY or error.code.startswith("HTTP 5"):
-            raise encryption.KeyServiceUnavailableError(f"{what}: KMS is unavailable ({error})") from error
-        raise encryption.KeyRefusedError(f"{what}: {error}", error.code) from error
+        if error.code in _UNAVAILABLE_CODES or error.code.startswith("HTTP 5"):
+            raise encryption.KeyServiceUnavailableError(f"{description}: KMS is unavailable ({error})") from error
+        raise encryption.KeyRejectedError(f"{description}: {error}", error.code) from error

@@ -31,9 +31,9 @@ from sixfold_events.types.kms import (
 from sixfold_events.types.system import ScheduleFired
 from sixfold_functions.kms import aws_json, epochs, signed_requests
 from sixfold_functions.kms.audit import checkpoints, entries, merkle, records
-from sixfold_functions.kms.audit.entries import links_of
+from sixfold_functions.kms.audit.entries import unpack_entries
 from sixfold_functions.kms.authorization import Caller, Change, KmsApiError, Outcome
-from sixfold_functions.kms.engine import AuthenticatedSession, KeyEngine, check_lane, open_engine
+from sixfold_functions.kms.engine import AuthenticatedSession, KeyEngine, check_partition, open_engine
 from sixfold_functions.kms.operations import keys
 from sixfold_functions.kms.topics import REQUEST_PARTITIONS
 from sixfold_functions.root_key.root_key import RootKeyError
@@ -43,7 +43,7 @@ from sixfold_functions.root_key.vault import open_vault
 # records which keys were used.
 
 TREES = "trees"
-NEVER = (-1, 0, ())
+EMPTY_TREE_ROW = (-1, 0, ())
 
 
 @function(
@@ -64,30 +64,30 @@ async def checkpoint(events: list[AuditRecordAppended | AuditRecordsAppended], c
     last = {event.chain: index for index, event in enumerate(events)}
     rows: dict[str, tuple[int, merkle.Frontier]] = {}
     for chain, index in last.items():
-        rows[chain] = _tree(*await ctx[index].table(TREES).get(chain, NEVER))
-    entries = [links_of(event) for event in events]
-    for event, found, record in zip(events, entries, ctx.records, strict=True):
+        rows[chain] = _to_tree(*await ctx[index].table(TREES).get(chain, EMPTY_TREE_ROW))
+    entries = [unpack_entries(event) for event in events]
+    for event, event_entries, record in zip(events, entries, ctx.records, strict=True):
         offset, tree = rows[event.chain]
         if record.offset > offset:
-            for entry in found:
-                tree = tree.add(checkpoints.leaf(entry))
+            for entry in event_entries:
+                tree = tree.add(checkpoints.hash_leaf(entry))
             rows[event.chain] = record.offset, tree
     for chain, index in last.items():
         offset, tree = rows[chain]
         ctx[index].table(TREES).put(chain, (offset, tree.size, tree.hashes))
-    for place, used in keys.last_of(entries).values():
-        ctx[place].emit(used)
+    for event_index, key_used in keys.find_last_uses(entries).values():
+        ctx[event_index].emit(key_used)
     await _sign({chain: rows[chain][1] for chain in last}, last, ctx)
 
 
-def _tree(offset: int, size: int, hashes: Any) -> tuple[int, merkle.Frontier]:
+def _to_tree(offset: int, size: int, hashes: Any) -> tuple[int, merkle.Frontier]:
     return offset, merkle.Frontier(size, tuple(hashes))
 
 
 async def _sign(trees: dict[str, merkle.Frontier], last: dict[str, int], ctx: BatchContext) -> None:
     vault = await ctx.resource(open_vault)
     try:
-        signer = checkpoints.signer(vault.root)
+        signer = checkpoints.derive_signer(vault.root)
     except RootKeyError as error:
         ctx.log.warning(
             "cannot sign checkpoints: the root key is not available", action="kms.unsigned", reason=str(error)
@@ -98,7 +98,7 @@ async def _sign(trees: dict[str, merkle.Frontier], last: dict[str, int], ctx: Ba
             AuditCheckpointed(
                 chain=chain,
                 size=tree.size,
-                note=checkpoints.signed(signer, chain, tree),
+                note=checkpoints.sign(signer, chain, tree),
                 signed_at_ms=clocks.now_ms(ctx.clock),
             )
         )
@@ -113,27 +113,27 @@ _SWEPT = "swept"
 
 
 class ReplayCache:
-    """Remembers the ids of the answered KMS requests of one partition, so that a replayed request is rejected."""
+    """Remembers the ids of the handled KMS requests of one partition, so that a replayed request is rejected."""
 
     def __init__(self, table: Table) -> None:
         self._table = table
 
     async def has(self, request_id: str) -> bool:
-        """Returns whether the request was already answered."""
-        return await self._table.get(_row(request_id)) is not None
+        """Returns whether the request was already handled."""
+        return await self._table.get(_row_key(request_id)) is not None
 
     async def add(self, request_id: str, now_ms: int, *, keep_ms: int) -> None:
         """Stores the id of a request. Once a minute, deletes ids that are older than `keep_ms`."""
-        self._table.put(_row(request_id), now_ms)
+        self._table.put(_row_key(request_id), now_ms)
         if now_ms - await self._table.get(_SWEPT, 0) < SWEEP_MS:
             return
         self._table.put(_SWEPT, now_ms)
-        for key, answered_ms in await self._table.items():
-            if key.startswith(_REQUEST_PREFIX) and answered_ms < now_ms - keep_ms:
+        for key, handled_ms in await self._table.items():
+            if key.startswith(_REQUEST_PREFIX) and handled_ms < now_ms - keep_ms:
                 self._table.delete(key)
 
 
-def _row(request_id: str) -> str:
+def _row_key(request_id: str) -> str:
     return _REQUEST_PREFIX + request_id
 
 
@@ -193,38 +193,45 @@ async def serve(request: KeyRequested, ctx: Context) -> None:
     parameters: Mapping[str, Any] = {}
     try:
         authenticated = engine.authenticate(request)
-        caller = engine.caller(authenticated, request)
+        caller = engine.verify_caller(authenticated, request)
         engine.check_time(authenticated, request)
-        check_lane(request, ctx.record.key, ctx.record.partition)
-        await _remember(request, ctx)
-        parameters = aws_json.parameters(request.operation, request.parameters)
+        check_partition(request, ctx.record.key, ctx.record.partition)
+        await _check_replay(request, ctx)
+        parameters = aws_json.parse_parameters(request.operation, request.parameters)
         outcome = await _perform(request, parameters, caller, engine, ctx)
-        sealed = signed_requests.sealed(request, outcome)
-    except KmsApiError as refused:
-        error = (refused.code, refused.message)
-        _audit(ctx, _record(request, parameters or _readable(request), authenticated, caller, ctx, error=error))
-        if refused.code != REPLAYED:
-            ctx.emit(_answer(request, authenticated, ctx, error_code=refused.code, error_message=refused.message))
+        sealed = signed_requests.encrypt_plaintext(request, outcome)
+    except KmsApiError as rejection:
+        error = (rejection.code, rejection.message)
+        _audit(
+            ctx,
+            _build_audit_record(
+                request, parameters or _parse_parameters_or_empty(request), authenticated, caller, ctx, error=error
+            ),
+        )
+        if rejection.code != REPLAYED:
+            ctx.emit(
+                _build_reply(request, authenticated, ctx, error_code=rejection.code, error_message=rejection.message)
+            )
         return
-    _audit(ctx, _record(request, parameters, authenticated, caller, ctx, key_arn=outcome.arn))
+    _audit(ctx, _build_audit_record(request, parameters, authenticated, caller, ctx, key_arn=outcome.arn))
     ctx.emit(*outcome.changes)
     ctx.emit(
-        _answer(
+        _build_reply(
             request,
             authenticated,
             ctx,
             key_id=outcome.arn,
             ciphertext_blob=outcome.result.get("CiphertextBlob", b""),
             sealed_plaintext=sealed,
-            result=aws_json.result(request.operation, outcome.result)
-            if signed_requests.changes(request.operation)
+            result=aws_json.encode_result(request.operation, outcome.result)
+            if signed_requests.is_mutating(request.operation)
             else b"",
         )
     )
 
 
-# `check_lane` handles misplaced requests: the service must not stop because of a request in the wrong partition.
-serve = dataclasses.replace(serve, refuses_misplaced=True)
+# `check_partition` handles misplaced requests: the service must not stop because of a request in the wrong partition.
+serve = dataclasses.replace(serve, handles_wrong_partition=True)
 
 
 @function(name="kms.maintenance", every="7 * * * *", emits=(KeyRequested,), reads=(KeyChanged, RoleDefined))
@@ -235,39 +242,39 @@ async def run_maintenance(tick: ScheduleFired, ctx: Context) -> None:
     """
     engine = await ctx.resource(open_engine)
     try:
-        waiting = await engine.rotate_domain_key()
-        for number in range(1 + waiting // epochs.RENEWALS_MAX):
-            ctx.emit(_maintenance_request(f"{signed_requests.TEND}-{tick.at_ms}-{number}", engine))
-    except (KmsApiError, RootKeyError) as refused:
-        raise TemporaryError(f"key maintenance is postponed: {refused}", delay_s=60.0) from refused
+        stale_count = await engine.rotate_domain_key()
+        for number in range(1 + stale_count // epochs.REWRAPS_MAX):
+            ctx.emit(_maintenance_request(f"{signed_requests.MAINTENANCE}-{tick.at_ms}-{number}", engine))
+    except (KmsApiError, RootKeyError) as rejection:
+        raise TemporaryError(f"key maintenance is postponed: {rejection}", delay_s=60.0) from rejection
 
 
 def _maintenance_request(request_id: str, engine: KeyEngine) -> KeyRequested:
     """Creates the request for the scheduled maintenance of keys, signed as the operator. Raises KmsApiError."""
     request = KeyRequested(
         request_id=request_id,
-        lane=signed_requests.ADMIN_LANE,
-        operation=signed_requests.TEND,
+        partition_key=signed_requests.ADMIN_PARTITION_KEY,
+        operation=signed_requests.MAINTENANCE,
         access_key_id="",
         session_token="",
         signed_at_ms=0,
         signature=b"",
     )
-    return engine.signed(request, engine.operator("kms.maintenance"))
+    return engine.sign_request(request, engine.create_operator_session("kms.maintenance"))
 
 
-async def _remember(request: KeyRequested, ctx: Context) -> None:
-    """Stores the id of `request` to detect replays. Raises KmsApiError if the request was already answered."""
-    memory = ReplayCache(ctx.table(STATE))
-    if await memory.has(request.request_id):
-        raise KmsApiError(REPLAYED, "the request was already answered; send a new request")
-    await memory.add(request.request_id, clocks.now_ms(ctx.clock), keep_ms=2 * signed_requests.FRESH_MS)
+async def _check_replay(request: KeyRequested, ctx: Context) -> None:
+    """Stores the id of `request` to detect replays. Raises KmsApiError if the request was already handled."""
+    replay_cache = ReplayCache(ctx.table(STATE))
+    if await replay_cache.has(request.request_id):
+        raise KmsApiError(REPLAYED, "the request was already handled; send a new request")
+    await replay_cache.add(request.request_id, clocks.now_ms(ctx.clock), keep_ms=2 * signed_requests.FRESH_MS)
 
 
 async def _perform(
     request: KeyRequested, parameters: Mapping[str, Any], caller: Caller, engine: KeyEngine, ctx: Context
 ) -> Outcome:
-    if not signed_requests.changes(request.operation):
+    if not signed_requests.is_mutating(request.operation):
         return await engine.perform(request, parameters, caller)
     recent = UncommittedChanges(ctx.table(STATE))
     outcome = await engine.perform(request, parameters, caller, await recent.changes())
@@ -275,15 +282,15 @@ async def _perform(
     return outcome
 
 
-def _readable(request: KeyRequested) -> Mapping[str, Any]:
+def _parse_parameters_or_empty(request: KeyRequested) -> Mapping[str, Any]:
     """Returns the parameters of a rejected request for its audit record; empty if they are invalid."""
     try:
-        return aws_json.parameters(request.operation, request.parameters)
+        return aws_json.parse_parameters(request.operation, request.parameters)
     except KmsApiError:
         return {}
 
 
-def _record(
+def _build_audit_record(
     request: KeyRequested,
     parameters: Mapping[str, Any],
     authenticated: AuthenticatedSession | None,
@@ -293,7 +300,7 @@ def _record(
     key_arn: str = "",
     error: tuple[str, str] | None = None,
 ) -> dict[str, Any]:
-    return records.of_request(
+    return records.from_request(
         request,
         parameters,
         caller,
@@ -305,7 +312,7 @@ def _record(
     )
 
 
-def _answer(
+def _build_reply(
     request: KeyRequested,
     authenticated: AuthenticatedSession | None,
     ctx: Context,
@@ -317,10 +324,10 @@ def _answer(
     error_code: str = "",
     error_message: str = "",
 ) -> KeyReplied:
-    answer = KeyReplied(
+    reply = KeyReplied(
         request_id=request.request_id,
         operation=request.operation,
-        answered_at_ms=clocks.now_ms(ctx.clock),
+        replied_at_ms=clocks.now_ms(ctx.clock),
         key_id=key_id,
         ciphertext_blob=ciphertext_blob,
         sealed_plaintext=sealed_plaintext,
@@ -328,13 +335,13 @@ def _answer(
         error_code=error_code,
         error_message=error_message,
     )
-    return signed_requests.proven(authenticated.secret, request, answer) if authenticated else answer
+    return signed_requests.sign_reply(authenticated.secret, request, reply) if authenticated else reply
 
 
 @function(name="kms.record-calls", on=IamCallRecorded, emits=(AuditRecordAppended,))
 async def record_calls(call: IamCallRecorded, ctx: Context) -> None:
     """Adds a call of IAM or STS to the audit trail."""
-    _audit(ctx, records.of_identity_call(call, event_id=_event_id(ctx)))
+    _audit(ctx, records.from_identity_call(call, event_id=_event_id(ctx)))
 
 
 @function(
@@ -344,19 +351,19 @@ async def record_calls(call: IamCallRecorded, ctx: Context) -> None:
     batch=Batch(size=USES_MAX, window_s=USES_WINDOW_S),
 )
 async def record_uses(uses: list[KmsCallsRecorded], ctx: BatchContext) -> None:
-    """Adds the KMS calls that the gateway answered to the audit trail, in the order of their partition."""
+    """Adds the KMS calls that the gateway handled to the audit trail, in the order of their partition."""
     for index, use in enumerate(uses):
-        found = ctx[index]
+        event_ctx = ctx[index]
         records = [
-            {**msgspec.json.decode(text), "eventID": _event_id(found, number)}
+            {**msgspec.json.decode(text), "eventID": _event_id(event_ctx, number)}
             for number, text in enumerate(use.records)
         ]
-        found.emit(entries.together([entries.entry(_chain(found), record) for record in records]))
+        event_ctx.emit(entries.combine([entries.build_entry(_chain(event_ctx), record) for record in records]))
 
 
 def _audit(ctx: Context, record: dict[str, Any]) -> None:
     """Adds a record to the audit trail."""
-    ctx.emit(entries.entry(_chain(ctx), record))
+    ctx.emit(entries.build_entry(_chain(ctx), record))
 
 
 def _chain(ctx: Context) -> str:

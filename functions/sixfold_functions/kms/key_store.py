@@ -58,7 +58,7 @@ def key_arn(key: KeyChanged) -> str:
     return f"{arn_prefix(key.region)}key/{key.key_id}"
 
 
-def entry(region: str, name: str) -> str:
+def record_key(region: str, name: str) -> str:
     """Returns the Kafka record key under which a KMS key, alias or grant is stored in the topic `kms.keys`.
 
     For a KMS key, `name` is `key/<id>`.
@@ -92,13 +92,13 @@ class Region:
                 self.keys.pop(event.key_id, None)
                 self.grants.pop(event.key_id, None)
                 self.uses.pop(event.key_id, None)
-                for alias in [name for name, each in self.aliases.items() if each.key_id == event.key_id]:
+                for alias in [name for name, alias_event in self.aliases.items() if alias_event.key_id == event.key_id]:
                     del self.aliases[alias]
             case KeyChanged():
                 before = self.keys.get(event.key_id, event).versions
-                lost = [epoch_of(before[version]) for version in before.keys() - event.versions.keys()]
+                lost = [parse_epoch(before[version]) for version in before.keys() - event.versions.keys()]
                 if event.origin == EXTERNAL:  # compaction may have removed the record from before the loss
-                    lost += [facts_of(event, version).lost_epoch for version in event.version_facts]
+                    lost += [version_metadata(event, version).lost_epoch for version in event.version_metadata]
                 self.lost_epoch = max([self.lost_epoch, *lost])
                 self.keys[event.key_id] = event
                 self.by_version.update(dict.fromkeys(event.versions, event.key_id))
@@ -113,31 +113,31 @@ class Region:
             case KeyUsed():
                 self.uses[event.key_id] = event
 
-    def copied(self) -> Region:
+    def copy_region(self) -> Region:
         """Returns a copy to which events can be applied without changing this region."""
-        made = Region(**{name: copy.copy(value) for name, value in vars(self).items()})
-        made.grants = {key_id: dict(grants) for key_id, grants in self.grants.items()}
-        return made
+        region = Region(**{name: copy.copy(value) for name, value in vars(self).items()})
+        region.grants = {key_id: dict(grants) for key_id, grants in self.grants.items()}
+        return region
 
-    def find(self, named: str) -> KeyLookup:
-        """Looks up a KMS key of this region. `named` is a key id, an alias or an ARN."""
+    def find(self, key_ref: str) -> KeyLookup:
+        """Looks up a KMS key of this region. `key_ref` is a key id, an alias or an ARN."""
         prefix = arn_prefix(self.name)
-        local = named.removeprefix(prefix)
+        local = key_ref.removeprefix(prefix)
         if local.startswith("alias/"):
             alias = self.aliases.get(local)
             key = self.keys.get(alias.key_id) if alias else aws_key(self.name, AWS_ALIASES.get(local, ""))
             return KeyLookup(key, key_arn(key) if key else prefix + local, local)
-        key_id = local.removeprefix("key/") if local != named else local
+        key_id = local.removeprefix("key/") if local != key_ref else local
         key = self.keys.get(key_id) or aws_key(self.name, key_id)
         return KeyLookup(key, key_arn(key) if key else f"{prefix}key/{local.removeprefix('key/')}", "")
 
-    def of_version(self, version_id: bytes) -> KeyChanged | None:
+    def find_by_version(self, version_id: bytes) -> KeyChanged | None:
         """Returns the KMS key that has the key material version `version_id`, or None."""
         return self.keys.get(self.by_version.get(version_id.hex(), ""))
 
-    def aliases_of(self, key_id: str) -> tuple[str, ...]:
+    def list_aliases(self, key_id: str) -> tuple[str, ...]:
         """Returns all aliases of a key, sorted."""
-        return tuple(sorted(alias for alias, each in self.aliases.items() if each.key_id == key_id))
+        return tuple(sorted(alias for alias, alias_event in self.aliases.items() if alias_event.key_id == key_id))
 
 
 # Keys of AWS's own services. Infrastructure code looks them up by alias. Here they can only be described, as a customer
@@ -210,7 +210,7 @@ class KeyStore:
         invalid."""
         self._regions: dict[str, Region] = {}
 
-    def of(self, region: str) -> Region:
+    def region(self, region: str) -> Region:
         """Returns the keys, aliases and grants of a region; an empty Region if it has none."""
         return self._regions.get(region) or Region(region)
 
@@ -220,19 +220,19 @@ class KeyStore:
             self.changes += not isinstance(event, KeyUsed)
             self._regions.setdefault(event.region, Region(event.region)).apply(event)
 
-    def after(self, events: Iterable[object]) -> KeyStore:
+    def with_events(self, events: Iterable[object]) -> KeyStore:
         """Returns a copy of this store with `events` applied."""
-        made = KeyStore()
-        made._regions = {name: region.copied() for name, region in self._regions.items()}
+        store = KeyStore()
+        store._regions = {name: region.copy_region() for name, region in self._regions.items()}
         for event in events:
-            made.apply(event)
-        return made
+            store.apply(event)
+        return store
 
     def regions(self) -> list[Region]:
         """Returns the regions that have or had keys."""
         return list(self._regions.values())
 
-    def every_key(self) -> Iterator[KeyChanged]:
+    def iter_keys(self) -> Iterator[KeyChanged]:
         """Yields the keys of all regions."""
         for region in self._regions.values():
             yield from region.keys.values()
@@ -257,10 +257,12 @@ class KeyStore:
 
 def wrap(domain: DomainKeys, key_id: str, version: str, material: bytes, entropy: Callable[[int], bytes]) -> bytes:
     """Encrypts key material with the newest domain key in `domain`, so that it can be stored in a topic."""
-    return sealed(domain, material, _context(key_id, version), entropy)
+    return wrap_bytes(domain, material, _context(key_id, version), entropy)
 
 
-def sealed(domain: DomainKeys, plaintext: bytes, context: Mapping[str, str], entropy: Callable[[int], bytes]) -> bytes:
+def wrap_bytes(
+    domain: DomainKeys, plaintext: bytes, context: Mapping[str, str], entropy: Callable[[int], bytes]
+) -> bytes:
     """Encrypts data with the newest domain key in `domain`, so that it can be stored in a topic.
 
     Domain keys are KMS's internal keys that encrypt key material. The data becomes unreadable when its domain key is
@@ -274,38 +276,38 @@ def unwrap(domain: DomainKeys, key: KeyChanged, version: str) -> bytes:
 
     Raises ciphertext.InvalidBlobError if the material belongs to another key, or if its domain key was destroyed.
     """
-    return opened(domain, key.versions[version], _context(key.key_id, version))
+    return unwrap_bytes(domain, key.versions[version], _context(key.key_id, version))
 
 
-def opened(domain: DomainKeys, given: bytes, context: Mapping[str, str]) -> bytes:
-    """Decrypts the bytes `given`, which were encrypted with a domain key (a key that encrypts stored key material).
+def unwrap_bytes(domain: DomainKeys, wrapped: bytes, context: Mapping[str, str]) -> bytes:
+    """Decrypts the bytes `wrapped`, which were encrypted with a domain key (a key that encrypts stored key material).
 
     Raises ciphertext.InvalidBlobError if that domain key was destroyed, or if the bytes or `context` are wrong.
     """
-    epoch = epoch_of(given)
-    opens = domain.key if epoch == domain.epoch else domain.older.get(epoch)
-    if opens is None:
+    epoch = parse_epoch(wrapped)
+    domain_key = domain.key if epoch == domain.epoch else domain.older.get(epoch)
+    if domain_key is None:
         raise ciphertext.InvalidBlobError
-    return ciphertext.unseal(opens, given, context)
+    return ciphertext.unseal(domain_key, wrapped, context)
 
 
-def cipher(domain: DomainKeys, key: KeyChanged, version: str) -> ciphertext.Key:
+def get_cipher(domain: DomainKeys, key: KeyChanged, version: str) -> ciphertext.Key:
     """Returns the cipher for a version of a symmetric key, from a cache if possible.
 
     Raises ciphertext.InvalidBlobError if the stored key material cannot be decrypted.
     """
-    place = key.versions[version], key.key_id, version
-    known = None if domain.ciphers is None else domain.ciphers.get(place)
-    if known is None:
-        known = ciphertext.Key(unwrap(domain, key, version))
+    cache_key = key.versions[version], key.key_id, version
+    cipher = None if domain.ciphers is None else domain.ciphers.get(cache_key)
+    if cipher is None:
+        cipher = ciphertext.Key(unwrap(domain, key, version))
         if domain.ciphers is not None:
             if len(domain.ciphers) >= CIPHERS_MAX:
                 del domain.ciphers[next(iter(domain.ciphers))]
-            domain.ciphers[place] = known
-    return known
+            domain.ciphers[cache_key] = cipher
+    return cipher
 
 
-def epoch_of(wrapped: bytes) -> int:
+def parse_epoch(wrapped: bytes) -> int:
     """Returns the number (epoch) of the domain key that encrypted the key material `wrapped`; 0 for invalid data."""
     try:
         return int.from_bytes(ciphertext.parse(wrapped)[0].version_id, "big")
@@ -323,11 +325,9 @@ def _context(key_id: str, version: str) -> dict[str, str]:
 
 
 # Versions of key material, and the import and deletion of imported material.
-#
 # Imported material can expire, be deleted and be imported again; the same bytes then have the same id. A key is usable
 # only while all material that it has ever used is present. Material for the next rotation counts only after that
 # rotation.
-#
 # Source: AWS KMS Developer Guide, "Importing key material", "Delete imported key material".
 
 EXTERNAL = "EXTERNAL"
@@ -350,67 +350,67 @@ class MaterialInfo(msgspec.Struct, frozen=True):
     """Newest epoch of any imported material that the key lost while this version was current; 0 if there is none."""
 
 
-def facts_of(key: KeyChanged, version: str) -> MaterialInfo:
+def version_metadata(key: KeyChanged, version: str) -> MaterialInfo:
     """Returns the metadata of one version of a key's material, such as its creation time."""
-    return msgspec.json.decode(key.version_facts[version], type=MaterialInfo)
+    return msgspec.json.decode(key.version_metadata[version], type=MaterialInfo)
 
 
-def told(key: KeyChanged, version: str, facts: MaterialInfo) -> KeyChanged:
-    """Returns a copy of `key` in which the metadata of one version of its key material is set to `facts`."""
-    return replace(key, version_facts={**key.version_facts, version: msgspec.json.encode(facts).decode()})
+def with_version_metadata(key: KeyChanged, version: str, metadata: MaterialInfo) -> KeyChanged:
+    """Returns a copy of `key` in which the metadata of one version of its key material is set to `metadata`."""
+    return replace(key, version_metadata={**key.version_metadata, version: msgspec.json.encode(metadata).decode()})
 
 
-def id_of(secret: bytes, key_id: str, material: bytes) -> str:
+def compute_material_id(secret: bytes, key_id: str, material: bytes) -> str:
     """Returns the id of imported key material. The same material in the same KMS key always gets the same id.
 
     The id stays stored after the material was deleted. It is an HMAC with `secret`, which is derived from the root key,
-    so that nobody can use the id to guess weak material.
+    so that the id cannot be used to guess weak material.
     """
     return hmac.digest(secret, _LABEL + key_id.encode() + b"\0" + material, "sha256")[:16].hex()
 
 
-def waiting(key: KeyChanged) -> str:
+def pending_version(key: KeyChanged) -> str:
     """Returns the version of imported key material that waits for the next rotation of `key`, or an empty string."""
-    return next((version for version in key.version_facts if facts_of(key, version).waits), "")
+    return next((version for version in key.version_metadata if version_metadata(key, version).waits), "")
 
 
-def is_whole(key: KeyChanged) -> bool:
+def has_all_versions(key: KeyChanged) -> bool:
     """Returns whether a KMS key still has every version of key material that it has ever used."""
     return bool(key.versions) and all(
-        version in key.versions or facts_of(key, version).waits for version in key.version_facts
+        version in key.versions or version_metadata(key, version).waits for version in key.version_metadata
     )
 
 
-def without(key: KeyChanged, version: str) -> KeyChanged:
+def without_version(key: KeyChanged, version: str) -> KeyChanged:
     """Returns a copy of `key` without the imported material of `version`.
 
     If the key cannot work without that material, its state becomes PendingImport.
     """
-    left = replace(key, versions={name: wrapped for name, wrapped in key.versions.items() if name != version})
-    current = facts_of(key, key.current_version)
-    lost_epoch = max(current.lost_epoch, epoch_of(key.versions[version]))
-    left = told(left, key.current_version, replace(current, lost_epoch=lost_epoch))
-    if facts_of(key, version).waits:
+    updated = replace(key, versions={name: wrapped for name, wrapped in key.versions.items() if name != version})
+    current = version_metadata(key, key.current_version)
+    lost_epoch = max(current.lost_epoch, parse_epoch(key.versions[version]))
+    updated = with_version_metadata(updated, key.current_version, replace(current, lost_epoch=lost_epoch))
+    if version_metadata(key, version).waits:
         if key.multi_region == "REPLICA":  # its primary key still waits for the material
-            return left
-        facts = {name: text for name, text in left.version_facts.items() if name != version}
-        return replace(left, version_facts=facts)
+            return updated
+        remaining_metadata = {name: text for name, text in updated.version_metadata.items() if name != version}
+        return replace(updated, version_metadata=remaining_metadata)
     if key.state not in ("Enabled", "Disabled"):
-        return left
-    return replace(left, state=PENDING_IMPORT)
+        return updated
+    return replace(updated, state=PENDING_IMPORT)
 
 
-def lapsed(key: KeyChanged, now_ms: int) -> KeyChanged:
+def without_expired_material(key: KeyChanged, now_ms: int) -> KeyChanged:
     """Returns a copy of `key` without the imported key material that has expired, or `key` itself if none has."""
     if key.origin != EXTERNAL:
         return key
     for version in key.versions:
-        if 0 < facts_of(key, version).ends_ms <= now_ms:
-            key = without(key, version)
+        if 0 < version_metadata(key, version).ends_ms <= now_ms:
+            key = without_version(key, version)
     return key
 
 
-def next_end_ms(key: KeyChanged) -> int:
+def next_expiry_ms(key: KeyChanged) -> int:
     """Returns the earliest time at which imported material of `key` expires, in Unix milliseconds; 0 for never."""
-    ends = (facts_of(key, version).ends_ms for version in key.versions)
+    ends = (version_metadata(key, version).ends_ms for version in key.versions)
     return min((ends_ms for ends_ms in ends if ends_ms), default=0)

@@ -11,7 +11,6 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 # Key specs with their usages and algorithms, as in AWS's table.
-#
 # Not supported: SM2, `ED25519_PH_SHA_512` and ML_KEM_512, because no trusted library has them, and custom key stores.
 # Source: AWS KMS Developer Guide, "Key spec reference".
 
@@ -30,7 +29,7 @@ _RSA = (
 )
 
 
-class Spec(NamedTuple):
+class KeySpec(NamedTuple):
     """A type of KMS key ("key spec"), such as RSA_2048, with the algorithms that it supports."""
 
     name: str
@@ -44,19 +43,19 @@ class Spec(NamedTuple):
         return self.name.startswith(("RSA_", "ECC_", "ML_"))
 
 
-SPECS: Mapping[str, Spec] = {
+SPECS: Mapping[str, KeySpec] = {
     spec.name: spec
     for spec in (
-        Spec(SYMMETRIC, {ENCRYPT: (SYMMETRIC,)}),
-        *(Spec(f"RSA_{bits}", {ENCRYPT: _OAEP, SIGN: _RSA}) for bits in (2048, 3072, 4096)),
-        Spec("ECC_NIST_P256", {SIGN: ("ECDSA_SHA_256",), AGREE: ("ECDH",)}),
-        Spec("ECC_NIST_P384", {SIGN: ("ECDSA_SHA_384",), AGREE: ("ECDH",)}),
-        Spec("ECC_NIST_P521", {SIGN: ("ECDSA_SHA_512",), AGREE: ("ECDH",)}),
-        Spec("ECC_SECG_P256K1", {SIGN: ("ECDSA_SHA_256",)}),
-        Spec("ECC_NIST_EDWARDS25519", {SIGN: ("ED25519_SHA_512",)}),
-        *(Spec(f"HMAC_{bits}", {MAC: (f"HMAC_SHA_{bits}",)}) for bits in (224, 256, 384, 512)),
-        *(Spec(f"ML_DSA_{level}", {SIGN: ("ML_DSA_SHAKE_256",)}) for level in (44, 65, 87)),
-        *(Spec(f"ML_KEM_{level}", {ENCAPSULATE: ("ML_KEM",)}) for level in (768, 1024)),
+        KeySpec(SYMMETRIC, {ENCRYPT: (SYMMETRIC,)}),
+        *(KeySpec(f"RSA_{bits}", {ENCRYPT: _OAEP, SIGN: _RSA}) for bits in (2048, 3072, 4096)),
+        KeySpec("ECC_NIST_P256", {SIGN: ("ECDSA_SHA_256",), AGREE: ("ECDH",)}),
+        KeySpec("ECC_NIST_P384", {SIGN: ("ECDSA_SHA_384",), AGREE: ("ECDH",)}),
+        KeySpec("ECC_NIST_P521", {SIGN: ("ECDSA_SHA_512",), AGREE: ("ECDH",)}),
+        KeySpec("ECC_SECG_P256K1", {SIGN: ("ECDSA_SHA_256",)}),
+        KeySpec("ECC_NIST_EDWARDS25519", {SIGN: ("ED25519_SHA_512",)}),
+        *(KeySpec(f"HMAC_{bits}", {MAC: (f"HMAC_SHA_{bits}",)}) for bits in (224, 256, 384, 512)),
+        *(KeySpec(f"ML_DSA_{level}", {SIGN: ("ML_DSA_SHAKE_256",)}) for level in (44, 65, 87)),
+        *(KeySpec(f"ML_KEM_{level}", {ENCAPSULATE: ("ML_KEM",)}) for level in (768, 1024)),
     )
 }
 
@@ -70,7 +69,7 @@ MEMBERS: Mapping[str, str] = {
 """Field of a key's metadata that lists its algorithms, by key usage."""
 
 
-class State(enum.Enum):
+class KeyState(enum.Enum):
     """Key states, named as in AWS's API."""
 
     ENABLED = "Enabled"
@@ -82,7 +81,7 @@ class State(enum.Enum):
     UPDATING = "Updating"
 
 
-class Refusal(NamedTuple):
+class Rejection(NamedTuple):
     """The error of an operation that a key's state does not allow. `{arn}` in the message stands for the key's ARN."""
 
     code: str
@@ -90,25 +89,27 @@ class Refusal(NamedTuple):
 
 
 OK = None
-_DISABLED = Refusal("DisabledException", "{arn} is disabled.")
-_DELETED = Refusal("KMSInvalidStateException", "{arn} is pending deletion.")
-_NOT_DELETED = Refusal("KMSInvalidStateException", "{arn} is not pending deletion.")
-_IMPORT = Refusal("KMSInvalidStateException", "{arn} is pending import.")
-_EXTERNAL = Refusal("UnsupportedOperationException", "{arn} origin is EXTERNAL which is not valid for this operation.")
-_UNAVAILABLE = Refusal("KMSInvalidStateException", "{arn} is unavailable.")
-_CREATING = Refusal("KMSInvalidStateException", "{arn} is creating.")
-_UPDATING = Refusal("KMSInvalidStateException", "{arn} is updating.")
+_DISABLED = Rejection("DisabledException", "{arn} is disabled.")
+_DELETED = Rejection("KMSInvalidStateException", "{arn} is pending deletion.")
+_NOT_DELETED = Rejection("KMSInvalidStateException", "{arn} is not pending deletion.")
+_IMPORT = Rejection("KMSInvalidStateException", "{arn} is pending import.")
+_EXTERNAL = Rejection(
+    "UnsupportedOperationException", "{arn} origin is EXTERNAL which is not valid for this operation."
+)
+_UNAVAILABLE = Rejection("KMSInvalidStateException", "{arn} is unavailable.")
+_CREATING = Rejection("KMSInvalidStateException", "{arn} is creating.")
+_UPDATING = Rejection("KMSInvalidStateException", "{arn} is updating.")
 
-Row = tuple[Refusal | None, ...]
-"""Error of an operation for each key state, in the order of `State`; None if the state allows the operation."""
+StateRow = tuple[Rejection | None, ...]
+"""Error of an operation for each key state, in the order of `KeyState`; None if the state allows the operation."""
 
-_ANY: Row = (OK,) * 7
-_USE: Row = (OK, _DISABLED, _DELETED, _IMPORT, _UNAVAILABLE, _CREATING, OK)
-_CHANGE: Row = (OK, OK, _DELETED, _IMPORT, OK, _CREATING, _UPDATING)
-_ROTATION: Row = (OK, _DISABLED, _DELETED, _EXTERNAL, _UNAVAILABLE, _CREATING, OK)
-_NOT_WHILE_DELETED: Row = (OK, OK, _DELETED, OK, OK, OK, OK)
+_ANY: StateRow = (OK,) * 7
+_USE: StateRow = (OK, _DISABLED, _DELETED, _IMPORT, _UNAVAILABLE, _CREATING, OK)
+_CHANGE: StateRow = (OK, OK, _DELETED, _IMPORT, OK, _CREATING, _UPDATING)
+_ROTATION: StateRow = (OK, _DISABLED, _DELETED, _EXTERNAL, _UNAVAILABLE, _CREATING, OK)
+_NOT_WHILE_DELETED: StateRow = (OK, OK, _DELETED, OK, OK, OK, OK)
 
-TABLE: Mapping[str, Row] = {
+STATE_TABLE: Mapping[str, StateRow] = {
     "CancelKeyDeletion": (_NOT_DELETED, _NOT_DELETED, OK, _NOT_DELETED, _NOT_DELETED, _NOT_DELETED, _NOT_DELETED),
     "CreateAlias": _NOT_WHILE_DELETED,
     "CreateGrant": (OK, _DISABLED, _DELETED, _IMPORT, OK, _CREATING, OK),
@@ -158,15 +159,15 @@ TABLE: Mapping[str, Row] = {
 }
 
 
-_COLUMNS = {state: place for place, state in enumerate(State)}
+_COLUMNS = {state: column for column, state in enumerate(KeyState)}
 
 
-def of_key(state: str) -> State:
+def parse_state(state: str) -> KeyState:
     """Converts the name of a key state to a State. `PendingReplicaDeletion` counts as `PendingDeletion`."""
-    return State.PENDING_DELETION if state == "PendingReplicaDeletion" else State(state)
+    return KeyState.PENDING_DELETION if state == "PendingReplicaDeletion" else KeyState(state)
 
 
-def refusal(operation: str, state: State, arn: str) -> Refusal | None:
+def get_rejection(operation: str, state: KeyState, arn: str) -> Rejection | None:
     """Returns the error of `operation` for a key in `state`, or None if the operation is allowed."""
-    found = TABLE[operation][_COLUMNS[state]]
-    return None if found is None else found._replace(message=found.message.format(arn=arn))
+    rejection = STATE_TABLE[operation][_COLUMNS[state]]
+    return None if rejection is None else rejection._replace(message=rejection.message.format(arn=arn))

@@ -23,31 +23,31 @@ PENDING_REPLICA_DELETION = "PendingReplicaDeletion"
 """State of a primary key that waits for the deletion of its last replica. Its own waiting period starts after that."""
 
 
-def spread(ring: KeyStore, changes: Sequence[Change]) -> list[Change]:
+def propagate(store: KeyStore, changes: Sequence[Change]) -> list[Change]:
     """Returns `changes`, and the changes that they cause to the same multi-Region keys in other regions."""
-    found = {change.entry: change for change in changes}
+    by_entry = {change.entry: change for change in changes}
 
-    def at(region: str, key_id: str) -> KeyChanged | None:
-        changed = found.get(key_store.entry(region, f"key/{key_id}"))
-        return changed if isinstance(changed, KeyChanged) else ring.of(region).keys.get(key_id)
+    def get_key(region: str, key_id: str) -> KeyChanged | None:
+        changed = by_entry.get(key_store.record_key(region, f"key/{key_id}"))
+        return changed if isinstance(changed, KeyChanged) else store.region(region).keys.get(key_id)
 
-    for change in _keys(found):
-        gone = ring.of(change.region).keys.get(change.key_id) if change.state == key_store.DELETED else None
-        if gone is not None and gone.multi_region == REPLICA:
-            primary = at(gone.primary_region, gone.key_id)
+    for change in _key_changes(by_entry):
+        deleted = store.region(change.region).keys.get(change.key_id) if change.state == key_store.DELETED else None
+        if deleted is not None and deleted.multi_region == REPLICA:
+            primary = get_key(deleted.primary_region, deleted.key_id)
             if primary is not None and primary.state != key_store.DELETED:
-                found[primary.entry] = _without_replica(primary, gone.region, change.deletion_at_ms)
-    for primary in _keys(found):
+                by_entry[primary.entry] = _without_replica(primary, deleted.region, change.deletion_at_ms)
+    for primary in _key_changes(by_entry):
         for region in primary.replica_regions if primary.multi_region == PRIMARY else ():
-            replica = at(region, primary.key_id)
+            replica = get_key(region, primary.key_id)
             if replica is not None and replica.state != key_store.DELETED:
-                following = followed(replica, primary)
-                if following != replica:
-                    found[replica.entry] = following
-    return list(found.values())
+                synced = sync_replica(replica, primary)
+                if synced != replica:
+                    by_entry[replica.entry] = synced
+    return list(by_entry.values())
 
 
-def _keys(changes: Mapping[str, Change]) -> list[KeyChanged]:
+def _key_changes(changes: Mapping[str, Change]) -> list[KeyChanged]:
     return [change for change in changes.values() if isinstance(change, KeyChanged)]
 
 
@@ -56,26 +56,26 @@ def _without_replica(primary: KeyChanged, region: str, now_ms: int) -> KeyChange
 
     If this was the last replica and the primary key is to be deleted, its own waiting period starts.
     """
-    regions = [each for each in primary.replica_regions if each != region]
-    left = replace(primary, replica_regions=regions)
+    regions = [name for name in primary.replica_regions if name != region]
+    updated = replace(primary, replica_regions=regions)
     if regions or primary.state != PENDING_REPLICA_DELETION:
-        return left
-    return replace(left, state="PendingDeletion", deletion_at_ms=now_ms + primary.deletion_days * key_store.DAY_MS)
+        return updated
+    return replace(updated, state="PendingDeletion", deletion_at_ms=now_ms + primary.deletion_days * key_store.DAY_MS)
 
 
-def followed(replica: KeyChanged, primary: KeyChanged) -> KeyChanged:
+def sync_replica(replica: KeyChanged, primary: KeyChanged) -> KeyChanged:
     """Returns the multi-Region key `replica`, updated with the properties and key material that `primary` shares."""
     external = primary.origin == key_store.EXTERNAL
     versions = {
         version: replica.versions.get(version) or primary.versions[version]
-        for version in primary.version_facts
+        for version in primary.version_metadata
         if version in (replica.versions if external else primary.versions)
     }
-    following = replace(
+    synced = replace(
         replica,
         versions=versions,
         current_version=primary.current_version,
-        version_facts=primary.version_facts,
+        version_metadata=primary.version_metadata,
         root_id=primary.root_id,
         public_key=primary.public_key,
         rotation_days=primary.rotation_days,
@@ -85,16 +85,24 @@ def followed(replica: KeyChanged, primary: KeyChanged) -> KeyChanged:
         replica_regions=primary.replica_regions,
     )
     if not external:
-        return following
-    for version in primary.version_facts:
+        return synced
+    for version in primary.version_metadata:
         # The owner imports and deletes material, and sets its expiration, in each region separately.
-        own = key_store.facts_of(replica, version) if version in replica.version_facts else MaterialInfo(0)
-        facts = replace(key_store.facts_of(primary, version), ends_ms=own.ends_ms, description=own.description)
-        following = key_store.told(following, version, replace(facts, lost_epoch=own.lost_epoch))
-    return following
+        replica_metadata = (
+            key_store.version_metadata(replica, version) if version in replica.version_metadata else MaterialInfo(0)
+        )
+        metadata = replace(
+            key_store.version_metadata(primary, version),
+            ends_ms=replica_metadata.ends_ms,
+            description=replica_metadata.description,
+        )
+        synced = key_store.with_version_metadata(
+            synced, version, replace(metadata, lost_epoch=replica_metadata.lost_epoch)
+        )
+    return synced
 
 
-def lacking(ring: KeyStore, primary: KeyChanged, version: str) -> list[str]:
+def regions_missing_version(store: KeyStore, primary: KeyChanged, version: str) -> list[str]:
     """Returns the regions in which the replica of the key `primary` still lacks this version of the key material."""
-    replicas = {region: ring.of(region).keys.get(primary.key_id) for region in primary.replica_regions}
+    replicas = {region: store.region(region).keys.get(primary.key_id) for region in primary.replica_regions}
     return [region for region, key in replicas.items() if key is not None and version not in key.versions]

@@ -1,4 +1,4 @@
-"""The KMS API at the gateway. It answers read operations itself, and sends changes to the function `kms.serve`.
+"""The KMS API at the gateway. It handles read operations itself, and sends changes to the function `kms.serve`.
 
 Every call is recorded in the topic `kms.calls` or `kms.requests` before its response is sent. If recording fails, the
 call is rejected. This process's copy of the keys is at most `engine.FRESH_S` seconds old, and always includes the
@@ -32,12 +32,12 @@ from sixfold_functions.kms.operations.table import OPERATIONS
 
 # Batching of call records: records that arrive during a publish are sent in the next batch.
 
-GATHERED_MAX = 200
+BATCH_RECORDS_MAX = 200
 """Maximum number of call records in a batch."""
-GATHERED_CHARS_MAX = 200_000
+BATCH_CHARS_MAX = 200_000
 """Maximum number of characters in a batch, unless a single record is longer. Even with four bytes per character, the
 batch fits into one Kafka record."""
-GATHERED_ENOUGH = 32
+BATCH_RECORDS_ENOUGH = 32
 """With this many waiting records, a batch is sent immediately. Waiting for more would hardly reduce the cost per
 record."""
 
@@ -55,57 +55,57 @@ class BatchPublisher:
 
         Raises BusError if publishing fails. The text may have been stored anyway.
         """
-        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiting.append((text, done))
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiting.append((text, future))
         if self._sending is None:
             self._sending = asyncio.create_task(self._send(), name="gathered-publish")
-        await done
+        await future
 
     async def _send(self) -> None:
         try:
             while self._waiting:
                 await self._gather()
-                now = self._next()
-                await self._publish([text for text, _ in now], [done for _, done in now])
+                batch = self._take_batch()
+                await self._publish([text for text, _ in batch], [future for _, future in batch])
         finally:
             self._sending = None
 
     async def _gather(self) -> None:
         """Waits while each iteration of the event loop adds more records, so that they form one batch."""
         count = 0
-        while count < len(self._waiting) < GATHERED_ENOUGH:
+        while count < len(self._waiting) < BATCH_RECORDS_ENOUGH:
             count = len(self._waiting)
             await asyncio.sleep(0)  # reads new requests
             await asyncio.sleep(0)  # handles them
 
-    def _next(self) -> list[tuple[str, asyncio.Future[None]]]:
+    def _take_batch(self) -> list[tuple[str, asyncio.Future[None]]]:
         chars = count = 0
-        for text, _ in self._waiting[:GATHERED_MAX]:
+        for text, _ in self._waiting[:BATCH_RECORDS_MAX]:
             chars += len(text)
-            if count and chars > GATHERED_CHARS_MAX:
+            if count and chars > BATCH_CHARS_MAX:
                 break
             count += 1
-        now, self._waiting = self._waiting[:count], self._waiting[count:]
-        return now
+        batch, self._waiting = self._waiting[:count], self._waiting[count:]
+        return batch
 
     async def _publish(self, texts: list[str], waiters: list[asyncio.Future[None]]) -> None:
         try:
             await self._store(texts)
         except Exception as error:
-            for done in waiters:
-                if not done.done():
-                    done.set_exception(error)
+            for future in waiters:
+                if not future.done():
+                    future.set_exception(error)
             return
         except asyncio.CancelledError:
-            for done in waiters:
-                done.cancel()
+            for future in waiters:
+                future.cancel()
             raise
-        for done in waiters:
-            if not done.done():  # its caller was cancelled
-                done.set_result(None)
+        for future in waiters:
+            if not future.done():  # its caller was cancelled
+                future.set_result(None)
 
 
-FAILED = ("InternalFailure", "Internal error; see the gateway's log")
+INTERNAL_FAILURE = ("InternalFailure", "Internal error; see the gateway's log")
 
 
 class KeyService:
@@ -118,67 +118,69 @@ class KeyService:
         self._uses = BatchPublisher(
             lambda records: publisher.publish(KmsCallsRecorded(gateway=gateway, records=records))
         )
-        self._asker: KeyRequestClient | None = None
-        self._opening = asyncio.Lock()
+        self._request_client: KeyRequestClient | None = None
+        self._open_lock = asyncio.Lock()
 
     def service(self) -> Service:
         """Returns the API's operations, for registration at the gateway."""
-        return Service(aws_json.SERVICE, dict.fromkeys(OPERATIONS, self.answer))
+        return Service(aws_json.SERVICE, dict.fromkeys(OPERATIONS, self.handle))
 
     async def close(self) -> None:
         """Stops listening for replies to the KMS requests that this gateway has sent over the bus."""
-        if self._asker is not None:
-            await self._asker.__aexit__(None, None, None)
+        if self._request_client is not None:
+            await self._request_client.__aexit__(None, None, None)
 
-    async def answer(self, call: Call) -> Mapping[str, Any]:
+    async def handle(self, call: Call) -> Mapping[str, Any]:
         """Performs a KMS API call and records it in the audit trail. Returns the response. Raises AwsError."""
         engine = await self._process.resources.get(open_engine)
         if OPERATIONS[call.operation].changes:
-            return await self._through_the_log(call, engine)
+            return await self._perform_change(call, engine)
         caller: Caller | None = None
         try:
-            caller = _caller(call, engine)
-            outcome = await engine.answer(call.operation, call.parameters, _region(call), caller)
-        except KmsApiError as refused:
-            await self._record(call, caller, error=(refused.code, refused.message))
-            raise AwsError(refused.code, refused.message) from refused
+            caller = _identify_caller(call, engine)
+            outcome = await engine.perform_read(call.operation, call.parameters, _region(call), caller)
+        except KmsApiError as rejection:
+            await self._record(call, caller, error=(rejection.code, rejection.message))
+            raise AwsError(rejection.code, rejection.message) from rejection
         except Exception:
-            await self._record(call, caller, error=FAILED)
+            await self._record(call, caller, error=INTERNAL_FAILURE)
             raise
         await self._record(call, caller, key_arn=outcome.arn, source_arn=outcome.source_arn)
         return outcome.result
 
-    async def _through_the_log(self, call: Call, engine: KeyEngine) -> Mapping[str, Any]:
-        parameters = aws_json.encoded(call.operation, call.parameters)
+    async def _perform_change(self, call: Call, engine: KeyEngine) -> Mapping[str, Any]:
+        parameters = aws_json.encode_parameters(call.operation, call.parameters)
         try:
-            request = request_of(call.request_id, call.operation, _region(call), parameters)
-            answer = await self._ask(request, _authenticated(call, engine), engine)
-        except (KmsError, KmsApiError) as refused:
-            raise AwsError(refused.code, refused.message) from refused
-        return aws_json.outcome(call.operation, answer.result)
+            request = build_request(call.request_id, call.operation, _region(call), parameters)
+            reply = await self._send_request(request, _authenticate(call, engine), engine)
+        except (KmsError, KmsApiError) as rejection:
+            raise AwsError(rejection.code, rejection.message) from rejection
+        return aws_json.parse_result(call.operation, reply.result)
 
-    async def _ask(self, request: KeyRequested, authenticated: AuthenticatedSession, engine: KeyEngine) -> KeyReplied:
+    async def _send_request(
+        self, request: KeyRequested, authenticated: AuthenticatedSession, engine: KeyEngine
+    ) -> KeyReplied:
         """Sends `request` to the function `kms.serve`, and returns the reply.
 
         Before returning, updates this process's view of the KMS keys with the changes that the request made. Raises
-        KmsError, KmsApiError or NoAnswerError.
+        KmsError, KmsApiError or ReplyTimeoutError.
         """
-        asker = await self._listening()
-        answer = await asker.ask(engine.signed(request, authenticated), authenticated.secret)
+        client = await self._get_request_client()
+        reply = await client.request(engine.sign_request(request, authenticated), authenticated.secret)
         await engine.catch_up(0.0)
-        return answer
+        return reply
 
-    async def _listening(self) -> KeyRequestClient:
+    async def _get_request_client(self) -> KeyRequestClient:
         """Returns the client that sends requests to the function `kms.serve`.
 
         The client is opened at its first use, because its topics may not exist when the gateway starts.
         """
-        async with self._opening:
-            if self._asker is None:
-                self._asker = await KeyRequestClient(
+        async with self._open_lock:
+            if self._request_client is None:
+                self._request_client = await KeyRequestClient(
                     self._process.require_bus(), clock=self._process.clock
                 ).__aenter__()
-            return self._asker
+            return self._request_client
 
     async def _record(
         self,
@@ -197,7 +199,7 @@ class KeyService:
             source_ip=call.source_ip,
             user_agent=call.user_agent,
         )
-        record = records.of_call(
+        record = records.from_call(
             call.operation, call.parameters, caller, origin, key_arn=key_arn, source_arn=source_arn, error=error
         )
         try:
@@ -208,13 +210,13 @@ class KeyService:
             ) from failure
 
 
-def request_of(
+def build_request(
     request_id: str, operation: str, region: str = key_store.REGION, parameters: bytes = b""
 ) -> KeyRequested:
     """Creates the unsigned request event for a KMS operation that changes keys, aliases or grants."""
     return KeyRequested(
         request_id=request_id,
-        lane=signed_requests.ADMIN_LANE,
+        partition_key=signed_requests.ADMIN_PARTITION_KEY,
         operation=operation,
         access_key_id="",
         session_token="",
@@ -229,17 +231,17 @@ def _region(call: Call) -> str:
     return call.region or key_store.REGION
 
 
-def _caller(call: Call, engine: KeyEngine) -> Caller:
+def _identify_caller(call: Call, engine: KeyEngine) -> Caller:
     """Identifies who sent a read-only KMS API call. Raises KmsApiError."""
     session = None if call.principal is None else call.principal.session
     if isinstance(session, Session) and session.temporary:
-        return engine.known(session, call.source_ip, call.region, by_tls=call.by_tls)
-    return engine.caller_of(
-        _authenticated(call, engine)
+        return engine.get_caller(session, call.source_ip, call.region, by_tls=call.is_tls)
+    return engine.build_caller(
+        _authenticate(call, engine)
     )  # a user's session is a new object for each call and cannot be cached
 
 
-def _authenticated(call: Call, engine: KeyEngine) -> AuthenticatedSession:
+def _authenticate(call: Call, engine: KeyEngine) -> AuthenticatedSession:
     """Returns the caller's session with its secret key. Raises KmsApiError if the caller cannot use KMS.
 
     The operator's credential has no session, so one is created for it.
@@ -248,11 +250,11 @@ def _authenticated(call: Call, engine: KeyEngine) -> AuthenticatedSession:
     if principal is not None and isinstance(principal.session, Session):
         session = principal.session
     elif principal is not None and principal.kind == "operator":
-        session = engine.operator(principal.name).session
+        session = engine.create_operator_session(principal.name).session
     else:
         raise KmsApiError("AccessDeniedException", "This credential cannot be used for KMS; sign with an access key")
     # Include the properties of the call, because policies can use them as condition keys.
-    return engine.with_secret(session.calling(call.source_ip, call.region, by_tls=call.by_tls))
+    return engine.with_secret(session.with_call_context(call.source_ip, call.region, by_tls=call.is_tls))
 
 
 def routes(gateway: Gateway) -> Sequence[Route]:
@@ -264,7 +266,7 @@ def routes(gateway: Gateway) -> Sequence[Route]:
     service = KeyService(gateway.process)
     gateway.on_stop.append(service.close)
     gateway.aws.append(service.service())
-    if not zones.several() or zones.home_url():
+    if not zones.is_multi_zone() or zones.home_url():
         return []
     from sixfold_functions.root_key import sync  # it imports an HTTP client
 

@@ -20,37 +20,43 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X
 
 from sixfold_events.types.kms import KeyChanged, KeyReplied, KeyRequested
 from sixfold_functions.kms import authorization, epochs, multi_region
-from sixfold_functions.kms.authorization import Call, Caller, Change, KmsApiError, Outcome, Service, invalid
+from sixfold_functions.kms.authorization import (
+    Call,
+    Caller,
+    Change,
+    KmsApiError,
+    OperationContext,
+    Outcome,
+    validation_error,
+)
 from sixfold_functions.kms.crypto import encryption_context
 from sixfold_functions.kms.operations import lifecycle, table
 from sixfold_functions.kms.operations.table import OPERATIONS
 
 # Signatures and encryption of requests and replies.
-#
 # A reader of the topics cannot see data keys: they are encrypted for a key pair that the caller creates for each
 # request. A writer to the topics cannot get or replace data keys: a request is signed over all fields, including the
 # recipient, and a reply is signed with the session's secret key.
-#
 # Source: RFC 9180 (HPKE, base mode).
 
 RECIPIENT_BYTES = 32
 
 _SUITE = hpke.Suite(hpke.KEM.X25519, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)
-_REQUEST, _ANSWER, _TRANSIT = b"sixfold kms request v1", b"sixfold kms answer v1", b"sixfold kms transit v1"
+_REQUEST, _REPLY, _TRANSIT = b"sixfold kms request v1", b"sixfold kms answer v1", b"sixfold kms transit v1"
 
 
-class InvalidAnswerError(ValueError):
+class InvalidReplyError(ValueError):
     """A reply has no valid signature for this request."""
 
 
 def digest(request: KeyRequested) -> bytes:
     """Returns the SHA-256 digest of all fields of a request except its signature."""
     return hashlib.sha256(
-        encryption_context.record(
+        encryption_context.encode_record(
             _REQUEST,
             (
                 request.request_id,
-                request.lane,
+                request.partition_key,
                 request.operation,
                 request.recipient,
                 request.access_key_id,
@@ -65,7 +71,7 @@ def digest(request: KeyRequested) -> bytes:
 
 def sign(secret: str, request: KeyRequested) -> bytes:
     """Signs a request with the secret key of a session."""
-    return hmac.digest(_key(secret, _REQUEST), digest(request), "sha256")
+    return hmac.digest(_derive_key(secret, _REQUEST), digest(request), "sha256")
 
 
 def is_signed(secret: str, request: KeyRequested) -> bool:
@@ -73,35 +79,35 @@ def is_signed(secret: str, request: KeyRequested) -> bool:
     return hmac.compare_digest(sign(secret, request), request.signature)
 
 
-def prove(secret: str, request: KeyRequested, answer: KeyReplied) -> bytes:
-    """Signs `answer`, the reply to `request`, with `secret`. Returns the signature."""
-    body = encryption_context.record(
-        _ANSWER,
+def compute_reply_signature(secret: str, request: KeyRequested, reply: KeyReplied) -> bytes:
+    """Signs `reply`, the reply to `request`, with `secret`. Returns the signature."""
+    body = encryption_context.encode_record(
+        _REPLY,
         (
             digest(request),
-            answer.request_id,
-            answer.operation,
-            answer.answered_at_ms,
-            answer.key_id,
-            answer.ciphertext_blob,
-            answer.sealed_plaintext,
-            answer.error_code,
-            answer.error_message,
-            answer.result,
+            reply.request_id,
+            reply.operation,
+            reply.replied_at_ms,
+            reply.key_id,
+            reply.ciphertext_blob,
+            reply.sealed_plaintext,
+            reply.error_code,
+            reply.error_message,
+            reply.result,
         ),
     )
-    return hmac.digest(_key(secret, _ANSWER), body, "sha256")
+    return hmac.digest(_derive_key(secret, _REPLY), body, "sha256")
 
 
-def proven(secret: str, request: KeyRequested, answer: KeyReplied) -> KeyReplied:
-    """Returns a copy of `answer` with a signature made with `secret`. The signature ties the reply to `request`."""
-    return msgspec.structs.replace(answer, proof=prove(secret, request, answer))
+def sign_reply(secret: str, request: KeyRequested, reply: KeyReplied) -> KeyReplied:
+    """Returns a copy of `reply` with a signature made with `secret`. The signature ties the reply to `request`."""
+    return msgspec.structs.replace(reply, proof=compute_reply_signature(secret, request, reply))
 
 
-def check_reply(secret: str, request: KeyRequested, answer: KeyReplied) -> None:
-    """Raises InvalidAnswerError if `answer` is not a signed reply to `request`."""
-    if not hmac.compare_digest(prove(secret, request, answer), answer.proof):
-        raise InvalidAnswerError(
+def check_reply(secret: str, request: KeyRequested, reply: KeyReplied) -> None:
+    """Raises InvalidReplyError if `reply` is not a signed reply to `request`."""
+    if not hmac.compare_digest(compute_reply_signature(secret, request, reply), reply.proof):
+        raise InvalidReplyError(
             f"the reply to request {request.request_id} has no valid signature; it was not written by kms.serve"
         )
 
@@ -113,36 +119,36 @@ def seal(plaintext: bytes, request: KeyRequested) -> bytes:
 
 
 def unseal(sealed: bytes, recipient: X25519PrivateKey, request: KeyRequested) -> bytes:
-    """Decrypts the data key in the reply to `request` with the recipient's private key. Raises InvalidAnswerError."""
+    """Decrypts the data key in the reply to `request` with the recipient's private key. Raises InvalidReplyError."""
     try:
         return _SUITE.decrypt(sealed, recipient, info=_TRANSIT + digest(request))
     except (InvalidTag, ValueError) as error:
-        raise InvalidAnswerError(f"cannot decrypt the key in the reply to request {request.request_id}") from error
+        raise InvalidReplyError(f"cannot decrypt the key in the reply to request {request.request_id}") from error
 
 
-def _key(secret: str, purpose: bytes) -> bytes:
+def _derive_key(secret: str, purpose: bytes) -> bytes:
     return hmac.digest(secret.encode(), b"sixfold derived key\0" + purpose, "sha256")
 
 
 FRESH_MS = 5 * 60 * 1000
 """Maximum difference between the time of the signature and now; the same as for AWS's signatures."""
-ADMIN_LANE = "admin"
+ADMIN_PARTITION_KEY = "admin"
 """Record key of all requests that change keys, aliases or grants. They are in one partition, to avoid race conditions."""
 REQUEST_ID_CHARS_MAX = 128
-SEALED = frozenset({"GenerateDataKey", "Decrypt"})
+PLAINTEXT_OPERATIONS = frozenset({"GenerateDataKey", "Decrypt"})
 """Operations that return plaintext, which must be encrypted for a recipient."""
-TEND = "TendKeys"
+MAINTENANCE = "TendKeys"
 """Internal operation for scheduled maintenance of keys."""
 
 
-def changes(operation: str) -> bool:
+def is_mutating(operation: str) -> bool:
     """Returns whether the operation changes keys, aliases or grants."""
-    return operation == TEND or (operation in OPERATIONS and OPERATIONS[operation].changes)
+    return operation == MAINTENANCE or (operation in OPERATIONS and OPERATIONS[operation].changes)
 
 
-def lane_of(operation: str, access_key_id: str) -> str:
+def partition_key(operation: str, access_key_id: str) -> str:
     """Returns the record key of a request, which determines its partition."""
-    return ADMIN_LANE if changes(operation) else access_key_id
+    return ADMIN_PARTITION_KEY if is_mutating(operation) else access_key_id
 
 
 def check_signature(request: KeyRequested, caller: Caller) -> None:
@@ -163,18 +169,18 @@ def check_fresh(request: KeyRequested, now_ms: int) -> None:
         )
 
 
-def perform(request: KeyRequested, parameters: Mapping[str, Any], caller: Caller, service: Service) -> Outcome:
+def perform(request: KeyRequested, parameters: Mapping[str, Any], caller: Caller, service: OperationContext) -> Outcome:
     """Performs an authenticated request. Raises KmsApiError."""
     check_request(request)
-    region = service.ring.of(request.region)
+    region = service.key_store.region(request.region)
     call = Call(request.operation, parameters, region, caller, service)
-    if request.operation == TEND:
+    if request.operation == MAINTENANCE:
         if caller.kind != "Root":
             raise KmsApiError("AccessDeniedException", f"{request.operation} can only be called by the system")
         return Outcome(changes=_maintenance_changes(call))
     outcome = table.run(call)
     if outcome.changes:
-        outcome = replace(outcome, changes=multi_region.spread(service.ring, outcome.changes))
+        outcome = replace(outcome, changes=multi_region.propagate(service.key_store, outcome.changes))
     return outcome
 
 
@@ -184,32 +190,36 @@ def _maintenance_changes(call: Call) -> list[Change]:
     There is at most one change per key.
     """
     service = call.service
-    due = [change for each in service.ring.regions() for change in lifecycle.due(call._replace(region=each))]
-    changes = {change.entry: change for change in multi_region.spread(service.ring, due)}
-    keys = (changes.get(key.entry, key) for key in service.ring.every_key())
-    old = epochs.stale((key for key in keys if isinstance(key, KeyChanged)), service.domain)
-    for key in old[: epochs.RENEWALS_MAX]:
-        changes[key.entry] = epochs.renewed(key, service.domain, service.entropy)
+    due = [
+        change
+        for region in service.key_store.regions()
+        for change in lifecycle.find_due_changes(call._replace(region=region))
+    ]
+    changes = {change.entry: change for change in multi_region.propagate(service.key_store, due)}
+    keys = (changes.get(key.entry, key) for key in service.key_store.iter_keys())
+    stale_keys = epochs.find_stale_keys((key for key in keys if isinstance(key, KeyChanged)), service.domain)
+    for key in stale_keys[: epochs.REWRAPS_MAX]:
+        changes[key.entry] = epochs.rewrap(key, service.domain, service.entropy)
     return list(changes.values())
 
 
 def check_request(request: KeyRequested) -> None:
     """Raises KmsApiError if the operation cannot be requested by an event, or if a field has an invalid size."""
-    if not (changes(request.operation) or request.operation in SEALED):
+    if not (is_mutating(request.operation) or request.operation in PLAINTEXT_OPERATIONS):
         raise KmsApiError(
             "UnsupportedOperationException",
             f"{request.operation[:64]} is not available through events; call it at the gateway",
         )
     if not 0 < len(request.request_id) <= REQUEST_ID_CHARS_MAX:
-        raise invalid(f"requestId: expected 1 to {REQUEST_ID_CHARS_MAX} characters")
+        raise validation_error(f"requestId: expected 1 to {REQUEST_ID_CHARS_MAX} characters")
     authorization.check_region(request.region)
-    if request.operation in SEALED and len(request.recipient) != RECIPIENT_BYTES:
-        raise invalid(
+    if request.operation in PLAINTEXT_OPERATIONS and len(request.recipient) != RECIPIENT_BYTES:
+        raise validation_error(
             f"recipient: expected a public key of {RECIPIENT_BYTES} bytes, because the plaintext must be encrypted"
         )
 
 
-def sealed(request: KeyRequested, outcome: Outcome) -> bytes:
+def encrypt_plaintext(request: KeyRequested, outcome: Outcome) -> bytes:
     """Encrypts the `Plaintext` of a KMS operation's result for the public key in `request.recipient`.
 
     Returns empty bytes if the result has no plaintext. Raises KmsApiError.
@@ -220,4 +230,4 @@ def sealed(request: KeyRequested, outcome: Outcome) -> bytes:
     try:
         return seal(plaintext, request)
     except ValueError as error:
-        raise invalid("recipient: expected a valid X25519 public key") from error
+        raise validation_error("recipient: expected a valid X25519 public key") from error

@@ -23,10 +23,10 @@ capability = Capability(
             name="mysql.storage",
             run=f"{_SERVICES}:run_storage",
             summary="Storage node: keeps one of the six copies of a database's log",
-            options=("database", "copy"),
+            options=("database", "node"),
             settings=("scrub-mb-per-s",),
             instances=(),
-            current=f"{_SERVICES}:copies",
+            current=f"{_SERVICES}:nodes",
         ),
         Service(
             name="mysql.server",

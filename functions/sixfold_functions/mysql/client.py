@@ -49,21 +49,26 @@ class DatabaseStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Why the external server is not protected now; empty if it is protected."""
 
 
-async def servers_of(process: Process, database: DatabaseDefined) -> list[DatabaseServerReported]:
+async def load_server_reports(process: Process, database: DatabaseDefined) -> list[DatabaseServerReported]:
     """Returns the last report of each server of `database`.
 
     A server without a recent report is given the role `silent`. A replaced primary is given the role `stopped`.
     """
-    reports, now_ms = await topics.last_reports(process, database.name), clocks.now_ms(process.clock)
-    recent = {name: each for name, each in reports.items() if now_ms - each.at_ms <= SILENT_MS}
-    epoch = max((each.epoch for each in recent.values()), default=0)
-    found = [recent.get(name) or DatabaseServerReported(server=name, role=SILENT, at_ms=0) for name in database.servers]
-    return [msgspec.structs.replace(each, role=election.STOPPED) if 0 < each.epoch < epoch else each for each in found]
+    reports, now_ms = await topics.load_last_reports(process, database.name), clocks.now_ms(process.clock)
+    recent = {name: report for name, report in reports.items() if now_ms - report.at_ms <= SILENT_MS}
+    epoch = max((report.epoch for report in recent.values()), default=0)
+    servers = [
+        recent.get(name) or DatabaseServerReported(server=name, role=SILENT, at_ms=0) for name in database.servers
+    ]
+    return [
+        msgspec.structs.replace(report, role=election.STOPPED) if 0 < report.epoch < epoch else report
+        for report in servers
+    ]
 
 
-def primary_of(servers: list[DatabaseServerReported]) -> DatabaseServerReported | None:
+def find_primary(servers: list[DatabaseServerReported]) -> DatabaseServerReported | None:
     """Returns the server in `servers` whose role is primary; None if there is none."""
-    return next((each for each in servers if each.role == election.PRIMARY), None)
+    return next((report for report in servers if report.role == election.PRIMARY), None)
 
 
 async def status(process: Process, database: DatabaseDefined) -> DatabaseStatus:
@@ -71,8 +76,8 @@ async def status(process: Process, database: DatabaseDefined) -> DatabaseStatus:
     async with volumes.VolumeClient(
         process.require_bus(), registry=process.registry, volume=database.volume, clock=process.clock
     ) as client:
-        volume, servers = await asyncio.gather(client.status(), servers_of(process, database))
-    primary, address = primary_of(servers), database.external or database
+        volume, servers = await asyncio.gather(client.status(), load_server_reports(process, database))
+    primary, address = find_primary(servers), database.external or database
     return DatabaseStatus(
         name=database.name,
         host=address.host,
@@ -83,14 +88,14 @@ async def status(process: Process, database: DatabaseDefined) -> DatabaseStatus:
         volume=volume,
         external=database.external is not None,
         problem="" if not database.external else primary.message if primary else "no recorder runs, so commits wait",
-        backup_check=await topics.last_check(process, database.volume),
+        backup_check=await topics.load_last_check(process, database.volume),
     )
 
 
 async def statuses(process: Process) -> list[DatabaseStatus]:
     """Returns the state of all databases, sorted by name."""
-    found = await topics.definitions(process.require_bus(), process.registry)
-    return list(await asyncio.gather(*(status(process, each) for each in found.values())))
+    definitions = await topics.load_definitions(process.require_bus(), process.registry)
+    return list(await asyncio.gather(*(status(process, database) for database in definitions.values())))
 
 
 def is_failing(server: DatabaseServerReported) -> bool:
@@ -109,7 +114,9 @@ def failing_error(database: DatabaseDefined, server: DatabaseServerReported) -> 
 
 def describe(servers: list[DatabaseServerReported]) -> str:
     """Returns the role and the message of each server as one line."""
-    return "; ".join(f"{each.server} is {each.role}{each.message and f' ({each.message})'}" for each in servers)
+    return "; ".join(
+        f"{report.server} is {report.role}{report.message and f' ({report.message})'}" for report in servers
+    )
 
 
 async def wait_for_primary(
@@ -124,8 +131,8 @@ async def wait_for_primary(
     needs = f"mysql.server.{database.name}.{server}".removesuffix(".")
     with Wait(f"waiting for the primary of {database.name}", needs=needs) as wait:
         while True:
-            servers = await servers_of(process, database)
-            if (primary := primary_of(servers)) and server in ("", primary.server) and primary.at_ms >= since_ms:
+            servers = await load_server_reports(process, database)
+            if (primary := find_primary(servers)) and server in ("", primary.server) and primary.at_ms >= since_ms:
                 return primary
             candidates = [report for report in servers if server in ("", report.server)]
             if candidates and all(map(is_failing, candidates)):
@@ -144,16 +151,18 @@ async def promote(process: Process, database: DatabaseDefined, server: str = "",
 
     No commit is lost. Open transactions are rolled back. Raises DatabaseError.
     """
-    servers = await servers_of(process, database)
-    if (primary := primary_of(servers)) and primary.server == server:
+    servers = await load_server_reports(process, database)
+    if (primary := find_primary(servers)) and primary.server == server:
         return server
-    replicas = [each.server for each in sorted(servers, key=lambda each: each.lag_ms) if each.role == election.REPLICA]
+    replicas = [
+        report.server for report in sorted(servers, key=lambda report: report.lag_ms) if report.role == election.REPLICA
+    ]
     if not replicas or (server and server not in replicas):
         raise DatabaseError(
             f"expected {server or 'a server'} to be a running replica of {database.name}, found "
             f"{', '.join(replicas) or 'none'}. See: sixfold mysql status {database.name}"
         )
     server = server or replicas[0]
-    await topics.tell_servers(process, database.name, DatabasePromotionRequested(server=server))
+    await topics.publish_to_servers(process, database.name, DatabasePromotionRequested(server=server))
     await wait_for_primary(process, database, timeout_s=timeout_s, server=server)
     return server

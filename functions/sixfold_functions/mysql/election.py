@@ -38,18 +38,24 @@ class Election:
         """The server that is the primary or has the first claim; empty if there is none."""
         self.reports: dict[str, DatabaseServerReported] = {}
         """The last report of each server that is not silent."""
-        self._patience = max(2, -(-failover_ms // REPORT_MS))
+        self._timeout_reports = max(2, -(-failover_ms // REPORT_MS))
         self._now = 0
-        self._heard = dict.fromkeys(servers, 0)
+        self._last_seen = dict.fromkeys(servers, 0)
         self._vacant_since = 0
         self._preferred, self._preferred_until = "", 0
 
-    def hear(self, report: DatabaseServerReported) -> None:
+    def on_status(self, report: DatabaseServerReported) -> None:
         """Updates the known state of the servers, and which of them leads, from one server's status report."""
         self._now += report.server == self.name
-        self._heard[report.server], self.reports[report.server] = self._now, report
-        self._heard = {server: at for server, at in self._heard.items() if self._now - at <= self._patience}
-        self.reports = {server: each for server, each in self.reports.items() if server in self._heard}
+        self._last_seen[report.server], self.reports[report.server] = self._now, report
+        self._last_seen = {
+            server: seen_at
+            for server, seen_at in self._last_seen.items()
+            if self._now - seen_at <= self._timeout_reports
+        }
+        self.reports = {
+            server: server_report for server, server_report in self.reports.items() if server in self._last_seen
+        }
         if (report.server, report.role) == (self._preferred, PRIMARY):
             self._preferred = ""
         leader = self.reports.get(self.leader)
@@ -74,13 +80,16 @@ class Election:
     def should_claim(self) -> bool:
         """Whether this server should now try to become the primary."""
         if (
-            self.leader or self._heard.keys() != self.reports.keys()
-        ):  # a server that was not heard yet may be the primary
+            self.leader or self._last_seen.keys() != self.reports.keys()
+        ):  # a server that has not reported yet may be the primary
             return False
 
-        def order(report: DatabaseServerReported) -> tuple[bool, bool, int, str]:
+        def rank(report: DatabaseServerReported) -> tuple[bool, bool, int, str]:
             return report.server != self.preferred, report.role != REPLICA, report.lag_ms // LAG_MS_MAX, report.server
 
-        ranked = sorted((each for each in self.reports.values() if each.role in (REPLICA, UNVERIFIED)), key=order)
-        names = [each.server for each in ranked]
-        return self.name in names and self._now - self._vacant_since >= names.index(self.name) * self._patience
+        ranked = sorted(
+            (server_report for server_report in self.reports.values() if server_report.role in (REPLICA, UNVERIFIED)),
+            key=rank,
+        )
+        names = [server_report.server for server_report in ranked]
+        return self.name in names and self._now - self._vacant_since >= names.index(self.name) * self._timeout_reports

@@ -19,8 +19,8 @@ from sixfold_events.types.mysql import DatabaseDefined, DatabaseServerReported
 from sixfold_functions.mysql import election, engine, topics
 from sixfold_functions.mysql.replication import protocol
 
-Kind = Literal["primary", "replicas", "binlog"]
-KINDS: tuple[Kind, ...] = ("primary", "replicas", "binlog")
+EndpointKind = Literal["primary", "replicas", "binlog"]
+KINDS: tuple[EndpointKind, ...] = ("primary", "replicas", "binlog")
 """The three addresses, in the order of their ports."""
 WAIT_S = 10.0
 """How long a new connection waits for a server. This hides a failover from the client."""
@@ -41,7 +41,7 @@ class Routes:
         self._reports: dict[str, tuple[DatabaseServerReported, float]] = {}
         self._epoch = 0
 
-    def hear(self, report: DatabaseServerReported, now_s: float) -> None:
+    def on_status(self, report: DatabaseServerReported, now_s: float) -> None:
         """Stores a server's status report, and forgets the servers that have been silent too long, except the primary.
 
         Servers are forgotten only here, so all routes stay while the bus is down.
@@ -49,9 +49,10 @@ class Routes:
         self._reports[report.server] = report, now_s
         self._epoch = max(self._epoch, report.epoch)
         self._reports = {
-            server: (each, heard_s)
-            for server, (each, heard_s) in self._reports.items()
-            if now_s - heard_s <= self._silence_s or (each.role == election.PRIMARY and each.epoch == self._epoch)
+            server: (server_report, received_at_s)
+            for server, (server_report, received_at_s) in self._reports.items()
+            if now_s - received_at_s <= self._silence_s
+            or (server_report.role == election.PRIMARY and server_report.epoch == self._epoch)
         }
 
     def is_deposed(self, server: str) -> bool:
@@ -59,32 +60,46 @@ class Routes:
         report = self._reports[server][0] if server in self._reports else None
         return report is None or report.role != election.PRIMARY or report.epoch < self._epoch
 
-    def targets(self, kind: Kind) -> dict[str, Address]:
+    def targets(self, kind: EndpointKind) -> dict[str, Address]:
         """Returns the servers that can accept a new connection of `kind`, with their addresses.
 
         Connections for reading go to the primary if no replica is suitable.
         """
         reports = [report for report, _ in self._reports.values()]
-        chosen = [each for each in reports if not self.is_deposed(each.server)]
+        candidates = [server_report for server_report in reports if not self.is_deposed(server_report.server)]
         if kind != "primary":
-            replicas = [each for each in reports if each.role == election.REPLICA and each.lag_ms <= LAG_MS_MAX]
-            chosen = replicas or chosen or [each for each in reports if each.role == election.PROMOTING]
-        return {each.server: (each.host, each.binlog_port if kind == "binlog" else each.port) for each in chosen}
+            replicas = [
+                server_report
+                for server_report in reports
+                if server_report.role == election.REPLICA and server_report.lag_ms <= LAG_MS_MAX
+            ]
+            candidates = (
+                replicas
+                or candidates
+                or [server_report for server_report in reports if server_report.role == election.PROMOTING]
+            )
+        return {
+            server_report.server: (
+                server_report.host,
+                server_report.binlog_port if kind == "binlog" else server_report.port,
+            )
+            for server_report in candidates
+        }
 
 
-class _Side(asyncio.Protocol):
+class _ProxySocket(asyncio.Protocol):
     """One of the two sockets of a forwarded connection. It writes what it receives to the other one."""
 
-    def __init__(self, connected: Callable[[_Side], None]) -> None:
+    def __init__(self, on_connected: Callable[[_ProxySocket], None]) -> None:
         self.other: asyncio.Transport | None = None
         self.closed = asyncio.get_running_loop().create_future()
-        self._connected = connected
+        self._on_connected = on_connected
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
-        self._connected(self)
+        self._on_connected(self)
 
-    def join(self, other: _Side) -> None:
+    def join(self, other: _ProxySocket) -> None:
         self.other, other.other = other.transport, self.transport
 
     def data_received(self, data: bytes) -> None:
@@ -117,7 +132,7 @@ class Endpoint:
         self._host = host
         self._routes = Routes(2 * database.failover_ms / 1000)
         self._tasks: set[asyncio.Task[None]] = set()
-        self._writing: dict[_Side, str] = {}
+        self._primary_clients: dict[_ProxySocket, str] = {}
         """Clients of the primary's address, with their server."""
         self._counts: collections.Counter[str] = collections.Counter()
 
@@ -127,15 +142,15 @@ class Endpoint:
         async with contextlib.AsyncExitStack() as stack:
             stack.push_async_callback(self._close)
             for port, kind in enumerate(KINDS, self._database.port):
-                accept = functools.partial(_Side, functools.partial(self._accept, kind))
+                accept = functools.partial(_ProxySocket, functools.partial(self._accept, kind))
                 server = await loop.create_server(accept, sock=engine.listen(self._host, port), backlog=1024)
                 stack.callback(server.close)
             self._process.ready()
-            async for event in topics.hear_servers(self._process, self._database.name):
+            async for event in topics.follow_servers(self._process, self._database.name):
                 if isinstance(event, DatabaseServerReported):
-                    self._routes.hear(event, clock.monotonic())
-                    for client, name in list(self._writing.items()):
-                        if self._routes.is_deposed(name):  # its commits would wait for ever
+                    self._routes.on_status(event, clock.monotonic())
+                    for client, name in list(self._primary_clients.items()):
+                        if self._routes.is_deposed(name):  # its commits would wait forever
                             client.transport.abort()
 
     async def _close(self) -> None:
@@ -143,15 +158,15 @@ class Endpoint:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    def _accept(self, kind: Kind, client: _Side) -> None:
+    def _accept(self, kind: EndpointKind, client: _ProxySocket) -> None:
         if len(self._tasks) >= CONNECTIONS_MAX:
-            _refuse(client, f"expected at most {CONNECTIONS_MAX} connections; close some")
+            _reject(client, f"expected at most {CONNECTIONS_MAX} connections; close some")
             return
         task = asyncio.create_task(self._forward(client, kind))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _forward(self, client: _Side, kind: Kind) -> None:
+    async def _forward(self, client: _ProxySocket, kind: EndpointKind) -> None:
         clock, name = self._process.clock, self._database.name
         deadline_s = clock.monotonic() + WAIT_S
         try:
@@ -161,33 +176,35 @@ class Endpoint:
                     if await self._forward_to(client, kind, server, targets[server]):
                         return
                 await clock.sleep(RETRY_S)
-            _refuse(
+            _reject(
                 client, f"no server of database {name} is ready after {WAIT_S:g} s; see: sixfold mysql status {name}"
             )
         except asyncio.CancelledError:
             client.transport.abort()
             raise
 
-    async def _forward_to(self, client: _Side, kind: Kind, server: str, address: Address) -> bool:
+    async def _forward_to(self, client: _ProxySocket, kind: EndpointKind, server: str, address: Address) -> bool:
         """Forwards data between `client` and `server` until one closes. Returns False if `server` is unreachable."""
         self._counts[server] += 1
         try:
             async with asyncio.timeout(CONNECT_S):
-                transport, _ = await asyncio.get_running_loop().create_connection(lambda: _Side(client.join), *address)
+                transport, _ = await asyncio.get_running_loop().create_connection(
+                    lambda: _ProxySocket(client.join), *address
+                )
             if kind == "primary":
-                self._writing[client] = server
+                self._primary_clients[client] = server
             with contextlib.closing(transport):
                 await asyncio.shield(client.closed)
         except OSError:
             return False
         finally:
             self._counts[server] -= 1
-            self._writing.pop(client, None)
+            self._primary_clients.pop(client, None)
         return True
 
 
-def _refuse(client: _Side, message: str) -> None:
+def _reject(client: _ProxySocket, message: str) -> None:
     if not client.transport.is_closing():
         # Before the greeting, an error packet has no SQL state.
-        client.transport.write(protocol.framed(struct.pack("<BH", protocol.ERR, ER_CON_COUNT) + message.encode(), 0))
+        client.transport.write(protocol.frame(struct.pack("<BH", protocol.ERR, ER_CON_COUNT) + message.encode(), 0))
         client.transport.close()

@@ -1,6 +1,6 @@
 """Runs one unmodified MariaDB server (`mariadbd`).
 
-This covers its programs, its folder, its options, and the SQL statements that make it a primary or a replica.
+This covers its programs, its directory, its options, and the SQL statements that make it a primary or a replica.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from sixfold_functions.mysql.replication.binlog import Gtid
 
 PACKAGES = ("mariadb-server", "mariadb-client")
 OPERATOR = "sixfold"
-"""The user with all privileges. It can log in only at the socket in the server's folder."""
+"""The user with all privileges. It can log in only at the socket in the server's directory."""
 SOCKET = "mariadb.sock"
 POLL_S = 0.02
 LOG_BYTES_MAX = 8 << 20
@@ -57,7 +57,7 @@ _COMMON = (
 """Options for both `mariadbd` and `mariadb-install-db`."""
 
 
-def programs() -> debian.Programs:
+def find_programs() -> debian.Programs:
     """Finds MariaDB's programs. If the machine has none, downloads them from Debian's packages.
 
     This call blocks. Raises PackageError and UnsupportedPlatformError.
@@ -75,15 +75,15 @@ def programs() -> debian.Programs:
 def _check_complete(programs: debian.Programs) -> None:
     programs.path("mariadb-install-db")
     programs.path("mariadb")
-    _plugins(programs)
+    _find_plugin_directory(programs)
 
 
-def _base(found: debian.Programs) -> Path:
-    return Path(found.path("mariadbd")).resolve().parents[1]
+def _base_directory(programs: debian.Programs) -> Path:
+    return Path(programs.path("mariadbd")).resolve().parents[1]
 
 
-def _plugins(found: debian.Programs) -> Path:
-    base = _base(found)
+def _find_plugin_directory(programs: debian.Programs) -> Path:
+    base = _base_directory(programs)
     for pattern in ("lib*/plugin", "lib*/m*/plugin"):
         for plugin in sorted(base.glob(f"{pattern}/file_key_management.so")):
             return plugin.parent
@@ -109,22 +109,22 @@ def listen(host: str, port: int = 0) -> socket.socket:
 
 
 class Engine:
-    """A MariaDB server whose files are in `folder`. Its methods raise DatabaseError."""
+    """A MariaDB server whose files are in `directory`. Its methods raise DatabaseError."""
 
-    def __init__(self, found: debian.Programs, folder: Path, keys: Keys, clock: clocks.Clock) -> None:
-        self.programs = found
-        self.folder = folder
-        self.data = folder / "data"
+    def __init__(self, programs: debian.Programs, directory: Path, keys: Keys, clock: clocks.Clock) -> None:
+        self.programs = programs
+        self.directory = directory
+        self.data = directory / "data"
         """MariaDB's data directory. It exists only when it is complete."""
-        self.discarded = folder / "discarded"
+        self.discarded = directory / "discarded"
         """The former data directory. It stays until the data directory is replaced again."""
         self.socket = self.data / SOCKET
         self.port = 0
         self._keys = keys
         self._clock = clock
-        self._running = folder / "running"
+        self._running_marker = directory / "running"
         """A file with the kernel's boot id. It exists from the server's start until its files are synced to disk."""
-        self._temporary = folder / "tmp"
+        self._temporary = directory / "tmp"
         self._process: asyncio.subprocess.Process | None = None
         self._admin: protocol.Connection | None = None
         self._log_start = 0
@@ -144,33 +144,35 @@ class Engine:
     @property
     def is_usable(self) -> bool:
         """Whether the data directory exists and can be trusted. A crash of the machine may damage unsynced files."""
-        return self.data.is_dir() and (not self._running.exists() or self._running.read_bytes() == platform.boot_id())
+        return self.data.is_dir() and (
+            not self._running_marker.exists() or self._running_marker.read_bytes() == platform.boot_id()
+        )
 
     @property
     def is_shut_down(self) -> bool:
         """Whether `stop` has shut the server down cleanly, so that its files are complete."""
-        return self.data.is_dir() and not self._running.exists()
+        return self.data.is_dir() and not self._running_marker.exists()
 
     @contextlib.contextmanager
-    def replacing(self) -> Iterator[Path]:
-        """Yields an empty folder that replaces MariaDB's data directory when the `with` block ends.
+    def replace_data_dir(self) -> Iterator[Path]:
+        """Yields an empty directory that replaces MariaDB's data directory when the `with` block ends.
 
         The old data directory is moved to the path `self.discarded`.
         """
-        draft = self.folder / "draft"
-        private_files.make_folder(self.folder)
+        draft = self.directory / "draft"
+        private_files.make_directory(self.directory)
         shutil.rmtree(draft, ignore_errors=True)
         draft.mkdir(mode=0o700)
         yield draft
         if self.data.exists():
             shutil.rmtree(self.discarded, ignore_errors=True)
             self.data.rename(self.discarded)
-        private_files.replace(self._running, platform.boot_id())  # the new files are not synced
+        private_files.replace(self._running_marker, platform.boot_id())  # the new files are not synced
         draft.rename(self.data)
 
     async def install(self, data: Path) -> None:
-        """Creates MariaDB's system tables in the empty folder `data`."""
-        private_files.make_folder(self._temporary)
+        """Creates MariaDB's system tables in the empty directory `data`."""
+        private_files.make_directory(self._temporary)
         # The script splits paths at spaces, so it gets the directories as descriptors.
         with (
             _open_directory(data) as data_descriptor,
@@ -187,25 +189,25 @@ class Engine:
         finally:
             await self.kill()
         if code:
-            raise self._failed(f"mariadb-install-db failed ({self._first_error()})")
+            raise self._failure_error(f"mariadb-install-db failed ({self._first_error()})")
 
     async def start(self, *, host: str = "", names: Sequence[str] = (), options: Sequence[str] = ()) -> None:
-        """Starts a read-only server without replication. Returns when it answers.
+        """Starts a read-only server without replication. Returns when it responds.
 
         With `host`, the server listens there on a free port, and its certificate also covers `names`. Without `host`,
         it listens only on its Unix socket.
         """
-        private_files.replace(self._running, platform.boot_id())
-        private_files.make_folder(self._temporary)
+        private_files.replace(self._running_marker, platform.boot_id())
+        private_files.make_directory(self._temporary)
         user = f"'{OPERATOR}'@'localhost'"
-        first = (
+        init_sql = (
             "SET sql_log_bin=0, enforce_storage_engine=NULL;\n"
             f"CREATE OR REPLACE USER {user} IDENTIFIED BY '{self._keys.password(OPERATOR)}';\n"
             f"GRANT ALL ON *.* TO {user} WITH GRANT OPTION;\n"
         )
         with (
             self._options(self.data, self._temporary) as (common, key_file),
-            memory_file(first.encode()) as init_file,
+            memory_file(init_sql.encode()) as init_file,
             memory_file(self._keys.server_pem([host, *names] if host else [])) as pem,
         ):
             network = ["--skip-networking"]
@@ -217,13 +219,13 @@ class Engine:
                 network += [] if all(map(is_loopback, (host, *names))) else ["--require-secure-transport"]
             # A server skips events with its own id, also those that its crash recovery has just removed.
             server_id = 2 + secrets.randbelow(1 << 31)
-            own = (f"--server-id={server_id}", f"--init-file={platform.descriptor_path(init_file)}")
+            server_options = (f"--server-id={server_id}", f"--init-file={platform.descriptor_path(init_file)}")
             files = (f"--socket={SOCKET}", "--pid-file=mariadb.pid")
-            command = (self.programs.path("mariadbd"), *common, *OPTIONS, *network, *own, *files, *options)
+            command = (self.programs.path("mariadbd"), *common, *OPTIONS, *network, *server_options, *files, *options)
             await self._spawn(command, [key_file, init_file, pem])
         while self._admin is None:
             if not self.pid:
-                raise self._failed(f"MariaDB did not start ({self._first_error()})")
+                raise self._failure_error(f"MariaDB did not start ({self._first_error()})")
             with contextlib.suppress(ProtocolError):
                 self._admin = await self.connect()
                 return
@@ -232,18 +234,18 @@ class Engine:
     @contextlib.contextmanager
     def _options(self, data: Path, temporary: Path) -> Iterator[tuple[list[str], int]]:
         with memory_file(f"1;{self._keys.derive('files').hex()}\n".encode()) as key_file:
-            places = {
-                "basedir": _base(self.programs),
-                "plugin-dir": _plugins(self.programs),
+            paths = {
+                "basedir": _base_directory(self.programs),
+                "plugin-dir": _find_plugin_directory(self.programs),
                 "datadir": data,
                 "tmpdir": temporary,
                 "file-key-management-filename": platform.descriptor_path(key_file),
             }
-            user = ["--user=" + pwd.getpwuid(0).pw_name] if os.geteuid() == 0 else []  # it refuses root otherwise
-            yield ["--no-defaults", *(f"--{name}={path}" for name, path in places.items()), *user, *_COMMON], key_file
+            user = ["--user=" + pwd.getpwuid(0).pw_name] if os.geteuid() == 0 else []  # it rejects root otherwise
+            yield ["--no-defaults", *(f"--{name}={path}" for name, path in paths.items()), *user, *_COMMON], key_file
 
     def _open_log(self) -> IO[bytes]:
-        path = self.folder / "mariadb.log"
+        path = self.directory / "mariadb.log"
         if path.exists() and path.stat().st_size > LOG_BYTES_MAX:
             path.replace(path.with_suffix(".log.1"))
         log = path.open("ab")
@@ -265,26 +267,26 @@ class Engine:
 
     def _first_error(self) -> str:
         """Returns the first error that the last started program has printed, or else its last line."""
-        with (self.folder / "mariadb.log").open("rb") as log:
+        with (self.directory / "mariadb.log").open("rb") as log:
             log.seek(self._log_start)
             lines = log.read(LOG_BYTES_MAX).decode(errors="replace").strip().splitlines() or ["no output"]
         return next((line for line in lines if "ERROR" in line), lines[-1]).strip()[:300]
 
-    def _failed(self, what: str) -> EngineError:
-        return EngineError(f"{what}; see {self.folder / 'mariadb.log'}")
+    def _failure_error(self, problem: str) -> EngineError:
+        return EngineError(f"{problem}; see {self.directory / 'mariadb.log'}")
 
     async def connect(self) -> protocol.Connection:
         """Opens a connection to the MariaDB server as the user `sixfold`, who has all privileges."""
         return await protocol.connect(self.socket, OPERATOR, self._keys.password(OPERATOR))
 
-    async def ended(self) -> None:
+    async def wait(self) -> None:
         """Waits until the MariaDB process exits, and then raises EngineError with its exit code."""
         assert self._process is not None
-        raise self._failed(f"MariaDB ended with code {await self._process.wait()}")
+        raise self._failure_error(f"MariaDB ended with code {await self._process.wait()}")
 
     async def kill(self) -> None:
-        """Kills the server. Commits that wait for an acknowledgement get no answer; the next start rolls them back."""
-        await self._end(signal.SIGKILL)
+        """Kills the server. Commits that wait for an acknowledgement get no response; the next start rolls them back."""
+        await self._terminate(signal.SIGKILL)
 
     async def stop(self) -> None:
         """Shuts the server down cleanly, and syncs its files to disk.
@@ -292,11 +294,11 @@ class Engine:
         Call it only if no commit waits for an acknowledgement. A clean shutdown keeps such a commit, although it may
         not be durable in the volume.
         """
-        if await self._end(signal.SIGTERM) == 0:
+        if await self._terminate(signal.SIGTERM) == 0:
             await asyncio.to_thread(_sync, self.data)
-            self._running.unlink(missing_ok=True)
+            self._running_marker.unlink(missing_ok=True)
 
-    async def _end(self, how: signal.Signals) -> int | None:
+    async def _terminate(self, signal_number: signal.Signals) -> int | None:
         if self._admin is not None:
             self._admin.close()
             self._admin = None
@@ -304,7 +306,7 @@ class Engine:
             return None
         if self.pid:
             with contextlib.suppress(ProcessLookupError):
-                os.killpg(self.pid, how)
+                os.killpg(self.pid, signal_number)
         return await self._process.wait()
 
     # -- roles ----------------------------------------------------------------------------------------------------
@@ -316,18 +318,18 @@ class Engine:
 
     async def replicate(self, address: tuple[str, int], user: str, password: str) -> None:
         """Makes this server replicate from the binlog server at `address`, after its own last transaction."""
-        ca_file = self.folder / "ca.pem"
+        ca_file = self.directory / "ca.pem"
         ca_file.write_bytes(self._keys.ca_pem)
         await self.admin.execute(
             "RESET SLAVE ALL",
             f"SET GLOBAL gtid_slave_pos='{await self.gtid()}'",
-            f"CHANGE MASTER TO MASTER_HOST={protocol.quoted(address[0])}, MASTER_PORT={address[1]}, "
+            f"CHANGE MASTER TO MASTER_HOST={protocol.quote(address[0])}, MASTER_PORT={address[1]}, "
             f"MASTER_USER='{user}', MASTER_PASSWORD='{password}', MASTER_USE_GTID=slave_pos, MASTER_CONNECT_RETRY=1, "
-            f"MASTER_SSL=1, MASTER_SSL_CA={protocol.quoted(str(ca_file))}",
+            f"MASTER_SSL=1, MASTER_SSL_CA={protocol.quote(str(ca_file))}",
             "START SLAVE",
         )
 
-    async def applied(self) -> Gtid:
+    async def applied_gtid(self) -> Gtid:
         """Returns the GTID of the last transaction that this replica has applied.
 
         Raises EngineError if replication has stopped.
@@ -335,32 +337,34 @@ class Engine:
         (status,) = await self.admin.query("SHOW ALL SLAVES STATUS")
         for thread in ("SQL", "IO"):
             if status[f"Slave_{thread}_Running"] == "No":  # the error's text is left out: it may contain user data
-                raise self._failed(f"replication stopped with error {status[f'Last_{thread}_Errno']}")
+                raise self._failure_error(f"replication stopped with error {status[f'Last_{thread}_Errno']}")
         return binlog.parse_gtid(status["Gtid_Slave_Pos"])
 
-    async def reach(self, gtid: Gtid) -> None:
+    async def wait_for_gtid(self, gtid: Gtid) -> None:
         """Waits until this replica has applied the transaction `gtid`, then stops replication.
 
         Raises PositionError if the replica is already past `gtid`.
         """
-        while (found := await self.applied()).sequence < gtid.sequence:
+        while (applied := await self.applied_gtid()).sequence < gtid.sequence:
             if await self.admin.values(f"SELECT MASTER_GTID_WAIT('{gtid}', 1)") != ["0"]:
                 await self._unblock()
-        if found != gtid:
+        if applied != gtid:
             raise PositionError(
-                f"expected the durable transaction {str(gtid) or 'none'} as the last one, found {found}"
+                f"expected the durable transaction {str(gtid) or 'none'} as the last one, found {applied}"
             )
         await self.admin.execute("STOP SLAVE", "RESET SLAVE ALL")
 
     async def _unblock(self) -> None:
         """Closes all clients but the operator if replication waits for a lock. A client could hold the lock forever."""
         sessions = await self.admin.query("SELECT id, user, state FROM information_schema.processlist")
-        is_blocked = any(each["user"] == "system user" and each["state"].endswith(" lock") for each in sessions)
+        is_blocked = any(
+            session["user"] == "system user" and session["state"].endswith(" lock") for session in sessions
+        )
         if is_blocked or await self.admin.query("SELECT 1 FROM information_schema.innodb_lock_waits LIMIT 1"):
-            for each in sessions:
-                if each["user"] not in ("system user", OPERATOR):
+            for session in sessions:
+                if session["user"] not in ("system user", OPERATOR):
                     with contextlib.suppress(SqlError):  # it has ended by itself
-                        await self.admin.execute(f"KILL {each['id']}")
+                        await self.admin.execute(f"KILL {session['id']}")
 
 
 @contextlib.contextmanager
@@ -372,7 +376,7 @@ def _open_directory(path: Path) -> Iterator[int]:
         os.close(descriptor)
 
 
-def _sync(folder: Path) -> None:
-    for path in (*folder.rglob("*"), folder, folder.parent):
+def _sync(directory: Path) -> None:
+    for path in (*directory.rglob("*"), directory, directory.parent):
         if path.is_file() or path.is_dir():
             platform.sync_path(path)

@@ -10,7 +10,7 @@ class DatabaseError(SixfoldError):
 
 
 class SqlError(DatabaseError):
-    """A server answered with an error packet."""
+    """A server responded with an error packet."""
 
     def __init__(self, code: int, message: str) -> None:
         super().__init__(f"MariaDB error {code}: {message}")
@@ -22,7 +22,7 @@ class ProtocolError(DatabaseError):
 
 
 class EngineError(DatabaseError):
-    """MariaDB did not start, has ended, does not answer, or cannot apply a transaction."""
+    """MariaDB did not start, has ended, does not respond, or cannot apply a transaction."""
 
 
 class PositionError(DatabaseError):

@@ -125,7 +125,7 @@ def memory_file(content: bytes) -> Iterator[int]:
         yield file.fileno()
 
 
-def provider(process: Process, origin: str) -> volumes.KeyProvider:
+def create_provider(process: Process, origin: str) -> volumes.KeyProvider:
     """Returns the object that gets a database's data key from KMS, with the same IAM role as volumes use.
 
     `origin` names the database for which the key was made. A restored or cloned database keeps its source's `origin`.
@@ -136,7 +136,7 @@ def provider(process: Process, origin: str) -> volumes.KeyProvider:
 
 async def unlock(process: Process, database: DatabaseDefined, *, wait: bool = True) -> Keys:
     """Asks KMS for the database's data key. With `wait`, retries while KMS is unavailable. Raises SixfoldError."""
-    kms = provider(process, database.origin)
+    kms = create_provider(process, database.origin)
     if not wait:
         return Keys(await kms.decrypt(database.data_key))
-    return Keys(await kms.patiently(lambda: kms.decrypt(database.data_key)))
+    return Keys(await kms.with_retries(lambda: kms.decrypt(database.data_key)))

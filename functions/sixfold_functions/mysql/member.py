@@ -27,7 +27,7 @@ from sixfold_functions.mysql.errors import DatabaseError, PositionError
 from sixfold_functions.mysql.keys import Keys
 from sixfold_functions.mysql.replication.binlog import Gtid
 from sixfold_functions.mysql.replication.binlog_server import BinlogServer
-from sixfold_functions.mysql.replication.log import RETRY_S, Batch, Log
+from sixfold_functions.mysql.replication.log import RETRY_S, EventBatch, TransactionLog
 from sixfold_functions.mysql.replication.recorder import Recorder
 from sixfold_functions.volume import client as volumes
 
@@ -41,34 +41,34 @@ _LOCAL_USER = "local"
 _LAG_STEP_MS = 50
 
 
-async def first(*work: Coroutine[Any, Any, T]) -> T:
+async def race(*coroutines: Coroutine[Any, Any, T]) -> T:
     """Returns the result of the coroutine that ends first, or raises its error. Cancels the others."""
-    tasks = [asyncio.create_task(each) for each in work]
+    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
     try:
-        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        return next(task for task in tasks if task in done).result()
+        finished, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        return next(task for task in tasks if task in finished).result()
     finally:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-class Feed:
+class BinlogFeed:
     """A binlog server at `host` that sends the volume's transactions to the MariaDB server that this process runs.
 
     It remembers what it has sent, to measure the replication lag.
     """
 
-    def __init__(self, log: Log, keys: Keys, host: str, *names: str) -> None:
+    def __init__(self, log: TransactionLog, keys: Keys, host: str, *names: str) -> None:
         self.listener: socket.socket = engine.listen(host)
         self.address = host, self.listener.getsockname()[1]
         self.is_verified = False
         """Whether the engine's last transaction was found in the volume."""
-        self._refusal: PositionError | None = None
+        self._rejection: PositionError | None = None
         self._password = secrets.token_hex(16)  # MariaDB writes it to a file, so each process makes a new one
         self._sent: collections.deque[tuple[int, int]] = collections.deque(maxlen=100_000)
         passwords = {_LOCAL_USER: self._password, REPLICA_USER: keys.password(REPLICA_USER)}
-        self._server = BinlogServer(log, keys.server_context([host, *names]), passwords, self._watch)
+        self._server = BinlogServer(log, keys.server_context([host, *names]), passwords, self._on_delivery)
 
     async def run(self) -> None:
         """Runs the binlog server, from which MariaDB replicates the volume's transactions, until cancelled."""
@@ -77,14 +77,14 @@ class Feed:
 
     async def attach(self, server: engine.Engine) -> None:
         """Makes the MariaDB `server` replicate from this binlog server."""
-        self.is_verified, self._refusal = False, None
+        self.is_verified, self._rejection = False, None
         self._sent.clear()
         await server.replicate(self.address, _LOCAL_USER, self._password)
 
     def check(self) -> None:
         """Raises PositionError if the local MariaDB cannot continue replication from its last transaction."""
-        if self._refusal is not None:
-            raise self._refusal
+        if self._rejection is not None:
+            raise self._rejection
 
     def lag_ms(self, applied: Gtid, now_ms: int) -> int:
         """Returns the age of the oldest transaction that was sent to MariaDB and comes after the GTID `applied`."""
@@ -92,15 +92,15 @@ class Feed:
             self._sent.popleft()
         return max(now_ms - self._sent[0][1], 0) if self._sent else 0
 
-    def _watch(self, user: str, got: Batch | PositionError) -> None:
+    def _on_delivery(self, user: str, outcome: EventBatch | PositionError) -> None:
         if user != _LOCAL_USER:
             return
-        if isinstance(got, PositionError):
-            self._refusal = got
+        if isinstance(outcome, PositionError):
+            self._rejection = outcome
             return
         self.is_verified = True
-        if got.gtid and (not self._sent or got.at_ms - self._sent[-1][1] >= _LAG_STEP_MS):
-            self._sent.append((got.gtid.sequence, got.at_ms))
+        if outcome.gtid and (not self._sent or outcome.at_ms - self._sent[-1][1] >= _LAG_STEP_MS):
+            self._sent.append((outcome.gtid.sequence, outcome.at_ms))
 
 
 class Member:
@@ -115,15 +115,15 @@ class Member:
         self.keys = keys
         self.name = name
         self.host = host
-        self.log = Log(process, database.volume, keys)
-        self.feed = Feed(self.log, keys, host, database.host)
+        self.log = TransactionLog(process, database.volume, keys)
+        self.feed = BinlogFeed(self.log, keys, host, database.host)
         self.election = election.Election(name, database.servers, database.failover_ms)
         self.report = DatabaseServerReported(
             server=name, role=election.STARTING, at_ms=0, host=host, binlog_port=self.feed.address[1]
         )
         self.logger = structlog.get_logger().bind(database=database.name, server=name)
-        self._heard = asyncio.Event()
-        self._has_news = asyncio.Event()
+        self._event_received = asyncio.Event()
+        self._report_changed = asyncio.Event()
 
     def update(self, **fields: object) -> None:
         """Changes fields of this server's status report. If the role changes, the report is published at once."""
@@ -131,7 +131,7 @@ class Member:
         if self.report.role != role:
             if self.report.role in (election.REPLICA, election.PRIMARY):
                 self.report = msgspec.structs.replace(self.report, failures=0)
-            self._has_news.set()
+            self._report_changed.set()
             self.logger.info("new role", action="mysql.server.role", role=self.report.role, gtid=self.report.gtid)
 
     async def run(self, serve: Callable[[], Awaitable[None]]) -> None:
@@ -140,7 +140,7 @@ class Member:
         It also runs the callback `serve`, and restarts the callback whenever it ends. The callback must return soon
         after the process is asked to stop.
         """
-        await first(self._serve(serve), self._publish(), self._listen(), self.feed.run())
+        await race(self._serve(serve), self._publish(), self._listen(), self.feed.run())
         with contextlib.suppress(BusError, TimeoutError):
             async with asyncio.timeout(1.0):
                 await self._publish_once()
@@ -148,7 +148,7 @@ class Member:
     async def _serve(self, serve: Callable[[], Awaitable[None]]) -> None:
         clock, stopping, delay_s = self.process.clock, self.process.stopping, RESTART_S
         while not stopping.is_set():
-            began_s, message = clock.monotonic(), ""
+            started_at_s, message = clock.monotonic(), ""
             try:
                 await serve()
             except (SixfoldError, OSError) as error:
@@ -157,53 +157,53 @@ class Member:
                     self.update(failures=self.report.failures + 1)
                 self.logger.warning("the server starts again", action="mysql.server.failed", error=message)
             self.update(role=election.STOPPED, epoch=0, pid=0, lag_ms=0, message=message)
-            delay_s = min(2 * delay_s, RESTART_MAX_S) if clock.monotonic() - began_s < RESTART_MAX_S else RESTART_S
+            delay_s = min(2 * delay_s, RESTART_MAX_S) if clock.monotonic() - started_at_s < RESTART_MAX_S else RESTART_S
             await volumes.unless_stopped(self.process, clock.sleep(delay_s if message else RESTART_S))
 
     async def _publish(self) -> None:
         while True:
-            self._has_news.clear()
+            self._report_changed.clear()
             with contextlib.suppress(BusError):
                 await self._publish_once()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(REPORT_S):
-                    await self._has_news.wait()
+                    await self._report_changed.wait()
 
     async def _publish_once(self) -> None:
         report = msgspec.structs.replace(self.report, at_ms=clocks.now_ms(self.process.clock))
-        await topics.tell_servers(self.process, self.database.name, report)
+        await topics.publish_to_servers(self.process, self.database.name, report)
 
     async def _listen(self) -> None:
-        async for event in topics.hear_servers(self.process, self.database.name):
+        async for event in topics.follow_servers(self.process, self.database.name):
             if isinstance(event, DatabaseServerReported):
-                self.election.hear(event)
+                self.election.on_status(event)
             elif isinstance(event, DatabasePromotionRequested):
                 self.election.prefer(event.server)
-            self._heard.set()
-            self._heard = asyncio.Event()
+            self._event_received.set()
+            self._event_received = asyncio.Event()
 
-    async def _until(self, condition: Callable[[], object]) -> None:
+    async def _wait_until(self, condition: Callable[[], object]) -> None:
         while not condition():
-            await self._heard.wait()
+            await self._event_received.wait()
 
-    def _is_heard_as(self, role: str) -> bool:
-        own = self.election.reports.get(self.name)
-        return own is not None and own.role == role
+    def _is_reported_as(self, role: str) -> bool:
+        own_report = self.election.reports.get(self.name)
+        return own_report is not None and own_report.role == role
 
-    async def elected(self) -> None:
+    async def wait_until_elected(self) -> None:
         """Waits until this server is elected as the database's primary. Its role is then `promoting`."""
         while True:
-            await self._until(lambda: self._is_heard_as(self.report.role) and self.election.should_claim())
+            await self._wait_until(lambda: self._is_reported_as(self.report.role) and self.election.should_claim())
             role = self.report.role
             self.update(role=election.PROMOTING)
-            await self._until(lambda: self._is_heard_as(election.PROMOTING))
+            await self._wait_until(lambda: self._is_reported_as(election.PROMOTING))
             if self.election.leader == self.name:
                 return
             self.update(role=role)
 
-    async def switch_over(self) -> None:
-        """Returns when somebody has asked to make a replica the primary. The caller then carries out the switch."""
-        await self._until(lambda: self.election.preferred)
+    async def wait_for_switchover(self) -> None:
+        """Returns when a user has asked to make a replica the primary. The caller then carries out the switch."""
+        await self._wait_until(lambda: self.election.preferred)
 
     async def lead(self, work: Callable[[Recorder], Coroutine[Any, Any, None]]) -> None:
         """Makes this server the volume's writer, so that no earlier primary can commit, and then calls `work`.
@@ -211,18 +211,18 @@ class Member:
         The takeover waits for a quorum of storage nodes. Raises StaleWriterError or DatabaseError if another server
         takes over the volume.
         """
-        async with self._writer() as writer:
+        async with self._open_writer() as writer:
             while True:
                 with contextlib.suppress(volumes.NodeUnavailableError):
-                    _, gtid = await self.log.search(writer.reader, writer.epoch, writer.durable_lsn)
+                    _, gtid = await self.log.search(writer.client, writer.epoch, writer.durable_lsn)
                     break
                 await self.process.clock.sleep(RETRY_S)
             self.update(epoch=writer.epoch, message="")
             recorder = Recorder(writer, self.keys, gtid)
-            await first(work(recorder), self._hold(writer, recorder))
+            await race(work(recorder), self._monitor_leadership(writer, recorder))
 
     @contextlib.asynccontextmanager
-    async def _writer(self) -> AsyncIterator[volumes.VolumeWriter]:
+    async def _open_writer(self) -> AsyncIterator[volumes.VolumeWriter]:
         process = self.process
         writer = volumes.VolumeWriter(
             process.require_bus(),
@@ -234,13 +234,13 @@ class Member:
         self.update(message="waits for four copies of the volume")
         try:
             await writer.start()
-            await writer.established()
+            await writer.wait_until_ready()
             yield writer
         finally:
             self.update(role=election.STOPPED, epoch=0)  # closing may take time, and nobody needs to wait for it
             await writer.close()
 
-    async def _hold(self, writer: volumes.VolumeWriter, recorder: Recorder) -> None:
+    async def _monitor_leadership(self, writer: volumes.VolumeWriter, recorder: Recorder) -> None:
         while writer.failure is None:
             leader = self.election.reports.get(self.election.leader)
             if leader is not None and leader.epoch > writer.epoch:

@@ -6,7 +6,19 @@ from collections.abc import Sequence
 
 from sixfold import capability
 from sixfold.dashboard import blocks
-from sixfold.dashboard.blocks import Action, Block, Cell, Code, Copy, Facts, Page, Status, Table, Tone, link
+from sixfold.dashboard.blocks import (
+    Action,
+    Block,
+    Cell,
+    Code,
+    DescriptionList,
+    Page,
+    QuorumNode,
+    Status,
+    Table,
+    Tone,
+    link,
+)
 from sixfold.dashboard.panel import Panel, View
 from sixfold_events.types.mysql import DatabaseDefined, DatabaseServerReported
 from sixfold_functions.mysql import client, election, topics
@@ -19,20 +31,20 @@ _TONES: dict[str, Tone] = {
 }
 
 
-def _verdict(state: client.DatabaseStatus) -> Status:
+def _overall_status(state: client.DatabaseStatus) -> Status:
     if not state.volume.writable:
         return Status("no quorum", "bad")
     if state.problem:
         return Status("not protected", "bad")
     if not state.primary:
         return Status("no primary", "bad")
-    is_whole = state.volume.answering == len(state.volume.copies)
-    if is_whole and all(_TONES.get(each.role) == "good" for each in state.servers):
+    has_all_nodes = state.volume.responding_nodes == len(state.volume.nodes)
+    if has_all_nodes and all(_TONES.get(server.role) == "good" for server in state.servers):
         return Status("available", "good")
     return Status("degraded", "warning")
 
 
-def _promotion(view: View, database: DatabaseDefined, server: DatabaseServerReported) -> Action | None:
+def _promotion_action(view: View, database: DatabaseDefined, server: DatabaseServerReported) -> Action | None:
     if server.role != election.REPLICA:
         return None
 
@@ -48,47 +60,49 @@ async def _show(view: View) -> Page:
     if not (name := view.query.get("name")):
         rows: list[Sequence[Cell]] = [
             (
-                link(each.name, "databases", name=each.name),
-                _verdict(each),
-                Code(f"{each.host}:{each.port}"),
-                each.primary,
-                sum(server.role == election.REPLICA for server in each.servers),
-                f"{each.volume.answering} of {len(each.volume.copies)}",
+                link(status.name, "databases", name=status.name),
+                _overall_status(status),
+                Code(f"{status.host}:{status.port}"),
+                status.primary,
+                sum(server.role == election.REPLICA for server in status.servers),
+                f"{status.volume.responding_nodes} of {len(status.volume.nodes)}",
             )
-            for each in await client.statuses(process)
+            for status in await client.statuses(process)
         ]
-        columns = ("Database", "Status", "Address", "Primary", "Replicas", "Copies")
+        columns = ("Database", "Status", "Address", "Primary", "Replicas", "Nodes")
         return Page("Databases", [Table("", columns, rows, "No databases. See: sixfold mysql --help")], refresh_s=5.0)
-    known = await topics.definitions(process.require_bus(), process.registry)
-    if name not in known:
-        raise capability.unknown("database", name[:200], known, "the panel Databases lists all")
-    database = known[name]
+    definitions = await topics.load_definitions(process.require_bus(), process.registry)
+    if name not in definitions:
+        raise capability.unknown_name_error("database", name[:200], definitions, "the panel Databases lists all")
+    database = definitions[name]
     state = await client.status(process, database)
     facts: dict[str, Cell] = {
         "Address": Code(f"{state.host}:{state.port}"),
         "Last durable transaction": Code(state.gtid),
         "Volume": link(database.volume, "volumes", name=database.volume),
-        "Published tables": [Code(each.table) for each in database.rows],
+        "Published tables": [Code(subscription.table) for subscription in database.rows],
     }
     servers = [
         (
-            x.server,
-            Status(x.role, _TONES.get(x.role, "busy")),
-            Code(x.gtid),
-            x.lag_ms,
-            x.message,
-            _promotion(view, database, x),
+            server.server,
+            Status(server.role, _TONES.get(server.role, "busy")),
+            Code(server.gtid),
+            server.lag_ms,
+            server.message,
+            _promotion_action(view, database, server),
         )
-        for x in state.servers
+        for server in state.servers
     ]
-    copies = [Copy(each.copy, each.zone, blocks.status(each.state), each.complete_lsn) for each in state.volume.copies]
+    nodes = [
+        QuorumNode(node.node, node.zone, blocks.status(node.state), node.complete_lsn) for node in state.volume.nodes
+    ]
     durable_lsn = state.volume.durable_lsn
-    shown: list[Block] = [
-        Facts("", facts),
+    page_blocks: list[Block] = [
+        DescriptionList("", facts),
         Table("Servers", ("Server", "Role", "Transaction", "Lag, ms", "Message", "Actions"), servers),
-        blocks.Quorum("Copies of its log", copies, durable_lsn, f"commits are durable up to LSN {durable_lsn:,}"),
+        blocks.Quorum("Nodes of its log", nodes, durable_lsn, f"commits are durable up to LSN {durable_lsn:,}"),
     ]
-    return Page(name, shown, _verdict(state), [link("Databases", "databases")])
+    return Page(name, page_blocks, _overall_status(state), [link("Databases", "databases")])
 
 
 panel = Panel(name="databases", title="Databases", group="Storage", show=_show)

@@ -15,7 +15,7 @@ from sixfold_functions.mysql import election, topics
 from sixfold_functions.mysql.backup import snapshots
 from sixfold_functions.mysql.engine import Engine
 from sixfold_functions.mysql.errors import DatabaseError, EngineError, PositionError
-from sixfold_functions.mysql.member import REPORT_S, Member, first
+from sixfold_functions.mysql.member import REPORT_S, Member, race
 from sixfold_functions.mysql.replication import protocol
 from sixfold_functions.mysql.replication.binlog import START, Gtid
 from sixfold_functions.mysql.replication.recorder import Recorder
@@ -23,11 +23,11 @@ from sixfold_functions.volume import client as volumes
 
 ADMIN = "admin"
 """The user of applications. It cannot turn the binlog or semi-synchronous commits off."""
-ANSWER_S = 20.0
-"""MariaDB is killed if it does not answer within this time."""
-DRAIN_S = 3.0
+RESPONSE_TIMEOUT_S = 20.0
+"""MariaDB is killed if it does not respond within this time."""
+DRAIN_TIMEOUT_S = 3.0
 """How long a primary that hands over waits for running writes. Those that take longer fail."""
-VERIFY_S = 30.0
+VERIFY_TIMEOUT_S = 30.0
 """An unverified replica that stays ahead of the primary for this time is rebuilt: it has non-durable transactions."""
 FAILURES_MAX = 3
 """A server is rebuilt from a snapshot after this number of failures without progress."""
@@ -39,8 +39,8 @@ class Server:
     def __init__(self, member: Member, programs: debian.Programs) -> None:
         self._member = member
         self._process = process = member.process
-        folder = topics.folder_of(process.data_dir, member.database.name) / "servers" / member.name
-        self._engine = Engine(programs, folder, member.keys, process.clock)
+        directory = topics.database_directory(process.data_dir, member.database.name) / "servers" / member.name
+        self._engine = Engine(programs, directory, member.keys, process.clock)
         self._applied = START
         self._failures = 0
         self._has_no_commits = False
@@ -53,9 +53,9 @@ class Server:
         """
         self._has_no_commits = False
         try:
-            await first(self._start(), self._stopping())
+            await race(self._start(), self._wait_for_stop())
             if not self._process.stopping.is_set():
-                await first(self._engine.ended(), self._take_roles())
+                await race(self._engine.wait(), self._take_roles())
             if self._has_no_commits:
                 await self._engine.stop()
         except PositionError:
@@ -67,14 +67,14 @@ class Server:
         finally:
             await self._engine.kill()
 
-    async def _stopping(self) -> None:
+    async def _wait_for_stop(self) -> None:
         await self._process.stopping.wait()
 
     async def _start(self) -> None:
         member, engine = self._member, self._engine
         member.update(role=election.STARTING)
         if self._failures >= FAILURES_MAX or not engine.is_usable:
-            await self._make_anew()
+            await self._rebuild()
         size = f"--innodb-buffer-pool-size={member.database.buffer_pool_mb}M"
         await engine.start(host=member.host, names=[member.database.host], options=[size])
         self._applied = await engine.gtid()
@@ -83,7 +83,7 @@ class Server:
         self._has_no_commits = True
         self._process.ready()
 
-    async def _make_anew(self) -> None:
+    async def _rebuild(self) -> None:
         member, engine = self._member, self._engine
         has_files = engine.data.is_dir()
         # After a crash of the machine, the files cannot tell their last transaction. But the first primary creates the
@@ -101,62 +101,62 @@ class Server:
                 "found none; name the store of the database's backup with --backup-url"
             )
         member.update(message="makes its files from the newest snapshot")
-        with engine.replacing() as data:
+        with engine.replace_data_dir() as data:
             if not await snapshots.unpack_newest(self._process, member.database, member.keys, data):
                 await engine.install(data)
         self._failures, self._applied = 0, START
         if has_files:
-            # A volume that is only shorter is not refused: until a writer takes over, its known end can be too low.
+            # A volume that is only shorter is not rejected: until a writer takes over, its known end can be too low.
             member.logger.warning(
                 "the server replaced its files; if the volume has lost transactions, only the old files may have them; "
-                "copy their folder, because the next replacement deletes it",
+                "copy their directory, because the next replacement deletes it",
                 action="mysql.server.discarded",
-                folder=str(engine.discarded),
+                directory=str(engine.discarded),
             )
 
     async def _take_roles(self) -> None:
         member = self._member
-        await self._look()
-        chosen = asyncio.create_task(first(member.elected(), self._stopping()))
+        await self._poll_replication()
+        election_task = asyncio.create_task(race(member.wait_until_elected(), self._wait_for_stop()))
         try:
-            await self._follow(chosen)
+            await self._follow(election_task)
         finally:
-            chosen.cancel()
-            await asyncio.gather(chosen, return_exceptions=True)
+            election_task.cancel()
+            await asyncio.gather(election_task, return_exceptions=True)
         if not self._process.stopping.is_set():
-            await first(member.lead(self._lead), self._stopped_before_primary())
+            await race(member.lead(self._lead), self._stopped_before_primary())
 
     async def _stopped_before_primary(self) -> None:
-        await self._stopping()
+        await self._wait_for_stop()
         if self._member.report.role == election.PRIMARY:
-            await self._process.clock.sleep(2 * DRAIN_S)  # `_lead` returns earlier
+            await self._process.clock.sleep(2 * DRAIN_TIMEOUT_S)  # `_lead` returns earlier
 
     @contextlib.asynccontextmanager
-    async def _answering(self) -> AsyncIterator[None]:
+    async def _response_timeout(self) -> AsyncIterator[None]:
         try:
-            async with asyncio.timeout(ANSWER_S):
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 yield
         except TimeoutError:
-            raise DatabaseError(f"MariaDB has not answered for {ANSWER_S:g} s") from None
+            raise DatabaseError(f"MariaDB has not responded for {RESPONSE_TIMEOUT_S:g} s") from None
 
     # -- as a replica ---------------------------------------------------------------------------------------------
 
     async def _follow(self, until: asyncio.Task[None]) -> None:
         member, clock = self._member, self._process.clock
-        doubted_s = clock.monotonic()
+        unverified_since_s = clock.monotonic()
         while not (await asyncio.wait([until], timeout=REPORT_S if member.feed.is_verified else 0.05))[0]:
-            await self._look()
+            await self._poll_replication()
             leader = member.election.reports.get(member.election.leader)
             if member.feed.is_verified or leader is None or not _is_behind(leader.gtid, self._applied):
-                doubted_s = clock.monotonic()
-            elif clock.monotonic() - doubted_s > VERIFY_S:
+                unverified_since_s = clock.monotonic()
+            elif clock.monotonic() - unverified_since_s > VERIFY_TIMEOUT_S:
                 raise PositionError(f"transaction {self._applied} never became durable")
 
-    async def _look(self) -> None:
+    async def _poll_replication(self) -> None:
         member = self._member
         try:
-            async with self._answering():
-                applied = await self._engine.applied()
+            async with self._response_timeout():
+                applied = await self._engine.applied_gtid()
         finally:
             member.feed.check()
         leader = member.election.reports.get(member.election.leader)
@@ -172,7 +172,7 @@ class Server:
     async def _lead(self, recorder: Recorder) -> None:
         engine = self._engine
         try:
-            await engine.reach(recorder.gtid)
+            await engine.wait_for_gtid(recorder.gtid)
         finally:
             self._member.feed.check()
         self._has_no_commits = False
@@ -181,30 +181,32 @@ class Server:
         await engine.admin.execute("SET GLOBAL rpl_semi_sync_master_enabled=1")  # set earlier, it stops replication
         stream = await engine.connect()
         try:
-            await first(recorder.run(stream), self._accept_writes(recorder))
+            await race(recorder.run(stream), self._accept_writes(recorder))
         finally:
             stream.close()
 
     async def _accept_writes(self, recorder: Recorder) -> None:
         member, admin = self._member, self._engine.admin
         if not await admin.query("SELECT 1 FROM information_schema.tables WHERE table_schema='sixfold'"):
-            await admin.execute(*_first_statements(topics.schema_of(member.database), member.keys.password(ADMIN)))
+            await admin.execute(
+                *_bootstrap_statements(topics.schema_name(member.database), member.keys.password(ADMIN))
+            )
         # The first commit proves that commits reach the volume. It also takes the next GTID, so that a former primary
         # which has used the same sequence number sees that it has diverged.
-        await admin.execute(f"INSERT INTO sixfold.promotions SET server={protocol.quoted(member.name)}")
+        await admin.execute(f"INSERT INTO sixfold.promotions SET server={protocol.quote(member.name)}")
         await admin.execute("SET GLOBAL read_only=0")
         self._failures = 0
         member.update(role=election.PRIMARY, gtid=str(recorder.gtid), lag_ms=0)
-        leaving = asyncio.create_task(first(member.switch_over(), self._stopping()))
+        handover_task = asyncio.create_task(race(member.wait_for_switchover(), self._wait_for_stop()))
         try:
-            while not (await asyncio.wait([leaving], timeout=1.0))[0]:
-                async with self._answering():
+            while not (await asyncio.wait([handover_task], timeout=1.0))[0]:
+                async with self._response_timeout():
                     await admin.execute("DO 0")
         finally:
-            leaving.cancel()
-            await asyncio.gather(leaving, return_exceptions=True)
+            handover_task.cancel()
+            await asyncio.gather(handover_task, return_exceptions=True)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(DRAIN_S):
+            async with asyncio.timeout(DRAIN_TIMEOUT_S):
                 await admin.execute("SET GLOBAL read_only=1")  # returns when no commit is under way
                 self._has_no_commits = True
 
@@ -213,7 +215,7 @@ def _is_behind(gtid: str, other: Gtid) -> bool:
     return int(gtid.rpartition("-")[2] or 0) < other.sequence
 
 
-def _first_statements(schema: str, password: str) -> list[str]:
+def _bootstrap_statements(schema: str, password: str) -> list[str]:
     """Statements that create the application's schema and user. They may run again after a crash."""
     user, pattern = f"'{ADMIN}'@'%'", schema.replace("_", "\\_")
     now = "TIMESTAMP(3) DEFAULT CURRENT_TIMESTAMP(3)"

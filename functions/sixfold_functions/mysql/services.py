@@ -23,45 +23,55 @@ Options = list[dict[str, str]]
 
 async def databases(bus: Bus, registry: TypeRegistry) -> Options:
     """Returns the command-line options for one process per database."""
-    return [{"database": name} for name in await topics.definitions(bus, registry)]
+    return [{"database": name} for name in await topics.load_definitions(bus, registry)]
 
 
 async def endpoints(bus: Bus, registry: TypeRegistry) -> Options:
     """Returns the options of each proxy process to start: one for each database whose server Sixfold runs itself."""
-    return [{"database": name} for name, each in (await topics.definitions(bus, registry)).items() if not each.external]
+    return [
+        {"database": name}
+        for name, database in (await topics.load_definitions(bus, registry)).items()
+        if not database.external
+    ]
 
 
 async def subscribed(bus: Bus, registry: TypeRegistry) -> Options:
     """Returns the options of the `mysql.rows` processes to start: one process per database with subscribed tables."""
-    return [{"database": name} for name, each in (await topics.definitions(bus, registry)).items() if each.rows]
+    return [
+        {"database": name} for name, database in (await topics.load_definitions(bus, registry)).items() if database.rows
+    ]
 
 
 async def servers(bus: Bus, registry: TypeRegistry) -> Options:
     """Returns the command-line options of each server process to start: one process per server of each database."""
-    found = await topics.definitions(bus, registry)
-    return [{"database": name, "server": server} for name, each in found.items() for server in each.servers]
+    definitions = await topics.load_definitions(bus, registry)
+    return [
+        {"database": name, "server": server} for name, database in definitions.items() for server in database.servers
+    ]
 
 
-async def copies(bus: Bus, registry: TypeRegistry) -> Options:
+async def nodes(bus: Bus, registry: TypeRegistry) -> Options:
     """Returns the command-line options of each storage process to start: one per storage node of each database."""
-    found: Options = []
-    for name, each in (await topics.definitions(bus, registry)).items():
+    options: Options = []
+    for name, database in (await topics.load_definitions(bus, registry)).items():
         from sixfold_functions.volume import client as volumes
 
-        found += [{"database": name, "copy": copy} for copy in await volumes.copies_of(bus, registry, each.volume)]
-    return found
+        options += [
+            {"database": name, "node": node} for node in await volumes.list_nodes(bus, registry, database.volume)
+        ]
+    return options
 
 
 async def run_storage(process: Process) -> None:
-    """Runs one storage node of a database's volume: `sixfold run mysql.storage --database shop --copy a1`."""
+    """Runs one storage node of a database's volume: `sixfold run mysql.storage --database shop --node a1`."""
     from sixfold_functions.volume import client as volumes
 
-    database = await topics.definition(process, process.options.get("database", ""))
+    database = await topics.load_definition(process, process.options.get("database", ""))
     process.options = {**process.options, "volume": database.volume}
     await volumes.run_storage(process)
 
 
-async def unlocked(process: Process, run: Callable[[DatabaseDefined, Keys], Coroutine[Any, Any, None]]) -> None:
+async def run_with_keys(process: Process, run: Callable[[DatabaseDefined, Keys], Coroutine[Any, Any, None]]) -> None:
     """Unlocks the keys of the database that `--database` names, then calls `run` with the database and its keys.
 
     Waits while KMS is unavailable. If the process is stopped meanwhile, `run` is not called.
@@ -69,9 +79,9 @@ async def unlocked(process: Process, run: Callable[[DatabaseDefined, Keys], Coro
     from sixfold_functions.mysql import keys
     from sixfold_functions.volume import client as volumes
 
-    database = await topics.definition(process, process.options.get("database", ""))
-    if found := await volumes.unless_stopped(process, keys.unlock(process, database)):
-        await run(database, found)
+    database = await topics.load_definition(process, process.options.get("database", ""))
+    if database_keys := await volumes.unless_stopped(process, keys.unlock(process, database)):
+        await run(database, database_keys)
 
 
 async def run_server(process: Process) -> None:
@@ -82,20 +92,20 @@ async def run_server(process: Process) -> None:
         name = process.options.get("server", "")
         if name not in database.servers:
             raise errors.UsageError(f"--server {name!r}: expected one of {', '.join(database.servers)}")
-        this = member.Member(process, database, keys, name, process.options.get("host", "127.0.0.1"))
+        local_member = member.Member(process, database, keys, name, process.options.get("host", "127.0.0.1"))
         if database.external:
-            await this.run(protect.Protector(this, database.external).serve)
+            await local_member.run(protect.Protector(local_member, database.external).serve)
         else:
-            await this.run(server.Server(this, await asyncio.to_thread(engine.programs)).serve)
+            await local_member.run(server.Server(local_member, await asyncio.to_thread(engine.find_programs)).serve)
 
-    await unlocked(process, run)
+    await run_with_keys(process, run)
 
 
 async def run_rows(process: Process) -> None:
     """Publishes the changes of a database's subscribed tables: `sixfold run mysql.rows --database shop`."""
     from sixfold_functions.mysql.rows import publisher
 
-    await unlocked(process, lambda database, keys: publisher.run(process, database, keys))
+    await run_with_keys(process, lambda database, keys: publisher.run(process, database, keys))
 
 
 async def run_endpoint(process: Process) -> None:
@@ -103,6 +113,6 @@ async def run_endpoint(process: Process) -> None:
     from sixfold_functions.mysql import endpoint
     from sixfold_functions.volume import client as volumes
 
-    database = await topics.definition(process, process.options.get("database", ""))
-    addresses = endpoint.Endpoint(process, database, process.options.get("host", database.host))
-    await volumes.unless_stopped(process, addresses.run())
+    database = await topics.load_definition(process, process.options.get("database", ""))
+    proxy = endpoint.Endpoint(process, database, process.options.get("host", database.host))
+    await volumes.unless_stopped(process, proxy.run())

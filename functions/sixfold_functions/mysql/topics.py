@@ -17,8 +17,8 @@ from sixfold_events.types.mysql import DatabaseBackupChecked, DatabaseDefined, D
 
 DATABASES = TopicSpec(name="mysql.databases", partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None)
 BACKUPS = TopicSpec(name="mysql.backups", partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None)
-REFUSED_ROWS = TopicSpec(name="mysql.refused-rows", partitions=1, retention_ms=30 * 24 * 3_600_000)
-SPECS = (REFUSED_ROWS, BACKUPS, DATABASES, TopicSpec(name="mysql.servers", partitions=1, retention_ms=3_600_000))
+REJECTED_ROWS = TopicSpec(name="mysql.rejected-rows", partitions=1, retention_ms=30 * 24 * 3_600_000)
+SPECS = (REJECTED_ROWS, BACKUPS, DATABASES, TopicSpec(name="mysql.servers", partitions=1, retention_ms=3_600_000))
 SERVERS_MAX = 16
 """Maximum number of servers in one database: a primary and 15 replicas, as in Aurora."""
 RETRY_S = 0.2
@@ -35,8 +35,8 @@ def check_name(name: str) -> None:
         )
 
 
-def folder_of(data_dir: Path, name: str) -> Path:
-    """The folder of the database `name`. Everything in it can be made again from the volume and its backup."""
+def database_directory(data_dir: Path, name: str) -> Path:
+    """The directory of the database `name`. Everything in it can be made again from the volume and its backup."""
     return data_dir / "mysql" / name
 
 
@@ -45,7 +45,7 @@ def is_volume(volume: str) -> bool:
     return re.match(r"mysql\d*-", volume) is not None
 
 
-def schema_of(database: DatabaseDefined) -> str:
+def schema_name(database: DatabaseDefined) -> str:
     """Returns the name of the MariaDB schema that Sixfold creates in `database` for the user `admin`."""
     return database.origin.replace("-", "_")
 
@@ -55,13 +55,13 @@ def servers_topic(name: str) -> TopicSpec:
     return TopicSpec(name=f"mysql.servers.{name}", partitions=1, retention_ms=3_600_000)
 
 
-async def definitions(bus: Bus, registry: TypeRegistry, *, deleted: bool = False) -> dict[str, DatabaseDefined]:
+async def load_definitions(bus: Bus, registry: TypeRegistry, *, deleted: bool = False) -> dict[str, DatabaseDefined]:
     """Returns all databases by name; with `deleted`, also those that no longer exist."""
-    found: dict[str, DatabaseDefined] = {}
+    databases: dict[str, DatabaseDefined] = {}
 
     def apply(event: Event) -> None:
         if isinstance(event, DatabaseDefined) and _NAME.fullmatch(event.name):
-            found[event.name] = event
+            databases[event.name] = event
 
     await bus.create_topics([DATABASES])
     if (await bus.offsets(TopicPartition(DATABASES.name, 0))).end:
@@ -70,42 +70,42 @@ async def definitions(bus: Bus, registry: TypeRegistry, *, deleted: bool = False
             await view.catch_up()
         finally:
             await view.close()
-    return {name: each for name, each in sorted(found.items()) if deleted or not each.deleted}
+    return {name: database for name, database in sorted(databases.items()) if deleted or not database.deleted}
 
 
-async def definition(process: Process, name: str) -> DatabaseDefined:
+async def load_definition(process: Process, name: str) -> DatabaseDefined:
     """Returns the settings of the database `name`. The name may be empty if there is only one database.
 
     Raises UsageError if the database is not found.
     """
-    found = await definitions(process.require_bus(), process.registry)
-    if not name and len(found) == 1:
-        return next(iter(found.values()))
-    if not name and found:
-        raise errors.UsageError(f"there are several databases; name one of {', '.join(found)}")
+    databases = await load_definitions(process.require_bus(), process.registry)
+    if not name and len(databases) == 1:
+        return next(iter(databases.values()))
+    if not name and databases:
+        raise errors.UsageError(f"there are several databases; name one of {', '.join(databases)}")
     if not name:
         raise errors.UsageError("there is no database; make one with: sixfold mysql up")
-    if name not in found:
-        raise capability.unknown("database", name, found, "`sixfold mysql list` shows all")
-    return found[name]
+    if name not in databases:
+        raise capability.unknown_name_error("database", name, databases, "`sixfold mysql list` shows all")
+    return databases[name]
 
 
 async def define(process: Process, database: DatabaseDefined) -> None:
     """Stores the settings of a database. Its processes read them when they start."""
     bus = process.require_bus()
     await bus.create_topics([DATABASES, servers_topic(database.name)])
-    await bus.publish([publisher.record_of(database, source="/mysql", clock=process.clock)])
+    await bus.publish([publisher.create_record(database, source="/mysql", clock=process.clock)])
 
 
-async def tell_servers(process: Process, name: str, event: Event) -> None:
+async def publish_to_servers(process: Process, name: str, event: Event) -> None:
     """Publishes `event` to the servers of the database `name`. Raises BusError."""
     topic = servers_topic(name).name
     await process.require_bus().publish(
-        [publisher.record_of(event, source=f"/mysql/{name}", clock=process.clock, topic=topic, partition=0)]
+        [publisher.create_record(event, source=f"/mysql/{name}", clock=process.clock, topic=topic, partition=0)]
     )
 
 
-async def hear_servers(process: Process, name: str) -> AsyncIterator[Event]:
+async def follow_servers(process: Process, name: str) -> AsyncIterator[Event]:
     """Yields what the servers of the database `name` publish from now on. Waits while the bus is unavailable."""
     bus, partition = process.require_bus(), TopicPartition(servers_topic(name).name, 0)
     await bus.create_topics([servers_topic(name)])
@@ -124,7 +124,7 @@ async def hear_servers(process: Process, name: str) -> AsyncIterator[Event]:
                 yield event
 
 
-async def last_reports(process: Process, name: str) -> dict[str, DatabaseServerReported]:
+async def load_last_reports(process: Process, name: str) -> dict[str, DatabaseServerReported]:
     """Returns the last status report of each server of the database `name`.
 
     Only the newest records are read, so a server that has not reported for a long time is missing.
@@ -132,7 +132,7 @@ async def last_reports(process: Process, name: str) -> dict[str, DatabaseServerR
     bus, partition = process.require_bus(), TopicPartition(servers_topic(name).name, 0)
     await bus.create_topics([servers_topic(name)])
     start, end = await bus.offsets(partition)
-    found: dict[str, DatabaseServerReported] = {}
+    reports: dict[str, DatabaseServerReported] = {}
     if start < end:
         async with bus.assign([partition]) as consumer:
             await consumer.seek(partition, max(start, end - 8 * SERVERS_MAX))
@@ -143,30 +143,30 @@ async def last_reports(process: Process, name: str) -> dict[str, DatabaseServerR
                     except ValueError:
                         continue
                     if isinstance(event, DatabaseServerReported):
-                        found[event.server] = event
-    return found
+                        reports[event.server] = event
+    return reports
 
 
 async def report_check(process: Process, result: DatabaseBackupChecked) -> None:
     """Publishes the result of a check of a backup. Raises BusError."""
     bus = process.require_bus()
     await bus.create_topics([BACKUPS])
-    await bus.publish([publisher.record_of(result, source="/mysql", clock=process.clock)])
+    await bus.publish([publisher.create_record(result, source="/mysql", clock=process.clock)])
 
 
-async def last_check(process: Process, volume: str) -> DatabaseBackupChecked | None:
+async def load_last_check(process: Process, volume: str) -> DatabaseBackupChecked | None:
     """Returns the result of the last check of the backup of `volume`; None before the first."""
-    bus, found = process.require_bus(), dict[str, DatabaseBackupChecked]()
+    bus, checks = process.require_bus(), dict[str, DatabaseBackupChecked]()
 
     def apply(event: Event) -> None:
         if isinstance(event, DatabaseBackupChecked):
-            found[event.volume] = event
+            checks[event.volume] = event
 
     await bus.create_topics([BACKUPS])
     if (await bus.offsets(TopicPartition(BACKUPS.name, 0))).end:
-        view = process.follower(BACKUPS.name, apply)
+        view = process.topic_view(BACKUPS.name, apply)
         try:
             await view.catch_up()
         finally:
             await view.close()
-    return found.get(volume)
+    return checks.get(volume)

@@ -21,5 +21,5 @@ capability = Capability(
     routes="sixfold_functions.pipeline.routes:routes",
     panels=("sixfold_functions.pipeline.panels:panel",),
     commands="sixfold_functions.pipeline.cli.main:app",
-    unprotected="sixfold_functions.pipeline.build.build_user:unprotected",
+    security_warning="sixfold_functions.pipeline.build.build_user:get_isolation_warning",
 )

@@ -18,7 +18,7 @@ from sixfold_functions.catalog import Document, Documents, Store
 from sixfold_functions.pipeline.model import Declaration
 
 
-def arn_of(name: str) -> str:
+def to_arn(name: str) -> str:
     """Returns the ARN that policies use for `name`, which is a pipeline's name or `<pipeline>/<stage>/<action>`.
 
     `name` may also be `actiontype:KEY` or `webhook:NAME`. The ARN has the system's own region.
@@ -42,4 +42,4 @@ class Catalog(Documents):
 
 
 STORE = Store(PipelineCatalogChanged, Catalog)
-read, changing, write = STORE.read, STORE.changing, STORE.write
+read, lock, write = STORE.read, STORE.lock, STORE.write

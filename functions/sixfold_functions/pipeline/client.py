@@ -14,8 +14,8 @@ from sixfold.waits import Wait
 from sixfold_events import Event
 from sixfold_events.types.pipeline import (
     ActionReported,
-    PipelineAnswered,
     PipelineDefined,
+    PipelineReplied,
     PipelineSignalled,
     PipelineStatusChanged,
     PipelineTriggered,
@@ -23,12 +23,12 @@ from sixfold_events.types.pipeline import (
 from sixfold_functions.pipeline import catalog, topics
 from sixfold_functions.pipeline.model import SKIPPED, SUCCEEDED, Execution, Pipeline, StageRun
 
-ANSWER_S = 30.0
+REPLY_TIMEOUT_S = 30.0
 """How long `send` waits for the pipeline functions."""
-_LOOK_S = 0.01
+_POLL_INTERVAL_S = 0.01
 
 
-class RefusedError(UsageError):
+class RejectedError(UsageError):
     """A request does not fit the state of its pipeline. `code` is CodePipeline's error code."""
 
     def __init__(self, code: str, message: str) -> None:
@@ -36,8 +36,8 @@ class RefusedError(UsageError):
         self.code = code
 
 
-class NotAnsweredError(SixfoldError):
-    """The pipeline functions did not answer in time. They carry out the request when they run again."""
+class ReplyTimeoutError(SixfoldError):
+    """The pipeline functions did not reply in time. They carry out the request when they run again."""
 
 
 class History:
@@ -50,7 +50,7 @@ class History:
 
         JSON needs a tenth of the memory of objects, and most are never read.
         """
-        self.view = process.follower("pipeline.status", self._apply)
+        self.view = process.topic_view("pipeline.status", self._apply)
 
     def _apply(self, event: Event) -> None:
         if not isinstance(event, PipelineStatusChanged):
@@ -65,7 +65,7 @@ class History:
 
     def pipelines(self) -> list[Pipeline]:
         """Returns the pipelines that exist, sorted by name."""
-        return [each for _, each in sorted(self._pipelines.items()) if each.defined]
+        return [pipeline for _, pipeline in sorted(self._pipelines.items()) if pipeline.defined]
 
     def pipeline(self, name: str) -> Pipeline:
         """Returns the state of the pipeline `name`. If no such pipeline exists, returns an empty state."""
@@ -78,8 +78,10 @@ class History:
 
     def executions(self, pipeline: str) -> list[Execution]:
         """Returns the executions of a pipeline, newest first."""
-        found = [msgspec.json.decode(each, type=Execution) for each in self._executions.get(pipeline, {}).values()]
-        return sorted(found, key=lambda each: -each.number)
+        executions = [
+            msgspec.json.decode(document, type=Execution) for document in self._executions.get(pipeline, {}).values()
+        ]
+        return sorted(executions, key=lambda execution: -execution.number)
 
     def rollback_filter(self, pipeline: str, stage: str) -> Callable[[Execution], bool]:
         """Returns a test for the executions to which a rollback of `stage` can go. The newest one is the usual target.
@@ -87,31 +89,38 @@ class History:
         They succeeded in the stage before the execution that last ran it, and are of the same branch.
         """
 
-        def status(each: Execution) -> str:
-            return each.stages.get(stage, StageRun(status=SKIPPED)).status
+        def get_stage_status(execution: Execution) -> str:
+            return execution.stages.get(stage, StageRun(status=SKIPPED)).status
 
         latest = self.execution(pipeline, self.pipeline(pipeline).latest.get(stage, ""))
-        if latest and status(latest) == SKIPPED:
-            latest = next((each for each in self.executions(pipeline) if status(each) != SKIPPED), latest)
+        if latest and get_stage_status(latest) == SKIPPED:
+            latest = next(
+                (execution for execution in self.executions(pipeline) if get_stage_status(execution) != SKIPPED), latest
+            )
         while latest and latest.rollback_to:  # a second rollback goes further back
             latest = self.execution(pipeline, latest.rollback_to)
 
-        def fits(each: Execution) -> bool:
-            is_earlier = latest is None or (each.number < latest.number and not each.rollback_to)
-            is_alike = latest is None or each.series == latest.series
-            return is_earlier and is_alike and status(each) == SUCCEEDED
+        def is_target(execution: Execution) -> bool:
+            is_earlier = latest is None or (execution.number < latest.number and not execution.rollback_to)
+            is_same_series = latest is None or execution.series == latest.series
+            return is_earlier and is_same_series and get_stage_status(execution) == SUCCEEDED
 
-        return fits
+        return is_target
 
     def active(self) -> Iterator[Execution]:
         """Yields each execution that has not ended yet, for all pipelines."""
         for pipeline in self.pipelines():
-            yield from filter(None, (self.execution(pipeline.name, each) for each in pipeline.active))
+            yield from filter(None, (self.execution(pipeline.name, execution_id) for execution_id in pipeline.active))
 
-    def mentioning(self, text: str) -> Iterator[Execution]:
+    def search(self, text: str) -> Iterator[Execution]:
         """Yields the executions whose state contains `text`, for example the id of a job or a run."""
-        documents = [each for known in self._executions.values() for each in known.values() if text in each]
-        return (msgspec.json.decode(each, type=Execution) for each in documents)
+        documents = [
+            document
+            for documents_by_id in self._executions.values()
+            for document in documents_by_id.values()
+            if text in document
+        ]
+        return (msgspec.json.decode(document, type=Execution) for document in documents)
 
     async def close(self) -> None:
         """Stops reading the topic."""
@@ -125,24 +134,24 @@ async def _open_history(process: Process) -> History:
 
 async def history(process: Process, *, age_s_max: float = 0.0) -> History:
     """Returns the history of pipeline executions, at most `age_s_max` seconds out of date. Raises BusError."""
-    found = await process.resources.get(_open_history)
-    await found.view.catch_up(age_s_max=age_s_max)
-    return found
+    cached_history = await process.resources.get(_open_history)
+    await cached_history.view.catch_up(age_s_max=age_s_max)
+    return cached_history
 
 
 class _Requests:
     """Holds this process's client for sending requests to pipelines and receiving their replies."""
 
-    def __init__(self, client: request_reply.Client, opened: contextlib.AsyncExitStack) -> None:
+    def __init__(self, client: request_reply.Client, exit_stack: contextlib.AsyncExitStack) -> None:
         self.client = client
-        self.close = opened.aclose
+        self.close = exit_stack.aclose
 
 
 async def _open_requests(process: Process) -> _Requests:
     await topics.ensure(process.require_bus())
-    opened = contextlib.AsyncExitStack()
+    exit_stack = contextlib.AsyncExitStack()
     client = request_reply.Client(process.require_bus(), process.registry, source="/pipeline", clock=process.clock)
-    return _Requests(await opened.enter_async_context(client), opened)
+    return _Requests(await exit_stack.enter_async_context(client), exit_stack)
 
 
 async def send(
@@ -150,28 +159,30 @@ async def send(
 ) -> History:
     """Sends a request to a pipeline, and returns the history of executions as soon as it shows the request's effect.
 
-    Also waits until the stored pipeline definition is up to date. Raises RefusedError, or NotAnsweredError after
-    `ANSWER_S` (30) seconds.
+    Also waits until the stored pipeline definition is up to date. Raises RejectedError, or ReplyTimeoutError after
+    `REPLY_TIMEOUT_S` (30) seconds.
     """
-    deadline_s = process.clock.monotonic() + ANSWER_S
+    deadline_s = process.clock.monotonic() + REPLY_TIMEOUT_S
     outcome = "The request is stored, and is carried out when the pipeline functions run"
-    late = NotAnsweredError(
-        f"the request to pipeline {request.pipeline} is stored, but was not answered within {ANSWER_S:g} s. It is "
+    timeout_error = ReplyTimeoutError(
+        f"the request to pipeline {request.pipeline} is stored, but got no reply within {REPLY_TIMEOUT_S:g} s. It is "
         "carried out when the pipeline functions run; check them with `sixfold status`"
     )
     try:
         with Wait(f"waiting for the reply of pipeline {request.pipeline}", needs="functions", outcome=outcome):
-            answer = await (await process.resources.get(_open_requests)).client.request(request, timeout_s=ANSWER_S)
+            reply = await (await process.resources.get(_open_requests)).client.request(
+                request, timeout_s=REPLY_TIMEOUT_S
+            )
     except request_reply.RequestTimeoutError:
-        raise late from None
-    assert isinstance(answer, PipelineAnswered), f"expected PipelineAnswered, found {answer!r}"
-    if answer.code:
-        raise RefusedError(answer.code, answer.message)
+        raise timeout_error from None
+    assert isinstance(reply, PipelineReplied), f"expected PipelineReplied, found {reply!r}"
+    if reply.code:
+        raise RejectedError(reply.code, reply.message)
     while process.clock.monotonic() < deadline_s:  # the reply is in another topic, so it may come first
-        known = await history(process)
-        state = known.pipeline(request.pipeline)
+        current_history = await history(process)
+        state = current_history.pipeline(request.pipeline)
         defined = (await catalog.read(process)).all("pipeline").get(request.pipeline, {}).get("defined", 0)
-        if state.sequence >= answer.sequence and defined == state.defined:
-            return known
-        await process.clock.sleep(_LOOK_S)
-    raise late
+        if state.sequence >= reply.sequence and defined == state.defined:
+            return current_history
+        await process.clock.sleep(_POLL_INTERVAL_S)
+    raise timeout_error

@@ -78,11 +78,11 @@ def parse(text: bytes, repository: str, default_branch: str = "main", file: str 
     top = document.fields(("version", "name", "mode", "on", "variables", "role", "stages"), ("version", "stages"))
     top["version"].number(1, 1)
     if "name" in top:
-        _name(top["name"])  # only a label: the pipeline has the name of its repository
+        _parse_name(top["name"])  # only a label: the pipeline has the name of its repository
     mode = top["mode"].one_of(MODES) if "mode" in top else MODES[0]
     variables = [
-        Variable(name=name, default_value=None if value.empty else _text(value))
-        for name, value in _mapping(top.get("variables"), ENVIRONMENT_NAME).items()
+        Variable(name=name, default_value=None if value.is_empty else _parse_text(value))
+        for name, value in _parse_mapping(top.get("variables"), ENVIRONMENT_NAME).items()
     ]
     source = Action(
         name=SOURCE,
@@ -91,10 +91,10 @@ def parse(text: bytes, repository: str, default_branch: str = "main", file: str 
         output_artifacts=[Files(name=SOURCE)],
         namespace=SOURCE,
     )
-    reader = _StageReader([each.name for each in variables], mode)
+    reader = _StageReader([variable.name for variable in variables], mode)
     stages = [Stage(name=SOURCE, actions=[source])]
-    for value in _items(top["stages"], "stages"):
-        stage = reader.stage(value)
+    for value in _parse_list(top["stages"], "stages"):
+        stage = reader.read_stage(value)
         if stage.name == SOURCE:
             raise value.error(f"the name {SOURCE!r} is reserved for the first stage of every pipeline; choose another")
         if stage.name in [other.name for other in stages]:
@@ -103,10 +103,10 @@ def parse(text: bytes, repository: str, default_branch: str = "main", file: str 
     declaration = Declaration(
         name=repository,
         stages=stages,
-        role_arn=f"arn:aws:iam::{account.ACCOUNT}:role/{_name(top['role'])}" if "role" in top else "",
+        role_arn=f"arn:aws:iam::{account.ACCOUNT}:role/{_parse_name(top['role'])}" if "role" in top else "",
         execution_mode=mode,
         variables=variables,
-        triggers=[Trigger(git_configuration=_filters(top.get("on"), default_branch))],
+        triggers=[Trigger(git_configuration=_parse_filters(top.get("on"), default_branch))],
     )
     if (size := len(msgspec.json.encode(declaration))) > model.DECLARATION_BYTES_MAX:
         raise document.error(
@@ -115,29 +115,31 @@ def parse(text: bytes, repository: str, default_branch: str = "main", file: str 
     return declaration
 
 
-def _filters(value: Value | None, default_branch: str) -> GitConfiguration:
+def _parse_filters(value: Value | None, default_branch: str) -> GitConfiguration:
     on = value.fields(("branches", "tags", "paths", "pull_requests")) if value else {}
-    paths, push, pull_requests = _patterns(on.get("paths")), [], []
+    paths, push, pull_requests = _parse_patterns(on.get("paths")), [], []
     if "branches" in on or not (on.keys() - {"paths"}):
-        branches = _patterns(on.get("branches")) or Patterns(includes=[default_branch])
+        branches = _parse_patterns(on.get("branches")) or Patterns(includes=[default_branch])
         push.append(Filter(branches=branches, file_paths=paths))
     if "tags" in on:
-        push.append(Filter(tags=_patterns(on["tags"])))
-    if wanted := on.get("pull_requests"):
-        fields = {} if wanted.empty else wanted.fields(("branches", "events"))
-        events = [each.one_of(("OPEN", "UPDATED", "CLOSED")) for each in _items(fields.get("events"), "events")]
-        branches_into = _patterns(fields.get("branches"))
+        push.append(Filter(tags=_parse_patterns(on["tags"])))
+    if pull_request_section := on.get("pull_requests"):
+        fields = {} if pull_request_section.is_empty else pull_request_section.fields(("branches", "events"))
+        events = [
+            element.one_of(("OPEN", "UPDATED", "CLOSED")) for element in _parse_list(fields.get("events"), "events")
+        ]
+        branches_into = _parse_patterns(fields.get("branches"))
         pull_requests.append(Filter(branches=branches_into, file_paths=paths, events=events or ["OPEN", "UPDATED"]))
     return GitConfiguration(source_action_name=SOURCE, push=push, pull_request=pull_requests)
 
 
-def _patterns(value: Value | None) -> Patterns | None:
+def _parse_patterns(value: Value | None) -> Patterns | None:
     if value is None:
         return None
-    texts = [_text(each, PATTERN_CHARS_MAX) for each in _items(value, "patterns")]
+    texts = [_parse_text(element, PATTERN_CHARS_MAX) for element in _parse_list(value, "patterns")]
     return Patterns(
-        includes=[each for each in texts if not each.startswith("!")],
-        excludes=[each[1:] for each in texts if each.startswith("!")],
+        includes=[text for text in texts if not text.startswith("!")],
+        excludes=[text[1:] for text in texts if text.startswith("!")],
     )
 
 
@@ -150,17 +152,19 @@ class _StageReader:
         self._artifacts = [SOURCE]
         self._namespaces = [SOURCE, "variables", "codepipeline"]
 
-    def stage(self, value: Value) -> Stage:
+    def read_stage(self, value: Value) -> Stage:
         fields = value.fields(("name", "actions", *_RESULTS), ("name", "actions"))
-        before_entry = self._conditions("before_entry", fields)
-        items, orders = _items(fields["actions"], "actions"), [0]
+        before_entry = self._read_conditions("before_entry", fields)
+        items, orders = _parse_list(fields["actions"], "actions"), [0]
         for item in items:
-            given = item.entries().get("run_order")
-            orders.append(given.number(1, 999) if given else orders[-1] + 1)
+            run_order = item.entries().get("run_order")
+            orders.append(run_order.number(1, 999) if run_order else orders[-1] + 1)
         actions: list[Action] = []
         for order in sorted(set(orders[1:])):
-            together = [item for item, own in zip(items, orders[1:], strict=True) if own == order]
-            for item, action in [(each, action) for each in together for action in self._actions(each)]:
+            parallel_items = [item for item, item_order in zip(items, orders[1:], strict=True) if item_order == order]
+            for item, action in [
+                (element, action) for element in parallel_items for action in self._read_actions(element)
+            ]:
                 if action.name in [other.name for other in actions]:
                     raise item.error(f"two actions of the stage have the name {action.name!r}")
                 for output in action.output_artifacts:
@@ -172,14 +176,14 @@ class _StageReader:
         if len(actions) > ITEMS_MAX:
             raise value.error(f"with its matrix, the stage has {len(actions)} actions; expected at most {ITEMS_MAX}")
         return Stage(
-            name=_name(fields["name"]),
+            name=_parse_name(fields["name"]),
             actions=actions,
             before_entry=before_entry,
-            on_success=self._conditions("on_success", fields),
-            on_failure=self._conditions("on_failure", fields),
+            on_success=self._read_conditions("on_success", fields),
+            on_failure=self._read_conditions("on_failure", fields),
         )
 
-    def _conditions(self, key: str, stage: Fields) -> Conditions | None:
+    def _read_conditions(self, key: str, stage: Fields) -> Conditions | None:
         if key not in stage:
             return None
         is_failure = key == "on_failure"
@@ -190,45 +194,47 @@ class _StageReader:
         if "rules" not in fields:
             return Conditions(result=result)
         rules: list[Rule] = []
-        for item in _items(fields["rules"], "rules", RULES_MAX):
-            rule = self._rule(item)
+        for item in _parse_list(fields["rules"], "rules", RULES_MAX):
+            rule = self._read_rule(item)
             if rule.name in [other.name for other in rules]:
                 raise item.error(f"two rules have the name {rule.name!r}; give each a `name`")
             rules.append(rule)
         return Conditions(conditions=[Condition(result=result, rules=rules)])
 
-    def _rule(self, value: Value) -> Rule:
+    def _read_rule(self, value: Value) -> Rule:
         fields = value.fields(("name", "provider", "configuration", "commands"), ("provider",))
         provider = fields["provider"].one_of(tuple(RULES))
-        configuration = self._settings(fields.get("configuration"), NAME)
+        configuration = self._read_settings(fields.get("configuration"), NAME)
         if missing := [key for key in RULES[provider] if key not in configuration]:
             raise value.error(f"the configuration of a {provider} rule needs {', '.join(missing)}")
         if (provider == "Commands") != ("commands" in fields):
             raise value.error("a rule has `commands` if, and only if, its provider is Commands")
         return Rule(
-            name=_name(fields["name"]) if "name" in fields else provider,
+            name=_parse_name(fields["name"]) if "name" in fields else provider,
             rule_type_id=TypeId(category="Rule", provider=provider),
             configuration=configuration,
-            commands=[_text(each) for each in _items(fields.get("commands"), "commands")],
+            commands=[_parse_text(element) for element in _parse_list(fields.get("commands"), "commands")],
             input_artifacts=[Files(name=SOURCE)] if provider in model.BUILD_PROVIDERS else [],
         )
 
-    def _actions(self, value: Value) -> list[Action]:
+    def _read_actions(self, value: Value) -> list[Action]:
         entries = value.entries()
         readers: Mapping[str, Callable[[Value], list[Action]]] = {
-            "Build": self._build,
-            "Test": self._build,
-            "Deploy": self._deploy,
-            "Approval": self._approval,
-            "Invoke": self._invoke,
+            "Build": self._read_build,
+            "Test": self._read_build,
+            "Deploy": self._read_deploy,
+            "Approval": self._read_approval,
+            "Invoke": self._read_invoke,
         }
         if "category" not in entries:
             raise value.error(f"category is missing; expected one of {', '.join(readers)}")
         category = entries["category"].one_of(tuple(readers))
-        return self._custom(value) if "provider" in entries else readers[category](value)
+        return self._read_custom(value) if "provider" in entries else readers[category](value)
 
-    def _action(self, fields: Fields, provider: str, *, suffix: str = "", owner: str = "AWS", **more: Any) -> Action:
-        name = _name(fields["name"]) + suffix
+    def _create_action(
+        self, fields: Fields, provider: str, *, suffix: str = "", owner: str = "AWS", **extra_fields: Any
+    ) -> Action:
+        name = _parse_name(fields["name"]) + suffix
         if not NAME.fullmatch(name):
             raise fields["name"].error(
                 f"with the values of the matrix, the name has {len(name)} characters; shorten it"
@@ -236,36 +242,40 @@ class _StageReader:
         if name in ("variables", "codepipeline", SOURCE):
             raise fields["name"].error(f"the name {name!r} is reserved for a namespace of variables; choose another")
         category = "Compute" if (provider, owner) == ("Commands", "AWS") else fields["category"].text()
-        outputs = [_artifact(name, fields["artifact"])] if "artifact" in fields else []
+        outputs = [_parse_artifact(name, fields["artifact"])] if "artifact" in fields else []
         type_id = TypeId(category=category, provider=provider, owner=owner)
-        return Action(name=name, action_type_id=type_id, namespace=name, output_artifacts=outputs, **more)
+        return Action(name=name, action_type_id=type_id, namespace=name, output_artifacts=outputs, **extra_fields)
 
-    def _build(self, value: Value) -> list[Action]:
+    def _read_build(self, value: Value) -> list[Action]:
         fields = value.fields((*_COMMON, *_BUILD), ("name",))
         if ("commands" in fields) == ("buildspec" in fields):
             raise value.error("expected either `commands` or `buildspec`")
         settings: dict[str, Any] = {
-            "configuration": {"BuildspecOverride": _path(fields["buildspec"])} if "buildspec" in fields else {},
-            "commands": [_text(each) for each in _items(fields.get("commands"), "commands")],
-            "input_artifacts": self._inputs(fields, SOURCE),
-            "output_variables": [_text(each) for each in _items(fields.get("output_variables"), "variables")],
-            "build": _build_options(fields),
+            "configuration": {"BuildspecOverride": _parse_path(fields["buildspec"])} if "buildspec" in fields else {},
+            "commands": [_parse_text(element) for element in _parse_list(fields.get("commands"), "commands")],
+            "input_artifacts": self._read_inputs(fields, SOURCE),
+            "output_variables": [
+                _parse_text(element) for element in _parse_list(fields.get("output_variables"), "variables")
+            ],
+            "build": _parse_build_options(fields),
         }
-        environment = self._settings(fields.get("env"), ENVIRONMENT_NAME)
+        environment = self._read_settings(fields.get("env"), ENVIRONMENT_NAME)
         return [
-            self._action(
+            self._create_action(
                 fields,
                 "Commands" if "commands" in fields else "CodeBuild",
-                suffix="".join("-" + re.sub(r"[^A-Za-z0-9.@_-]", "_", each) for each in chosen.values()),
+                suffix="".join(
+                    "-" + re.sub(r"[^A-Za-z0-9.@_-]", "_", matrix_value) for matrix_value in combination.values()
+                ),
                 environment_variables=[
-                    EnvironmentVariable(name=name, value=text) for name, text in {**environment, **chosen}.items()
+                    EnvironmentVariable(name=name, value=text) for name, text in {**environment, **combination}.items()
                 ],
                 **settings,
             )
-            for chosen in _combinations(fields.get("matrix"))
+            for combination in _expand_matrix(fields.get("matrix"))
         ]
 
-    def _deploy(self, value: Value) -> list[Action]:
+    def _read_deploy(self, value: Value) -> list[Action]:
         keys = {
             "application": "ApplicationName",
             "group": "DeploymentGroupName",
@@ -274,55 +284,61 @@ class _StageReader:
             "ignore_application_stop_failures": "IgnoreApplicationStopFailures",
         }
         fields = value.fields((*_COMMON, "inputs", *keys), ("name", "application", "group"))
-        configuration = {member: self._resolvable(fields[key]) for key, member in keys.items() if key in fields}
+        configuration = {member: self._read_template(fields[key]) for key, member in keys.items() if key in fields}
         for key in ("application", "group"):
             if not REFERENCE.search(fields[key].text()):
-                _name(fields[key])
+                _parse_name(fields[key])
         if "appspec" in fields:
-            configuration["AppSpecPath"] = _path(fields["appspec"])
-        _flag(fields, "ignore_application_stop_failures")
-        inputs = self._inputs(fields, self._artifacts[-1])
+            configuration["AppSpecPath"] = _parse_path(fields["appspec"])
+        _parse_flag(fields, "ignore_application_stop_failures")
+        inputs = self._read_inputs(fields, self._artifacts[-1])
         if len(inputs) > 1:
             raise fields["inputs"].error(f"a deployment takes one artifact, found {len(inputs)}")
-        return [self._action(fields, "CodeDeploy", configuration=configuration, input_artifacts=inputs)]
+        return [self._create_action(fields, "CodeDeploy", configuration=configuration, input_artifacts=inputs)]
 
-    def _approval(self, value: Value) -> list[Action]:
+    def _read_approval(self, value: Value) -> list[Action]:
         fields = value.fields((*_COMMON, "message", "timeout_minutes"), ("name",))
-        configuration = {"CustomData": self._resolvable(fields["message"])} if "message" in fields else {}
+        configuration = {"CustomData": self._read_template(fields["message"])} if "message" in fields else {}
         minutes = fields["timeout_minutes"].number(5, 86_400) if "timeout_minutes" in fields else 0
-        return [self._action(fields, "Manual", configuration=configuration, timeout_in_minutes=minutes)]
+        return [self._create_action(fields, "Manual", configuration=configuration, timeout_in_minutes=minutes)]
 
-    def _invoke(self, value: Value) -> list[Action]:
+    def _read_invoke(self, value: Value) -> list[Action]:
         fields = value.fields((*_COMMON, "function", "parameters", "inputs", "artifact"), ("name", "function"))
         keys = {"function": "FunctionName", "parameters": "UserParameters"}
-        configuration = {member: self._resolvable(fields[key]) for key, member in keys.items() if key in fields}
-        return [self._action(fields, "Lambda", configuration=configuration, input_artifacts=self._inputs(fields))]
+        configuration = {member: self._read_template(fields[key]) for key, member in keys.items() if key in fields}
+        return [
+            self._create_action(
+                fields, "Lambda", configuration=configuration, input_artifacts=self._read_inputs(fields)
+            )
+        ]
 
-    def _custom(self, value: Value) -> list[Action]:
+    def _read_custom(self, value: Value) -> list[Action]:
         fields = value.fields((*_COMMON, "provider", "configuration", "inputs", "artifact"), ("name",))
         settings: dict[str, Any] = {
-            "configuration": self._settings(fields.get("configuration"), NAME),
-            "input_artifacts": self._inputs(fields, SOURCE),
+            "configuration": self._read_settings(fields.get("configuration"), NAME),
+            "input_artifacts": self._read_inputs(fields, SOURCE),
         }
-        return [self._action(fields, _name(fields["provider"]), owner="Custom", **settings)]
+        return [self._create_action(fields, _parse_name(fields["provider"]), owner="Custom", **settings)]
 
-    def _inputs(self, fields: Fields, *default: str) -> list[Files]:
-        items = _items(fields.get("inputs"), "artifacts", 5)
+    def _read_inputs(self, fields: Fields, *default: str) -> list[Files]:
+        items = _parse_list(fields.get("inputs"), "artifacts", 5)
         for item in items:
             if item.text() not in self._artifacts:
-                known = ", ".join(self._artifacts)
-                raise item.error(f"no earlier action makes the artifact {item.text()[:100]!r}; expected one of {known}")
-        return [Files(name=name) for name in dict.fromkeys([each.text() for each in items] or default)]
+                artifact_names = ", ".join(self._artifacts)
+                raise item.error(
+                    f"no earlier action makes the artifact {item.text()[:100]!r}; expected one of {artifact_names}"
+                )
+        return [Files(name=name) for name in dict.fromkeys([element.text() for element in items] or default)]
 
-    def _settings(self, value: Value | None, key: re.Pattern[str]) -> dict[str, str]:
-        return {name: self._resolvable(each) for name, each in _mapping(value, key).items()}
+    def _read_settings(self, value: Value | None, key: re.Pattern[str]) -> dict[str, str]:
+        return {name: self._read_template(child) for name, child in _parse_mapping(value, key).items()}
 
-    def _resolvable(self, value: Value) -> str:
+    def _read_template(self, value: Value) -> str:
         """Returns `value` as text, after checking its variable references (`#{namespace.name}`).
 
         Raises DocumentError if one names an unknown namespace or pipeline variable.
         """
-        text = _text(value)
+        text = _parse_text(value)
         for namespace, name in REFERENCE.findall(text):
             if namespace not in self._namespaces:
                 raise value.error(f"#{{{namespace}.…}} names no earlier action; expected {', '.join(self._namespaces)}")
@@ -331,47 +347,47 @@ class _StageReader:
         return text
 
 
-def _build_options(fields: Fields) -> BuildOptions:
+def _parse_build_options(fields: Fields) -> BuildOptions:
     numbers: dict[str, Any] = {key: fields[key].number(*span) for key, span in RANGES.items() if key in fields}
     return BuildOptions(
-        image=_text(fields["image"], PATTERN_CHARS_MAX) if "image" in fields else "",
-        network=_flag(fields, "network"),
-        submodules=_flag(fields, "submodules"),
-        cache=[_path(each) for each in _items(fields.get("cache"), "folders")],
-        reports=[_path(each) for each in _items(fields.get("reports"), "patterns")],
+        image=_parse_text(fields["image"], PATTERN_CHARS_MAX) if "image" in fields else "",
+        network=_parse_flag(fields, "network"),
+        submodules=_parse_flag(fields, "submodules"),
+        cache=[_parse_path(element) for element in _parse_list(fields.get("cache"), "directories")],
+        reports=[_parse_path(element) for element in _parse_list(fields.get("reports"), "patterns")],
         **numbers,
     )
 
 
-def _combinations(matrix: Value | None) -> list[dict[str, str]]:
+def _expand_matrix(matrix: Value | None) -> list[dict[str, str]]:
     values = {
-        name: [_text(each, PATTERN_CHARS_MAX) for each in _items(value, "values")]
-        for name, value in _mapping(matrix, ENVIRONMENT_NAME).items()
+        name: [_parse_text(element, PATTERN_CHARS_MAX) for element in _parse_list(value, "values")]
+        for name, value in _parse_mapping(matrix, ENVIRONMENT_NAME).items()
     }
     if matrix is not None and (count := math.prod(map(len, values.values()))) > ITEMS_MAX:
         raise matrix.error(f"the matrix has {count} combinations; expected at most {ITEMS_MAX}")
-    return [dict(zip(values, chosen, strict=True)) for chosen in itertools.product(*values.values())]
+    return [dict(zip(values, combination, strict=True)) for combination in itertools.product(*values.values())]
 
 
-def _artifact(name: str, value: Value) -> Files:
-    fields = {} if value.empty else value.fields(("base_directory", "files"))
-    base = _path(fields["base_directory"]) if "base_directory" in fields else "."
-    files = [_path(item) for item in _items(fields.get("files"), "files")]
+def _parse_artifact(name: str, value: Value) -> Files:
+    fields = {} if value.is_empty else value.fields(("base_directory", "files"))
+    base = _parse_path(fields["base_directory"]) if "base_directory" in fields else "."
+    files = [_parse_path(item) for item in _parse_list(fields.get("files"), "files")]
     return Files(name=name, base_directory=base, files=files or ["**/*"])
 
 
-def _flag(fields: Fields, key: str) -> bool:
+def _parse_flag(fields: Fields, key: str) -> bool:
     return key in fields and fields[key].one_of(("true", "false")) == "true"
 
 
-def _name(value: Value) -> str:
+def _parse_name(value: Value) -> str:
     text = value.text()
     if not NAME.fullmatch(text):
         raise value.error(f"expected a name of 1 to 100 letters, digits or . @ _ -, found {text[:120]!r}")
     return text
 
 
-def _text(value: Value, chars_max: int = TEXT_CHARS_MAX) -> str:
+def _parse_text(value: Value, chars_max: int = TEXT_CHARS_MAX) -> str:
     text = value.text()
     if len(text) > chars_max:
         raise value.error(f"the text has {len(text)} characters; expected at most {chars_max}")
@@ -380,7 +396,7 @@ def _text(value: Value, chars_max: int = TEXT_CHARS_MAX) -> str:
     return text
 
 
-def _path(value: Value) -> str:
+def _parse_path(value: Value) -> str:
     """Returns a normalized path or pattern. Rejects paths that lead out of the working copy."""
     text = value.text()
     parts = text.split("/")
@@ -389,23 +405,23 @@ def _path(value: Value) -> str:
     return "/".join(part for part in parts if part not in ("", ".")) or "."
 
 
-def _items(value: Value | None, what: str, most: int = ITEMS_MAX) -> Sequence[Value]:
-    """Returns the 1 to `most` elements of a list, or no elements if `value` is None. Raises DocumentError."""
+def _parse_list(value: Value | None, label: str, count_max: int = ITEMS_MAX) -> Sequence[Value]:
+    """Returns the 1 to `count_max` elements of a list, or no elements if `value` is None. Raises DocumentError."""
     if value is None:
         return []
     items = value.items()
-    if not 1 <= len(items) <= most:
-        raise value.error(f"expected 1 to {most} {what}, found {len(items)}")
+    if not 1 <= len(items) <= count_max:
+        raise value.error(f"expected 1 to {count_max} {label}, found {len(items)}")
     return items
 
 
-def _mapping(value: Value | None, key: re.Pattern[str]) -> Fields:
+def _parse_mapping(value: Value | None, key: re.Pattern[str]) -> Fields:
     if value is None:
         return {}
     entries = value.entries()
     if len(entries) > ITEMS_MAX:
         raise value.error(f"expected at most {ITEMS_MAX} entries, found {len(entries)}")
-    for name, each in entries.items():
+    for name, child in entries.items():
         if not key.fullmatch(name) or len(name) > 128:
-            raise each.error(f"expected a name of letters, digits and _, found {name[:128]!r}")
+            raise child.error(f"expected a name of letters, digits and _, found {name[:128]!r}")
     return entries

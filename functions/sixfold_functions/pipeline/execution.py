@@ -45,7 +45,7 @@ class Cause(enum.Enum):
     ADMITTED = "the stage is free"
     REPLACED = "a newer one waits"
     OUTDATED = "the pipeline changed"
-    REFUSED = "it cannot start"
+    REJECTED = "it cannot start"
     FINISHED = "the last stage is done"
     PASSED = "the rules pass"
     NOT_PASSED = "a rule fails"
@@ -63,7 +63,7 @@ TRANSITIONS: Mapping[tuple[Phase, Cause], Phase] = {
     (Phase.WAITING, Cause.ADMITTED): Phase.ENTERING,
     (Phase.WAITING, Cause.REPLACED): Phase.SUPERSEDED,
     (Phase.WAITING, Cause.OUTDATED): Phase.CANCELLED,
-    (Phase.WAITING, Cause.REFUSED): Phase.FAILED,
+    (Phase.WAITING, Cause.REJECTED): Phase.FAILED,
     (Phase.WAITING, Cause.STOPPED): Phase.STOPPED,
     (Phase.ENTERING, Cause.PASSED): Phase.RUNNING,
     (Phase.ENTERING, Cause.SKIPPED): Phase.WAITING,
@@ -82,13 +82,13 @@ TRANSITIONS: Mapping[tuple[Phase, Cause], Phase] = {
     (Phase.FAILED, Cause.OVERRIDDEN): Phase.WAITING,
     (Phase.STOPPED, Cause.RETRIED): Phase.WAITING,
 }
-"""All changes of phase. An execution begins as `WAITING`, and is `WAITING` again in front of each stage."""
+"""All changes of phase. An execution starts as `WAITING`, and is `WAITING` again in front of each stage."""
 
 EXECUTION_BYTES_MAX = 650_000
 """Size above which an execution takes no more variables, long texts or retries. It must fit into one record."""
 WORK_BYTES_MAX = 16 << 20
 """Maximum size of all work that one event starts. A function's outputs are stored together, and have a limit."""
-STAGES_KNOWN_MAX = 300
+TRACKED_STAGES_MAX = 300
 """Maximum entries in each of `Pipeline.latest`, `entered` and `succeeded`. Each commit can add stages with new names."""
 SUMMARY_CHARS_MAX = 2048
 _T = TypeVar("_T")
@@ -96,17 +96,17 @@ _COMMIT_STATES = {IN_PROGRESS: "pending", "Stopping": "pending", SUCCEEDED: "suc
 _STAGE_STATUS = {Phase.FAILED: FAILED, Phase.STOPPING: "Stopping", Phase.STOPPED: "Stopped"}
 
 
-def diagram() -> str:
+def render_diagram() -> str:
     """Returns `TRANSITIONS` as a Mermaid state diagram."""
     lines = [f"{old.value} --> {new.value}: {cause.value}" for (old, cause), new in TRANSITIONS.items()]
     return "\n    ".join(["stateDiagram-v2", f"[*] --> {Phase.WAITING.value}", *lines])
 
 
-class Machine:
-    """The state machine of one pipeline. A new `Machine` is created for each event.
+class PipelineStateMachine:
+    """The state machine of one pipeline. A new machine is created for each event.
 
     The machine changes the pipeline's state in place and collects the events to publish. Its argument `executions` has
-    the active executions, and any others that the event may need (see the function `requests.needed`).
+    the active executions, and any others that the event may need (see the function `requests.executions_to_load`).
     """
 
     def __init__(
@@ -122,7 +122,7 @@ class Machine:
         """Timers by name: the time in milliseconds and the event to publish. None cancels a timer."""
         self._work_bytes = 0
 
-    def settle(self) -> None:
+    def advance(self) -> None:
         """Advances all active executions as far as possible, and starts the actions and rules that are then due."""
         moved = True
         while moved:
@@ -134,7 +134,7 @@ class Machine:
 
     def active(self) -> list[Execution]:
         """Returns the executions that have not ended, in queue order."""
-        return [self.executions[each] for each in self.pipeline.active]
+        return [self.executions[execution_id] for execution_id in self.pipeline.active]
 
     def add(self, execution: Execution) -> None:
         """Adds a new execution to the queue. A rollback goes to the front."""
@@ -150,7 +150,7 @@ class Machine:
         execution.changed_at_ms = self.now_ms
         if cause is Cause.ADMITTED:
             _remember(self.pipeline.latest, execution.stage.name, execution.id)
-            _remember(self.pipeline.entered, execution.place, execution.number)
+            _remember(self.pipeline.entered, execution.stage_lock_id, execution.number)
             execution.stages.setdefault(execution.stage.name, StageRun())
             self._set_stage(execution, IN_PROGRESS)
         elif new in (Phase.WAITING, Phase.SUCCEEDED) and old in model.WORKING:
@@ -170,12 +170,12 @@ class Machine:
         if execution.status != status:
             self._announce(execution)
 
-    def is_held(self, stage: str) -> bool:
+    def is_stage_locked(self, stage: str) -> bool:
         """Returns whether any active execution occupies the stage."""
-        return any(each.phase is not Phase.WAITING and each.stage.name == stage for each in self.active())
+        return any(other.phase is not Phase.WAITING and other.stage.name == stage for other in self.active())
 
     def is_outdated(self, execution: Execution) -> bool:
-        """Returns whether the pipeline was deleted or updated since the execution began.
+        """Returns whether the pipeline was deleted or updated since the execution started.
 
         An execution from a `pipeline.yaml` uses its own commit's file, so an update does not affect it.
         """
@@ -191,32 +191,41 @@ class Machine:
             execution.reason = "the pipeline was updated"
             return Cause.OUTDATED
         name = execution.stage.name
-        gates = [f"Inbound/{name}", *(f"Outbound/{each.name}" for each in declaration.stages[:position][-1:])]
+        gates = [
+            f"Inbound/{name}",
+            *(f"Outbound/{declared_stage.name}" for declared_stage in declaration.stages[:position][-1:]),
+        ]
         is_open = bool(execution.rollback_to) or not any(gate in self.pipeline.disabled for gate in gates)
         if declaration.execution_mode == "PARALLEL":
             return Cause.ADMITTED if is_open else None
-        waiting = [each for each in self.active() if each.phase is Phase.WAITING and each.stage.name == name]
+        waiting = [other for other in self.active() if other.phase is Phase.WAITING and other.stage.name == name]
         if declaration.execution_mode == "SUPERSEDED" and not execution.rollback_to:
             for other in waiting:
-                if other.number > execution.number and other.lane == execution.lane and not other.rollback_to:
+                if (
+                    other.number > execution.number
+                    and other.concurrency_group == execution.concurrency_group
+                    and not other.rollback_to
+                ):
                     execution.reason = f"execution {other.number} replaced it"
                     return Cause.REPLACED
-        return Cause.ADMITTED if is_open and waiting[0] is execution and not self.is_held(name) else None
+        return Cause.ADMITTED if is_open and waiting[0] is execution and not self.is_stage_locked(name) else None
 
     def _enter(self, execution: Execution) -> Cause | None:
         result = self._check(execution, BEFORE_ENTRY)
         if result == "SKIP":
             execution.reason = ""
-            return _leaving(execution, Cause.SKIPPED)
+            return _get_exit_cause(execution, Cause.SKIPPED)
         return None if result is None else Cause.NOT_PASSED if result else Cause.PASSED
 
     def _run(self, execution: Execution) -> Cause | None:
         stage = execution.stage
-        for order in sorted({each.run_order for each in stage.actions}):
-            runs = self._runs(execution, ACTION, [each for each in stage.actions if each.run_order == order])
-            if any(each.status == IN_PROGRESS for each in runs):
+        for order in sorted({action.run_order for action in stage.actions}):
+            runs = self._get_or_start_runs(
+                execution, ACTION, [action for action in stage.actions if action.run_order == order]
+            )
+            if any(run.status == IN_PROGRESS for run in runs):
                 return None
-            if failed := next((each for each in runs if each.status != SUCCEEDED), None):
+            if failed := next((run for run in runs if run.status != SUCCEEDED), None):
                 execution.reason = f"{stage.name}/{failed.name}: {failed.summary}"
                 return Cause.ACTION_FAILED
         return Cause.ACTIONS_SUCCEEDED
@@ -225,14 +234,16 @@ class Machine:
         result = self._check(execution, ON_SUCCESS)
         if result == "ROLLBACK":
             self._roll_back(execution)
-        return None if result is None else Cause.NOT_PASSED if result else _leaving(execution, Cause.PASSED)
+        return None if result is None else Cause.NOT_PASSED if result else _get_exit_cause(execution, Cause.PASSED)
 
     def _recover(self, execution: Execution) -> Cause | None:
         declared, state = execution.stage.conditions(ON_FAILURE), execution.stages[execution.stage.name]
         result = declared.result or self._check(execution, ON_FAILURE)
         if result is None:
             return None
-        rejected = any(each.actor for each in execution.current(execution.stage.name).values() if each.status == FAILED)
+        rejected = any(
+            run.actor for run in execution.current_runs(execution.stage.name).values() if run.status == FAILED
+        )
         if result == "RETRY" and not state.automatic_retries and not rejected:  # once, as at AWS
             state.automatic_retries += 1
             discard(execution, declared.retry_configuration.get("retryMode", "FAILED_ACTIONS"))
@@ -243,7 +254,7 @@ class Machine:
         return Cause.GIVEN_UP
 
     def _drain(self, execution: Execution) -> Cause | None:
-        return None if any(each.status == IN_PROGRESS for each in execution.runs) else Cause.DRAINED
+        return None if any(run.status == IN_PROGRESS for run in execution.runs) else Cause.DRAINED
 
     def _check(self, execution: Execution, kind: str) -> str | None:
         """Checks the conditions of the execution's current stage. `kind` is: before entry, on success or on failure.
@@ -256,13 +267,17 @@ class Machine:
         if not conditions or execution.rollback_to or states.get(kind) == model.OVERRIDDEN:
             return ""
         states[kind] = IN_PROGRESS
-        runs = self._runs(execution, kind, stage.steps(kind))
-        if failed := next((each for each in runs if each.status in (FAILED, ABANDONED)), None):
+        runs = self._get_or_start_runs(execution, kind, stage.steps(kind))
+        if failed := next((run for run in runs if run.status in (FAILED, ABANDONED)), None):
             states[kind] = FAILED
             execution.reason = execution.reason or f"{stage.name}: rule {failed.name}: {failed.summary}"
             self.abandon(execution, f"rule {failed.name} failed")
-            return next(each.result for each in conditions if any(rule.name == failed.name for rule in each.rules))
-        if any(each.status == IN_PROGRESS for each in runs):
+            return next(
+                condition.result
+                for condition in conditions
+                if any(rule.name == failed.name for rule in condition.rules)
+            )
+        if any(run.status == IN_PROGRESS for run in runs):
             return None
         states[kind] = SUCCEEDED
         return ""
@@ -271,13 +286,13 @@ class Machine:
         if failed.rollback_to:
             return
         keys = (failed.stage.name, f"{failed.stage.name}/{failed.series}")
-        found = (self.executions.get(self.pipeline.succeeded.get(key, "")) for key in keys)
-        target = next((each for each in found if each and each.series == failed.series), None)
+        candidates = (self.executions.get(self.pipeline.succeeded.get(key, "")) for key in keys)
+        target = next((other for other in candidates if other and other.series == failed.series), None)
         if target is None or self.is_outdated(target):
             kind = failed.series or "this version of the pipeline"
             failed.reason += f"; no earlier execution of {kind} is there to roll back to"
             return
-        new_id = model.derived_id(failed.id, "rollback", len(failed.runs))
+        new_id = model.derive_id(failed.id, "rollback", len(failed.runs))
         self.add(self.rollback(target, failed.stage.name, new_id, "AutomatedRollback", failed.id))
 
     def rollback(self, target: Execution, stage: str, new_id: str, trigger: str, detail: str) -> Execution:
@@ -285,7 +300,7 @@ class Machine:
 
         `target` is that earlier execution.
         """
-        names = [each.name for each in target.declaration.stages]
+        names = [declared_stage.name for declared_stage in target.declaration.stages]
         earlier = names[: names.index(stage)]
         return msgspec.structs.replace(
             target,
@@ -301,19 +316,19 @@ class Machine:
             stages={},
             runs=[],
             rollback_to=target.id,
-            inherited=[each for each in work.succeeded_runs(target) if each.stage in earlier],
+            inherited=[run for run in work.succeeded_runs(target) if run.stage in earlier],
         )
 
     # Runs.
 
-    def _runs(self, execution: Execution, kind: str, actions: list[Action]) -> list[Run]:
+    def _get_or_start_runs(self, execution: Execution, kind: str, actions: list[Action]) -> list[Run]:
         """Returns the current run of each action or rule in `actions`. Starts a run for each that has none yet."""
-        known = execution.current(execution.stage.name, kind)
-        return [known.get(each.name) or self._start(execution, kind, each) for each in actions]
+        current_runs = execution.current_runs(execution.stage.name, kind)
+        return [current_runs.get(action.name) or self._start(execution, kind, action) for action in actions]
 
     def _start(self, execution: Execution, kind: str, action: Action) -> Run:
         run = Run(
-            id=model.derived_id(execution.id, len(execution.runs)),
+            id=model.derive_id(execution.id, len(execution.runs)),
             stage=execution.stage.name,
             name=action.name,
             kind=kind,
@@ -323,11 +338,11 @@ class Machine:
         execution.runs.append(run)
         self._announce(execution, run.stage, run)
         if not action.provider or action.provider in model.LAMBDA_PROVIDERS:
-            run.job = Job(id=model.derived_id(run.id, "job"))
+            run.job = Job(id=model.derive_id(run.id, "job"))
         try:
-            wanted = work.of(execution, run)
-            size = size_of(wanted.action)
-            if size_of(execution) + size > EXECUTION_BYTES_MAX:
+            action_work = work.build_work(execution, run)
+            size = measure_size(action_work.action)
+            if measure_size(execution) + size > EXECUTION_BYTES_MAX:
                 raise work.UnresolvedError(
                     f"the execution would exceed {EXECUTION_BYTES_MAX} bytes; use fewer variables"
                 )
@@ -338,14 +353,14 @@ class Machine:
             self.end(execution, run, FAILED, str(error))
             return run
         self._work_bytes += size
-        run.configuration, run.inputs = wanted.action.configuration, wanted.inputs
+        run.configuration, run.inputs = action_work.action.configuration, action_work.inputs
         if execution.in_file and execution.origin and action.action_type_id.category == "Source":
-            run.variables, run.artifacts = work.outputs_of_source(action, execution.origin)
+            run.variables, run.artifacts = work.build_source_outputs(action, execution.origin)
             run.external_id = execution.origin.commit
-            self.end(execution, run, SUCCEEDED, work.subject(execution.origin))
+            self.end(execution, run, SUCCEEDED, work.get_subject(execution.origin))
             return run
         limit_s = work.time_limit_s(action)
-        late = ActionReported(
+        timeout_report = ActionReported(
             pipeline=execution.pipeline,
             execution=execution.id,
             run=run.id,
@@ -353,10 +368,10 @@ class Machine:
             error_code="Timeout",
             summary=f"there was no result within {limit_s // 60} minutes",
         )
-        self.timers[run.id] = (self.now_ms + limit_s * 1000, late)
+        self.timers[run.id] = (self.now_ms + limit_s * 1000, timeout_report)
         if action.provider not in ("", "Manual"):  # job workers and reviewers look at the state
             request = BuildRequested if action.provider in model.BUILD_PROVIDERS else ActionRequested
-            self.events.append(request(run=run.id, work=msgspec.json.encode(wanted).decode()))
+            self.events.append(request(run=run.id, work=msgspec.json.encode(action_work).decode()))
         return run
 
     def end(self, execution: Execution, run: Run, status: str, summary: str) -> None:
@@ -372,13 +387,11 @@ class Machine:
         If `run` is a deployment, it is asked to stop. A build needs no such request: it stops when it sees the status.
         """
         self.end(execution, run, status, reason)
-        if execution.action_of(run).provider == "CodeDeploy":
-            application, group = (
-                run.configuration.get(each, "") for each in ("ApplicationName", "DeploymentGroupName")
-            )
-            why = f"pipeline {execution.pipeline}: {reason}"
+        if execution.get_action(run).provider == "CodeDeploy":
+            application, group = (run.configuration.get(key, "") for key in ("ApplicationName", "DeploymentGroupName"))
+            stop_reason = f"pipeline {execution.pipeline}: {reason}"
             self.events.append(
-                DeploymentStopRequested(application=application, group=group, deployment_id=run.id, reason=why)
+                DeploymentStopRequested(application=application, group=group, deployment_id=run.id, reason=stop_reason)
             )
 
     def abandon(self, execution: Execution, reason: str) -> None:
@@ -421,13 +434,16 @@ class Machine:
             return
         state = _COMMIT_STATES.get(execution.status, "error")
         others = [
-            each
-            for each in self.active()
-            if each is not execution and not each.rollback_to and each.origin and each.origin.commit == origin.commit
+            other
+            for other in self.active()
+            if other is not execution
+            and not other.rollback_to
+            and other.origin
+            and other.origin.commit == origin.commit
         ]
-        for each in others if state in ("failure", "success") else ():
-            rest = [number for number in each.failed_others if number != execution.number]
-            each.failed_others = [*rest, execution.number] if state == "failure" else rest
+        for other in others if state in ("failure", "success") else ():
+            rest = [number for number in other.failed_others if number != execution.number]
+            other.failed_others = [*rest, execution.number] if state == "failure" else rest
         description = f"Execution {execution.number}: {execution.reason or execution.status}"
         if state in ("success", "error") and others:
             return
@@ -447,13 +463,13 @@ class Machine:
         )
 
 
-_STEPS: Mapping[Phase, Callable[[Machine, Execution], Cause | None]] = {
-    Phase.WAITING: Machine._wait,
-    Phase.ENTERING: Machine._enter,
-    Phase.RUNNING: Machine._run,
-    Phase.VERIFYING: Machine._verify,
-    Phase.RECOVERING: Machine._recover,
-    Phase.STOPPING: Machine._drain,
+_STEPS: Mapping[Phase, Callable[[PipelineStateMachine, Execution], Cause | None]] = {
+    Phase.WAITING: PipelineStateMachine._wait,
+    Phase.ENTERING: PipelineStateMachine._enter,
+    Phase.RUNNING: PipelineStateMachine._run,
+    Phase.VERIFYING: PipelineStateMachine._verify,
+    Phase.RECOVERING: PipelineStateMachine._recover,
+    Phase.STOPPING: PipelineStateMachine._drain,
 }
 
 
@@ -471,18 +487,18 @@ def discard(execution: Execution, mode: str) -> None:
         del states[kind]
 
 
-def size_of(value: object) -> int:
+def measure_size(value: object) -> int:
     """Returns how many bytes `value` takes in an event, where it is stored as JSON text with escaped quotes."""
     return len(msgspec.json.encode(msgspec.json.encode(value).decode()))
 
 
-def _remember(known: dict[str, _T], key: str, value: _T) -> None:
-    known.pop(key, None)
-    known[key] = value
-    if len(known) > STAGES_KNOWN_MAX:
-        del known[next(iter(known))]
+def _remember(cache: dict[str, _T], key: str, value: _T) -> None:
+    cache.pop(key, None)
+    cache[key] = value
+    if len(cache) > TRACKED_STAGES_MAX:
+        del cache[next(iter(cache))]
 
 
-def _leaving(execution: Execution, cause: Cause) -> Cause:
+def _get_exit_cause(execution: Execution, cause: Cause) -> Cause:
     is_last = execution.rollback_to or execution.position + 1 == len(execution.declaration.stages)
     return Cause.FINISHED if is_last else cause

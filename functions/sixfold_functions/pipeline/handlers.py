@@ -22,16 +22,16 @@ from sixfold_events.types.pipeline import (
     ActionReported,
     ActionRequested,
     BuildRequested,
-    PipelineAnswered,
     PipelineCatalogChanged,
     PipelineDefined,
     PipelineProgressed,
+    PipelineReplied,
     PipelineSignalled,
     PipelineStatusChanged,
     PipelineTriggered,
 )
 from sixfold_functions.pipeline import catalog, requests, tasks, triggers
-from sixfold_functions.pipeline.execution import Machine
+from sixfold_functions.pipeline.execution import PipelineStateMachine
 from sixfold_functions.pipeline.model import FAILED, SUCCEEDED, Declaration, Execution, Pipeline, Work
 
 EXECUTIONS_MAX = 1000
@@ -50,7 +50,7 @@ TASK_RETRY = Retry(attempts_max=5, backoff_s=1.0)
 )
 async def source(change: GitPushed | PullRequestChanged, ctx: Context) -> None:
     """Requests an execution of each pipeline whose filters match a push or a pull request."""
-    ctx.emit(*await triggers.of(ctx.process, change, ctx.event_id))
+    ctx.emit(*await triggers.match_triggers(ctx.process, change, ctx.event_id))
 
 
 @function(
@@ -60,18 +60,18 @@ async def source(change: GitPushed | PullRequestChanged, ctx: Context) -> None:
         *(PipelineStatusChanged, PipelineCatalogChanged, PipelineProgressed, CommitStatusPosted),
         *(ActionRequested, BuildRequested, DeploymentStopRequested, ActionReported),
     ],
-    replies=PipelineAnswered,
+    replies=PipelineReplied,
     tables=["state"],
 )
 async def advance(request: requests.Request, ctx: Context) -> None:
     """Applies a request or a report to its pipeline, starts what follows, and publishes the new state."""
-    rows = _Rows(ctx, request.pipeline)
+    rows = _PipelineRows(ctx, request.pipeline)
     machine = await rows.load(request)
     try:
         requests.handle(machine, request)
-    except requests.RefusalError as refusal:
-        ctx.log.info("request refused", action="pipeline.refused", pipeline=request.pipeline, reason=str(refusal))
-        ctx.reply(PipelineAnswered(pipeline=request.pipeline, code=refusal.code, message=str(refusal), sequence=0))
+    except requests.RejectionError as rejection:
+        ctx.log.info("request rejected", action="pipeline.rejected", pipeline=request.pipeline, reason=str(rejection))
+        ctx.reply(PipelineReplied(pipeline=request.pipeline, code=rejection.code, message=str(rejection), sequence=0))
         return
     await rows.store(machine, request)
     ctx.emit(*machine.events)
@@ -80,15 +80,15 @@ async def advance(request: requests.Request, ctx: Context) -> None:
             ctx.unschedule(name)
         else:
             ctx.schedule(datetime.datetime.fromtimestamp(timer[0] / 1000, datetime.UTC), timer[1], name=name)
-    ctx.reply(PipelineAnswered(pipeline=request.pipeline, code="", message="", sequence=machine.pipeline.sequence))
+    ctx.reply(PipelineReplied(pipeline=request.pipeline, code="", message="", sequence=machine.pipeline.sequence))
 
 
-def _in_use(pipeline: Pipeline) -> set[str]:
+def _find_ids_in_use(pipeline: Pipeline) -> set[str]:
     """Returns the ids of the executions that must not be deleted, even if they are old."""
     return {*pipeline.active, *pipeline.latest.values(), *pipeline.succeeded.values()}
 
 
-class _Rows:
+class _PipelineRows:
     """Loads and stores the state of one pipeline, as JSON rows in the table `state`.
 
     Keys: `<pipeline>` for its state, `<pipeline>/<id>` for an execution, `<pipeline>#<number>` for the id of an
@@ -106,15 +106,20 @@ class _Rows:
         text = self._loaded[key] = await self._table.get(key, "")
         return msgspec.json.decode(text, type=kind) if text else None
 
-    async def load(self, request: requests.Request) -> Machine:
+    async def load(self, request: requests.Request) -> PipelineStateMachine:
         name = self._name
         self._before = await self._get(name, Pipeline) or self._before
-        found = [await self._get(f"{name}/{each}", Execution) for each in requests.needed(self._before, request)]
+        loaded = [
+            await self._get(f"{name}/{execution_id}", Execution)
+            for execution_id in requests.executions_to_load(self._before, request)
+        ]
         pipeline = msgspec.json.decode(msgspec.json.encode(self._before), type=Pipeline)
-        executions = {each.id: each for each in found if each is not None}
-        return Machine(pipeline, await self._get(f"{name}#", Declaration), executions, clock.now_ms(self._ctx.clock))
+        executions = {execution.id: execution for execution in loaded if execution is not None}
+        return PipelineStateMachine(
+            pipeline, await self._get(f"{name}#", Declaration), executions, clock.now_ms(self._ctx.clock)
+        )
 
-    async def store(self, machine: Machine, request: requests.Request) -> None:
+    async def store(self, machine: PipelineStateMachine, request: requests.Request) -> None:
         """Stores and publishes the changes that `request` made to a pipeline and its executions.
 
         The pipeline's row is written last, so a reader that sees this row has already seen the rows of the executions.
@@ -122,22 +127,31 @@ class _Rows:
         name, before, pipeline = self._name, self._before, machine.pipeline
         if pipeline.defined != before.defined:
             self._define(machine, request)
-        changes = {f"{name}/{each.id}": msgspec.json.encode(each).decode() for each in machine.executions.values()}
-        for each in machine.executions.values():
-            if each.number > before.executions:
-                self._table.put(f"{name}#{each.number}", each.id)
+        changes = {
+            f"{name}/{execution.id}": msgspec.json.encode(execution).decode()
+            for execution in machine.executions.values()
+        }
+        for current in machine.executions.values():
+            if current.number > before.executions:
+                self._table.put(f"{name}#{current.number}", current.id)
         if machine.declaration is None:
-            dropped = range(max(1, before.executions - EXECUTIONS_MAX + 1), before.executions + 1)
-            changes = dict.fromkeys([*changes, *(f"{name}/{each}" for each in before.latest.values())], "")
+            expired_numbers = range(max(1, before.executions - EXECUTIONS_MAX + 1), before.executions + 1)
+            changes = dict.fromkeys(
+                [*changes, *(f"{name}/{execution_id}" for execution_id in before.latest.values())], ""
+            )
         else:
-            dropped = range(max(1, before.executions - EXECUTIONS_MAX + 1), pipeline.executions - EXECUTIONS_MAX + 1)
-        kept = _in_use(pipeline)
-        for execution in sorted(_in_use(before) - kept):  # it may have become too old while it was in use
+            expired_numbers = range(
+                max(1, before.executions - EXECUTIONS_MAX + 1), pipeline.executions - EXECUTIONS_MAX + 1
+            )
+        retained_ids = _find_ids_in_use(pipeline)
+        for execution in sorted(
+            _find_ids_in_use(before) - retained_ids
+        ):  # it may have become too old while it was in use
             row = await self._get(f"{name}/{execution}", Execution)
             if row is not None and row.number <= max(before.executions, pipeline.executions) - EXECUTIONS_MAX:
                 changes[f"{name}/{execution}"] = ""
-        for number in dropped:
-            if (execution := await self._table.get(f"{name}#{number}")) not in kept:
+        for number in expired_numbers:
+            if (execution := await self._table.get(f"{name}#{number}")) not in retained_ids:
                 changes[f"{name}/{execution}"] = ""
             self._table.delete(f"{name}#{number}")
         changes = {key: text for key, text in changes.items() if text != self._loaded.get(key)}
@@ -154,20 +168,23 @@ class _Rows:
         else:
             self._table.delete(key)
 
-    def _define(self, machine: Machine, request: requests.Request) -> None:
+    def _define(self, machine: PipelineStateMachine, request: requests.Request) -> None:
         declaration, pipeline, document = machine.declaration, machine.pipeline, None
         self._put(f"{self._name}#", msgspec.json.encode(declaration).decode() if declaration else "")
         if declaration is not None:
             # The API's declaration has fields that `Declaration` lacks, and GetPipeline returns them.
-            given = json.loads(request.declaration) if isinstance(request, PipelineDefined) else None
+            api_declaration = json.loads(request.declaration) if isinstance(request, PipelineDefined) else None
             document = {
-                "declaration": {**(given or msgspec.to_builtins(declaration)), "version": declaration.version},
+                "declaration": {
+                    **(api_declaration or msgspec.to_builtins(declaration)),
+                    "version": declaration.version,
+                },
                 "inFile": pipeline.in_file,
                 "created": pipeline.created_at_ms / 1000,
                 "updated": machine.now_ms / 1000,
                 "defined": pipeline.defined,
             }
-        self._ctx.emit(catalog.STORE.event_of(("pipeline", self._name, document)))
+        self._ctx.emit(catalog.STORE.to_event(("pipeline", self._name, document)))
 
 
 @function(
@@ -189,7 +206,7 @@ async def task(request: ActionRequested, ctx: Context) -> None:
         if ctx.attempt < TASK_RETRY.attempts_max:
             raise
         # The run must end.
-        outcome = tasks.report(work, FAILED, f"internal error: {str(error) or type(error).__name__}")
+        outcome = tasks.build_report(work, FAILED, f"internal error: {str(error) or type(error).__name__}")
     if isinstance(outcome, datetime.datetime):
         ctx.schedule(outcome, request)
     elif outcome is not None:

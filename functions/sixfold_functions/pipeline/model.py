@@ -27,7 +27,7 @@ DECLARATION_BYTES_MAX = 200_000
 _IDS = uuid.UUID("5b1f0c1e-6f0d-4c5e-9a55-51f0d0c0de00")
 
 
-def derived_id(*parts: object) -> str:
+def derive_id(*parts: object) -> str:
     """Returns a UUID that is the same for the same parts, so that a repeated event starts nothing twice."""
     return str(uuid.uuid5(_IDS, "\0".join(map(str, parts)).encode(errors="replace").decode()))
 
@@ -80,7 +80,7 @@ class BuildOptions(_Declared, frozen=True, kw_only=True):
     memory_mb: int = 4096
     disk_mb: int = 8192
     cache: list[str] = []
-    """Folders that are kept between builds: paths in the working copy, or below `~/`."""
+    """Directories that are kept between builds: paths in the working copy, or below `~/`."""
     reports: list[str] = []
     """Glob patterns of JUnit reports."""
     submodules: bool = False
@@ -157,14 +157,16 @@ class Stage(_Declared, frozen=True, kw_only=True):
 
     def conditions(self, kind: str) -> Conditions:
         """Returns the stage's conditions of `kind`: before entry, on success or on failure. Empty if it has none."""
-        found = {BEFORE_ENTRY: self.before_entry, ON_SUCCESS: self.on_success, ON_FAILURE: self.on_failure}[kind]
-        return found or Conditions()
+        conditions = {BEFORE_ENTRY: self.before_entry, ON_SUCCESS: self.on_success, ON_FAILURE: self.on_failure}[kind]
+        return conditions or Conditions()
 
     @property
     def can_roll_back(self) -> bool:
         """Whether this pipeline stage has a condition that is declared with the result `ROLLBACK`."""
         declared = (self.conditions(ON_SUCCESS), self.conditions(ON_FAILURE))
-        return any("ROLLBACK" in (kind.result, *(each.result for each in kind.conditions)) for kind in declared)
+        return any(
+            "ROLLBACK" in (kind.result, *(condition.result for condition in kind.conditions)) for kind in declared
+        )
 
     def steps(self, kind: str) -> list[Action]:
         """Returns the actions that the stage runs, either as its main work or to check a condition.
@@ -174,7 +176,7 @@ class Stage(_Declared, frozen=True, kw_only=True):
         """
         if kind == ACTION:
             return self.actions
-        return [rule.as_action() for each in self.conditions(kind).conditions for rule in each.rules]
+        return [rule.as_action() for condition in self.conditions(kind).conditions for rule in condition.rules]
 
 
 class Patterns(_Declared, frozen=True, kw_only=True):
@@ -232,7 +234,7 @@ class Declaration(_Declared, frozen=True, kw_only=True, omit_defaults=False):
 
     def stage(self, name: str) -> Stage | None:
         """Returns the stage with this name, or None."""
-        return next((each for each in self.stages if each.name == name), None)
+        return next((stage for stage in self.stages if stage.name == name), None)
 
     def actions(self) -> Iterator[Action]:
         """Yields the actions of all stages."""
@@ -330,8 +332,8 @@ class Execution(msgspec.Struct, kw_only=True, omit_defaults=True):
     changed_at_ms: int
     detail: str = ""
     origin: Origin | None = None
-    lane: str = ""
-    """The ref or pull request that started it. An execution supersedes only those of its own lane."""
+    concurrency_group: str = ""
+    """The ref or pull request that started it. An execution supersedes only those of its own group."""
     variables: dict[str, str] = {}
     revisions: dict[str, str] = {}
     phase: Phase = Phase.WAITING
@@ -366,7 +368,7 @@ class Execution(msgspec.Struct, kw_only=True, omit_defaults=True):
         """
         if not self.in_file:
             return ""
-        return "refs/tags" if self.lane.startswith("refs/tags/") else self.lane
+        return "refs/tags" if self.concurrency_group.startswith("refs/tags/") else self.concurrency_group
 
     @property
     def stage(self) -> Stage:
@@ -374,26 +376,26 @@ class Execution(msgspec.Struct, kw_only=True, omit_defaults=True):
         return self.declaration.stages[self.position]
 
     @property
-    def place(self) -> str:
-        """An id of the execution's current stage and its lane. It is short, although the name of a ref can be long."""
-        return derived_id(self.stage.name, self.lane)
+    def stage_lock_id(self) -> str:
+        """An id of the execution's current stage and its concurrency group. It is short, although the name of a ref can be long."""
+        return derive_id(self.stage.name, self.concurrency_group)
 
     def run(self, run_id: str) -> Run | None:
         """Returns the run of an action or a rule that has the id `run_id`, or None."""
-        return next((each for each in self.runs if each.id == run_id), None)
+        return next((run for run in self.runs if run.id == run_id), None)
 
-    def current(self, stage: str, kind: str = ACTION) -> dict[str, Run]:
+    def current_runs(self, stage: str, kind: str = ACTION) -> dict[str, Run]:
         """Returns the runs of a stage's actions or rules, by name. Runs that a retry has replaced are left out."""
-        return {each.name: each for each in self.runs if (each.stage, each.kind, each.replaced) == (stage, kind, False)}
+        return {run.name: run for run in self.runs if (run.stage, run.kind, run.replaced) == (stage, kind, False)}
 
-    def action_of(self, run: Run) -> Action:
+    def get_action(self, run: Run) -> Action:
         """Returns the definition of the action or rule that `run` executes."""
         stage = self.declaration.stage(run.stage)
         assert stage is not None, f"the declaration of {self.id} has no stage {run.stage}"
-        return next(each for each in stage.steps(run.kind) if each.name == run.name)
+        return next(action for action in stage.steps(run.kind) if action.name == run.name)
 
 
-class Disabled(msgspec.Struct, frozen=True, kw_only=True):
+class DisabledTransition(msgspec.Struct, frozen=True, kw_only=True):
     """Records who disabled a stage transition, why, and when."""
 
     actor: str
@@ -418,10 +420,10 @@ class Pipeline(msgspec.Struct, kw_only=True, omit_defaults=True):
     latest: dict[str, str] = {}
     """The execution that last entered each stage."""
     entered: dict[str, int] = {}
-    """For each stage and lane, the number of the execution that last entered it. The keys are `Execution.place`."""
+    """For each stage and concurrency group, the number of the execution that last entered it. The keys are `Execution.stage_lock_id`."""
     succeeded: dict[str, str] = {}
     """The execution that last succeeded in each stage. A stage that can roll back also has keys `<stage>/<series>`."""
-    disabled: dict[str, Disabled] = {}
+    disabled: dict[str, DisabledTransition] = {}
     """The disabled transitions, by `Inbound/<stage>` or `Outbound/<stage>`."""
     ignored: str = ""
     """Why the last push or pull request started nothing; empty if it started an execution."""
@@ -440,7 +442,7 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     inputs: dict[str, Artifact]
     """The input artifacts, in the declared order. The first one is the working copy of a build."""
     origin: Origin | None
-    lane: str
+    concurrency_group: str
     revision: str
     """For a source action: the revision to take; empty for the newest one."""
     role_arn: str

@@ -24,7 +24,7 @@ class DeniedError(errors.SixfoldError):
     """The action is not allowed. The message says how to allow it."""
 
 
-async def session_of(process: Process, work: Work) -> iam.Session | None:
+async def assume_role(process: Process, work: Work) -> iam.Session | None:
     """Returns an IAM session, without credentials, for the role of the pipeline action `work`.
 
     Returns None if the action has no role. Raises DeniedError.
@@ -33,7 +33,7 @@ async def session_of(process: Process, work: Work) -> iam.Session | None:
         return None
     directory, now_s = await (await process.resources.get(iam.open_directory)).current(), process.clock.now()
     name = work.role_arn.rpartition("/")[2]
-    ref = work.lane or (work.origin.ref if work.origin else "")
+    ref = work.concurrency_group or (work.origin.ref if work.origin else "")
 
     advice = f"`sixfold role create NAME --for-pipeline {work.pipeline} --policy FILE` creates one"
     try:
@@ -52,13 +52,13 @@ async def require(
     process: Process, work: Work, action: str, resource: str, context: Mapping[str, tuple[str, ...]] | None = None
 ) -> None:
     """Raises DeniedError unless the pipeline action `work` may perform the IAM action `action` on `resource`."""
-    session = await session_of(process, work)
+    session = await assume_role(process, work)
     if session is None and work.by_operator:
         return
     if session is None:
-        who = "a pull request" if work.origin and work.origin.pull_request else work.actor or "the pusher"
+        caller = "a pull request" if work.origin and work.origin.pull_request else work.actor or "the pusher"
         raise DeniedError(
-            f"{who} is not an operator, and pipeline.yaml has no `role`. Create a role that allows {action} on "
+            f"{caller} is not an operator, and pipeline.yaml has no `role`. Create a role that allows {action} on "
             f"{resource} with `sixfold role create NAME --for-pipeline {work.pipeline} --policy FILE`, and add "
             "`role: NAME` to pipeline.yaml"
         )
@@ -75,4 +75,4 @@ async def require_on_repository(process: Process, work: Work, action: str, repos
 
     Raises DeniedError if not. Conditions in policies can use the repository's resource tags.
     """
-    await require(process, work, action, git.arn(repository), await git.tag_keys(process, repository))
+    await require(process, work, action, git.arn(repository), await git.read_tag_keys(process, repository))

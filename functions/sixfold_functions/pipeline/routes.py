@@ -20,31 +20,33 @@ from sixfold_functions.pipeline.connections import routes as connections
 READ_LOG = "sixfold:GetBuildLog"
 FOLLOWERS_MAX = 100
 """Maximum number of requests that follow a log at the same time."""
-_AGE_S = 0.5
+_HISTORY_AGE_S_MAX = 0.5
 
 
 def routes(gateway: Gateway) -> Sequence[Route]:
     """Registers CodePipeline's API at the gateway. Returns the HTTP routes for logs, artifacts and webhooks."""
     service.register(gateway)
-    path, people = "/pipelines/{pipeline}/runs/{run}/log", ("operator", "user", "role", "federated")
-    log = Route(path=path, endpoint=_Logs(gateway).read, allow=people)
+    path, principal_kinds = "/pipelines/{pipeline}/runs/{run}/log", ("operator", "user", "role", "federated")
+    log = Route(path=path, endpoint=_LogEndpoint(gateway).read, allow=principal_kinds)
     return (log, *artifact_store.routes(gateway), *webhooks.routes(gateway), *connections.routes(gateway))
 
 
-class _Logs:
-    """Serves the logs of builds to people who cannot read the data folder."""
+class _LogEndpoint:
+    """Serves the logs of builds to people who cannot read the data directory."""
 
     def __init__(self, gateway: Gateway) -> None:
         self._process = gateway.process
-        self._recorder = iam.Recorder(gateway.process, "/gateway/pipeline")
+        self._recorder = iam.CallRecorder(gateway.process, "/gateway/pipeline")
         self._followers = 0
 
     async def read(self, request: Request) -> Response:
         """Streams a log as text. With `?follow=true`, the response ends when the build does."""
         process, name, run = self._process, request.path_params["pipeline"], request.path_params["run"]
-        await self._allow(request, name)
-        known = await client.history(process)
-        execution = next((each for each in known.mentioning(run) if each.pipeline == name and each.run(run)), None)
+        await self._authorize(request, name)
+        history = await client.history(process)
+        execution = next(
+            (candidate for candidate in history.search(run) if candidate.pipeline == name and candidate.run(run)), None
+        )
         if execution is None:
             raise Problem(404, "this pipeline has no such run; ListActionExecutions has their `actionExecutionId`")
         follow = request.query_params.get("follow") == "true"
@@ -52,11 +54,11 @@ class _Logs:
             raise Problem(503, f"{FOLLOWERS_MAX} requests follow logs already; try again, or omit `follow`")
 
         async def has_ended() -> bool:
-            found = (await client.history(process, age_s_max=_AGE_S)).execution(name, execution.id)
-            state = found.run(run) if found else None
+            latest = (await client.history(process, age_s_max=_HISTORY_AGE_S_MAX)).execution(name, execution.id)
+            state = latest.run(run) if latest else None
             return state is None or state.status != model.IN_PROGRESS
 
-        async def chunks() -> AsyncIterator[bytes]:
+        async def stream_chunks() -> AsyncIterator[bytes]:
             self._followers += 1
             try:
                 async for chunk in logs.follow(process, run, until=has_ended if follow else None):
@@ -64,15 +66,17 @@ class _Logs:
             finally:
                 self._followers -= 1
 
-        return StreamingResponse(chunks(), media_type="text/plain", headers={"X-Content-Type-Options": "nosniff"})
+        return StreamingResponse(
+            stream_chunks(), media_type="text/plain", headers={"X-Content-Type-Options": "nosniff"}
+        )
 
-    async def _allow(self, request: Request, name: str) -> None:
-        call = iam.ApiCall.of_route(request, "codepipeline", "GetBuildLog", name=name)
+    async def _authorize(self, request: Request, name: str) -> None:
+        call = iam.ApiCall.from_route(request, "codepipeline", "GetBuildLog", name=name)
         api = iam.ApiCall(self._process, call, self._recorder)
         tags = (await catalog.read(self._process)).all("tags").get(name, {}).get("tags", ())
         try:
-            await api.allow(catalog.arn_of(name), action=READ_LOG, tags=tags)
-        except AwsError as refusal:
+            await api.authorize(catalog.to_arn(name), action=READ_LOG, tags=tags)
+        except AwsError as rejection:
             with contextlib.suppress(AwsError):
-                await api.record(refusal)
-            raise Problem(403, refusal.message) from None
+                await api.record(rejection)
+            raise Problem(403, rejection.message) from None

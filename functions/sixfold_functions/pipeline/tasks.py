@@ -30,7 +30,7 @@ from sixfold_functions.git import client as git
 from sixfold_functions.pipeline import catalog, client, model, permission, triggers
 from sixfold_functions.pipeline.build import artifacts
 from sixfold_functions.pipeline.model import FAILED, SUCCEEDED, Work
-from sixfold_functions.pipeline.work import outputs_of_source, subject
+from sixfold_functions.pipeline.work import build_source_outputs, get_subject
 
 Outcome = Event | datetime.datetime | None
 """An event to publish, the time at which to run again, or nothing."""
@@ -39,8 +39,8 @@ CREATOR = "pipeline:"
 """Prefix of the `creator` of a deployment that a pipeline requests. `<pipeline>/<execution>` follows."""
 TIMEOUT_S = 1800.0
 """Time limit of one call. Packing a large commit for a deployment takes longest."""
-ALARM_LOOK_S = 10.0
-_MATCH_S = 1.0
+ALARM_POLL_INTERVAL_S = 10.0
+_MATCH_TIMEOUT_S = 1.0
 _COUNT = re.compile(r"\{\d{0,2}(,\d{0,2})?")
 _YEARS_AHEAD = 2
 
@@ -49,10 +49,10 @@ class ConfigurationError(errors.SixfoldError):
     """The configuration of an action or a rule cannot be used."""
 
 
-def report(work: Work, status: str, summary: str, **more: Any) -> ActionReported:
+def build_report(work: Work, status: str, summary: str, **fields: Any) -> ActionReported:
     """Creates the event that tells a pipeline the `status` of one of its actions or rules, described by `work`."""
     return ActionReported(
-        pipeline=work.pipeline, execution=work.execution, run=work.run, status=status, summary=summary, **more
+        pipeline=work.pipeline, execution=work.execution, run=work.run, status=status, summary=summary, **fields
     )
 
 
@@ -73,10 +73,10 @@ async def run(process: Process, work: Work) -> Outcome:
         raise
     except errors.SixfoldError as error:
         code = "PermissionError" if isinstance(error, permission.DeniedError) else "ConfigurationError"
-        return report(work, FAILED, str(error), error_code=code)
+        return build_report(work, FAILED, str(error), error_code=code)
 
 
-def _setting(work: Work, key: str) -> str:
+def _require_setting(work: Work, key: str) -> str:
     if key not in work.action.configuration:
         raise ConfigurationError(f"the configuration has no {key}; add it")
     return work.action.configuration[key]
@@ -87,23 +87,23 @@ async def _has_ended(process: Process, work: Work) -> bool:
 
     For example, it ends when its pipeline execution is stopped.
     """
-    known = await client.history(process)
-    execution = known.execution(work.pipeline, work.execution)
+    history = await client.history(process)
+    execution = history.execution(work.pipeline, work.execution)
     if execution is None:  # its state may be published after this request
-        return process.clock.now() - work.started_at_ms / 1000 > ALARM_LOOK_S
-    found = execution.run(work.run)
-    return found is not None and found.status != model.IN_PROGRESS
+        return process.clock.now() - work.started_at_ms / 1000 > ALARM_POLL_INTERVAL_S
+    action_run = execution.run(work.run)
+    return action_run is not None and action_run.status != model.IN_PROGRESS
 
 
-async def _source(process: Process, work: Work) -> Outcome:
+async def _fetch_source(process: Process, work: Work) -> Outcome:
     repositories = await process.resources.get(git.open_repositories)
-    repository, branch = triggers.source_of(await catalog.read(process), repositories, work.action)
+    repository, branch = triggers.resolve_source(await catalog.read(process), repositories, work.action)
     if not repository:
         raise ConfigurationError("the repository is not connected; see `sixfold pipeline connect --help`")
     # A role can trust a branch. A commit that the caller chose may not be on it, so that commit gets no ref.
     ref = "" if work.revision else f"refs/heads/{branch}"
     if work.origin is None:  # not started by a push; the role may trust only the branch
-        work = msgspec.structs.replace(work, lane=ref)
+        work = msgspec.structs.replace(work, concurrency_group=ref)
     if work.action.provider == "CodeCommit":
         try:
             await permission.require_on_repository(process, work, "codecommit:GetCommit", repository)
@@ -114,14 +114,16 @@ async def _source(process: Process, work: Work) -> Outcome:
     origin = work.origin
     if origin is None or (origin.repository, origin.commit) != (repository, work.revision):
         try:
-            origin = await asyncio.to_thread(triggers.origin_of, repositories, repository, work.revision or ref, ref)
+            origin = await asyncio.to_thread(
+                triggers.resolve_origin, repositories, repository, work.revision or ref, ref
+            )
         except git.GitError as error:
-            return report(work, FAILED, str(error), error_code="RevisionUnavailable")
-    variables, outputs = outputs_of_source(work.action, origin)
-    return report(
+            return build_report(work, FAILED, str(error), error_code="RevisionUnavailable")
+    variables, outputs = build_source_outputs(work.action, origin)
+    return build_report(
         work,
         SUCCEEDED,
-        subject(origin),
+        get_subject(origin),
         external_id=origin.commit,
         variables=variables,
         artifacts=outputs,
@@ -130,7 +132,7 @@ async def _source(process: Process, work: Work) -> Outcome:
 
 
 async def _deploy(process: Process, work: Work) -> Outcome:
-    application, group = _setting(work, "ApplicationName"), _setting(work, "DeploymentGroupName")
+    application, group = _require_setting(work, "ApplicationName"), _require_setting(work, "DeploymentGroupName")
     if work.role_arn or not work.by_operator:
         arn = f"arn:aws:codedeploy:{account.REGION}:{account.ACCOUNT}:deploymentgroup:{application}/{group}"
         tags = await deploy.group_tags(process, application, group)
@@ -138,8 +140,8 @@ async def _deploy(process: Process, work: Work) -> Outcome:
         await permission.require(process, work, "codedeploy:CreateDeployment", arn, context)
     if not work.inputs:
         raise ConfigurationError("the action has no input artifact to deploy; add one")
-    given = next(iter(work.inputs.values()))
-    packed = await artifacts.as_archive(process, given, "tar.gz")
+    input_artifact = next(iter(work.inputs.values()))
+    archive = await artifacts.as_archive(process, input_artifact, "tar.gz")
     if await _has_ended(process, work):
         return None
     configuration = work.action.configuration
@@ -147,8 +149,8 @@ async def _deploy(process: Process, work: Work) -> Outcome:
         deployment_id=work.run,
         application=application,
         group=group,
-        revision=given.revision or (work.origin.commit if work.origin else packed.digest),
-        artifact=packed.digest,
+        revision=input_artifact.revision or (work.origin.commit if work.origin else archive.digest),
+        artifact=archive.digest,
         appspec=configuration.get("AppSpecPath", "appspec.yml"),
         config=configuration.get("DeploymentConfigName", ""),
         ignore_application_stop_failures=configuration.get("IgnoreApplicationStopFailures") == "true",
@@ -156,37 +158,39 @@ async def _deploy(process: Process, work: Work) -> Outcome:
     )
 
 
-async def _variable_check(process: Process, work: Work) -> Outcome:
+async def _check_variable(process: Process, work: Work) -> Outcome:
     del process
-    found, operator, wanted = (_setting(work, key) for key in ("Variable", "Operator", "Value"))
+    actual, operator, expected = (_require_setting(work, key) for key in ("Variable", "Operator", "Value"))
     checks: Mapping[str, Callable[[], object]] = {
-        "EQ": lambda: found == wanted,
-        "NE": lambda: found != wanted,
-        "CONTAINS": lambda: wanted in found,
-        "MATCHES": lambda: regex.fullmatch(wanted, found, timeout=_MATCH_S),
+        "EQ": lambda: actual == expected,
+        "NE": lambda: actual != expected,
+        "CONTAINS": lambda: expected in actual,
+        "MATCHES": lambda: regex.fullmatch(expected, actual, timeout=_MATCH_TIMEOUT_S),
     }
     if operator not in checks:
         raise ConfigurationError(f"Operator is {operator[:50]!r}; expected one of {', '.join(checks)}")
-    counts = re.findall(r"\{[^{}]*", wanted)  # compiling `{n}` needs memory that grows with n, and has no timeout
-    if operator == "MATCHES" and not (len(wanted) <= 1000 and len(counts) <= 2 and all(map(_COUNT.fullmatch, counts))):
+    counts = re.findall(r"\{[^{}]*", expected)  # compiling `{n}` needs memory that grows with n, and has no timeout
+    if operator == "MATCHES" and not (
+        len(expected) <= 1000 and len(counts) <= 2 and all(map(_COUNT.fullmatch, counts))
+    ):
         raise ConfigurationError("Value is too long or repeats too much; use at most two counts {m,n} below 100")
     try:
-        holds = await asyncio.to_thread(checks[operator])
+        is_true = await asyncio.to_thread(checks[operator])
     except (regex.error, TimeoutError, RecursionError) as error:
         raise ConfigurationError(f"Value is not a usable regular expression: {error}") from None
-    text = f"{found[:200]!r} {operator} {wanted[:200]!r} is {'true' if holds else 'false'}"
-    return report(work, SUCCEEDED if holds else FAILED, text)
+    text = f"{actual[:200]!r} {operator} {expected[:200]!r} is {'true' if is_true else 'false'}"
+    return build_report(work, SUCCEEDED if is_true else FAILED, text)
 
 
-async def _deployment_window(process: Process, work: Work) -> Outcome:
+async def _check_deployment_window(process: Process, work: Work) -> Outcome:
     now = datetime.datetime.fromtimestamp(process.clock.now(), datetime.UTC)
-    opens = window_opens(_setting(work, "Cron"), work.action.configuration.get("TimeZone", "UTC"), now)
-    if opens <= now:
-        return report(work, SUCCEEDED, "the window is open")
-    return None if await _has_ended(process, work) else opens
+    opens_at = find_window_start(_require_setting(work, "Cron"), work.action.configuration.get("TimeZone", "UTC"), now)
+    if opens_at <= now:
+        return build_report(work, SUCCEEDED, "the window is open")
+    return None if await _has_ended(process, work) else opens_at
 
 
-def window_opens(expression: str, timezone: str, now: datetime.datetime) -> datetime.datetime:
+def find_window_start(expression: str, timezone: str, now: datetime.datetime) -> datetime.datetime:
     """Returns the start of the next minute that a cron expression matches. That can be the current minute.
 
     The expression has Quartz's fields, as at AWS: second, minute, hour, day, month, weekday (1 is Sunday) and, if
@@ -197,16 +201,16 @@ def window_opens(expression: str, timezone: str, now: datetime.datetime) -> date
     if len(fields) not in (6, 7):
         raise ConfigurationError(f"Cron has {len(fields)} fields; {example}")
     minute, hour, day, month, weekday = fields[1:6]
-    weekday = re.sub(r"(?<![#/\d])\d", lambda found: str(int(found[0]) - 1), weekday)  # for cronsim, 0 is Sunday
+    weekday = re.sub(r"(?<![#/\d])\d", lambda match: str(int(match[0]) - 1), weekday)  # for cronsim, 0 is Sunday
     try:
         after = now.astimezone(zoneinfo.ZoneInfo(timezone)).replace(second=0, microsecond=0)
         after -= datetime.timedelta(seconds=1)
         for year in range(after.year, after.year + _YEARS_AHEAD):
             if _has_year(fields[6] if len(fields) == 7 else "*", year):
                 before = datetime.datetime(year - 1, 12, 31, 23, 59, 59, tzinfo=after.tzinfo)
-                found = next(cronsim.CronSim(f"{minute} {hour} {day} {month} {weekday}", max(after, before)), None)
-                if found is not None and found.year == year:
-                    return found.astimezone(datetime.UTC)
+                next_time = next(cronsim.CronSim(f"{minute} {hour} {day} {month} {weekday}", max(after, before)), None)
+                if next_time is not None and next_time.year == year:
+                    return next_time.astimezone(datetime.UTC)
     except (zoneinfo.ZoneInfoNotFoundError, OSError):
         raise ConfigurationError(f"TimeZone is {timezone[:100]!r}; expected for example Europe/Berlin") from None
     except (cronsim.CronSimError, ValueError) as error:
@@ -219,8 +223,8 @@ def _has_year(field: str, year: int) -> bool:
     return field == "*" or any(int(first) <= year <= int(last or first) for first, _, last in ranges)
 
 
-async def _alarm(process: Process, work: Work) -> Outcome:
-    name, configuration = _setting(work, "AlarmName"), work.action.configuration
+async def _check_alarm(process: Process, work: Work) -> Outcome:
+    name, configuration = _require_setting(work, "AlarmName"), work.action.configuration
     minutes = configuration.get("WaitTime", "0")
     if not (minutes.isdecimal() and len(minutes) <= 4 and int(minutes) <= 24 * 60):
         raise ConfigurationError(f"WaitTime is {minutes[:50]!r}; expected 0 to 1440 minutes")
@@ -230,19 +234,19 @@ async def _alarm(process: Process, work: Work) -> Outcome:
     if state is None:
         raise ConfigurationError(f"there is no alarm {name[:255]}; list them with `sixfold deploy alarm list`")
     if state.failed or state.value in re.findall(r"\w+", configuration.get("AlarmStates", "ALARM")):
-        return report(work, FAILED, f"alarm {name} is {state.value}: {state.reason}")
+        return build_report(work, FAILED, f"alarm {name} is {state.value}: {state.reason}")
     now_s, ends_s = process.clock.now(), work.started_at_ms / 1000 + 60 * int(minutes)
     if now_s >= ends_s:
-        return report(work, SUCCEEDED, f"alarm {name} is {state.value}")
+        return build_report(work, SUCCEEDED, f"alarm {name} is {state.value}")
     if await _has_ended(process, work):
         return None
-    return datetime.datetime.fromtimestamp(min(now_s + ALARM_LOOK_S, ends_s + 0.001), datetime.UTC)
+    return datetime.datetime.fromtimestamp(min(now_s + ALARM_POLL_INTERVAL_S, ends_s + 0.001), datetime.UTC)
 
 
 _TASKS: Mapping[str, Callable[[Process, Work], Awaitable[Outcome]]] = {
-    **dict.fromkeys(model.GIT_PROVIDERS, _source),
+    **dict.fromkeys(model.GIT_PROVIDERS, _fetch_source),
     "CodeDeploy": _deploy,
-    "VariableCheck": _variable_check,
-    "DeploymentWindow": _deployment_window,
-    "CloudWatchAlarm": _alarm,
+    "VariableCheck": _check_variable,
+    "DeploymentWindow": _check_deployment_window,
+    "CloudWatchAlarm": _check_alarm,
 }

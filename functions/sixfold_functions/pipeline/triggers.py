@@ -26,7 +26,7 @@ from sixfold_functions.pipeline.model import (
     Filter,
     GitConfiguration,
     Patterns,
-    derived_id,
+    derive_id,
 )
 from sixfold_functions.policy.wildcards import path_like
 
@@ -36,39 +36,45 @@ SKIP_OPTION, VARIABLE_OPTION = "ci.skip", "ci.variable="
 """Push options, spelled as at GitLab."""
 
 
-def origin_of(repositories: git.GitRepositories, repository: str, revision: str, ref: str) -> Origin:
+def resolve_origin(repositories: git.GitRepositories, repository: str, revision: str, ref: str) -> Origin:
     """Looks up the commit that `revision` (a branch, a tag or a commit id) names in a repository. Raises GitError."""
-    found = repositories.log(repository, revision, entries_max=1)
-    if not found:
+    commits = repositories.log(repository, revision, entries_max=1)
+    if not commits:
         raise git.RevisionNotFoundError(f"repository '{repository}' has no commits yet; push one")
-    return Origin(repository=repository, commit=found[0].commit, ref=ref, message=found[0].subject[:MESSAGE_CHARS_MAX])
+    return Origin(
+        repository=repository, commit=commits[0].commit, ref=ref, message=commits[0].subject[:MESSAGE_CHARS_MAX]
+    )
 
 
 @functools.lru_cache(maxsize=16)
-def _parsed(text: bytes, repository: str, default_branch: str) -> Declaration:
+def _parse_cached(text: bytes, repository: str, default_branch: str) -> Declaration:
     """Parses a `pipeline.yaml`. The result is cached, because most pushes do not change the file."""
     return definition.parse(text, repository, default_branch)
 
 
-def _read(repositories: git.GitRepositories, origin: Origin) -> Declaration | str | None:
+def _read_declaration(repositories: git.GitRepositories, origin: Origin) -> Declaration | str | None:
     """Reads the pipeline definition from `pipeline.yaml` in the commit that `origin` names.
 
     Returns an error message if the file is invalid, and None if the file is missing.
     """
     try:
         text = repositories.file(origin.repository, origin.commit, definition.FILE)
-        return _parsed(text, origin.repository, repositories.default_branch(origin.repository))
+        return _parse_cached(text, origin.repository, repositories.default_branch(origin.repository))
     except git.FileNotInCommitError:
         return None
     except (git.TooLargeError, definition.DocumentError) as error:
         return str(error)
 
 
-def _in_file(found: Declaration | str) -> dict[str, str]:
-    return {"problem": found} if isinstance(found, str) else {"declaration": msgspec.json.encode(found).decode()}
+def _to_trigger_fields(declaration: Declaration | str) -> dict[str, str]:
+    return (
+        {"problem": declaration}
+        if isinstance(declaration, str)
+        else {"declaration": msgspec.json.encode(declaration).decode()}
+    )
 
 
-async def of(process: Process, change: Change, event_id: str) -> list[PipelineTriggered]:
+async def match_triggers(process: Process, change: Change, event_id: str) -> list[PipelineTriggered]:
     """Returns the requests to start pipelines for a push or a pull request.
 
     A repeated event gives the same execution ids. If a pushed `pipeline.yaml` is invalid, the request contains the
@@ -81,98 +87,117 @@ async def of(process: Process, change: Change, event_id: str) -> list[PipelineTr
         return []
     repositories = await process.resources.get(git.open_repositories)
     try:
-        origin, in_file = await asyncio.to_thread(_look_at, repositories, change)
+        origin, in_file = await asyncio.to_thread(_inspect_change, repositories, change)
     except (git.RepositoryNotFoundError, git.RevisionNotFoundError):  # deleted since then, or a tag of a tree
         return []
     options = change.options if isinstance(change, GitPushed) else []
-    pairs = (each.removeprefix(VARIABLE_OPTION).partition("=") for each in options if each.startswith(VARIABLE_OPTION))
+    pairs = (
+        option.removeprefix(VARIABLE_OPTION).partition("=") for option in options if option.startswith(VARIABLE_OPTION)
+    )
     variables = {name: value for name, _, value in pairs}
     matcher = _Matcher(repositories, change)
 
-    def request(pipeline: str, trigger: str, **more: object) -> PipelineTriggered:
-        fields = {"pipeline": pipeline, "execution": derived_id(pipeline, event_id), "trigger": trigger, **more}
+    def build_request(pipeline: str, trigger: str, **extra_fields: object) -> PipelineTriggered:
+        fields = {"pipeline": pipeline, "execution": derive_id(pipeline, event_id), "trigger": trigger, **extra_fields}
         actor = change.pusher if isinstance(change, GitPushed) else change.actor
         detail = origin.ref if is_push else f"pull request {origin.pull_request}"
         return msgspec.convert(
             {"actor": actor, "detail": detail, "origin": origin, **fields}, PipelineTriggered, from_attributes=True
         )
 
-    found = []
+    requests = []
     if isinstance(in_file, Declaration):
         filters = in_file.triggers[0].git_configuration
-        ignored = f"the push had the option {SKIP_OPTION}" if SKIP_OPTION in options else await matcher.why_not(filters)
-        found.append(request(change.repository, "WebhookV2", variables=variables, ignored=ignored, **_in_file(in_file)))
+        ignored = (
+            f"the push had the option {SKIP_OPTION}"
+            if SKIP_OPTION in options
+            else await matcher.explain_mismatch(filters)
+        )
+        requests.append(
+            build_request(
+                change.repository, "WebhookV2", variables=variables, ignored=ignored, **_to_trigger_fields(in_file)
+            )
+        )
     elif in_file is not None and is_push and SKIP_OPTION not in options:
-        found.append(request(change.repository, "WebhookV2", **_in_file(in_file)))
+        requests.append(build_request(change.repository, "WebhookV2", **_to_trigger_fields(in_file)))
     if SKIP_OPTION not in options:
-        started = set()
-        for name, action, filters, trigger in _watchers(await catalog.read(process), repositories, change.repository):
-            if name not in started and not await matcher.why_not(filters):
-                started.add(name)
-                found.append(request(name, trigger, revisions={action.name: origin.commit}))
-    return found
+        started_names = set()
+        for name, action, filters, trigger in _find_watchers(
+            await catalog.read(process), repositories, change.repository
+        ):
+            if name not in started_names and not await matcher.explain_mismatch(filters):
+                started_names.add(name)
+                requests.append(build_request(name, trigger, revisions={action.name: origin.commit}))
+    return requests
 
 
-def _look_at(repositories: git.GitRepositories, change: Change) -> tuple[Origin, Declaration | str | None]:
+def _inspect_change(repositories: git.GitRepositories, change: Change) -> tuple[Origin, Declaration | str | None]:
     if isinstance(change, GitPushed):
-        origin = origin_of(repositories, change.repository, change.new, change.ref)
+        origin = resolve_origin(repositories, change.repository, change.new, change.ref)
     else:
-        origin = origin_of(
+        origin = resolve_origin(
             repositories, change.repository, change.merged_commit or change.source_commit, change.source_ref
         )
         origin = msgspec.structs.replace(
             origin, pull_request=change.pull_request_id, destination_ref=change.destination_ref
         )
-    return origin, _read(repositories, origin)
+    return origin, _read_declaration(repositories, origin)
 
 
-def source_of(known: catalog.Catalog, repositories: git.GitRepositories, action: Action) -> tuple[str, str]:
+def resolve_source(
+    pipeline_catalog: catalog.Catalog, repositories: git.GitRepositories, action: Action
+) -> tuple[str, str]:
     """Returns the local repository and the branch from which a pipeline's source action gets its commit.
 
     The repository's name is "" if the source is not git, or is a remote repository that has no mirror in Sixfold.
     """
-    given = action.configuration
+    configuration = action.configuration
     if action.provider not in GIT_PROVIDERS:
         return "", ""
-    branch = given.get("BranchName") or given.get("Branch", "")
+    branch = configuration.get("BranchName") or configuration.get("Branch", "")
     if action.provider == "CodeCommit":
-        return given.get("RepositoryName", ""), branch
-    remote = given.get("FullRepositoryId") or f"{given.get('Owner')}/{given.get('Repo')}"
-    for name, each in known.all("connection").items():
+        return configuration.get("RepositoryName", ""), branch
+    remote = configuration.get("FullRepositoryId") or f"{configuration.get('Owner')}/{configuration.get('Repo')}"
+    for name, connection in pipeline_catalog.all("connection").items():
         with contextlib.suppress(git.RepositoryNotFoundError):
             # A new repository may have the name of a deleted mirror.
-            if each["remote"].lower() == remote.lower() and repositories.id_of(name) == each["repositoryId"]:
+            if (
+                connection["remote"].lower() == remote.lower()
+                and repositories.get_id(name) == connection["repositoryId"]
+            ):
                 return name, branch
     return "", branch
 
 
-def _watchers(
-    known: catalog.Catalog, repositories: git.GitRepositories, repository: str
+def _find_watchers(
+    pipeline_catalog: catalog.Catalog, repositories: git.GitRepositories, repository: str
 ) -> Iterator[tuple[str, Action, GitConfiguration, str]]:
     """Yields name, source action, filters and trigger type of each API-created pipeline that watches a repository."""
-    for name, declaration in list(known.declarations.items()):
-        if known.all("pipeline").get(name, {}).get("inFile", True):
+    for name, declaration in list(pipeline_catalog.declarations.items()):
+        if pipeline_catalog.all("pipeline").get(name, {}).get("inFile", True):
             continue
-        declared = {each.git_configuration.source_action_name: each.git_configuration for each in declaration.triggers}
+        declared = {
+            trigger.git_configuration.source_action_name: trigger.git_configuration for trigger in declaration.triggers
+        }
         for action in declaration.stages[0].actions:
-            source, branch = source_of(known, repositories, action)
+            source, branch = resolve_source(pipeline_catalog, repositories, action)
             if source != repository:
                 continue
             if action.name in declared:
                 yield name, action, declared[action.name], "WebhookV2"
             elif action.configuration.get("DetectChanges", "true").lower() != "false":
-                own = GitConfiguration(
+                default_filters = GitConfiguration(
                     source_action_name=action.name, push=[Filter(branches=Patterns(includes=[branch]))]
                 )
-                yield name, action, own, "CloudWatchEvent"
+                yield name, action, default_filters, "CloudWatchEvent"
 
 
 def matches(patterns: Patterns | None, name: str) -> bool:
     """Returns whether a branch, a tag or a path is included and not excluded."""
     if patterns is None:
         return True
-    included = not patterns.includes or any(path_like(name, each) for each in patterns.includes)
-    return included and not any(path_like(name, each) for each in patterns.excludes)
+    included = not patterns.includes or any(path_like(name, pattern) for pattern in patterns.includes)
+    return included and not any(path_like(name, pattern) for pattern in patterns.excludes)
 
 
 class _Matcher:
@@ -186,32 +211,43 @@ class _Matcher:
         self._change = change
         self._paths: asyncio.Task[list[str] | None] | None = None
 
-    async def why_not(self, filters: GitConfiguration) -> str:
+    async def explain_mismatch(self, filters: GitConfiguration) -> str:
         """Returns why the push or pull request does not start the pipeline; empty if one of `filters` matches."""
         change = self._change
         if isinstance(change, PullRequestChanged):
             name = change.destination_ref.removeprefix("refs/heads/")
-            what = f"pull request {change.pull_request_id} into {name}"
-            wanted = [each for each in filters.pull_request if change.change in (each.events or [change.change])]
-            fitting = [each for each in wanted if matches(each.branches, name)]
+            subject = f"pull request {change.pull_request_id} into {name}"
+            applicable = [
+                trigger_filter
+                for trigger_filter in filters.pull_request
+                if change.change in (trigger_filter.events or [change.change])
+            ]
+            matching = [trigger_filter for trigger_filter in applicable if matches(trigger_filter.branches, name)]
         elif change.ref.startswith("refs/tags/"):
             name = change.ref.removeprefix("refs/tags/")
-            what = f"the push of the tag {name}"
+            subject = f"the push of the tag {name}"
             # Paths do not apply to tags, as at AWS.
-            if any(each.tags is not None and matches(each.tags, name) for each in filters.push):
+            if any(
+                trigger_filter.tags is not None and matches(trigger_filter.tags, name)
+                for trigger_filter in filters.push
+            ):
                 return ""
-            fitting = []
+            matching = []
         else:
             name = change.ref.removeprefix("refs/heads/")
-            what = f"the push to {name}"
-            wanted = [each for each in filters.push if each.branches is not None or each.tags is None]
-            fitting = [each for each in wanted if matches(each.branches, name)]
-        for each in fitting:
-            if each.file_paths is None or await self._touches(each.file_paths):
+            subject = f"the push to {name}"
+            applicable = [
+                trigger_filter
+                for trigger_filter in filters.push
+                if trigger_filter.branches is not None or trigger_filter.tags is None
+            ]
+            matching = [trigger_filter for trigger_filter in applicable if matches(trigger_filter.branches, name)]
+        for trigger_filter in matching:
+            if trigger_filter.file_paths is None or await self._touches(trigger_filter.file_paths):
                 return ""
-        if fitting:
-            return f"{what} changed none of the paths that start the pipeline"
-        return f"{what} started nothing; the pipeline starts with {describe(filters)}"
+        if matching:
+            return f"{subject} changed none of the paths that start the pipeline"
+        return f"{subject} started nothing; the pipeline starts with {describe(filters)}"
 
     async def _touches(self, patterns: Patterns) -> bool:
         """Returns whether the push or pull request changes a path that matches `patterns`.
@@ -231,25 +267,32 @@ class _Matcher:
             paths = await self._paths
         except git.GitError:
             return True
-        return paths is None or await asyncio.to_thread(lambda: any(matches(patterns, each) for each in paths))
+        return paths is None or await asyncio.to_thread(lambda: any(matches(patterns, path) for path in paths))
 
 
 def describe(filters: GitConfiguration) -> str:
     """Describes a pipeline's trigger filters as text for users, for example `pushes to main`."""
 
-    def listed(patterns: Patterns | None, everything: str) -> str:
+    def format_patterns(patterns: Patterns | None, everything: str) -> str:
         patterns = patterns or Patterns()
         excluded = f" except {', '.join(patterns.excludes)}" if patterns.excludes else ""
         return (", ".join(patterns.includes) or everything) + excluded
 
     parts = [
         *(
-            f"pushes to {listed(each.branches, 'any branch')}"
-            for each in filters.push
-            if each.branches or not each.tags
+            f"pushes to {format_patterns(trigger_filter.branches, 'any branch')}"
+            for trigger_filter in filters.push
+            if trigger_filter.branches or not trigger_filter.tags
         ),
-        *(f"tags {listed(each.tags, 'of any name')}" for each in filters.push if each.tags),
-        *(f"pull requests into {listed(each.branches, 'any branch')}" for each in filters.pull_request),
+        *(
+            f"tags {format_patterns(trigger_filter.tags, 'of any name')}"
+            for trigger_filter in filters.push
+            if trigger_filter.tags
+        ),
+        *(
+            f"pull requests into {format_patterns(trigger_filter.branches, 'any branch')}"
+            for trigger_filter in filters.pull_request
+        ),
     ]
     return " and ".join(parts)[:1000] or "`sixfold pipeline run` only"
 
@@ -280,27 +323,27 @@ async def start(
         variables=dict(variables or {}),
         revisions=dict(revisions or {}),
     )
-    known = await catalog.read(process)
-    if not known.all("pipeline").get(name, {}).get("inFile", True):
-        sources = [each.name for each in known.declarations[name].stages[0].actions]
+    pipeline_catalog = await catalog.read(process)
+    if not pipeline_catalog.all("pipeline").get(name, {}).get("inFile", True):
+        sources = [action.name for action in pipeline_catalog.declarations[name].stages[0].actions]
         return msgspec.structs.replace(request, revisions={sources[0]: ref, **request.revisions}) if ref else request
     repositories = await process.resources.get(git.open_repositories)
 
-    def look() -> tuple[Origin, Declaration | str | None]:
-        wanted = ref or request.revisions.get(definition.SOURCE) or f"refs/heads/{repositories.default_branch(name)}"
-        full = _full_name(wanted, list(repositories.refs(name)))
-        origin = origin_of(repositories, name, full or wanted, full)
-        return origin, _read(repositories, origin)
+    def load_origin() -> tuple[Origin, Declaration | str | None]:
+        revision = ref or request.revisions.get(definition.SOURCE) or f"refs/heads/{repositories.default_branch(name)}"
+        full_ref = _to_full_ref(revision, list(repositories.refs(name)))
+        origin = resolve_origin(repositories, name, full_ref or revision, full_ref)
+        return origin, _read_declaration(repositories, origin)
 
-    origin, found = await asyncio.to_thread(look)
-    if found is None:
+    origin, declaration = await asyncio.to_thread(load_origin)
+    if declaration is None:
         raise UsageError(f"commit {origin.commit[:12]} of repository '{name}' has no {definition.FILE}; push one")
-    if isinstance(found, str):
-        raise UsageError(found)
-    return msgspec.structs.replace(request, origin=origin, **_in_file(found))
+    if isinstance(declaration, str):
+        raise UsageError(declaration)
+    return msgspec.structs.replace(request, origin=origin, **_to_trigger_fields(declaration))
 
 
-def _full_name(name: str, refs: Sequence[str]) -> str:
+def _to_full_ref(name: str, refs: Sequence[str]) -> str:
     """Returns the full ref, such as `refs/heads/main`, of the branch or tag `name`.
 
     The result is empty if `name` is a commit id, or if the ref is not in `refs`.
@@ -308,4 +351,4 @@ def _full_name(name: str, refs: Sequence[str]) -> str:
     if re.fullmatch("[0-9a-f]{40}", name):
         return ""
     candidates = (name,) if name.startswith("refs/") else (f"refs/heads/{name}", f"refs/tags/{name}")
-    return next((each for each in candidates if each in refs), "")
+    return next((candidate for candidate in candidates if candidate in refs), "")

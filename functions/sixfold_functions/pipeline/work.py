@@ -42,30 +42,32 @@ def time_limit_s(action: Action) -> int:
 
 def succeeded_runs(execution: Execution) -> list[Run]:
     """Returns the successful action runs whose artifacts and variables later actions can use, oldest first."""
-    own = (each for each in execution.runs if each.kind == model.ACTION and each.status == model.SUCCEEDED)
-    return [*execution.inherited, *(each for each in own if not each.replaced)]
+    action_runs = (run for run in execution.runs if run.kind == model.ACTION and run.status == model.SUCCEEDED)
+    return [*execution.inherited, *(run for run in action_runs if not run.replaced)]
 
 
-def of(execution: Execution, run: Run) -> Work:
+def build_work(execution: Execution, run: Run) -> Work:
     """Returns what is needed to run a pipeline action once: its settings, its input artifacts and its role.
 
     Variables in the settings are replaced by their values. Raises UnresolvedError for an unknown variable or artifact.
     """
-    action, earlier = execution.action_of(run), succeeded_runs(execution)
-    artifacts = {name: artifact for each in earlier for name, artifact in each.artifacts.items()}
-    for each in action.input_artifacts:
-        if each.name not in artifacts:
-            raise UnresolvedError(f"no earlier action has made the artifact {each.name}; was its stage skipped?")
+    action, earlier_runs = execution.get_action(run), succeeded_runs(execution)
+    artifacts = {name: artifact for earlier_run in earlier_runs for name, artifact in earlier_run.artifacts.items()}
+    for declared_input in action.input_artifacts:
+        if declared_input.name not in artifacts:
+            raise UnresolvedError(
+                f"no earlier action has made the artifact {declared_input.name}; was its stage skipped?"
+            )
     return Work(
         pipeline=execution.pipeline,
         execution=execution.id,
         number=execution.number,
         stage=run.stage,
         run=run.id,
-        action=_Resolver(execution, earlier).action(action),
-        inputs={each.name: artifacts[each.name] for each in action.input_artifacts},
+        action=_Resolver(execution, earlier_runs).resolve(action),
+        inputs={declared_input.name: artifacts[declared_input.name] for declared_input in action.input_artifacts},
         origin=execution.origin,
-        lane=execution.lane,
+        concurrency_group=execution.concurrency_group,
         revision=execution.revisions.get(action.name, "") if execution.position == 0 else "",
         role_arn=action.role_arn or execution.declaration.role_arn,
         in_file=execution.in_file,
@@ -78,71 +80,79 @@ def of(execution: Execution, run: Run) -> Work:
 class _Resolver:
     """Replaces each `#{namespace.variable}` in a pipeline action with the value of that variable."""
 
-    def __init__(self, execution: Execution, earlier: list[Run]) -> None:
-        self._own = execution.variables
+    def __init__(self, execution: Execution, earlier_runs: list[Run]) -> None:
+        self._pipeline_variables = execution.variables
         self._namespaces: dict[str, Mapping[str, str]] = {
-            **{each.namespace: {} for each in execution.declaration.actions() if each.namespace},
-            **{execution.action_of(each).namespace: each.variables for each in earlier},
+            **{action.namespace: {} for action in execution.declaration.actions() if action.namespace},
+            **{execution.get_action(run).namespace: run.variables for run in earlier_runs},
             "variables": execution.variables,
             "codepipeline": {"PipelineExecutionId": execution.id},
         }
         self._chars_left = _VALUES_CHARS_MAX
-        self._passed: list[EnvironmentVariable] = []
+        self._shell_variables: list[EnvironmentVariable] = []
 
-    def action(self, action: Action) -> Action:
-        configuration = {key: self._setting(action, key, text) for key, text in action.configuration.items()}
-        commands = [REFERENCE.sub(self._shell, each) for each in action.commands]
+    def resolve(self, action: Action) -> Action:
+        configuration = {key: self._resolve_setting(action, key, text) for key, text in action.configuration.items()}
+        commands = [REFERENCE.sub(self._substitute_in_shell, command) for command in action.commands]
         environment = {
-            **{name: value for name, value in self._own.items() if ENVIRONMENT_NAME.fullmatch(name)},
-            **{each.name: REFERENCE.sub(self._value, each.value) for each in action.environment_variables},
+            **{name: value for name, value in self._pipeline_variables.items() if ENVIRONMENT_NAME.fullmatch(name)},
+            **{
+                variable.name: REFERENCE.sub(self._substitute, variable.value)
+                for variable in action.environment_variables
+            },
         }
-        listed = [*(EnvironmentVariable(name=name, value=value) for name, value in environment.items()), *self._passed]
+        variables = [
+            *(EnvironmentVariable(name=name, value=value) for name, value in environment.items()),
+            *self._shell_variables,
+        ]
         return msgspec.structs.replace(
-            action, configuration=configuration, commands=commands, environment_variables=listed
+            action, configuration=configuration, commands=commands, environment_variables=variables
         )
 
-    def _setting(self, action: Action, key: str, text: str) -> str:
+    def _resolve_setting(self, action: Action, key: str, text: str) -> str:
         if key == "EnvironmentVariables":  # it is JSON, and a quote in a value must not end its string
-            return REFERENCE.sub(self._json, text)
+            return REFERENCE.sub(self._substitute_in_json, text)
         is_buildspec = (action.provider, key) == ("CodeBuild", "BuildspecOverride")
         if is_buildspec and model.is_inline_buildspec(text):
-            return REFERENCE.sub(self._shell, text)
-        resolved = REFERENCE.sub(self._value, text)
+            return REFERENCE.sub(self._substitute_in_shell, text)
+        resolved = REFERENCE.sub(self._substitute, text)
         if is_buildspec and model.is_inline_buildspec(resolved):
             raise UnresolvedError(f"expected a path from the variables in {key}, found the text of a buildspec")
         return resolved
 
-    def _value(self, found: re.Match[str]) -> str:
-        value = self._namespaces.get(found[1], {}).get(found[2])
+    def _substitute(self, match: re.Match[str]) -> str:
+        value = self._namespaces.get(match[1], {}).get(match[2])
         if value is None:
-            known = ", ".join(self._namespaces.get(found[1], {}))[:300] or "none"
-            raise UnresolvedError(f"{found[0][:200]} has no value; the variables in {found[1][:100]} are: {known}")
+            variable_names = ", ".join(self._namespaces.get(match[1], {}))[:300] or "none"
+            raise UnresolvedError(
+                f"{match[0][:200]} has no value; the variables in {match[1][:100]} are: {variable_names}"
+            )
         self._chars_left -= len(value)
         if self._chars_left < 0:
             raise UnresolvedError(f"the values of the action's variables exceed {_VALUES_CHARS_MAX} characters")
         return value
 
-    def _json(self, found: re.Match[str]) -> str:
-        return json.dumps(self._value(found))[1:-1]
+    def _substitute_in_json(self, match: re.Match[str]) -> str:
+        return json.dumps(self._substitute(match))[1:-1]
 
-    def _shell(self, found: re.Match[str]) -> str:
+    def _substitute_in_shell(self, match: re.Match[str]) -> str:
         """Replaces a `#{…}` in a shell command by a new environment variable that has its value.
 
         So the shell cannot run a commit message or a branch name as a command.
         """
-        if found[1] not in self._namespaces:
-            return found[0]  # for example Ruby's own syntax
-        name = f"{model.VALUE_PREFIX}{len(self._passed) + 1}"
-        self._passed.append(EnvironmentVariable(name=name, value=self._value(found)))
+        if match[1] not in self._namespaces:
+            return match[0]  # for example Ruby's own syntax
+        name = f"{model.VALUE_PREFIX}{len(self._shell_variables) + 1}"
+        self._shell_variables.append(EnvironmentVariable(name=name, value=self._substitute(match)))
         return f"${{{name}}}"
 
 
-def subject(origin: Origin) -> str:
+def get_subject(origin: Origin) -> str:
     """Returns the first line of the commit message."""
     return origin.message.strip().partition("\n")[0]
 
 
-def outputs_of_source(action: Action, origin: Origin) -> tuple[dict[str, str], dict[str, Artifact]]:
+def build_source_outputs(action: Action, origin: Origin) -> tuple[dict[str, str], dict[str, Artifact]]:
     """Returns the output variables and artifacts of a pipeline's source action for the git commit in `origin`."""
     branch, tag = (origin.ref.partition(prefix)[2] for prefix in ("refs/heads/", "refs/tags/"))
     variables = {
@@ -156,5 +166,5 @@ def outputs_of_source(action: Action, origin: Origin) -> tuple[dict[str, str], d
         "SourceBranchName": branch if origin.pull_request else "",
         "DestinationBranchName": origin.destination_ref.removeprefix("refs/heads/"),
     }
-    artifact = Artifact(format="git", repository=origin.repository, revision=origin.commit, summary=subject(origin))
-    return variables, {each.name: artifact for each in action.output_artifacts}
+    artifact = Artifact(format="git", repository=origin.repository, revision=origin.commit, summary=get_subject(origin))
+    return variables, {output.name: artifact for output in action.output_artifacts}

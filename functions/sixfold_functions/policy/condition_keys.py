@@ -110,7 +110,7 @@ NAMES = (
     "sts:SourceIdentity",
     "sts:TransitiveTagKeys",
 )
-OF_FEDERATION = (*EVERY_CALL, "sts:DurationSeconds", "sts:RoleSessionName")
+FEDERATION_KEYS = (*EVERY_CALL, "sts:DurationSeconds", "sts:RoleSessionName")
 """Keys that a trust policy for web identities can use, in addition to the token's claims."""
 FAMILIES = (TAG, ENCRYPTION_CONTEXT, REQUEST_TAG, RESOURCE_TAG)
 """Prefixes that a permission policy can use. A new service adds its own."""
@@ -122,10 +122,10 @@ def fold(name: str) -> str:
 
 
 _NAMES = {fold(name): name for name in NAMES}
-_FEDERATION = {fold(name) for name in OF_FEDERATION}
+_FEDERATION = {fold(name) for name in FEDERATION_KEYS}
 
 
-def spelled(name: str) -> str:
+def canonical_name(name: str) -> str:
     """Returns a condition key with AWS's upper and lower case, for example `aws:SourceIp` for `aws:sourceip`.
 
     Returns unknown names unchanged.
@@ -133,24 +133,24 @@ def spelled(name: str) -> str:
     return _NAMES.get(fold(name), name)
 
 
-def folded(context: Mapping[str, Sequence[str]]) -> dict[str, tuple[str, ...]]:
+def lower_case_keys(context: Mapping[str, Sequence[str]]) -> dict[str, tuple[str, ...]]:
     """Returns `context` with its keys in lower case. Merges the values of keys that differ only in case."""
-    found: dict[str, tuple[str, ...]] = {}
+    folded: dict[str, tuple[str, ...]] = {}
     for name, values in context.items():
-        found[fold(name)] = (*found.get(fold(name), ()), *values)
-    return found
+        folded[fold(name)] = (*folded.get(fold(name), ()), *values)
+    return folded
 
 
-def of_resource_tags(tags: Mapping[str, str]) -> dict[str, tuple[str, ...]]:
+def from_resource_tags(tags: Mapping[str, str]) -> dict[str, tuple[str, ...]]:
     """Returns the condition keys for the tags of a resource, with their values."""
     return {f"{RESOURCE_TAG}{name}": (value,) for name, value in tags.items()}
 
 
-def twins(names: Iterable[str]) -> tuple[str, str] | None:
+def find_case_duplicates(names: Iterable[str]) -> tuple[str, str] | None:
     """Returns two names that differ only in case, or None."""
-    seen: dict[str, str] = {}
+    first_by_folded: dict[str, str] = {}
     for name in names:
-        other = seen.setdefault(fold(name), name)
+        other = first_by_folded.setdefault(fold(name), name)
         if other != name:
             return other, name
     return None
@@ -159,22 +159,22 @@ def twins(names: Iterable[str]) -> tuple[str, str] | None:
 def permission_key_problem(key: str) -> str | None:
     """Returns an error message if a permission policy cannot use `key`, otherwise None."""
     name = fold(key)
-    if name in _NAMES or any(_is_of(name, fold(family)) for family in FAMILIES):
+    if name in _NAMES or any(_is_in_family(name, fold(family)) for family in FAMILIES):
         return None
-    known = ", ".join((*NAMES, *(f"{family}NAME" for family in FAMILIES)))
-    return f"condition key {key!r} is unknown, and no request would contain it; expected one of {known}"
+    expected = ", ".join((*NAMES, *(f"{family}NAME" for family in FAMILIES)))
+    return f"condition key {key!r} is unknown, and no request would contain it; expected one of {expected}"
 
 
-def of_trust(key: str, issuers: Sequence[str]) -> str | None:
+def trust_key_problem(key: str, issuers: Sequence[str]) -> str | None:
     """Returns an error message if a trust policy cannot use `key`, otherwise None.
 
     `issuers` are the issuers that the policy trusts, as they appear in condition keys.
     """
-    if any(_is_of(fold(key), fold(f"{issuer}:")) for issuer in issuers) or fold(key) in _FEDERATION:
+    if any(_is_in_family(fold(key), fold(f"{issuer}:")) for issuer in issuers) or fold(key) in _FEDERATION:
         return None
-    known = " or ".join([*(f"{issuer}:CLAIM" for issuer in issuers), *OF_FEDERATION])
-    return f"condition key {key!r} is unknown, and no token would contain it; expected {known}"
+    expected = " or ".join([*(f"{issuer}:CLAIM" for issuer in issuers), *FEDERATION_KEYS])
+    return f"condition key {key!r} is unknown, and no token would contain it; expected {expected}"
 
 
-def _is_of(name: str, family: str) -> bool:
+def _is_in_family(name: str, family: str) -> bool:
     return name.startswith(family) and name != family

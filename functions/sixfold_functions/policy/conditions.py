@@ -33,7 +33,7 @@ class Operator(NamedTuple):
     negated: bool = False
 
 
-def _number(text: str) -> Decimal:
+def _parse_number(text: str) -> Decimal:
     try:
         number = Decimal(text)
     except InvalidOperation:
@@ -41,43 +41,43 @@ def _number(text: str) -> Decimal:
     return number if number.is_finite() else Decimal("NaN")
 
 
-def _numeric(compare: Callable[[Decimal, Decimal], bool]) -> Test:
-    def test(value: str, wanted: str) -> bool:
-        left, right = _number(value), _number(wanted)
+def _numeric_test(compare: Callable[[Decimal, Decimal], bool]) -> Test:
+    def test(value: str, expected: str) -> bool:
+        left, right = _parse_number(value), _parse_number(expected)
         return not (left.is_nan() or right.is_nan()) and compare(left, right)
 
     return test
 
 
-def _moment(text: str) -> float | None:
+def _parse_time(text: str) -> float | None:
     """Converts an ISO 8601 time (UTC if it has no time zone), or Unix seconds, to Unix seconds."""
-    number = _number(text)
+    number = _parse_number(text)
     if not number.is_nan():
         return float(number)
     try:
-        found = datetime.datetime.fromisoformat(text)
-        return found.replace(tzinfo=found.tzinfo or datetime.UTC).timestamp()
+        timestamp = datetime.datetime.fromisoformat(text)
+        return timestamp.replace(tzinfo=timestamp.tzinfo or datetime.UTC).timestamp()
     except (ValueError, OverflowError):
         return None
 
 
-def _dated(compare: Callable[[float, float], bool]) -> Test:
-    def test(value: str, wanted: str) -> bool:
-        left, right = _moment(value), _moment(wanted)
+def _date_test(compare: Callable[[float, float], bool]) -> Test:
+    def test(value: str, expected: str) -> bool:
+        left, right = _parse_time(value), _parse_time(expected)
         return left is not None and right is not None and compare(left, right)
 
     return test
 
 
-def _network(text: str) -> ipaddress.IPv4Network | ipaddress.IPv6Network | None:
+def _parse_network(text: str) -> ipaddress.IPv4Network | ipaddress.IPv6Network | None:
     try:
         return ipaddress.ip_network(text, strict=False)
     except ValueError:
         return None
 
 
-def _in_network(value: str, wanted: str) -> bool:
-    network = _network(wanted)
+def _in_network(value: str, expected: str) -> bool:
+    network = _parse_network(expected)
     try:
         address = ipaddress.ip_address(value)
     except ValueError:
@@ -87,27 +87,27 @@ def _in_network(value: str, wanted: str) -> bool:
     return network is not None and address.version == network.version and address in network
 
 
-def _arn(text: str) -> Sequence[str] | None:
+def _split_arn(text: str) -> Sequence[str] | None:
     parts = wildcards.split(text, ":", ARN_PARTS - 1)
     return parts if len(parts) == ARN_PARTS and parts[0] == "arn" else None
 
 
-def _same_arn(value: str, wanted: str) -> bool:
+def _same_arn(value: str, expected: str) -> bool:
     """Compares ARNs part by part, so that `*` in one part does not match into the next."""
-    left, right = _arn(value), _arn(wanted)
+    left, right = _split_arn(value), _split_arn(expected)
     return left is not None and right is not None and all(map(like, left, right))
 
 
-def _equals(value: str, wanted: str) -> bool:
-    return value == wanted
+def _equals(value: str, expected: str) -> bool:
+    return value == expected
 
 
-def _equals_ignore_case(value: str, wanted: str) -> bool:
-    return value.casefold() == wanted.casefold()
+def _equals_ignore_case(value: str, expected: str) -> bool:
+    return value.casefold() == expected.casefold()
 
 
-def _same_bool(value: str, wanted: str) -> bool:
-    return value.lower() in ("true", "false") and value.lower() == wanted.lower()
+def _same_bool(value: str, expected: str) -> bool:
+    return value.lower() in ("true", "false") and value.lower() == expected.lower()
 
 
 OPERATORS: Mapping[str, Operator] = {
@@ -124,30 +124,30 @@ OPERATORS: Mapping[str, Operator] = {
     "ArnNotLike": Operator(_same_arn, negated=True),
     "IpAddress": Operator(_in_network),
     "NotIpAddress": Operator(_in_network, negated=True),
-    "DateEquals": Operator(_dated(lambda left, right: left == right)),
-    "DateNotEquals": Operator(_dated(lambda left, right: left == right), negated=True),
-    "DateLessThan": Operator(_dated(lambda left, right: left < right)),
-    "DateLessThanEquals": Operator(_dated(lambda left, right: left <= right)),
-    "DateGreaterThan": Operator(_dated(lambda left, right: left > right)),
-    "DateGreaterThanEquals": Operator(_dated(lambda left, right: left >= right)),
-    "NumericEquals": Operator(_numeric(lambda left, right: left == right)),
-    "NumericNotEquals": Operator(_numeric(lambda left, right: left == right), negated=True),
-    "NumericLessThan": Operator(_numeric(lambda left, right: left < right)),
-    "NumericLessThanEquals": Operator(_numeric(lambda left, right: left <= right)),
-    "NumericGreaterThan": Operator(_numeric(lambda left, right: left > right)),
-    "NumericGreaterThanEquals": Operator(_numeric(lambda left, right: left >= right)),
+    "DateEquals": Operator(_date_test(lambda left, right: left == right)),
+    "DateNotEquals": Operator(_date_test(lambda left, right: left == right), negated=True),
+    "DateLessThan": Operator(_date_test(lambda left, right: left < right)),
+    "DateLessThanEquals": Operator(_date_test(lambda left, right: left <= right)),
+    "DateGreaterThan": Operator(_date_test(lambda left, right: left > right)),
+    "DateGreaterThanEquals": Operator(_date_test(lambda left, right: left >= right)),
+    "NumericEquals": Operator(_numeric_test(lambda left, right: left == right)),
+    "NumericNotEquals": Operator(_numeric_test(lambda left, right: left == right), negated=True),
+    "NumericLessThan": Operator(_numeric_test(lambda left, right: left < right)),
+    "NumericLessThanEquals": Operator(_numeric_test(lambda left, right: left <= right)),
+    "NumericGreaterThan": Operator(_numeric_test(lambda left, right: left > right)),
+    "NumericGreaterThanEquals": Operator(_numeric_test(lambda left, right: left >= right)),
 }
 
 ARN_PARTS = 6
 
 _FORMS: Sequence[tuple[str, str, Callable[[str], bool]]] = (
-    ("Numeric", "a number", lambda text: not _number(text).is_nan()),
+    ("Numeric", "a number", lambda text: not _parse_number(text).is_nan()),
     ("Bool", "true or false", lambda text: text.lower() in ("true", "false")),
     ("Null", "true or false", lambda text: text.lower() in ("true", "false")),
-    ("Date", "a time such as 2026-01-31T12:00:00Z", lambda text: _moment(text) is not None),
-    ("Arn", "an ARN of six parts, such as arn:aws:iam::000000000000:role/*", lambda text: _arn(text) is not None),
-    ("IpAddress", "an address or a network such as 10.0.0.0/8", lambda text: _network(text) is not None),
-    ("NotIpAddress", "an address or a network such as 10.0.0.0/8", lambda text: _network(text) is not None),
+    ("Date", "a time such as 2026-01-31T12:00:00Z", lambda text: _parse_time(text) is not None),
+    ("Arn", "an ARN of six parts, such as arn:aws:iam::000000000000:role/*", lambda text: _split_arn(text) is not None),
+    ("IpAddress", "an address or a network such as 10.0.0.0/8", lambda text: _parse_network(text) is not None),
+    ("NotIpAddress", "an address or a network such as 10.0.0.0/8", lambda text: _parse_network(text) is not None),
 )
 """(prefix of the operator's name, description of valid values, whether a value is valid)."""
 
@@ -166,7 +166,7 @@ class Condition(NamedTuple):
     values: tuple[str, ...]
 
 
-def problem(operator: str, key: str, values: Sequence[str]) -> str | None:
+def find_problem(operator: str, key: str, values: Sequence[str]) -> str | None:
     """Returns an error message if a condition is invalid, otherwise None.
 
     Unknown operators are rejected, because a policy with one could not be evaluated correctly.
@@ -181,10 +181,10 @@ def problem(operator: str, key: str, values: Sequence[str]) -> str | None:
     ):
         # AWS KMS Developer Guide: ForAllValues matches a missing key, which would allow any encryption context.
         return f"operator {operator!r} on {key!r}: ForAllValues also matches if the key is missing; use the operator without it"
-    for beginning, expected, fits in _FORMS:
-        if name.startswith(beginning):
-            wrong = [value for value in values if not fits(value)]
-            return f"{operator} on {key!r}: expected {expected}, found {wrong[0]!r}" if wrong else None
+    for prefix, expected, is_valid in _FORMS:
+        if name.startswith(prefix):
+            invalid = [value for value in values if not is_valid(value)]
+            return f"{operator} on {key!r}: expected {expected}, found {invalid[0]!r}" if invalid else None
     return None
 
 
@@ -196,24 +196,24 @@ def split(operator: str) -> tuple[str, str, bool]:
     return quantifier, name.removesuffix("IfExists"), if_exists
 
 
-def holds(condition: Condition, context: Context) -> bool:
+def evaluate(condition: Condition, context: Context) -> bool:
     """Returns whether a policy condition is true for a request.
 
     `context` has the request's condition keys, in lower case, with their values.
     """
     quantifier, name, if_exists = split(condition.operator)
-    found = context.get(condition_keys.fold(condition.key), ())
+    request_values = context.get(condition_keys.fold(condition.key), ())
     if name == "Null":
-        return ("true" if not found else "false") in {value.lower() for value in condition.values}
+        return ("true" if not request_values else "false") in {value.lower() for value in condition.values}
     operator = OPERATORS[name]
-    if not found:
+    if not request_values:
         if quantifier == "ForAnyValue:":
             return if_exists
         return if_exists or operator.negated or quantifier == "ForAllValues:"
 
-    def agrees(value: str) -> bool:
-        return any(operator.test(value, wanted) for wanted in condition.values) is not operator.negated
+    def matches(value: str) -> bool:
+        return any(operator.test(value, expected) for expected in condition.values) is not operator.negated
 
     if quantifier == "ForAllValues:" or (not quantifier and operator.negated):
-        return all(agrees(value) for value in found)
-    return any(agrees(value) for value in found)
+        return all(matches(value) for value in request_values)
+    return any(matches(value) for value in request_values)

@@ -30,7 +30,7 @@ DOCUMENT_CHARS_MAX = 10_240
 """The same limit as AWS's for the inline policies of a role."""
 KEY_DOCUMENT_BYTES_MAX = 32_768
 """The same limit as AWS's for a key policy."""
-READ_MAX = 256
+PARSED_MAX = 256
 """Number of parsed documents in the cache. Each request needs those of its caller and its key."""
 ACCOUNT_DIGITS = 12
 VERSION = "2012-10-17"
@@ -103,7 +103,7 @@ class Verdict(NamedTuple):
     explicit: bool = False
     """Whether a Deny statement matched. Without one, a request is denied because no statement allows it."""
 
-    def refusal(self, action: str) -> str:
+    def rejection(self, action: str) -> str:
         """Returns why the request is denied, worded like AWS's error messages."""
         if self.explicit:
             return f"with an explicit deny in {'an' if self.source[0] in 'aeiou' else 'a'} {self.source}"
@@ -114,15 +114,15 @@ def evaluate(policies: Iterable[Policy], request: Request) -> Verdict:
     """Evaluates policies. Any matching deny wins, then any matching allow. The default is to deny."""
     allowed: str | None = None
     context: Context | None = None
-    for number, statement in enumerate(each for policy in policies for each in policy):
+    for number, statement in enumerate(policy_statement for policy in policies for policy_statement in policy):
         if statement.variables is not None:
-            context = condition_keys.folded(request.context) if context is None else context
-            statement = in_context(statement, context)
-        if not _concerns(statement, request):
+            context = condition_keys.lower_case_keys(request.context) if context is None else context
+            statement = resolve_statement(statement, context)
+        if not _applies_to(statement, request):
             continue
         if statement.conditions:
-            context = condition_keys.folded(request.context) if context is None else context
-            if not all(conditions.holds(condition, context) for condition in statement.conditions):
+            context = condition_keys.lower_case_keys(request.context) if context is None else context
+            if not all(conditions.evaluate(condition, context) for condition in statement.conditions):
                 continue
         name = statement.sid or f"statement {number}"
         if statement.effect is Effect.DENY:
@@ -131,89 +131,91 @@ def evaluate(policies: Iterable[Policy], request: Request) -> Verdict:
     return Verdict(allowed is not None, allowed or "implicit", conditional=context is not None)
 
 
-def in_context(statement: Statement, context: Context) -> Statement:
+def resolve_statement(statement: Statement, context: Context) -> Statement:
     """Returns the statement with its policy variables, such as `${aws:username}`, replaced by values.
 
     `context` has the request's condition keys, in lower case, with their values.
     """
     return statement._replace(
-        resources=resources_in(statement.resources, context),
-        conditions=tuple([condition_in(each, context) for each in statement.conditions]),
+        resources=resolve_resources(statement.resources, context),
+        conditions=tuple([resolve_condition(condition, context) for condition in statement.conditions]),
     )
 
 
-def _concerns(statement: Statement, request: Request) -> bool:
+def _applies_to(statement: Statement, request: Request) -> bool:
     """Returns whether a statement's action, resource and principal match. Its conditions are not checked."""
-    action = any(like(request.action, each, ignore_case=True) for each in statement.actions)
-    resource = any(like(request.resource, each) for each in statement.resources)
+    action = any(like(request.action, pattern, ignore_case=True) for pattern in statement.actions)
+    resource = any(like(request.resource, pattern) for pattern in statement.resources)
     return (
         action is not statement.negated_actions
         and (not statement.resources or resource is not statement.negated_resources)
-        and (not statement.principals or _is_about(statement.principals, request.principals))
+        and (not statement.principals or _matches_principal(statement.principals, request.principals))
     )
 
 
-def _is_about(named: Sequence[Principal], caller: Collection[Principal]) -> bool:
-    return EVERYONE in named or any(each in caller for each in named)
+def _matches_principal(principals: Sequence[Principal], caller: Collection[Principal]) -> bool:
+    return EVERYONE in principals or any(principal in caller for principal in principals)
 
 
-@functools.lru_cache(maxsize=READ_MAX)
-def permission(text: str) -> Policy:
+@functools.lru_cache(maxsize=PARSED_MAX)
+def parse_permission_policy(text: str) -> Policy:
     """Parses the permission policy of a user or role. Raises MalformedPolicyError."""
-    policy = read_of_iam(text)
+    policy = parse_iam_policy(text)
     for number, statement in enumerate(policy):
         if statement.principals:
-            raise malformed(number, "Principal is only allowed in a trust policy or a key policy; remove it")
+            raise malformed_error(number, "Principal is only allowed in a trust policy or a key policy; remove it")
         if not statement.resources:
-            raise malformed(number, 'Resource is missing; expected ARNs or "*"')
+            raise malformed_error(number, 'Resource is missing; expected ARNs or "*"')
         _check_can_apply(number, statement)
     return policy
 
 
-@functools.lru_cache(maxsize=READ_MAX)
-def of_key(text: str) -> Policy:
+@functools.lru_cache(maxsize=PARSED_MAX)
+def parse_key_policy(text: str) -> Policy:
     """Parses a key policy. Raises MalformedPolicyError."""
     size = len(text.encode("utf-8", "surrogatepass"))
     if size > KEY_DOCUMENT_BYTES_MAX:
         raise MalformedPolicyError(f"the policy has {size} bytes, expected at most {KEY_DOCUMENT_BYTES_MAX}")
-    policy = read(text)
+    policy = parse(text)
     for number, statement in enumerate(policy):
         if not statement.principals:
-            raise malformed(number, 'Principal is missing; expected {"AWS": "arn:aws:iam::…:role/NAME"}')
-        if any(each.kind == "Federated" for each in statement.principals):
-            raise malformed(
+            raise malformed_error(number, 'Principal is missing; expected {"AWS": "arn:aws:iam::…:role/NAME"}')
+        if any(principal.kind == "Federated" for principal in statement.principals):
+            raise malformed_error(
                 number,
                 "web identities cannot use keys directly; set Principal.AWS to the ARN of the role that they assume",
             )
         if not statement.resources:
-            raise malformed(number, 'Resource is missing; expected "*", which means this key')
+            raise malformed_error(number, 'Resource is missing; expected "*", which means this key')
         _check_can_apply(number, statement)
     return policy
 
 
-def malformed(number: int, message: str) -> MalformedPolicyError:
+def malformed_error(number: int, message: str) -> MalformedPolicyError:
     """Creates the error for an invalid statement. `number` is its index."""
     return MalformedPolicyError(f"policy statement {number}: {message}")
 
 
-def read_of_iam(text: str) -> Policy:
+def parse_iam_policy(text: str) -> Policy:
     """Parses an IAM permission policy or trust policy. Raises MalformedPolicyError.
 
     Unlike for a KMS key policy, the length is limited, and each Sid must be unique and alphanumeric.
     """
     if len(text) > DOCUMENT_CHARS_MAX:
         raise MalformedPolicyError(f"the policy has {len(text)} characters, expected at most {DOCUMENT_CHARS_MAX}")
-    policy = read(text)
-    seen = dict[str, int]()
+    policy = parse(text)
+    first_by_sid = dict[str, int]()
     for number, sid in enumerate(statement.sid for statement in policy):
         if not _SID.fullmatch(sid):
-            raise malformed(number, f"Sid is {sid!r}, expected letters (A-Z, a-z) and digits only")
-        if sid and seen.setdefault(sid, number) != number:
-            raise malformed(number, f"Sid {sid!r} is also used by statement {seen[sid]}; use a different one")
+            raise malformed_error(number, f"Sid is {sid!r}, expected letters (A-Z, a-z) and digits only")
+        if sid and first_by_sid.setdefault(sid, number) != number:
+            raise malformed_error(
+                number, f"Sid {sid!r} is also used by statement {first_by_sid[sid]}; use a different one"
+            )
     return policy
 
 
-def read(text: str) -> Policy:
+def parse(text: str) -> Policy:
     """Parses a policy document of any kind. Raises MalformedPolicyError."""
     try:
         document = json.loads(text, object_pairs_hook=_no_duplicates)
@@ -228,103 +230,112 @@ def read(text: str) -> Policy:
         statements = [statements]
     if not isinstance(statements, list) or not statements:
         raise MalformedPolicyError("Statement is missing or empty; expected a list of statements")
-    policy = tuple(_statement(number, each) for number, each in enumerate(statements))
+    policy = tuple(_parse_statement(number, raw) for number, raw in enumerate(statements))
     for number, statement in enumerate(policy):
         if statement.variables is not None and document.get("Version") != VERSION:
-            raise malformed(number, f"policy variables need Version {VERSION}")
+            raise malformed_error(number, f"policy variables need Version {VERSION}")
     return policy
 
 
 def _no_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    found = dict(pairs)
-    if len(found) != len(pairs):
+    members = dict(pairs)
+    if len(members) != len(pairs):
         raise ValueError("an object contains the same key twice; remove one")
-    return found
+    return members
 
 
-def _statement(number: int, raw: Any) -> Statement:
+def _parse_statement(number: int, raw: Any) -> Statement:
     if not isinstance(raw, dict):
-        raise malformed(number, f"expected an object, found {type(raw).__name__}")
+        raise malformed_error(number, f"expected an object, found {type(raw).__name__}")
     unknown = sorted(set(raw) - _ELEMENTS)
     if unknown:
-        raise malformed(number, f"unknown element {unknown[0]!r}; expected one of {', '.join(sorted(_ELEMENTS))}")
+        raise malformed_error(number, f"unknown element {unknown[0]!r}; expected one of {', '.join(sorted(_ELEMENTS))}")
     if raw.get("Effect") not in ("Allow", "Deny"):
-        raise malformed(number, f"Effect is {raw.get('Effect')!r}, expected Allow or Deny")
+        raise malformed_error(number, f"Effect is {raw.get('Effect')!r}, expected Allow or Deny")
     if ("Action" in raw) == ("NotAction" in raw):
-        raise malformed(number, "expected either Action or NotAction")
+        raise malformed_error(number, "expected either Action or NotAction")
     if "Resource" in raw and "NotResource" in raw:
-        raise malformed(number, "expected either Resource or NotResource, found both")
+        raise malformed_error(number, "expected either Resource or NotResource, found both")
     sid = raw.get("Sid", "")
     if not isinstance(sid, str):
-        raise malformed(number, "Sid: expected text")
-    named = raw.get("Resource", raw.get("NotResource"))
-    resources = () if named is None else _texts(number, "Resource", named, variable=True)
-    lines = tuple(_conditions(number, raw.get("Condition", {})))
+        raise malformed_error(number, "Sid: expected text")
+    raw_resources = raw.get("Resource", raw.get("NotResource"))
+    resources = () if raw_resources is None else _parse_texts(number, "Resource", raw_resources, variable=True)
+    lines = tuple(_parse_conditions(number, raw.get("Condition", {})))
     return Statement(
         sid=sid,
         effect=Effect(raw["Effect"]),
-        actions=_texts(number, "Action", raw.get("Action", raw.get("NotAction"))),
+        actions=_parse_texts(number, "Action", raw.get("Action", raw.get("NotAction"))),
         negated_actions="NotAction" in raw,
         resources=resources,
         negated_resources="NotResource" in raw,
-        principals=_principals(number, raw["Principal"]) if "Principal" in raw else (),
+        principals=_parse_principals(number, raw["Principal"]) if "Principal" in raw else (),
         conditions=lines,
-        variables=_variables(number, (*resources, *(value for each in lines for value in each.values))),
+        variables=_variables(number, (*resources, *(value for condition in lines for value in condition.values))),
     )
 
 
 def _variables(number: int, texts: Iterable[str]) -> tuple[str, ...] | None:
-    having = [text for text in texts if "${" in text]
+    with_variables = [text for text in texts if "${" in text]
     try:
-        return tuple(dict.fromkeys(name for text in having for name in variable_names(text))) if having else None
+        return (
+            tuple(dict.fromkeys(name for text in with_variables for name in variable_names(text)))
+            if with_variables
+            else None
+        )
     except ValueError as error:
-        raise malformed(number, f"policy variable: {error}") from error
+        raise malformed_error(number, f"policy variable: {error}") from error
 
 
-def _texts(number: int, element: str, raw: Any, *, variable: bool = False, empty: bool = False) -> tuple[str, ...]:
+def _parse_texts(
+    number: int, element: str, raw: Any, *, variable: bool = False, empty: bool = False
+) -> tuple[str, ...]:
     values: Sequence[Any] = raw if isinstance(raw, list) else [raw]
     if not values or not all(isinstance(value, str) and (value or empty) for value in values):
-        raise malformed(number, f"{element}: expected a string or a list of strings, none of them empty")
+        raise malformed_error(number, f"{element}: expected a string or a list of strings, none of them empty")
     for value in values:
         if "${" in value and not variable:
-            raise malformed(
+            raise malformed_error(
                 number,
                 f"{element}: {value!r} has a policy variable; only Resource, string and ARN conditions support them",
             )
     return tuple(values)
 
 
-def _principals(number: int, raw: Any) -> tuple[Principal, ...]:
+def _parse_principals(number: int, raw: Any) -> tuple[Principal, ...]:
     if raw == "*":
         return (EVERYONE,)
     if not isinstance(raw, dict) or not raw or set(raw) - {"AWS", "Federated", "Service"}:
-        raise malformed(number, 'Principal: expected {"Federated": "https://issuer"}, {"AWS": "ARN"} or "*"')
+        raise malformed_error(number, 'Principal: expected {"Federated": "https://issuer"}, {"AWS": "ARN"} or "*"')
     return tuple(
-        Principal(kind, _root_of(name) if kind == "AWS" else name)
+        Principal(kind, _to_root_arn(name) if kind == "AWS" else name)
         for kind, names in raw.items()
-        for name in _texts(number, f"Principal.{kind}", names)
+        for name in _parse_texts(number, f"Principal.{kind}", names)
     )
 
 
-def _root_of(name: str) -> str:
+def _to_root_arn(name: str) -> str:
     """Converts an account number to the ARN of the account's root; returns other names unchanged."""
     return f"arn:aws:iam::{name}:root" if len(name) == ACCOUNT_DIGITS and name.isdecimal() else name
 
 
-def _conditions(number: int, raw: Any) -> Iterable[Condition]:
+def _parse_conditions(number: int, raw: Any) -> Iterable[Condition]:
     if not isinstance(raw, dict):
-        raise malformed(number, "Condition: expected an object of operators")
+        raise malformed_error(number, "Condition: expected an object of operators")
     for operator, lines in raw.items():
         if not isinstance(lines, dict) or not lines:
-            raise malformed(number, f"Condition.{operator}: expected an object of keys and values")
-        for key, listed in lines.items():
-            values = [_scalar(number, operator, each) for each in (listed if isinstance(listed, list) else [listed])]
-            takes = takes_variables(Condition(operator, key, ()))
-            texts = _texts(number, f"Condition.{operator}.{key}", values, variable=takes, empty=True)
+            raise malformed_error(number, f"Condition.{operator}: expected an object of keys and values")
+        for key, raw_values in lines.items():
+            values = [
+                _scalar(number, operator, raw_value)
+                for raw_value in (raw_values if isinstance(raw_values, list) else [raw_values])
+            ]
+            allows_variables = takes_variables(Condition(operator, key, ()))
+            texts = _parse_texts(number, f"Condition.{operator}.{key}", values, variable=allows_variables, empty=True)
             line = Condition(operator, key, texts)
-            wrong = conditions.problem(*line)
-            if wrong:
-                raise malformed(number, wrong)
+            problem = conditions.find_problem(*line)
+            if problem:
+                raise malformed_error(number, problem)
             yield line
 
 
@@ -333,12 +344,11 @@ def _scalar(number: int, operator: str, value: Any) -> str:
         return "true" if value else "false"
     if isinstance(value, str | int | float):
         return str(value)
-    raise malformed(number, f"Condition.{operator}: expected a string, a number or a boolean, found {value!r}")
+    raise malformed_error(number, f"Condition.{operator}: expected a string, a number or a boolean, found {value!r}")
 
 
 # Validation of actions and resources. One that no request can have would make a Deny without effect.
-#
-# Sources: AWS IAM User Guide, "IAM JSON policy elements: Resource"; what AWS refused, as recorded in getmoto/moto
+# Sources: AWS IAM User Guide, "IAM JSON policy elements: Resource"; what AWS rejected, as recorded in getmoto/moto
 # (tests/test_iam/test_iam_policies.py) and sustinbebustin/understudy (testdata/parity/iam/IAM-EVAL-35: IAM's types).
 
 _SID = re.compile(r"[A-Za-z0-9]*")
@@ -356,18 +366,18 @@ def _check_can_apply(number: int, statement: Statement) -> None:
     """Raises MalformedPolicyError for an action, resource or condition key that no request can have."""
     for action in statement.actions:
         if not _ACTION.fullmatch(action):
-            raise malformed(
+            raise malformed_error(
                 number, f"Action is {action!r}, expected * or SERVICE:OPERATION, for example kms:Decrypt or kms:*"
             )
     for resource in statement.resources:
-        if expected := _expected_of(resource):
-            raise malformed(number, f"Resource is {resource!r}, expected {expected}")
-    for key in (*(each.key for each in statement.conditions), *(statement.variables or ())):
-        if wrong := condition_keys.permission_key_problem(key):
-            raise malformed(number, wrong)
+        if expected := _expected_resource_format(resource):
+            raise malformed_error(number, f"Resource is {resource!r}, expected {expected}")
+    for key in (*(condition.key for condition in statement.conditions), *(statement.variables or ())):
+        if problem := condition_keys.permission_key_problem(key):
+            raise malformed_error(number, problem)
 
 
-def _expected_of(resource: str) -> str | None:
+def _expected_resource_format(resource: str) -> str | None:
     """Validates the `Resource` of a statement. Returns None if it is valid, otherwise the expected format."""
     if resource == "*":
         return None
@@ -380,7 +390,6 @@ def _expected_of(resource: str) -> str | None:
 
 
 # Validation of principals. One that cannot exist would make a Deny without effect.
-#
 # Source: AWS IAM User Guide, "IAM JSON policy elements: Principal".
 
 _NAME = r"[\w+=,.@-]+"
@@ -393,7 +402,7 @@ _WILD = re.compile(r"[*?]")
 _SERVICE = re.compile(r"[a-z0-9.-]{1,128}")
 
 
-def problem(principal: Principal) -> str | None:
+def principal_problem(principal: Principal) -> str | None:
     """Validates the name of a principal in a policy. Returns an error message, or None if the name is valid."""
     if principal == EVERYONE:
         return None
@@ -408,7 +417,6 @@ def problem(principal: Principal) -> str | None:
 
 
 # Binding of principals to unique ids, at the time when a policy is stored.
-#
 # If a role or user is deleted and created again with the same name, it is a new principal. It does not get the access
 # that policies and grants gave to the old one. Source: AWS IAM User Guide, "AWS JSON policy elements: Principal".
 
@@ -416,27 +424,32 @@ Identify = Callable[[str], str | None]
 """Returns the unique id of the role or user with an ARN: empty for an account, None if it does not exist."""
 
 
-def principal_ids_of(policy: Policy, identify: Identify) -> dict[str, str]:
+def resolve_principal_ids(policy: Policy, identify: Identify) -> dict[str, str]:
     """Returns the unique ids of the principals in a policy, by ARN.
 
     Raises MalformedPolicyError if a principal does not exist.
     """
-    named = {each for statement in policy for each in statement.principals if each.kind == "AWS" and each != EVERYONE}
-    found = {each.name: identify(each.name) for each in named}
-    if unknown := sorted(name for name, unique_id in found.items() if unique_id is None):
+    principals = {
+        principal
+        for statement in policy
+        for principal in statement.principals
+        if principal.kind == "AWS" and principal != EVERYONE
+    }
+    ids = {principal.name: identify(principal.name) for principal in principals}
+    if unknown := sorted(name for name, unique_id in ids.items() if unique_id is None):
         raise MalformedPolicyError(
             f"Invalid principal in policy: role or user {unknown[0]} does not exist; create it first"
         )
-    return {name: unique_id for name, unique_id in found.items() if unique_id}
+    return {name: unique_id for name, unique_id in ids.items() if unique_id}
 
 
-def with_ids_of_gone(text: str, bound: Mapping[str, str], identify: Identify) -> str:
+def replace_deleted_principals(text: str, bound: Mapping[str, str], identify: Identify) -> str:
     """Returns the policy `text` with the ARN of each deleted user or role replaced by its unique id, as AWS does.
 
     `bound` maps ARNs to the ids that they had when the policy was stored. `identify` returns the current id of an ARN.
     """
-    gone = {name: unique_id for name, unique_id in bound.items() if identify(name) != unique_id}
-    if not gone:
+    deleted = {name: unique_id for name, unique_id in bound.items() if identify(name) != unique_id}
+    if not deleted:
         return text
     document: dict[str, Any] = json.loads(text)
     statements = document["Statement"]
@@ -445,37 +458,35 @@ def with_ids_of_gone(text: str, bound: Mapping[str, str], identify: Identify) ->
         if isinstance(principal, dict) and "AWS" in principal:
             names = principal["AWS"]
             principal["AWS"] = (
-                [gone.get(name, name) for name in names] if isinstance(names, list) else gone.get(names, names)
+                [deleted.get(name, name) for name in names] if isinstance(names, list) else deleted.get(names, names)
             )
     return json.dumps(document, ensure_ascii=False)
 
 
 # Policy variables, for example `${aws:PrincipalTag/team}`, are replaced by values of the request.
-#
 # They work in resources and in string conditions. A variable has the value of a condition key. Wildcards in the
 # value have no special meaning: a claim `*` matches only an asterisk. `${key, 'default'}` sets a default; `${*}`, `${?}`
 # and `${$}` are the literal characters. If the key has no value or several, the text with the variable matches nothing.
-#
 # Source: AWS IAM User Guide, "IAM policy elements: Variables and tags".
 
 _VARIABLE = re.compile(r"\$\{([^{}]*)\}")
 _VARIABLE_FORM = re.compile(r"([^\s',]+)(?:\s*,\s*'([^']*)')?")
-_THEMSELVES = ("*", "?", "$")
+_LITERALS = ("*", "?", "$")
 
 
 def variable_names(text: str) -> list[str]:
     """Returns the condition keys that the variables in `text` use. Raises ValueError for a syntax error."""
-    found = []
-    for inside in _VARIABLE.findall(text):
-        form = _VARIABLE_FORM.fullmatch(inside)
-        if inside in _THEMSELVES:
+    names = []
+    for variable in _VARIABLE.findall(text):
+        form = _VARIABLE_FORM.fullmatch(variable)
+        if variable in _LITERALS:
             continue
         if form is None:
-            raise ValueError(f"expected ${{KEY}} or ${{KEY, 'default'}}, found ${{{inside}}}")
-        found.append(form.group(1))
+            raise ValueError(f"expected ${{KEY}} or ${{KEY, 'default'}}, found ${{{variable}}}")
+        names.append(form.group(1))
     if "${" in _VARIABLE.sub("", text):
         raise ValueError(f"{text!r} has a variable without a closing brace")
-    return found
+    return names
 
 
 def as_wildcards(text: str) -> str:
@@ -496,9 +507,9 @@ def with_variables_filled(text: str, context: Context) -> str | None:
     if "${" not in text:
         return text
     pieces: list[tuple[str, bool]] = []
-    for place, piece in enumerate(_VARIABLE.split(text)):
-        if place % 2 == 0 or piece in _THEMSELVES:
-            pieces.append((piece, place % 2 == 1))
+    for index, piece in enumerate(_VARIABLE.split(text)):
+        if index % 2 == 0 or piece in _LITERALS:
+            pieces.append((piece, index % 2 == 1))
             continue
         form = _VARIABLE_FORM.fullmatch(piece)
         assert form is not None, "validated when the policy was parsed"
@@ -507,24 +518,24 @@ def with_variables_filled(text: str, context: Context) -> str | None:
         if value is None:
             return None
         pieces.append((value, True))
-    return wildcards.filled(pieces)
+    return wildcards.resolve_pattern(pieces)
 
 
-def condition_in(condition: Condition, context: Context) -> Condition:
+def resolve_condition(condition: Condition, context: Context) -> Condition:
     """Returns a copy of `condition` with its policy variables filled in from `context`.
 
     A value of the condition is removed if it uses a variable that has neither exactly one value nor a default.
     """
     if not takes_variables(condition):
         return condition
-    values = (with_variables_filled(each, context) for each in condition.values)
-    return condition._replace(values=tuple(each for each in values if each is not None))
+    values = (with_variables_filled(text, context) for text in condition.values)
+    return condition._replace(values=tuple(text for text in values if text is not None))
 
 
-def resources_in(resources: tuple[str, ...], context: Context) -> tuple[str, ...]:
+def resolve_resources(resources: tuple[str, ...], context: Context) -> tuple[str, ...]:
     """Returns the resources with their variables replaced.
 
     A resource whose variables have no value matches nothing.
     """
-    found = (with_variables_filled(each, context) for each in resources)
-    return tuple(wildcards.NOTHING if each is None else each for each in found)
+    resolved = (with_variables_filled(resource, context) for resource in resources)
+    return tuple(wildcards.NOTHING if resource is None else resource for resource in resolved)

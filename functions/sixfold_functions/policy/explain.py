@@ -9,10 +9,10 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from sixfold_functions.policy import condition_keys, conditions
-from sixfold_functions.policy.document import EVERYONE, Effect, Policy, Request, Statement, in_context
+from sixfold_functions.policy.document import EVERYONE, Effect, Policy, Request, Statement, resolve_statement
 from sixfold_functions.policy.wildcards import like
 
-SHOWN_MAX = 5
+LISTED_VALUES_MAX = 5
 """Maximum number of values of a list to show."""
 
 
@@ -29,56 +29,60 @@ class Finding(NamedTuple):
     """Descriptions of what does not match the request; empty if the statement applies."""
 
 
-def findings(policies: Iterable[tuple[str, Policy]], request: Request) -> list[Finding]:
+def evaluate_statements(policies: Iterable[tuple[str, Policy]], request: Request) -> list[Finding]:
     """Evaluates each statement of the policies, which are given as (name, policy)."""
-    folded = request._replace(context=condition_keys.folded(request.context))
+    folded = request._replace(context=condition_keys.lower_case_keys(request.context))
     return [
-        Finding(source, each.sid or f"statement {number}", each.effect.value, not misses, misses)
+        Finding(source, statement.sid or f"statement {number}", statement.effect.value, not misses, misses)
         for source, policy in policies
-        for number, each in enumerate(policy)
-        for misses in [tuple(_misses(each, folded))]
+        for number, statement in enumerate(policy)
+        for misses in [tuple(_describe_mismatches(statement, folded))]
     ]
 
 
-def decision(found: Iterable[Finding]) -> str:
+def decide(findings: Iterable[Finding]) -> str:
     """Returns the combined decision in AWS's terms: explicitDeny, allowed or implicitDeny."""
-    applying = [each.effect for each in found if each.applies]
+    applying = [finding.effect for finding in findings if finding.applies]
     if Effect.DENY.value in applying:
         return "explicitDeny"
     return "allowed" if applying else "implicitDeny"
 
 
-def _misses(statement: Statement, request: Request) -> Iterator[str]:
-    statement = in_context(statement, request.context)
-    action = any(like(request.action, each, ignore_case=True) for each in statement.actions)
+def _describe_mismatches(statement: Statement, request: Request) -> Iterator[str]:
+    statement = resolve_statement(statement, request.context)
+    action = any(like(request.action, pattern, ignore_case=True) for pattern in statement.actions)
     if action is statement.negated_actions:
-        yield f"its {'NotAction' if action else 'Action'} is {_listed(statement.actions)}"
-    resource = any(like(request.resource, each) for each in statement.resources)
+        yield f"its {'NotAction' if action else 'Action'} is {_format_values(statement.actions)}"
+    resource = any(like(request.resource, pattern) for pattern in statement.resources)
     if statement.resources and resource is statement.negated_resources:
-        yield f"its {'NotResource' if resource else 'Resource'} is {_listed(statement.resources)}"
-    named = statement.principals
-    if named and EVERYONE not in named and not any(each in request.principals for each in named):
-        yield f"its Principal is {_listed(each.name for each in named)}"
+        yield f"its {'NotResource' if resource else 'Resource'} is {_format_values(statement.resources)}"
+    principals = statement.principals
+    if (
+        principals
+        and EVERYONE not in principals
+        and not any(principal in request.principals for principal in principals)
+    ):
+        yield f"its Principal is {_format_values(principal.name for principal in principals)}"
     for condition in statement.conditions:
-        if not conditions.holds(condition, request.context):
-            has = request.context.get(condition_keys.fold(condition.key), ())
+        if not conditions.evaluate(condition, request.context):
+            request_values = request.context.get(condition_keys.fold(condition.key), ())
             yield (
-                f"its condition {condition.operator} {condition.key} expects {_listed(condition.values)}, "
-                f"but the request has {_listed(has) if has else 'no such key'}"
+                f"its condition {condition.operator} {condition.key} expects {_format_values(condition.values)}, "
+                f"but the request has {_format_values(request_values) if request_values else 'no such key'}"
             )
 
 
-def missing(policies: Iterable[tuple[str, Policy]], request: Request) -> list[str]:
+def missing_keys(policies: Iterable[tuple[str, Policy]], request: Request) -> list[str]:
     """Returns the condition keys that the policies use but the request does not have."""
-    seen = condition_keys.folded(request.context)
-    statements = [each for _, policy in policies for each in policy]
-    asked = {line.key for each in statements for line in each.conditions} | {
-        name for each in statements for name in each.variables or ()
+    context = condition_keys.lower_case_keys(request.context)
+    statements = [statement for _, policy in policies for statement in policy]
+    used_keys = {line.key for statement in statements for line in statement.conditions} | {
+        name for statement in statements for name in statement.variables or ()
     }
-    return sorted(key for key in asked if condition_keys.fold(key) not in seen)
+    return sorted(key for key in used_keys if condition_keys.fold(key) not in context)
 
 
-def _listed(values: Iterable[str]) -> str:
-    found = list(values)
-    more = f" and {len(found) - SHOWN_MAX} more" if len(found) > SHOWN_MAX else ""
-    return " or ".join(found[:SHOWN_MAX]) + more
+def _format_values(values: Iterable[str]) -> str:
+    texts = list(values)
+    more = f" and {len(texts) - LISTED_VALUES_MAX} more" if len(texts) > LISTED_VALUES_MAX else ""
+    return " or ".join(texts[:LISTED_VALUES_MAX]) + more

@@ -12,13 +12,21 @@ from __future__ import annotations
 import re
 
 from sixfold_functions.policy import condition_keys, conditions, document
-from sixfold_functions.policy.document import EVERYONE, Effect, Policy, Principal, Statement, malformed, read_of_iam
+from sixfold_functions.policy.document import (
+    EVERYONE,
+    Effect,
+    Policy,
+    Principal,
+    Statement,
+    malformed_error,
+    parse_iam_policy,
+)
 
 WEB_IDENTITY = "sts:AssumeRoleWithWebIdentity"
 ASSUME = "sts:AssumeRole"
 TAG = "sts:TagSession"
 SOURCE_IDENTITY = "sts:SetSourceIdentity"
-_BESIDES = (TAG, SOURCE_IDENTITY)
+_EXTRA_ACTIONS = (TAG, SOURCE_IDENTITY)
 PIPELINES = "codepipeline.amazonaws.com"
 """The service that assumes roles for pipelines."""
 _PROVIDER = re.compile(r"arn:aws:iam::\d{12}:oidc-provider/([!-~]+)", re.ASCII)
@@ -26,15 +34,17 @@ _PROVIDER = re.compile(r"arn:aws:iam::\d{12}:oidc-provider/([!-~]+)", re.ASCII)
 
 def parse(text: str) -> Policy:
     """Parses a trust policy. Raises MalformedPolicyError, also if it trusts every subject of an issuer."""
-    policy = tuple(_named(statement) for statement in read_of_iam(text))
+    policy = tuple(_with_issuer_urls(statement) for statement in parse_iam_policy(text))
     for number, statement in enumerate(policy):
         if statement.variables is not None:
-            raise malformed(number, "policy variables are not supported in trust policies; replace them by values")
+            raise malformed_error(
+                number, "policy variables are not supported in trust policies; replace them by values"
+            )
         if statement.resources:
-            raise malformed(number, "Resource is not allowed in a trust policy; remove it")
-        federated = [each for each in statement.principals if each.kind == "Federated"]
+            raise malformed_error(number, "Resource is not allowed in a trust policy; remove it")
+        federated = [principal for principal in statement.principals if principal.kind == "Federated"]
         if not statement.principals or 0 < len(federated) < len(statement.principals):
-            raise malformed(
+            raise malformed_error(
                 number,
                 'Principal: expected {"Federated": "https://issuer"}, or {"AWS": "ARN"} and {"Service": "NAME"}; '
                 "put web identities into a separate statement",
@@ -46,33 +56,33 @@ def parse(text: str) -> Policy:
     return policy
 
 
-def _named(statement: Statement) -> Statement:
+def _with_issuer_urls(statement: Statement) -> Statement:
     """Returns `statement` with each OIDC provider named by its issuer URL instead of its ARN."""
     return statement._replace(
         principals=tuple(
-            Principal("Federated", url_of(each.name)) if each.kind == "Federated" else each
-            for each in statement.principals
+            Principal("Federated", to_issuer_url(principal.name)) if principal.kind == "Federated" else principal
+            for principal in statement.principals
         )
     )
 
 
-def url_of(name: str) -> str:
+def to_issuer_url(name: str) -> str:
     """Returns the URL of an issuer, which may be given as URL or as ARN of its provider."""
-    found = _PROVIDER.fullmatch(name)
-    if found is None:
+    match = _PROVIDER.fullmatch(name)
+    if match is None:
         return name
-    return found.group(1) if found.group(1).startswith("http://") else f"https://{found.group(1)}"
+    return match.group(1) if match.group(1).startswith("http://") else f"https://{match.group(1)}"
 
 
 def _check_federated(number: int, statement: Statement) -> None:
-    issuers = [each.name for each in statement.principals]
+    issuers = [principal.name for principal in statement.principals]
     _check_actions(number, statement, WEB_IDENTITY)
     for condition in statement.conditions:
-        if wrong := condition_keys.of_trust(condition.key, [issuer_key(issuer) for issuer in issuers]):
-            raise malformed(number, wrong)
+        if problem := condition_keys.trust_key_problem(condition.key, [issuer_key(issuer) for issuer in issuers]):
+            raise malformed_error(number, problem)
     for issuer in issuers if statement.effect is Effect.ALLOW else ():
         if not _pins_subject(statement, issuer):
-            raise malformed(
+            raise malformed_error(
                 number,
                 f"the statement trusts every token of {issuer}; restrict the subjects: "
                 f'add "Condition": {{"StringEquals": {{"{issuer_key(issuer)}:sub": "…"}}}}',
@@ -84,22 +94,24 @@ def _check_principals(number: int, statement: Statement) -> None:
     for principal in statement.principals:
         _check_principal(number, statement, principal)
     for condition in statement.conditions:
-        if wrong := condition_keys.permission_key_problem(condition.key):
-            raise malformed(number, wrong)
+        if problem := condition_keys.permission_key_problem(condition.key):
+            raise malformed_error(number, problem)
 
 
 def _check_principal(number: int, statement: Statement, principal: Principal) -> None:
     if principal == EVERYONE:
         if statement.effect is Effect.ALLOW and not statement.conditions:
-            raise malformed(number, 'Principal "*" without a Condition trusts everyone; use ARNs, or add a Condition')
-    elif wrong := document.problem(principal):
-        raise malformed(number, wrong)
+            raise malformed_error(
+                number, 'Principal "*" without a Condition trusts everyone; use ARNs, or add a Condition'
+            )
+    elif problem := document.principal_problem(principal):
+        raise malformed_error(number, problem)
 
 
 def _check_actions(number: int, statement: Statement, action: str) -> None:
-    known = (action, *_BESIDES)
-    if statement.negated_actions or any(each not in known for each in statement.actions):
-        raise malformed(number, f"Action is {list(statement.actions)}, expected {', '.join(known)}")
+    allowed = (action, *_EXTRA_ACTIONS)
+    if statement.negated_actions or any(name not in allowed for name in statement.actions):
+        raise malformed_error(number, f"Action is {list(statement.actions)}, expected {', '.join(allowed)}")
 
 
 def issuer_key(issuer: str) -> str:
@@ -117,7 +129,11 @@ def names_its_pipelines(policy: Policy) -> bool:
     Each Allow statement that trusts pipelines must have a condition on `aws:SourceArn`.
     """
     trusted = (EVERYONE, Principal("Service", PIPELINES))
-    return all(_pins_pipeline(each) for each in policy if any(principal in trusted for principal in each.principals))
+    return all(
+        _pins_pipeline(statement)
+        for statement in policy
+        if any(principal in trusted for principal in statement.principals)
+    )
 
 
 def _pins_pipeline(statement: Statement) -> bool:

@@ -11,11 +11,11 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-READ_MAX = 4096
+PARSED_MAX = 4096
 """Number of parsed patterns in the cache."""
 
 
-class Part(NamedTuple):
+class PatternPart(NamedTuple):
     """The text between two `*` of a pattern."""
 
     text: str
@@ -23,57 +23,58 @@ class Part(NamedTuple):
     """Indexes of `?`, which match any character."""
 
 
-class Filled(str):
+class ResolvedPattern(str):
     """A wildcard pattern in which some `*` and `?` are literal characters, not wildcards.
 
     The function `like` uses the attribute `parts`. Operators such as `StringEquals` use the string itself.
     """
 
-    parts: tuple[Part, ...]
+    parts: tuple[PatternPart, ...]
     """The parts between wildcards; empty if the pattern matches nothing."""
     pieces: Sequence[tuple[str, bool]] = ()
     """The (text, is_literal) pairs from which the pattern was built."""
 
 
-NOTHING = Filled("(no such value)")
+NOTHING = ResolvedPattern("(no such value)")
 NOTHING.parts = ()
 
 
-def filled(pieces: Iterable[tuple[str, bool]]) -> Filled:
+def resolve_pattern(pieces: Iterable[tuple[str, bool]]) -> ResolvedPattern:
     """Builds a wildcard pattern from (text, is_literal) pairs. In literal text, `*` and `?` are not wildcards."""
-    known = list(pieces)
+    piece_list = list(pieces)
     parts, text, any_at = [], "", set[int]()
-    for piece, plain in known:
+    for piece, is_literal in piece_list:
         for char in piece:
-            if char == "*" and not plain:
-                parts.append(Part(text, frozenset(any_at)))
+            if char == "*" and not is_literal:
+                parts.append(PatternPart(text, frozenset(any_at)))
                 text, any_at = "", set()
                 continue
-            if char == "?" and not plain:
+            if char == "?" and not is_literal:
                 any_at.add(len(text))
             text += char
-    found = Filled("".join(piece for piece, _ in known))
-    found.parts = (*parts, Part(text, frozenset(any_at)))
-    found.pieces = known
-    return found
+    pattern = ResolvedPattern("".join(piece for piece, _ in piece_list))
+    pattern.parts = (*parts, PatternPart(text, frozenset(any_at)))
+    pattern.pieces = piece_list
+    return pattern
 
 
 def split(pattern: str, separator: str, splits_max: int) -> Sequence[str]:
     """Splits a pattern like `str.split`. A literal `*` or `?` stays literal."""
-    if not isinstance(pattern, Filled):
+    if not isinstance(pattern, ResolvedPattern):
         return pattern.split(separator, splits_max)
     fields: list[list[tuple[str, bool]]] = [[]]
-    for piece, plain in pattern.pieces:
+    for piece, is_literal in pattern.pieces:
         first, *rest = piece.split(separator, splits_max + 1 - len(fields))
-        fields[-1].append((first, plain))
-        fields += [[(each, plain)] for each in rest]
-    return [filled(each) for each in fields]
+        fields[-1].append((first, is_literal))
+        fields += [[(text, is_literal)] for text in rest]
+    return [resolve_pattern(field) for field in fields]
 
 
-@functools.lru_cache(maxsize=READ_MAX)
-def _read(pattern: str) -> tuple[Part, ...]:
+@functools.lru_cache(maxsize=PARSED_MAX)
+def _parse(pattern: str) -> tuple[PatternPart, ...]:
     return tuple(
-        Part(text, frozenset(place for place, char in enumerate(text) if char == "?")) for text in pattern.split("*")
+        PatternPart(text, frozenset(index for index, char in enumerate(text) if char == "?"))
+        for text in pattern.split("*")
     )
 
 
@@ -84,7 +85,7 @@ def like(value: str, pattern: str, *, ignore_case: bool = False) -> bool:
     """
     if ignore_case:
         value, pattern = value.lower(), pattern.lower()
-    parts = pattern.parts if isinstance(pattern, Filled) else _read(pattern)
+    parts = pattern.parts if isinstance(pattern, ResolvedPattern) else _parse(pattern)
     if len(parts) < 2:
         return bool(parts) and len(value) == len(parts[0].text) and _matches_at(parts[0], value, 0)
     first, last = parts[0], parts[-1]
@@ -92,14 +93,14 @@ def like(value: str, pattern: str, *, ignore_case: bool = False) -> bool:
     if end < at or not _matches_at(first, value, 0) or not _matches_at(last, value, end):
         return False
     for part in parts[1:-1]:
-        found = _find(part, value, at, end)
-        if found < 0:
+        start = _find(part, value, at, end)
+        if start < 0:
             return False
-        at = found + len(part.text)
+        at = start + len(part.text)
     return True
 
 
-def _matches_at(part: Part, value: str, at: int) -> bool:
+def _matches_at(part: PatternPart, value: str, at: int) -> bool:
     """Returns whether `part`, a piece of a wildcard pattern, matches `value` at the index `at`.
 
     `value` must have room for the whole piece at that index.
@@ -107,10 +108,10 @@ def _matches_at(part: Part, value: str, at: int) -> bool:
     text, any_at = part
     if not any_at:
         return value.startswith(text, at)
-    return all(place in any_at or char == value[at + place] for place, char in enumerate(text))
+    return all(index in any_at or char == value[at + index] for index, char in enumerate(text))
 
 
-def _find(part: Part, value: str, start: int, end: int) -> int:
+def _find(part: PatternPart, value: str, start: int, end: int) -> int:
     """Returns the first index in `value[start:end]` at which `part` matches, or -1."""
     text, any_at = part
     if not any_at:
@@ -118,15 +119,15 @@ def _find(part: Part, value: str, start: int, end: int) -> int:
     # Shift-And (Baeza-Yates and Gonnet, 1992): bit n of `ends` is set if the first n + 1 characters of `part` match up
     # to here. The cost does not depend on the value. If each index were tried, a malicious pattern could block the
     # process.
-    anything = int("".join("1" if place in any_at else "0" for place in reversed(range(len(text)))), 2)
+    anything = int("".join("1" if index in any_at else "0" for index in reversed(range(len(text)))), 2)
     masks: dict[str, int] = {}
-    for place, char in enumerate(text):
-        if place not in any_at:
-            masks[char] = masks.get(char, anything) | 1 << place
-    ends, whole = 0, 1 << len(text) - 1
+    for index, char in enumerate(text):
+        if index not in any_at:
+            masks[char] = masks.get(char, anything) | 1 << index
+    ends, full_match = 0, 1 << len(text) - 1
     for at in range(start, end):
         ends = (ends << 1 | 1) & masks.get(value[at], anything)
-        if ends & whole:
+        if ends & full_match:
             return at - len(text) + 1
     return -1
 
@@ -140,10 +141,10 @@ def path_like(path: str, pattern: str) -> bool:
     The algorithm needs no backtracking. It keeps all partial matches in one integer, where bit n means that the pattern
     so far matches the first n characters. Source: MatchStar in Parabix (Cameron and others, 2014).
     """
-    places: dict[str, int] = {}
-    for place, char in enumerate(path):
-        places[char] = places.get(char, 0) | 1 << place
-    slashes = places.get("/", 0)
+    positions: dict[str, int] = {}
+    for index, char in enumerate(path):
+        positions[char] = positions.get(char, 0) | 1 << index
+    slashes = positions.get("/", 0)
     names = (1 << len(path)) - 1 ^ slashes
     ends = 1
     for piece in _path_pieces(pattern):
@@ -155,12 +156,12 @@ def path_like(path: str, pattern: str) -> bool:
         elif piece == "*":
             ends |= (ends & names) + names ^ names
         else:
-            ends = (ends & (names if piece == "?" else places.get(piece, 0))) << 1
+            ends = (ends & (names if piece == "?" else positions.get(piece, 0))) << 1
         if not ends:
             return False
     return bool(ends >> len(path))
 
 
-@functools.lru_cache(maxsize=READ_MAX)
+@functools.lru_cache(maxsize=PARSED_MAX)
 def _path_pieces(pattern: str) -> list[str]:
     return _PATH_PIECE.findall(pattern)

@@ -28,40 +28,40 @@ def versions(data_dir: Path) -> Iterator[tuple[str, int]]:
 
     Raises FormatError if the file is protected in an unknown way, and RootKeyError if it is damaged.
     """
-    path = root_key.path_of(data_dir)
+    path = root_key.file_path(data_dir)
     try:
         head = msgspec.json.decode(path.read_bytes(), type=_Head)
     except (msgspec.DecodeError, UnicodeDecodeError):
         head = _Head("")
-    if (found := _FORMAT.fullmatch(head.format)) is None:
+    if (match := _FORMAT.fullmatch(head.format)) is None:
         raise root_key.RootKeyError(f"{path} is not a valid root key file; restore it from its backup")
-    yield str(path), int(found[1])
-    if head.seal not in seals.FOUND:
+    yield str(path), int(match[1])
+    if head.seal not in seals.SEAL_LOADERS:
         raise FormatError(
-            f"{path} has the seal {head.seal[:40]!r}, expected one of {', '.join(seals.FOUND)}; "
+            f"{path} has the seal {head.seal[:40]!r}, expected one of {', '.join(seals.SEAL_LOADERS)}; "
             "use a newer version of Sixfold"
         )
 
 
 def problems(data_dir: Path) -> Iterator[Problem]:
     """Yields a problem for `sixfold doctor` if the root key is missing, unreadable or sealed."""
-    found = root_key.status(data_dir)
-    has_run = (data_dir / credentials.FOLDER / credentials.BOOTSTRAP).exists()
-    if not found.exists and has_run and Path(found.path).parent.exists():
+    root_status = root_key.read_status(data_dir)
+    has_run = (data_dir / credentials.DIRECTORY / credentials.BOOTSTRAP).exists()
+    if not root_status.exists and has_run and Path(root_status.path).parent.exists():
         yield Problem(
-            f"the root key {found.path} is missing, so nothing that it has encrypted can be read",
+            f"the root key {root_status.path} is missing, so nothing that it has encrypted can be read",
             "restore it from its backup before the next start, which would create a new one",
         )
-    elif unseal_secrets.marker_of(data_dir).exists():
+    elif unseal_secrets.marker_path(data_dir).exists():
         yield Problem("an operator has sealed the system, so no key and no role works", "sixfold kms unseal")
     else:
-        if found.seal != TokenSeal.kind:  # a token counts wrong PINs
-            found = root_key.tried(data_dir)
-        if found.problem:
-            yield Problem.of(found.problem)
-        elif found.sealed:  # only a warning, because the system may have a variable that this shell lacks
+        if root_status.seal != TokenSeal.kind:  # a token counts wrong PINs
+            root_status = root_key.get_status(data_dir)
+        if root_status.problem:
+            yield Problem.from_error(root_status.problem)
+        elif root_status.sealed:  # only a warning, because the system may have a variable that this shell lacks
             yield Problem(
-                f"the root key has the seal {found.seal!r}, and this shell has no secret that opens it",
+                f"the root key has the seal {root_status.seal!r}, and this shell has no secret that opens it",
                 "run `sixfold kms unseal`, unless the system gets the secret from its own environment",
                 is_warning=True,
             )

@@ -23,7 +23,7 @@ from sixfold_functions.root_key.seals.seal import RootKeyError, Seal, UnsealSecr
 KEY_BYTES = 32
 
 
-class Root(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+class KeySet(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """The decrypted secrets of the root key file ("key set").
 
     These are a master secret from which other keys are derived, and the domain keys, which encrypt KMS key material.
@@ -55,7 +55,7 @@ class Root(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
         return hmac.digest(self.master, b"sixfold root v1 derive\0" + purpose.encode(), "sha256")
 
     def __repr__(self) -> str:
-        return f"Root({self.id})"
+        return f"KeySet({self.id})"
 
     def __rich_repr__(self) -> list[tuple[str, str]]:
         return [("id", self.id)]
@@ -84,18 +84,18 @@ class DomainKeys(NamedTuple):
         return f"DomainKeys({self.root_id})"
 
 
-def new(entropy: Callable[[int], bytes]) -> Root:
+def new(entropy: Callable[[int], bytes]) -> KeySet:
     """Creates the secrets of a new root key file: a master secret, and a first domain key to encrypt key material."""
-    return Root(id=entropy(8).hex(), master=entropy(KEY_BYTES), epochs={1: entropy(KEY_BYTES)})
+    return KeySet(id=entropy(8).hex(), master=entropy(KEY_BYTES), epochs={1: entropy(KEY_BYTES)})
 
 
-def begun(root: Root, entropy: Callable[[int], bytes]) -> Root:
+def start_epoch(root: KeySet, entropy: Callable[[int], bytes]) -> KeySet:
     """Returns the root key file's secrets (`root`) with a new domain key, which encrypts key material from now on."""
     key = root.next_key or entropy(KEY_BYTES)
     return msgspec.structs.replace(root, epochs={**root.epochs, root.epoch + 1: key}, next_key=b"")
 
 
-def prepared(root: Root, entropy: Callable[[int], bytes]) -> Root:
+def add_pending_key(root: KeySet, entropy: Callable[[int], bytes]) -> KeySet:
     """Returns a copy of `root` with an added domain key for later use. Domain keys encrypt KMS's key material.
 
     If `root` already has a domain key that waits to be used, that key is kept and none is added.
@@ -103,17 +103,16 @@ def prepared(root: Root, entropy: Callable[[int], bytes]) -> Root:
     return msgspec.structs.replace(root, next_key=root.next_key or entropy(KEY_BYTES))
 
 
-def without_old_epochs(root: Root) -> Root:
+def without_old_epochs(root: KeySet) -> KeySet:
     """Returns a copy of the secrets `root` with only the current domain key. Domain keys encrypt KMS key material."""
     return msgspec.structs.replace(root, epochs={root.epoch: root.epochs[root.epoch]})
 
 
 # Format of the root key file: the parameters of the seal, and the encrypted key set.
-#
 # The unencrypted part is authenticated as additional data. If it is modified, decryption fails.
 
 
-class Clear(msgspec.Struct, frozen=True, kw_only=True):
+class PlaintextHeader(msgspec.Struct, frozen=True, kw_only=True):
     """The unencrypted part of the root key file: when its keys were last replaced or destroyed."""
 
     epoch: int = 1
@@ -129,50 +128,50 @@ class _File(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     format: Literal["sixfold-root-v1"] = "sixfold-root-v1"
     seal: str
     facts: dict[str, str]
-    clear: Clear
+    clear: PlaintextHeader
     wrapped: bytes = b""
 
 
-class Document(NamedTuple):
-    """A parsed root key file whose secrets are still encrypted. The method `opened` decrypts them."""
+class RootKeyFile(NamedTuple):
+    """A parsed root key file whose secrets are still encrypted. The method `decrypt` decrypts them."""
 
     seal: Seal
-    clear: Clear
+    clear: PlaintextHeader
     wrapped: bytes
     aad: bytes
 
-    def opened(self, opening: UnsealSecret) -> Root:
-        """Decrypts the file's secrets with the passphrase, PIN or other secret in `opening`. Raises RootKeyError."""
-        self.seal.open(opening)
+    def decrypt(self, secret: UnsealSecret) -> KeySet:
+        """Decrypts the file's secrets with the passphrase, PIN or other secret in `secret`. Raises RootKeyError."""
+        self.seal.open(secret)
         try:
-            return msgspec.json.decode(self.seal.unwrap(self.wrapped, self.aad), type=Root)
+            return msgspec.json.decode(self.seal.unwrap(self.wrapped, self.aad), type=KeySet)
         except msgspec.MsgspecError as error:
             raise RootKeyError(f"cannot read the key set: {error}; it was written by a newer version") from error
 
     def __repr__(self) -> str:
-        return f"Document({self.seal!r})"
+        return f"RootKeyFile({self.seal!r})"
 
 
-def encode(seal: Seal, clear: Clear, root: Root) -> bytes:
+def encode(seal: Seal, clear: PlaintextHeader, root: KeySet) -> bytes:
     """Returns the bytes of a root key file. `root` holds the secrets, and `clear` the unencrypted part.
 
     `seal` encrypts the secrets. Raises SealedError if `seal` is locked.
     """
-    content = _File(seal=seal.kind, facts=dict(seal.facts()), clear=clear)
+    content = _File(seal=seal.kind, facts=dict(seal.parameters()), clear=clear)
     wrapped = seal.wrap(msgspec.json.encode(root), _aad(content))
     return msgspec.json.encode(msgspec.structs.replace(content, wrapped=wrapped)) + b"\n"
 
 
-def decode(data: bytes) -> Document:
+def decode(data: bytes) -> RootKeyFile:
     """Parses a root key file. Raises RootKeyError or msgspec.MsgspecError."""
-    found = msgspec.json.decode(data, type=_File)
-    return Document(seals.found(found.seal, found.facts), found.clear, found.wrapped, _aad(found))
+    content = msgspec.json.decode(data, type=_File)
+    return RootKeyFile(seals.load_seal(content.seal, content.facts), content.clear, content.wrapped, _aad(content))
 
 
 def _aad(content: _File) -> bytes:
     return msgspec.json.encode(msgspec.structs.replace(content, wrapped=b""), order="sorted")
 
 
-def first(seal: Seal) -> bytes:
+def encode_initial(seal: Seal) -> bytes:
     """Returns the content of a new root key file with random secrets, encrypted by `seal`."""
-    return encode(seal, Clear(), new(secrets.token_bytes))
+    return encode(seal, PlaintextHeader(), new(secrets.token_bytes))

@@ -1,4 +1,4 @@
-"""Reads and writes the root key file, `kms/root` in the data folder (mode 0600).
+"""Reads and writes the root key file, `kms/root` in the data directory (mode 0600).
 
 The file contains the key set (`file_format.py`), encrypted by a seal (`seals/seal.py`) of the kind that the operator
 has chosen. The first start creates a key file without protection, and logs a warning. If anything is wrong (mode,
@@ -20,8 +20,8 @@ import structlog
 from sixfold.files import private_files, zones
 from sixfold.files.lock import FileLock
 from sixfold_functions.root_key import file_format, unseal_secrets
-from sixfold_functions.root_key.file_format import Clear, Document
-from sixfold_functions.root_key.file_format import Root as Root
+from sixfold_functions.root_key.file_format import KeySet as KeySet
+from sixfold_functions.root_key.file_format import PlaintextHeader, RootKeyFile
 from sixfold_functions.root_key.seals.key_file import KeyFileSeal
 from sixfold_functions.root_key.seals.passphrase import Cost as Cost
 from sixfold_functions.root_key.seals.passphrase import PassphraseSeal
@@ -34,25 +34,25 @@ PASSPHRASE_FILE = "SIXFOLD_KMS_PASSPHRASE_FILE"  # noqa: S105 (the name of a var
 PIN_FILE = "SIXFOLD_KMS_PIN_FILE"
 """File (mode 0600) that holds the PIN of the PKCS#11 token."""
 CREDENTIALS = "CREDENTIALS_DIRECTORY"
-"""Environment variable that systemd sets to the folder with the unit's credentials."""
+"""Environment variable that systemd sets to the directory with the unit's credentials."""
 
-Edit = Callable[[Root, Clear], tuple[Root, Clear]]
+Edit = Callable[[KeySet, PlaintextHeader], tuple[KeySet, PlaintextHeader]]
 
 
 class RootKeyExistsError(RootKeyError):
     """A root key exists already. Replacing it would make all keys unreadable."""
 
 
-class Status(msgspec.Struct, frozen=True, kw_only=True):
+class RootKeyStatus(msgspec.Struct, frozen=True, kw_only=True):
     """State of the root key file for `sixfold kms status`: how it is protected, and whether it can be used."""
 
     path: str
     exists: bool
     seal: str = ""
     sealed: bool = False
-    """Whether it must be unsealed with `sixfold kms unseal`. Always false in a result of `status`, which does not check
+    """Whether it must be unsealed with `sixfold kms unseal`. Always false in a result of `read_status`, which does not check
     it."""
-    given: int = 0
+    shares_entered: int = 0
     """Number of shares that were entered."""
     needed: int = 0
     """Number of shares that are needed; 0 for other seals."""
@@ -63,39 +63,39 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     problem: str = ""
 
 
-def path_of(data_dir: Path) -> Path:
+def file_path(data_dir: Path) -> Path:
     """Returns the path of the root key file."""
     return data_dir / "kms" / "root"
 
 
-def status(data_dir: Path) -> Status:
+def read_status(data_dir: Path) -> RootKeyStatus:
     """Returns the state of the root key, without decrypting the key."""
-    path = path_of(data_dir)
+    path = file_path(data_dir)
     try:
         if not _exists(path):
-            return Status(path=str(path), exists=False)
-        found = load(data_dir)
+            return RootKeyStatus(path=str(path), exists=False)
+        document = load(data_dir)
     except RootKeyError as error:
-        return Status(path=str(path), exists=True, problem=str(error))
-    seal = found.seal.status()
-    return Status(
-        path=str(path), exists=True, seal=seal.kind, needed=seal.needed, **msgspec.structs.asdict(found.clear)
+        return RootKeyStatus(path=str(path), exists=True, problem=str(error))
+    seal = document.seal.status()
+    return RootKeyStatus(
+        path=str(path), exists=True, seal=seal.kind, needed=seal.needed, **msgspec.structs.asdict(document.clear)
     )
 
 
-def tried(data_dir: Path) -> Status:
+def get_status(data_dir: Path) -> RootKeyStatus:
     """Returns the state of the root key after trying to open it with the secrets that this process has."""
-    found = status(data_dir)
-    if found.problem or not found.exists:
-        return found
+    status = read_status(data_dir)
+    if status.problem or not status.exists:
+        return status
     try:
         open_root(data_dir)
     except SealedError:
-        given_ = len(unseal_secrets.held(data_dir, unseal_secrets.SHARES).split())
-        return msgspec.structs.replace(found, sealed=True, given=given_)
+        share_count = len(unseal_secrets.read_secret(data_dir, unseal_secrets.SHARES).split())
+        return msgspec.structs.replace(status, sealed=True, shares_entered=share_count)
     except RootKeyError as error:
-        return msgspec.structs.replace(found, problem=str(error))
-    return found
+        return msgspec.structs.replace(status, problem=str(error))
+    return status
 
 
 def create(
@@ -106,28 +106,28 @@ def create(
     The file is protected by `seal`, which must be open. Without `seal`, it is protected by `passphrase`. Without both,
     it is unprotected. Raises RootKeyExistsError, or RootKeyError if the file cannot be written.
     """
-    path = path_of(data_dir)
+    path = file_path(data_dir)
     if seal is None and passphrase is not None:
         seal = PassphraseSeal.new(passphrase, cost)
     elif seal is None:
         seal = KeyFileSeal.new()
         seal.open(UnsealSecret())
     with root_key_errors():
-        private_files.make_folder(path.parent)
-        if not private_files.write_new(path, file_format.first(seal)):
+        private_files.make_directory(path.parent)
+        if not private_files.write_new(path, file_format.encode_initial(seal)):
             raise RootKeyExistsError(f"{path} already exists; nothing was changed")
     return path
 
 
-def refuse_existing(data_dir: Path) -> None:
+def reject_existing(data_dir: Path) -> None:
     """Raises RootKeyExistsError if there is a root key."""
-    if _exists(path_of(data_dir)):
-        raise RootKeyExistsError(f"{path_of(data_dir)} already exists; nothing was changed")
+    if _exists(file_path(data_dir)):
+        raise RootKeyExistsError(f"{file_path(data_dir)} already exists; nothing was changed")
 
 
 def ensure(data_dir: Path) -> None:
     """Creates an unprotected root key file if there is none, and logs a warning. Raises RootKeyError."""
-    path = path_of(data_dir)
+    path = file_path(data_dir)
     if _exists(path):
         return
     if zones.home_url():
@@ -143,38 +143,38 @@ def ensure(data_dir: Path) -> None:
     )
 
 
-def open_root(data_dir: Path, *, passphrase: str | None = None, opening: UnsealSecret | None = None) -> Root:
+def open_root(data_dir: Path, *, passphrase: str | None = None, secret: UnsealSecret | None = None) -> KeySet:
     """Reads the root key file and returns its decrypted secrets.
 
-    The file is unlocked with `passphrase`, or with `opening`, which can also hold key shares or a PIN. If neither is
+    The file is unlocked with `passphrase`, or with `secret`, which can also hold key shares or a PIN. If neither is
     given, the unlocking secret comes from the environment or from `sixfold kms unseal`. Raises SealedError if that
     secret is missing, and RootKeyError for all other problems.
     """
     document = load(data_dir)
     if passphrase is not None:
-        opening = UnsealSecret(passphrase=passphrase)
-    return opened(data_dir, document, opening or given(data_dir))
+        secret = UnsealSecret(passphrase=passphrase)
+    return decrypt_file(data_dir, document, secret or unseal_secret(data_dir))
 
 
-def opened(data_dir: Path, document: Document, opening: UnsealSecret) -> Root:
+def decrypt_file(data_dir: Path, document: RootKeyFile, secret: UnsealSecret) -> KeySet:
     """Decrypts the secrets in a parsed root key file.
 
     Raises RootKeyError if that fails, or if an operator has sealed the system.
     """
-    if unseal_secrets.marker_of(data_dir).exists():
+    if unseal_secrets.marker_path(data_dir).exists():
         raise SealedError("an operator sealed the system; unseal it with `sixfold kms unseal`")
     try:
-        return document.opened(opening)
+        return document.decrypt(secret)
     except SealedError:
         raise
     except RootKeyError as error:
-        raise type(error)(f"{path_of(data_dir)}: {error}") from error
+        raise type(error)(f"{file_path(data_dir)}: {error}") from error
 
 
-def given(data_dir: Path, *, held: bool = True) -> UnsealSecret:
+def unseal_secret(data_dir: Path, *, include_stored: bool = True) -> UnsealSecret:
     """Returns the passphrase, PIN or other secrets with which this process can decrypt the root key file.
 
-    The secrets are read from files whose paths are in environment variables. If `held` is True, the secret from
+    The secrets are read from files whose paths are in environment variables. If `include_stored` is True, the secret from
     `sixfold kms unseal` is included. Raises RootKeyError if a file cannot be read, or if other users may read it.
     """
     passphrase, pin, credentials = (os.environ.get(name) for name in (PASSPHRASE_FILE, PIN_FILE, CREDENTIALS))
@@ -182,7 +182,7 @@ def given(data_dir: Path, *, held: bool = True) -> UnsealSecret:
         passphrase=read_passphrase(Path(passphrase)) if passphrase else "",
         pin=read_line(Path(pin), "PIN") if pin else "",
         credentials=Path(credentials) if credentials else None,
-        held=unseal_secrets.held(data_dir) if held else b"",
+        shared_secret=unseal_secrets.read_secret(data_dir) if include_stored else b"",
     )
 
 
@@ -191,19 +191,19 @@ def read_passphrase(path: Path) -> str:
     return read_line(path, "passphrase")
 
 
-def read_line(path: Path, what: str) -> str:
-    """Reads a secret from a file with mode 0600. Raises RootKeyError. `what` names the secret in read errors."""
+def read_line(path: Path, description: str) -> str:
+    """Reads a secret from a file with mode 0600. Raises RootKeyError. `description` names the secret in read errors."""
     try:
         with root_key_errors():
             private_files.check(path)
         return path.read_text().rstrip("\r\n")
     except (OSError, UnicodeDecodeError) as error:
-        raise RootKeyError(f"{path}: cannot read the {what}: {error}") from error
+        raise RootKeyError(f"{path}: cannot read the {description}: {error}") from error
 
 
-def load(data_dir: Path) -> Document:
+def load(data_dir: Path) -> RootKeyFile:
     """Reads and parses the root key file without decrypting it. Raises RootKeyError."""
-    path = path_of(data_dir)
+    path = file_path(data_dir)
     try:
         with root_key_errors():
             private_files.check(path)
@@ -218,44 +218,44 @@ def load(data_dir: Path) -> Document:
         raise RootKeyError(f"{path} is not a valid root key file: {error}; restore it from its backup") from error
 
 
-def edit(data_dir: Path, change: Edit, opening: UnsealSecret | None = None) -> Clear:
+def edit(data_dir: Path, change: Edit, secret: UnsealSecret | None = None) -> PlaintextHeader:
     """Updates the root key file: calls the function `change` with the file's content, and stores the result.
 
-    Returns the unencrypted part of the new content. `opening` is the secret that unlocks the file; the file's
+    Returns the unencrypted part of the new content. `secret` is the secret that unlocks the file; the file's
     protection does not change. A lock prevents changes by other processes. Raises RootKeyError.
     """
-    with locked(data_dir):
+    with lock_file(data_dir):
         document = load(data_dir)
-        root = opened(data_dir, document, opening or given(data_dir))
-        after, clear = change(root, document.clear)
-        if (after, clear) != (root, document.clear):
-            reseal(data_dir, after, clear, document.seal)
+        root = decrypt_file(data_dir, document, secret or unseal_secret(data_dir))
+        new_root, clear = change(root, document.clear)
+        if (new_root, clear) != (root, document.clear):
+            reseal(data_dir, new_root, clear, document.seal)
         return clear
 
 
-def reseal(data_dir: Path, root: Root, clear: Clear, seal: Seal) -> None:
+def reseal(data_dir: Path, root: KeySet, clear: PlaintextHeader, seal: Seal) -> None:
     """Writes the root key file: `root` is the secret part, which `seal` encrypts, and `clear` is the unencrypted part.
 
     The seal must be unlocked. Call this inside `with locked(data_dir)`. Raises RootKeyError.
     """
     with root_key_errors():
-        private_files.replace(path_of(data_dir), file_format.encode(seal, clear, root), wipe=True)
+        private_files.replace(file_path(data_dir), file_format.encode(seal, clear, root), wipe=True)
 
 
 @contextlib.contextmanager
-def locked(data_dir: Path) -> Iterator[None]:
+def lock_file(data_dir: Path) -> Iterator[None]:
     """Locks the root key file during the `with` block. Raises RootKeyError.
 
     The lock is released if the process dies.
     """
-    path = path_of(data_dir).with_name("root.lock")
+    path = file_path(data_dir).with_name("root.lock")
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         lock = FileLock(path)
         lock.acquire(wait=True)
     except OSError as error:
         raise RootKeyError(
-            f"{path} cannot be written: {error.strerror}; make its folder writable for this user"
+            f"{path} cannot be written: {error.strerror}; make its directory writable for this user"
         ) from error
     try:
         yield
@@ -272,5 +272,5 @@ def _exists(path: Path) -> bool:
         return path.exists()
     except OSError as error:
         raise RootKeyError(
-            f"cannot check whether {path} exists: {error.strerror}; make its folder readable for this user"
+            f"cannot check whether {path} exists: {error.strerror}; make its directory readable for this user"
         ) from error

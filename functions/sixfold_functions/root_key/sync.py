@@ -23,9 +23,9 @@ from sixfold.process import Process
 from sixfold_functions.root_key import replication, root_key, vault
 
 PATH = "/zones/key-set"
-EVERY_S = 60.0
+SYNC_INTERVAL_S = 60.0
 """Interval of requests."""
-JOIN_S = 2.0
+JOIN_INTERVAL_S = 2.0
 """Interval of requests until this zone has its first copy."""
 TIMEOUT_S = 5.0
 MESSAGE_BYTES_MAX = 4096
@@ -37,18 +37,20 @@ def route(process: Process) -> Route:
     The route needs no credential, because each request is signed with the secret that the zones share.
     """
 
-    async def answer(request: Request) -> Response:
+    async def respond(request: Request) -> Response:
         body, now_ms = await request.body(), clocks.now_ms(process.clock)
         try:
-            reply = await asyncio.to_thread(lambda: replication.reply(process.data_dir, zones.secret(), body, now_ms))
-        except replication.RefusedError as error:
+            reply = await asyncio.to_thread(
+                lambda: replication.build_reply(process.data_dir, zones.secret(), body, now_ms)
+            )
+        except replication.RejectedError as error:
             raise Problem(403, str(error)) from error
         except errors.SixfoldError as error:
             structlog.get_logger().error("cannot hand out the key set", action="kms.sync.failed", error=str(error))
             raise Problem(503, "the home zone cannot open its root key or its secret; see its log") from error
         return Response(reply, media_type="application/octet-stream", headers={"Cache-Control": "no-store"})
 
-    return Route(path=PATH, endpoint=answer, methods=("POST",), public=True, body_bytes_max=MESSAGE_BYTES_MAX)
+    return Route(path=PATH, endpoint=respond, methods=("POST",), public=True, body_bytes_max=MESSAGE_BYTES_MAX)
 
 
 async def run(process: Process) -> None:
@@ -73,7 +75,7 @@ async def run(process: Process) -> None:
             if has_copy := replication.is_copy(process.data_dir):
                 process.ready()
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(process.stopping.wait(), EVERY_S if has_copy else JOIN_S)
+                await asyncio.wait_for(process.stopping.wait(), SYNC_INTERVAL_S if has_copy else JOIN_INTERVAL_S)
 
 
 async def fetch(process: Process, home: httpx.AsyncClient) -> bool:
@@ -82,9 +84,9 @@ async def fetch(process: Process, home: httpx.AsyncClient) -> bool:
     Raises SixfoldError or httpx.HTTPError.
     """
     data_dir, secret, now_ms = process.data_dir, zones.secret(), clocks.now_ms(process.clock)
-    asked = await asyncio.to_thread(replication.request, data_dir, secret, zones.name(), now_ms)
+    request = await asyncio.to_thread(replication.build_request, data_dir, secret, zones.name(), now_ms)
     body = b""
-    async with home.stream("POST", PATH, content=asked.body) as response:
+    async with home.stream("POST", PATH, content=request.body) as response:
         async for chunk in response.aiter_raw():
             if len(body := body + chunk) > MESSAGE_BYTES_MAX:
                 break
@@ -93,4 +95,4 @@ async def fetch(process: Process, home: httpx.AsyncClient) -> bool:
             f"{home.base_url} responded with {response.status_code} {body[:400].decode(errors='replace')}; "
             f"expected the gateway of the home zone, started with {zones.SECRET_FILE}"
         )
-    return await asyncio.to_thread(replication.store, data_dir, secret, asked, body)
+    return await asyncio.to_thread(replication.store, data_dir, secret, request, body)

@@ -2,9 +2,9 @@
 
 Several processes need the root key, and none of them can prompt for a secret. It is therefore stored in a file with
 mode 0600 on a memory file system (`/dev/shm`, or else `$XDG_RUNTIME_DIR`), until a reboot or `sixfold kms seal`.
-Folders on a disk are rejected. Only the user of these processes can read the file.
+Directories on a disk are rejected. Only the user of these processes can read the file.
 
-The file `kms/sealed` in the data folder means that an operator has sealed the system. Nothing can then open the root
+The file `kms/sealed` in the data directory means that an operator has sealed the system. Nothing can then open the root
 key.
 """
 
@@ -19,20 +19,20 @@ from sixfold import platform
 from sixfold.files import private_files
 from sixfold_functions.root_key.seals.seal import RootKeyError, root_key_errors
 
-MEMORY = frozenset({"tmpfs", "ramfs"})
-SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 (a 0700 folder of the user's in it)
+MEMORY_FILE_SYSTEMS = frozenset({"tmpfs", "ramfs"})
+SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 (a 0700 directory of the user's in it)
 """The preferred place. `$XDG_RUNTIME_DIR` differs between a login and a service of the same user."""
 
 SHARES = ".shares"
 """Suffix of the file with the shares that were entered while more are needed."""
 
 
-def marker_of(data_dir: Path) -> Path:
+def marker_path(data_dir: Path) -> Path:
     """Returns the path of the file that marks the system as sealed, which means that nothing may open the root key."""
     return data_dir / "kms" / "sealed"
 
 
-def path_of(data_dir: Path, name: str = "") -> Path:
+def secret_path(data_dir: Path, name: str = "") -> Path:
     """Returns the path of the file in which the secret that unlocks the root key is kept for other processes.
 
     `name` is a suffix of the file name, for storing a second secret.
@@ -45,45 +45,45 @@ def _paths(data_dir: Path, name: str) -> list[Path]:
     bases = [Path(runtime)] if (runtime := os.environ.get("XDG_RUNTIME_DIR")) else []
     if not bases or _can_use_shared_memory():
         bases.insert(0, SHARED_MEMORY)
-    folder = hashlib.sha256(os.fsencode(data_dir.resolve())).hexdigest()[:24]
-    return [base / f"sixfold-{os.geteuid()}" / f"kms-{folder}{name}" for base in bases]
+    directory = hashlib.sha256(os.fsencode(data_dir.resolve())).hexdigest()[:24]
+    return [base / f"sixfold-{os.geteuid()}" / f"kms-{directory}{name}" for base in bases]
 
 
 def _can_use_shared_memory() -> bool:
-    """Returns whether `SHARED_MEMORY` is writable memory, in which no other user has taken this user's folder."""
+    """Returns whether `SHARED_MEMORY` is writable memory, in which no other user has taken this user's directory."""
     with contextlib.suppress(OSError):
         if (SHARED_MEMORY / f"sixfold-{os.geteuid()}").lstat().st_uid != os.geteuid():
             return False
-    return os.access(SHARED_MEMORY, os.W_OK) and _file_system(SHARED_MEMORY) in MEMORY
+    return os.access(SHARED_MEMORY, os.W_OK) and _file_system(SHARED_MEMORY) in MEMORY_FILE_SYSTEMS
 
 
-def put(data_dir: Path, held: bytes, name: str = "") -> None:
+def put(data_dir: Path, secret: bytes, name: str = "") -> None:
     """Stores the secret that unlocks the root key in a file in memory (tmpfs), where other processes can read it.
 
-    `held` is the secret. Raises RootKeyError if the file's folder is on a disk.
+    `secret` is the secret. Raises RootKeyError if the file's directory is on a disk.
     """
-    make_folder(data_dir)
+    make_directory(data_dir)
     with root_key_errors():
-        private_files.replace(path_of(data_dir, name), held, wipe=True)
+        private_files.replace(secret_path(data_dir, name), secret, wipe=True)
 
 
-def make_folder(data_dir: Path) -> None:
-    """Creates the folder for the secret. Raises RootKeyError if it is on a disk, or if others can access it."""
+def make_directory(data_dir: Path) -> None:
+    """Creates the directory for the secret. Raises RootKeyError if it is on a disk, or if others can access it."""
     platform.require_procfs("keeping the secret that unseals the root key")
-    path = path_of(data_dir)
+    path = secret_path(data_dir)
     kind = _file_system(path.parent.parent)
-    if kind not in MEMORY:
+    if kind not in MEMORY_FILE_SYSTEMS:
         raise RootKeyError(
-            f"{path.parent.parent} is on {kind}, expected a memory file system; set XDG_RUNTIME_DIR to a folder on tmpfs"
+            f"{path.parent.parent} is on {kind}, expected a memory file system; set XDG_RUNTIME_DIR to a directory on tmpfs"
         )
     try:
         path.parent.mkdir(mode=0o700, exist_ok=True)
     except OSError as error:
         raise RootKeyError(f"cannot create {path.parent}: {error.strerror}") from error
-    _check_folder(path.parent)
+    _check_directory(path.parent)
 
 
-def held(data_dir: Path, name: str = "") -> bytes:
+def read_secret(data_dir: Path, name: str = "") -> bytes:
     """Returns the secret that `sixfold kms unseal` has stored in memory, or empty bytes.
 
     Raises RootKeyError if other users could have read or written the file.
@@ -92,7 +92,7 @@ def held(data_dir: Path, name: str = "") -> bytes:
     if path is None:
         return b""
     try:
-        _check_folder(path.parent)
+        _check_directory(path.parent)
         with root_key_errors():
             private_files.check(path)
         return path.read_bytes()
@@ -108,13 +108,13 @@ def drop(data_dir: Path, name: str = "") -> None:
         path.unlink(missing_ok=True)
 
 
-def _check_folder(folder: Path) -> None:
-    found = folder.lstat()
-    if folder.is_symlink() or found.st_uid != os.geteuid() or found.st_mode & 0o077:
+def _check_directory(directory: Path) -> None:
+    directory_stat = directory.lstat()
+    if directory.is_symlink() or directory_stat.st_uid != os.geteuid() or directory_stat.st_mode & 0o077:
         raise RootKeyError(
-            f"{folder} is accessible to others, expected a folder of this user with mode 0700; delete it"
+            f"{directory} is accessible to others, expected a directory of this user with mode 0700; delete it"
         )
 
 
-def _file_system(folder: Path) -> str:
-    return platform.file_system_type(folder) or "an unknown file system"
+def _file_system(directory: Path) -> str:
+    return platform.file_system_type(directory) or "an unknown file system"

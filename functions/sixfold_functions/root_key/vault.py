@@ -1,7 +1,7 @@
 """Holds the keys that this process derives from the root key, or the error if the root key is not available.
 
 On access, the vault checks three files for changes: the root key file, the unseal secret, and the file that marks the
-system as sealed (locked). While the keys are available, it checks at most every `LOOK_S` seconds. Sealing the system or
+system as sealed (locked). While the keys are available, it checks at most every `POLL_INTERVAL_S` seconds. Sealing the system or
 adding a domain key therefore takes effect within this time. Nothing is opened or derived again unless a file has
 changed, so a wrong passphrase does not cost an Argon2id computation per request. Only a hardware token that has failed
 is tried again, every `RETRY_S` seconds.
@@ -24,7 +24,7 @@ from sixfold import clock as clocks
 from sixfold import platform
 from sixfold.process import Process
 from sixfold_functions.root_key import root_key, unseal_secrets
-from sixfold_functions.root_key.file_format import DomainKeys, Root
+from sixfold_functions.root_key.file_format import DomainKeys, KeySet
 from sixfold_functions.root_key.seals.seal import TokenUnavailableError, UnsealSecret
 
 
@@ -42,7 +42,7 @@ def harden() -> None:
         )
 
 
-LOOK_S = 0.005
+POLL_INTERVAL_S = 0.005
 """Minimum interval between two checks for changed files. Without it, the checks would cost more than the encryption
 itself.
 
@@ -51,18 +51,18 @@ itself.
 WATCH_S = 2.0
 """An idle process deletes its keys this long after the system was sealed."""
 RETRY_S = 15.0
-Seen = tuple[tuple[int, int, int] | None, ...]
+FileStamps = tuple[tuple[int, int, int] | None, ...]
 
 
-class Opened(NamedTuple):
+class UnsealedKeys(NamedTuple):
     """The decrypted secrets of the root key file, and the keys that are derived from them."""
 
-    root: Root
+    root: KeySet
     session_keys: tuple[bytes, bytes]
     domain: DomainKeys
 
     def __repr__(self) -> str:
-        return f"Opened({self.root.id})"
+        return f"UnsealedKeys({self.root.id})"
 
 
 class Vault:
@@ -75,117 +75,122 @@ class Vault:
         self._data_dir = data_dir
         self._clock = clock
         self._paths = [
-            os.fspath(path(data_dir)) for path in (root_key.path_of, unseal_secrets.marker_of, unseal_secrets.path_of)
+            os.fspath(path(data_dir))
+            for path in (root_key.file_path, unseal_secrets.marker_path, unseal_secrets.secret_path)
         ]
-        self._looked_s = self._refreshed_s = float("-inf")
-        self._opened: Opened | root_key.RootKeyError = root_key.RootKeyError("the root key is not open yet")
-        self._held: bytes = b""
-        self._facts: Mapping[str, str] = {}
-        self._seen: Seen = ()
-        self._watching: asyncio.Task[None] | None = None
+        self._checked_at_s = self._refreshed_s = float("-inf")
+        self._keys: UnsealedKeys | root_key.RootKeyError = root_key.RootKeyError("the root key is not open yet")
+        self._shared_secret: bytes = b""
+        self._seal_parameters: Mapping[str, str] = {}
+        self._stamps: FileStamps = ()
+        self._watch_task: asyncio.Task[None] | None = None
 
     def __repr__(self) -> str:
         return f"Vault({self._data_dir})"
 
     @property
-    def root(self) -> Root:
+    def root(self) -> KeySet:
         """The decrypted secrets of the root key file. Raises SealedError or RootKeyError if they are not available."""
-        return self._now().root
+        return self._get_keys().root
 
     def session_keys(self) -> tuple[bytes, bytes]:
         """Returns (key that derives secret access keys, key that encrypts session tokens).
 
         Raises SealedError or RootKeyError if the root key is not available.
         """
-        return self._now().session_keys
+        return self._get_keys().session_keys
 
     def domain(self) -> DomainKeys:
         """Returns the domain keys, which encrypt KMS key material.
 
         Raises SealedError or RootKeyError if they are not available.
         """
-        return self._now().domain
+        return self._get_keys().domain
 
-    def look(self) -> None:
+    def invalidate(self) -> None:
         """Makes the next access to the keys check whether the root key file has changed or the system was sealed."""
-        self._looked_s = float("-inf")
+        self._checked_at_s = float("-inf")
 
-    def _now(self) -> Opened:
+    def _get_keys(self) -> UnsealedKeys:
         now_s = self._clock.monotonic()
-        if not isinstance(self._opened, Opened) or now_s - self._looked_s >= LOOK_S:
-            self._looked_s = now_s
-            if self._look() != self._seen:
+        if not isinstance(self._keys, UnsealedKeys) or now_s - self._checked_at_s >= POLL_INTERVAL_S:
+            self._checked_at_s = now_s
+            if self._read_stamps() != self._stamps:
                 self.refresh()
-        if isinstance(self._opened, (root_key.SealedError, TokenUnavailableError)):
-            raise type(self._opened)(str(self._opened))
-        if isinstance(self._opened, root_key.RootKeyError):
-            raise root_key.RootKeyError(f"{self._opened} (then start this process again)")
-        return self._opened
+        if isinstance(self._keys, (root_key.SealedError, TokenUnavailableError)):
+            raise type(self._keys)(str(self._keys))
+        if isinstance(self._keys, root_key.RootKeyError):
+            raise root_key.RootKeyError(f"{self._keys} (then start this process again)")
+        return self._keys
 
     def refresh(self) -> None:
         """Loads and decrypts the root key file. If that fails, stores the error, and later uses raise it."""
-        first = not self._seen
-        self._opened = root_key.SealedError("the root key is being opened")
-        seen = self._look()
+        is_first = not self._stamps
+        self._keys = root_key.SealedError("the root key is being opened")
+        stamps = self._read_stamps()
         try:
-            self._opened = _derived(self._open(first))
-            seen = self._look() if first else seen
+            self._keys = _derive_keys(self._open(is_first))
+            stamps = self._read_stamps() if is_first else stamps
         except root_key.RootKeyError as error:
             structlog.get_logger().error(
                 "cannot open the root key; all key requests are rejected", action="kms.sealed", reason=str(error)
             )
-            self._opened, self._held, self._facts = error, b"", {}
-        self._seen, self._refreshed_s = seen, self._clock.monotonic()
+            self._keys, self._shared_secret, self._seal_parameters = error, b"", {}
+        self._stamps, self._refreshed_s = stamps, self._clock.monotonic()
 
-    def _open(self, first: bool) -> Root:
-        """Reads and decrypts the root key file. With `first`, creates the file if it is missing.
+    def _open(self, is_first: bool) -> KeySet:
+        """Reads and decrypts the root key file. With `is_first`, creates the file if it is missing.
 
         Reuses the last unlocked key if possible, because deriving it from a passphrase takes about a second.
         """
-        if first:
+        if is_first:
             root_key.ensure(self._data_dir)
         document = root_key.load(self._data_dir)
-        known = self._held and document.seal.facts() == self._facts
-        opening = UnsealSecret(held=self._held) if known else root_key.given(self._data_dir)
-        opened = root_key.opened(self._data_dir, document, opening)
-        self._held, self._facts = document.seal.held(), document.seal.facts()
-        return opened
+        is_same_seal = self._shared_secret and document.seal.parameters() == self._seal_parameters
+        secret = (
+            UnsealSecret(shared_secret=self._shared_secret) if is_same_seal else root_key.unseal_secret(self._data_dir)
+        )
+        root = root_key.decrypt_file(self._data_dir, document, secret)
+        self._shared_secret, self._seal_parameters = document.seal.shared_secret(), document.seal.parameters()
+        return root
 
     def watch(self) -> None:
         """Starts a task that deletes the keys soon after the system is sealed, even if there are no requests."""
-        self._watching = asyncio.create_task(self._watch())
+        self._watch_task = asyncio.create_task(self._watch())
 
     async def close(self) -> None:
         """Stops the background task that watches whether the root key was locked ("sealed")."""
-        if self._watching is not None:
-            self._watching.cancel()
+        if self._watch_task is not None:
+            self._watch_task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
-                await self._watching
+                await self._watch_task
 
     async def _watch(self) -> None:
         while True:
             await asyncio.sleep(clocks.until_tick_s(asyncio.get_running_loop().time(), WATCH_S))
-            failed = isinstance(self._opened, TokenUnavailableError)
-            if self._look() != self._seen or (failed and self._clock.monotonic() - self._refreshed_s >= RETRY_S):
+            failed = isinstance(self._keys, TokenUnavailableError)
+            if self._read_stamps() != self._stamps or (
+                failed and self._clock.monotonic() - self._refreshed_s >= RETRY_S
+            ):
                 await asyncio.to_thread(self.refresh)
 
-    def _look(self) -> Seen:
-        return tuple([_stamp(path) for path in self._paths])
+    def _read_stamps(self) -> FileStamps:
+        return tuple([_read_stamp(path) for path in self._paths])
 
 
-def _derived(opened: Root) -> Opened:
-    older = {epoch: key for epoch, key in opened.domain_keys.items() if epoch != opened.epoch}
-    ids = opened.derive("material ids")
-    domain = DomainKeys(opened.epochs[opened.epoch], opened.id, opened.epoch, older, ids, {}, OrderedDict())
-    return Opened(opened, (opened.derive("sts"), opened.derive("session")), domain)
+def _derive_keys(root: KeySet) -> UnsealedKeys:
+    older = {epoch: key for epoch, key in root.domain_keys.items() if epoch != root.epoch}
+    ids = root.derive("material ids")
+    domain = DomainKeys(root.epochs[root.epoch], root.id, root.epoch, older, ids, {}, OrderedDict())
+    return UnsealedKeys(root, (root.derive("sts"), root.derive("session")), domain)
 
 
-def _stamp(path: str) -> tuple[int, int, int] | None:
+def _read_stamp(path: str) -> tuple[int, int, int] | None:
     try:
-        found = os.stat(path)
+        file_stat = os.stat(path)
     except OSError:
         return None
-    return found.st_ino, found.st_mtime_ns, found.st_mode
+    return file_stat.st_ino, file_stat.st_mtime_ns, file_stat.st_mode
 
 
 async def open_vault(process: Process) -> Vault:

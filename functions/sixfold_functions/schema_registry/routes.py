@@ -21,8 +21,8 @@ from sixfold.process import Process
 from sixfold_events.types.schema_registry import SchemaRegistered, SubjectVersion
 from sixfold_functions.schema_registry import errors
 from sixfold_functions.schema_registry import subjects as subject_rules
-from sixfold_functions.schema_registry.errors import RefusedError
-from sixfold_functions.schema_registry.subjects import GLOBAL, Decision, State
+from sixfold_functions.schema_registry.errors import RejectedError
+from sixfold_functions.schema_registry.subjects import GLOBAL, Decision, RegistryState
 from sixfold_functions.schema_registry.topics import SCHEMA_BYTES_MAX, TOPIC
 
 # Responses, in the format of Confluent's API.
@@ -30,12 +30,12 @@ from sixfold_functions.schema_registry.topics import SCHEMA_BYTES_MAX, TOPIC
 T = TypeVar("T")
 
 
-def page(items: Sequence[T], offset: int, limit: int) -> list[T]:
+def paginate(items: Sequence[T], offset: int, limit: int) -> list[T]:
     """Returns at most `limit` items from `offset` on. A negative limit means no limit."""
     return list(items[offset : offset + limit] if limit >= 0 else items[offset:])
 
 
-def subjects(state: State, prefix: str, *, deleted: bool, deleted_only: bool) -> list[str]:
+def list_subjects(state: RegistryState, prefix: str, *, deleted: bool, deleted_only: bool) -> list[str]:
     """Returns the names of the subjects that start with `prefix`.
 
     With `deleted`, includes soft-deleted subjects. With `deleted_only`, returns only these.
@@ -45,110 +45,119 @@ def subjects(state: State, prefix: str, *, deleted: bool, deleted_only: bool) ->
     return [name for name in names if name.startswith(prefix)]
 
 
-def versions(state: State, subject: str, *, deleted: bool, deleted_only: bool) -> list[int]:
-    """Returns the version numbers of a subject. Raises RefusedError if there are none.
+def list_versions(state: RegistryState, subject: str, *, deleted: bool, deleted_only: bool) -> list[int]:
+    """Returns the version numbers of a subject. Raises RejectedError if there are none.
 
     With `deleted`, includes soft-deleted versions. With `deleted_only`, returns only these.
     """
-    found = state.versions(subject, deleted=deleted or deleted_only)
-    numbers = [each.version for each in found if each.deleted or not deleted_only]
+    subject_versions = state.versions(subject, deleted=deleted or deleted_only)
+    numbers = [
+        subject_version.version for subject_version in subject_versions if subject_version.deleted or not deleted_only
+    ]
     if not numbers:
-        raise errors.no_subject(subject)
+        raise errors.subject_not_found_error(subject)
     return numbers
 
 
-def version(state: State, subject: str, found: SubjectVersion) -> dict[str, Any]:
+def format_version(state: RegistryState, subject: str, subject_version: SubjectVersion) -> dict[str, Any]:
     """Returns the response for a version of a subject, with its schema."""
-    schema = state.schemas[found.schema_id]
+    schema = state.schemas[subject_version.schema_id]
     return {
         "subject": subject,
-        "version": found.version,
-        "id": found.schema_id,
+        "version": subject_version.version,
+        "id": subject_version.schema_id,
         "guid": schema.guid,
         "schemaType": "AVRO",
         "schema": schema.schema,
-        **({"deleted": True} if found.deleted else {}),
+        **({"deleted": True} if subject_version.deleted else {}),
     }
 
 
-def lookup(state: State, subject: str, sent: subject_rules.RegisterRequest, *, deleted: bool) -> dict[str, Any]:
-    """Returns the response for the version of a subject that has the schema `sent`.
+def look_up_version(
+    state: RegistryState, subject: str, candidate: subject_rules.RegisterRequest, *, deleted: bool
+) -> dict[str, Any]:
+    """Returns the response for the version of a subject that has the schema `candidate`.
 
-    Raises RefusedError if there is none.
+    Raises RejectedError if there is none.
     """
     if not state.versions(subject, deleted=deleted):
-        raise errors.no_subject(subject)
-    found = subject_rules.find(state, subject, sent, deleted=deleted)
-    if found is None:
-        raise errors.no_schema()
-    return version(state, subject, found)
+        raise errors.subject_not_found_error(subject)
+    subject_version = subject_rules.find(state, subject, candidate, deleted=deleted)
+    if subject_version is None:
+        raise errors.schema_not_found_error()
+    return format_version(state, subject, subject_version)
 
 
-def by_id(state: State, schema_id: str) -> SchemaRegistered:
-    """Returns the schema with this id. Raises RefusedError if it does not exist."""
-    found = state.schema(int(schema_id)) if schema_id.isdecimal() and len(schema_id) <= 10 else None
-    if found is None:
-        raise errors.no_schema(schema_id)
-    return found
+def get_by_id(state: RegistryState, schema_id: str) -> SchemaRegistered:
+    """Returns the schema with this id. Raises RejectedError if it does not exist."""
+    registered = state.schema(int(schema_id)) if schema_id.isdecimal() and len(schema_id) <= 10 else None
+    if registered is None:
+        raise errors.schema_not_found_error(schema_id)
+    return registered
 
 
-def by_guid(state: State, guid: str) -> SchemaRegistered:
-    """Returns the schema with this GUID. Raises RefusedError if it does not exist."""
-    schema_id = state.id_of(guid.lower())
-    found = state.schema(schema_id) if schema_id is not None else None
-    if found is None:
-        raise errors.no_schema(guid)
-    return found
+def get_by_guid(state: RegistryState, guid: str) -> SchemaRegistered:
+    """Returns the schema with this GUID. Raises RejectedError if it does not exist."""
+    schema_id = state.find_id(guid.lower())
+    registered = state.schema(schema_id) if schema_id is not None else None
+    if registered is None:
+        raise errors.schema_not_found_error(guid)
+    return registered
 
 
-def schema(found: SchemaRegistered) -> dict[str, Any]:
-    """Returns the API's JSON response for the schema `found`. The response does not list the schema's subjects."""
-    return {"schema": found.schema, "schemaType": "AVRO", "id": found.schema_id, "guid": found.guid}
+def format_schema(registered: SchemaRegistered) -> dict[str, Any]:
+    """Returns the API's JSON response for the schema `registered`. The response does not list the schema's subjects."""
+    return {"schema": registered.schema, "schemaType": "AVRO", "id": registered.schema_id, "guid": registered.guid}
 
 
-def every(state: State, prefix: str, *, deleted: bool, latest: bool) -> list[dict[str, Any]]:
+def list_all_versions(state: RegistryState, prefix: str, *, deleted: bool, latest: bool) -> list[dict[str, Any]]:
     """Returns all versions of the subjects that start with `prefix`; with `latest`, only the latest of each."""
-    found = []
-    for name in subjects(state, prefix, deleted=deleted, deleted_only=False):
+    versions = []
+    for name in list_subjects(state, prefix, deleted=deleted, deleted_only=False):
         numbers = state.versions(name, deleted=deleted)
-        found += [version(state, name, each) for each in (numbers[-1:] if latest else numbers)]
-    return found
+        versions += [
+            format_version(state, name, subject_version) for subject_version in (numbers[-1:] if latest else numbers)
+        ]
+    return versions
 
 
-def compatible(
-    state: State,
+def check_compatibility(
+    state: RegistryState,
     subject: str,
-    sent: subject_rules.RegisterRequest,
+    candidate: subject_rules.RegisterRequest,
     against: Sequence[SubjectVersion] | None,
     *,
     verbose: bool,
 ) -> dict[str, Any]:
-    """Returns whether the schema `sent` is compatible as the next version of a subject.
+    """Returns whether the schema `candidate` is compatible as the next version of a subject.
 
     `against` has the versions to compare it with; if it is None, the compatibility level determines them. With
     `verbose`, the response also has the reasons if it is not compatible.
     """
-    found = subject_rules.violations(state, subject, sent, against)
-    return {"is_compatible": not found, **({"messages": [str(each) for each in found]} if verbose else {})}
+    violations = subject_rules.find_violations(state, subject, candidate, against)
+    return {
+        "is_compatible": not violations,
+        **({"messages": [str(violation) for violation in violations]} if verbose else {}),
+    }
 
 
-def level(state: State, subject: str, *, default: bool) -> dict[str, Any]:
+def get_level(state: RegistryState, subject: str, *, default: bool) -> dict[str, Any]:
     """Returns the compatibility level that is set for a subject.
 
-    If none is set, raises RefusedError, or returns the global level if `default` is true.
+    If none is set, raises RejectedError, or returns the global level if `default` is true.
     """
-    if subject != GLOBAL and not default and not subject_rules.own_setting(state, subject, "compatibility"):
-        raise errors.no_compatibility(subject)
+    if subject != GLOBAL and not default and not subject_rules.get_own_setting(state, subject, "compatibility"):
+        raise errors.no_compatibility_error(subject)
     return {"compatibilityLevel": state.level(subject).value}
 
 
-def mode(state: State, subject: str, *, default: bool) -> dict[str, Any]:
+def get_mode(state: RegistryState, subject: str, *, default: bool) -> dict[str, Any]:
     """Returns the mode that is set for a subject.
 
-    If none is set, raises RefusedError, or returns the global mode if `default` is true.
+    If none is set, raises RejectedError, or returns the global mode if `default` is true.
     """
-    if subject != GLOBAL and not default and not subject_rules.own_setting(state, subject, "mode"):
-        raise errors.no_mode(subject)
+    if subject != GLOBAL and not default and not subject_rules.get_own_setting(state, subject, "mode"):
+        raise errors.no_mode_error(subject)
     return {"mode": state.mode(subject)}
 
 
@@ -166,61 +175,61 @@ class ApiRequest:
         self._path: Mapping[str, Any] = request.path_params
         self._query = request.query_params
 
-    def part(self, name: str) -> str:
+    def get_path_param(self, name: str) -> str:
         """Returns a path parameter; an empty string if the path has none with this name."""
         return str(self._path.get(name, ""))
 
-    def flag(self, *names: str) -> bool:
+    def get_flag(self, *names: str) -> bool:
         """Returns whether one of these query parameters is `true` or `True`."""
         return any(self._query.get(name, "").lower() == "true" for name in names)
 
-    def text(self, name: str) -> str:
+    def get_text(self, name: str) -> str:
         """Returns a query parameter; an empty string if it is missing."""
         return self._query.get(name, "")
 
-    def number(self, name: str, default: int) -> int:
-        """Returns a query parameter as an integer. Raises RefusedError if it is not a number."""
+    def get_number(self, name: str, default: int) -> int:
+        """Returns a query parameter as an integer. Raises RejectedError if it is not a number."""
         text = self._query.get(name, "")
         try:
             return max(-1, min(int(text), NUMBER_MAX)) if text else default
         except ValueError:
-            raise RefusedError(400, f"{name}: expected a number, found {text!r}") from None
+            raise RejectedError(400, f"{name}: expected a number, found {text!r}") from None
 
 
 Handler = Callable[[ApiRequest], Awaitable[Any]]
 
 
-def endpoint(handlers: Mapping[str, Handler]) -> Callable[[Request], Awaitable[Response]]:
+def create_endpoint(handlers: Mapping[str, Handler]) -> Callable[[Request], Awaitable[Response]]:
     """Creates the HTTP endpoint of a path. `handlers` has a handler for each method.
 
     Errors are returned in the format of Confluent's API.
     """
 
-    async def answer(request: Request) -> Response:
+    async def handle(request: Request) -> Response:
         method = "GET" if request.method == "HEAD" else request.method  # Starlette adds HEAD to each route with GET
         try:
-            found = await handlers[method](ApiRequest(request, await _body(request)))
-        except RefusedError as refused:
-            return _json({"error_code": refused.code, "message": str(refused)}, refused.status)
-        return found if isinstance(found, Response) else _json(found, 200)
+            body = await handlers[method](ApiRequest(request, await _read_body(request)))
+        except RejectedError as rejected:
+            return _build_response({"error_code": rejected.code, "message": str(rejected)}, rejected.status)
+        return body if isinstance(body, Response) else _build_response(body, 200)
 
-    return answer
+    return handle
 
 
-async def _body(request: Request) -> Mapping[str, Any]:
+async def _read_body(request: Request) -> Mapping[str, Any]:
     if request.method not in ("POST", "PUT"):
         return {}
     try:
         body = msgspec.json.decode(await request.body())
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise RefusedError(400, f"the body is not JSON: {error}") from error
+        raise RejectedError(400, f"the body is not JSON: {error}") from error
     if not isinstance(body, dict):
-        raise RefusedError(400, "expected a JSON object")
+        raise RejectedError(400, "expected a JSON object")
     return body
 
 
-def _json(found: Any, status: int) -> Response:
-    return Response(msgspec.json.encode(found), status_code=status, media_type=CONTENT_TYPE)
+def _build_response(body: Any, status: int) -> Response:
+    return Response(msgspec.json.encode(body), status_code=status, media_type=CONTENT_TYPE)
 
 
 PREFIX = "/registry"
@@ -236,7 +245,7 @@ def routes(gateway: Gateway) -> Sequence[Route]:
     return [
         Route(
             path=PREFIX + path,
-            endpoint=endpoint(handlers),
+            endpoint=create_endpoint(handlers),
             methods=tuple(handlers),
             body_bytes_max=2 * SCHEMA_BYTES_MAX,
         )
@@ -280,142 +289,164 @@ class _Api:
             "/v1/metadata/version": {"GET": self.metadata_version},
         }
 
-    async def root(self, _asked: ApiRequest) -> Any:
+    async def root(self, _request: ApiRequest) -> Any:
         return {}
 
-    async def types(self, _asked: ApiRequest) -> Any:
+    async def types(self, _request: ApiRequest) -> Any:
         return ["AVRO"]
 
-    async def contexts(self, _asked: ApiRequest) -> Any:
+    async def contexts(self, _request: ApiRequest) -> Any:
         return ["."]
 
-    async def metadata_id(self, _asked: ApiRequest) -> Any:
+    async def metadata_id(self, _request: ApiRequest) -> Any:
         return {"id": "sixfold", "scope": {"path": [], "clusters": {"schema-registry-cluster": "sixfold"}}}
 
-    async def metadata_version(self, _asked: ApiRequest) -> Any:
+    async def metadata_version(self, _request: ApiRequest) -> Any:
         return {"version": API_VERSION, "commitId": ""}
 
-    async def subjects(self, asked: ApiRequest) -> Any:
-        found = subjects(
+    async def subjects(self, request: ApiRequest) -> Any:
+        names = list_subjects(
             await self.store.read(),
-            asked.text("subjectPrefix").removeprefix(":*:"),
-            deleted=asked.flag("deleted"),
-            deleted_only=asked.flag("deletedOnly", "deleted_only"),
+            request.get_text("subjectPrefix").removeprefix(":*:"),
+            deleted=request.get_flag("deleted"),
+            deleted_only=request.get_flag("deletedOnly", "deleted_only"),
         )
-        return page(found, max(0, asked.number("offset", 0)), asked.number("limit", -1))
+        return paginate(names, max(0, request.get_number("offset", 0)), request.get_number("limit", -1))
 
-    async def versions(self, asked: ApiRequest) -> Any:
-        found = versions(
+    async def versions(self, request: ApiRequest) -> Any:
+        numbers = list_versions(
             await self.store.read(),
-            asked.part("subject"),
-            deleted=asked.flag("deleted"),
-            deleted_only=asked.flag("deletedOnly", "deleted_only"),
+            request.get_path_param("subject"),
+            deleted=request.get_flag("deleted"),
+            deleted_only=request.get_flag("deletedOnly", "deleted_only"),
         )
-        return page(found, max(0, asked.number("offset", 0)), asked.number("limit", -1))
+        return paginate(numbers, max(0, request.get_number("offset", 0)), request.get_number("limit", -1))
 
-    async def version(self, asked: ApiRequest) -> Any:
-        state, subject = await self.store.read(), asked.part("subject")
-        found = subject_rules.version_of(state, subject, asked.part("version"), deleted=asked.flag("deleted"))
-        return version(state, subject, found)
+    async def version(self, request: ApiRequest) -> Any:
+        state, subject = await self.store.read(), request.get_path_param("subject")
+        subject_version = subject_rules.get_version(
+            state, subject, request.get_path_param("version"), deleted=request.get_flag("deleted")
+        )
+        return format_version(state, subject, subject_version)
 
-    async def version_schema(self, asked: ApiRequest) -> Any:
-        found = await self.version(asked)
-        return Response(found["schema"], media_type=CONTENT_TYPE)
+    async def version_schema(self, request: ApiRequest) -> Any:
+        body = await self.version(request)
+        return Response(body["schema"], media_type=CONTENT_TYPE)
 
-    async def referenced_by(self, asked: ApiRequest) -> Any:
-        await self.version(asked)
+    async def referenced_by(self, request: ApiRequest) -> Any:
+        await self.version(request)
         return []
 
-    async def register(self, asked: ApiRequest) -> Any:
-        sent = subject_rules.posted(asked.body)
+    async def register(self, request: ApiRequest) -> Any:
+        candidate = subject_rules.parse_schema(request.body)
         return await self.store.write(
-            lambda state, now: subject_rules.register(state, asked.part("subject"), sent, now)
+            lambda state, now: subject_rules.register(state, request.get_path_param("subject"), candidate, now)
         )
 
-    async def lookup(self, asked: ApiRequest) -> Any:
-        sent = subject_rules.posted(asked.body)
-        return lookup(await self.store.read(), asked.part("subject"), sent, deleted=asked.flag("deleted"))
+    async def lookup(self, request: ApiRequest) -> Any:
+        candidate = subject_rules.parse_schema(request.body)
+        return look_up_version(
+            await self.store.read(), request.get_path_param("subject"), candidate, deleted=request.get_flag("deleted")
+        )
 
-    async def delete_subject(self, asked: ApiRequest) -> Any:
-        subject, permanent = asked.part("subject"), asked.flag("permanent")
+    async def delete_subject(self, request: ApiRequest) -> Any:
+        subject, permanent = request.get_path_param("subject"), request.get_flag("permanent")
         return await self.store.write(
             lambda state, now: subject_rules.delete_subject(state, subject, now, permanent=permanent)
         )
 
-    async def delete_version(self, asked: ApiRequest) -> Any:
-        subject, version, permanent = asked.part("subject"), asked.part("version"), asked.flag("permanent")
+    async def delete_version(self, request: ApiRequest) -> Any:
+        subject, version, permanent = (
+            request.get_path_param("subject"),
+            request.get_path_param("version"),
+            request.get_flag("permanent"),
+        )
         return await self.store.write(
             lambda state, now: subject_rules.delete_version(state, subject, version, now, permanent=permanent)
         )
 
-    async def schemas(self, asked: ApiRequest) -> Any:
-        found = every(
+    async def schemas(self, request: ApiRequest) -> Any:
+        versions = list_all_versions(
             await self.store.read(),
-            asked.text("subjectPrefix").removeprefix(":*:"),
-            deleted=asked.flag("deleted"),
-            latest=asked.flag("latestOnly"),
+            request.get_text("subjectPrefix").removeprefix(":*:"),
+            deleted=request.get_flag("deleted"),
+            latest=request.get_flag("latestOnly"),
         )
-        return page(found, max(0, asked.number("offset", 0)), asked.number("limit", -1))
+        return paginate(versions, max(0, request.get_number("offset", 0)), request.get_number("limit", -1))
 
-    async def schema(self, asked: ApiRequest) -> Any:
-        return schema(by_id(await self.store.read(), asked.part("id")))
+    async def schema(self, request: ApiRequest) -> Any:
+        return format_schema(get_by_id(await self.store.read(), request.get_path_param("id")))
 
-    async def schema_text(self, asked: ApiRequest) -> Any:
-        found = by_id(await self.store.read(), asked.part("id"))
-        return Response(found.schema, media_type=CONTENT_TYPE)
+    async def schema_text(self, request: ApiRequest) -> Any:
+        registered = get_by_id(await self.store.read(), request.get_path_param("id"))
+        return Response(registered.schema, media_type=CONTENT_TYPE)
 
-    async def schema_subjects(self, asked: ApiRequest) -> Any:
-        return list(dict.fromkeys(each["subject"] for each in await self.schema_versions(asked)))
+    async def schema_subjects(self, request: ApiRequest) -> Any:
+        return list(dict.fromkeys(use["subject"] for use in await self.schema_versions(request)))
 
-    async def schema_versions(self, asked: ApiRequest) -> Any:
+    async def schema_versions(self, request: ApiRequest) -> Any:
         state = await self.store.read()
-        found = by_id(state, asked.part("id"))
-        uses = state.uses(found.schema_id, deleted=asked.flag("deleted"))
+        registered = get_by_id(state, request.get_path_param("id"))
+        uses = state.uses(registered.schema_id, deleted=request.get_flag("deleted"))
         return [{"subject": subject, "version": version} for subject, version in uses]
 
-    async def schema_of_guid(self, asked: ApiRequest) -> Any:
-        return schema(by_guid(await self.store.read(), asked.part("guid")))
+    async def schema_of_guid(self, request: ApiRequest) -> Any:
+        return format_schema(get_by_guid(await self.store.read(), request.get_path_param("guid")))
 
-    async def ids_of_guid(self, asked: ApiRequest) -> Any:
-        found = by_guid(await self.store.read(), asked.part("guid"))
-        return [{"context": ".", "id": found.schema_id}]
+    async def ids_of_guid(self, request: ApiRequest) -> Any:
+        registered = get_by_guid(await self.store.read(), request.get_path_param("guid"))
+        return [{"context": ".", "id": registered.schema_id}]
 
-    async def compatible_with(self, asked: ApiRequest) -> Any:
-        sent, state, subject = subject_rules.posted(asked.body), await self.store.read(), asked.part("subject")
-        against = [subject_rules.version_of(state, subject, asked.part("version"))]
-        return compatible(state, subject, sent, against, verbose=asked.flag("verbose"))
+    async def compatible_with(self, request: ApiRequest) -> Any:
+        candidate, state, subject = (
+            subject_rules.parse_schema(request.body),
+            await self.store.read(),
+            request.get_path_param("subject"),
+        )
+        against = [subject_rules.get_version(state, subject, request.get_path_param("version"))]
+        return check_compatibility(state, subject, candidate, against, verbose=request.get_flag("verbose"))
 
-    async def compatible(self, asked: ApiRequest) -> Any:
-        sent, state = subject_rules.posted(asked.body), await self.store.read()
-        return compatible(state, asked.part("subject"), sent, None, verbose=asked.flag("verbose"))
+    async def compatible(self, request: ApiRequest) -> Any:
+        candidate, state = subject_rules.parse_schema(request.body), await self.store.read()
+        return check_compatibility(
+            state, request.get_path_param("subject"), candidate, None, verbose=request.get_flag("verbose")
+        )
 
-    async def level(self, asked: ApiRequest) -> Any:
-        return level(await self.store.read(), asked.part("subject"), default=asked.flag("defaultToGlobal"))
+    async def level(self, request: ApiRequest) -> Any:
+        return get_level(
+            await self.store.read(), request.get_path_param("subject"), default=request.get_flag("defaultToGlobal")
+        )
 
-    async def set_level(self, asked: ApiRequest) -> Any:
-        subject_rules.check_settings(asked.body, _NO_OTHER_SETTINGS)
-        subject, level = asked.part("subject") or GLOBAL, asked.body.get("compatibility")
+    async def set_level(self, request: ApiRequest) -> Any:
+        subject_rules.check_settings(request.body, _NO_OTHER_SETTINGS)
+        subject, level = request.get_path_param("subject") or GLOBAL, request.body.get("compatibility")
         return await self.store.write(lambda state, now: subject_rules.set_level(state, subject, level, now))
 
-    async def unset_level(self, asked: ApiRequest) -> Any:
-        subject = asked.part("subject") or GLOBAL
+    async def unset_level(self, request: ApiRequest) -> Any:
+        subject = request.get_path_param("subject") or GLOBAL
         return await self.store.write(lambda state, now: subject_rules.unset_level(state, subject, now))
 
-    async def mode(self, asked: ApiRequest) -> Any:
-        return mode(await self.store.read(), asked.part("subject"), default=asked.flag("defaultToGlobal"))
+    async def mode(self, request: ApiRequest) -> Any:
+        return get_mode(
+            await self.store.read(), request.get_path_param("subject"), default=request.get_flag("defaultToGlobal")
+        )
 
-    async def set_mode(self, asked: ApiRequest) -> Any:
-        subject, mode, force = asked.part("subject") or GLOBAL, asked.body.get("mode"), asked.flag("force")
+    async def set_mode(self, request: ApiRequest) -> Any:
+        subject, mode, force = (
+            request.get_path_param("subject") or GLOBAL,
+            request.body.get("mode"),
+            request.get_flag("force"),
+        )
         return await self.store.write(lambda state, now: subject_rules.set_mode(state, subject, mode, now, force=force))
 
-    async def unset_mode(self, asked: ApiRequest) -> Any:
-        subject = asked.part("subject") or GLOBAL
+    async def unset_mode(self, request: ApiRequest) -> Any:
+        subject = request.get_path_param("subject") or GLOBAL
         return await self.store.write(lambda state, now: subject_rules.unset_mode(state, subject, now))
 
 
 # The registry's topic. Other gateways write to it at the same time.
 
-Decide = Callable[[State, int], Decision]
+Decide = Callable[[RegistryState, int], Decision]
 
 
 class Store:
@@ -423,26 +454,26 @@ class Store:
 
     def __init__(self, process: Process) -> None:
         self._clock = process.clock
-        self._state = State()
-        self._follower = process.follower(TOPIC, self._state.apply)
+        self._state = RegistryState()
+        self._view = process.topic_view(TOPIC, self._state.apply)
         self._publisher = publisher.Publisher(process.require_bus(), source="/registry", clock=process.clock)
-        self._writing = asyncio.Lock()
+        self._write_lock = asyncio.Lock()
 
-    async def read(self) -> State:
+    async def read(self) -> RegistryState:
         """Returns the schema registry's state, including all changes that were written before this call."""
-        await self._follower.catch_up()
+        await self._view.catch_up()
         if self._state.shadowed:
             await self.write(lambda _state, _now_ms: Decision((), None))
         return self._state
 
     async def write(self, decide: Decide) -> object:
-        """Calls `decide(state, now_ms)`, stores the resulting events durably, and returns the decision's answer.
+        """Calls `decide(state, now_ms)`, stores the resulting events durably, and returns the decision's response.
 
-        Calls `decide` again if another gateway has changed the subject at the same time. Raises RefusedError, and
+        Calls `decide` again if another gateway has changed the subject at the same time. Raises RejectedError, and
         writes nothing, if `decide` raises this error or if a record is too large.
         """
-        async with self._writing:
-            await self._follower.catch_up()
+        async with self._write_lock:
+            await self._view.catch_up()
             while True:
                 self._state.rejected.clear()
                 decision = decide(self._state, clocks.now_ms(self._clock))
@@ -451,14 +482,14 @@ class Store:
                     try:
                         await self._publisher.publish(*events)
                     except RecordTooLargeError as error:
-                        raise errors.invalid_schema(f"the schema is too large: {error}") from error
-                    await self._follower.catch_up()
+                        raise errors.invalid_schema_error(f"the schema is too large: {error}") from error
+                    await self._view.catch_up()
                 if not any(event in self._state.rejected for event in decision.events):
                     if self._state.shadowed:  # compaction may come before the next request
                         await self._publisher.publish(*self._state.shadowed.values())
-                    return decision.answer
+                    return decision.response
                 # Another gateway has changed the subject in the meantime, so decide again with the new state.
 
     async def close(self) -> None:
         """Stops reading the topic in which the registry stores its schemas."""
-        await self._follower.close()
+        await self._view.close()

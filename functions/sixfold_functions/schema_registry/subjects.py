@@ -1,6 +1,6 @@
 """Decides about registry requests: registration, deletion, compatibility and modes of subjects.
 
-Each function gets the state and a request. It returns the events to write and the answer for the client.
+Each function gets the state and a request. It returns the events to write and the response for the client.
 
 The id of a schema is its fingerprint (`avro.fingerprint`). Writers without a registry already use this id in records,
 so a registry that is enabled later can resolve existing records. Schemas that differ only in `doc` have the same
@@ -21,12 +21,10 @@ from sixfold_events.types.schema_registry import SchemaRegistered, SubjectChange
 from sixfold_functions.schema_registry import errors
 
 # State of the registry, built from the events in `registry.state`.
-#
 # Two gateways can write at the same time. Each record of a subject has a revision number. The first record with a
 # revision is valid; a later one with the same revision is *rejected*, and its writer notices that and decides again.
 # The topic is compacted, so it keeps only the latest record of each key. If that is a rejected record, it *shadows* the
 # valid one. Every gateway that detects this writes the valid record again, long before compaction can remove it.
-#
 # One gateway can purge a schema's text while another adds a version with this schema. If the version comes first, the
 # purge is ignored, and shadows the text. If the purge comes first, the text returns: each new version writes it.
 
@@ -37,7 +35,7 @@ LEVEL_DEFAULT = Level.BACKWARD
 MODE_DEFAULT = "READWRITE"
 
 
-class State:
+class RegistryState:
     """Schemas and subjects of the registry, from the events that were read so far."""
 
     def __init__(self) -> None:
@@ -59,12 +57,17 @@ class State:
         A repetition of the subject's current event is not rejected.
         """
         if isinstance(event, SchemaRegistered):
-            known = self.schemas.get(event.schema_id)
-            if known is not None and known.guid != event.guid:
-                self._reject(event, known, event.entry)
+            existing = self.schemas.get(event.schema_id)
+            if existing is not None and existing.guid != event.guid:
+                self._reject(event, existing, event.entry)
                 return
-            if known is not None and known.schema and not event.schema and self.uses(event.schema_id, deleted=True):
-                self.shadowed[event.entry] = known  # not rejected: its writer has nothing to decide again
+            if (
+                existing is not None
+                and existing.schema
+                and not event.schema
+                and self.uses(event.schema_id, deleted=True)
+            ):
+                self.shadowed[event.entry] = existing  # not rejected: its writer has nothing to decide again
                 return
             self.schemas[event.schema_id] = event
             self._ids[event.guid] = event.schema_id
@@ -77,23 +80,27 @@ class State:
             self.subjects[event.subject] = event
             self.shadowed.pop(event.entry, None)
 
-    def _reject(self, event: Event, holds: Event, entry: str) -> None:
+    def _reject(self, event: Event, valid_event: Event, entry: str) -> None:
         self.rejected.append(event)
-        self.shadowed[entry] = holds
+        self.shadowed[entry] = valid_event
 
-    def id_of(self, guid: str) -> int | None:
+    def find_id(self, guid: str) -> int | None:
         """Returns the id of the schema with this GUID, also if it is deleted."""
         return self._ids.get(guid)
 
     def schema(self, schema_id: int) -> SchemaRegistered | None:
         """Returns the schema with this id, or None if it does not exist or was permanently deleted."""
-        found = self.schemas.get(schema_id)
-        return found if found is not None and found.schema else None
+        schema = self.schemas.get(schema_id)
+        return schema if schema is not None and schema.schema else None
 
     def versions(self, subject: str, *, deleted: bool = False) -> list[SubjectVersion]:
         """Returns the versions of a subject, oldest first. With `deleted`, includes soft-deleted ones."""
-        found = self.subjects.get(subject)
-        return [each for each in found.versions if deleted or not each.deleted] if found is not None else []
+        subject_state = self.subjects.get(subject)
+        return (
+            [subject_version for subject_version in subject_state.versions if deleted or not subject_version.deleted]
+            if subject_state is not None
+            else []
+        )
 
     def names(self, *, deleted: bool = False) -> list[str]:
         """Returns the names of all subjects with versions. With `deleted`, includes soft-deleted ones."""
@@ -102,9 +109,9 @@ class State:
     def level(self, subject: str) -> Level:
         """Returns the compatibility level that applies to a subject: its own, or else the global one."""
         for name in (subject, GLOBAL):
-            found = self.subjects.get(name)
-            if found is not None and found.compatibility:
-                return Level(found.compatibility)
+            subject_state = self.subjects.get(name)
+            if subject_state is not None and subject_state.compatibility:
+                return Level(subject_state.compatibility)
         return LEVEL_DEFAULT
 
     def mode(self, subject: str) -> str:
@@ -112,16 +119,18 @@ class State:
 
         The global mode READONLY_OVERRIDE also applies to subjects with their own mode.
         """
-        own, common = (found.mode if (found := self.subjects.get(name)) else "" for name in (subject, GLOBAL))
+        own, common = (
+            subject_state.mode if (subject_state := self.subjects.get(name)) else "" for name in (subject, GLOBAL)
+        )
         return common if common == "READONLY_OVERRIDE" else own or common or MODE_DEFAULT
 
     def uses(self, schema_id: int, *, deleted: bool = False) -> list[tuple[str, int]]:
         """Returns the (subject, version number) pairs that use the schema. `deleted` includes deleted versions."""
         return [
-            (name, each.version)
+            (name, subject_version.version)
             for name in self.names(deleted=deleted)
-            for each in self.versions(name, deleted=deleted)
-            if each.schema_id == schema_id
+            for subject_version in self.versions(name, deleted=deleted)
+            if subject_version.schema_id == schema_id
         ]
 
 
@@ -129,7 +138,7 @@ MODES = ("READWRITE", "READONLY", "READONLY_OVERRIDE", "IMPORT")
 VERSION_MAX = 2**31 - 1
 SUBJECT_CHARS_MAX = 1_000
 """Enough for a topic name (at most 249 characters in Kafka) and the full name of a record."""
-_NOT_TAKEN = {
+_UNSUPPORTED = {
     "references": "schema references are not supported; include the referenced types in the schema",
     "metadata": "metadata is not supported",
     "ruleSet": "rule sets are not supported",
@@ -151,252 +160,283 @@ class RegisterRequest(NamedTuple):
 
 
 class Decision(NamedTuple):
-    """The outcome of a request to the registry: the events to store, and the answer to send afterwards."""
+    """The outcome of a request to the registry: the events to store, and the response to send afterwards."""
 
     events: tuple[Event, ...]
-    answer: Any
+    response: Any
 
 
-def posted(body: Mapping[str, Any]) -> RegisterRequest:
-    """Parses the schema in a request body. Raises RefusedError if it is invalid or not supported."""
+def parse_schema(body: Mapping[str, Any]) -> RegisterRequest:
+    """Parses the schema in a request body. Raises RejectedError if it is invalid or not supported."""
     kind = body.get("schemaType") or "AVRO"
     if kind != "AVRO":
-        raise errors.invalid_schema(f"schema type {kind} is not supported; expected AVRO")
-    for name, why in _NOT_TAKEN.items():
+        raise errors.invalid_schema_error(f"schema type {kind} is not supported; expected AVRO")
+    for name, reason in _UNSUPPORTED.items():
         if body.get(name):
-            raise errors.invalid_schema(why)
+            raise errors.invalid_schema_error(reason)
     text = body.get("schema")
     if not isinstance(text, str) or not text:
-        raise errors.invalid_schema("expected `schema` with an Avro schema as a string")
+        raise errors.invalid_schema_error("expected `schema` with an Avro schema as a string")
     try:
         schema = canonical.parse(text)
     except canonical.InvalidSchemaError as error:
-        raise errors.invalid_schema(str(error)) from error
-    one = canonical.text(schema)
-    wanted = [body.get(name) for name in ("id", "version")]
-    for number in wanted:
+        raise errors.invalid_schema_error(str(error)) from error
+    canonical_text = canonical.to_text(schema)
+    requested = [body.get(name) for name in ("id", "version")]
+    for number in requested:
         if number is not None and (not isinstance(number, int) or isinstance(number, bool) or number > VERSION_MAX):
-            raise errors.invalid_schema(f"expected numbers up to {VERSION_MAX} as id and version, found {number!r}")
+            raise errors.invalid_schema_error(
+                f"expected numbers up to {VERSION_MAX} as id and version, found {number!r}"
+            )
     # Confluent's clients send -1 and 0 for "none".
-    schema_id, version = (number if number is not None and number > 0 else None for number in wanted)
-    return RegisterRequest(schema, one, str(canonical.guid(one)), avro.fingerprint(schema), schema_id, version)
+    schema_id, version = (number if number is not None and number > 0 else None for number in requested)
+    return RegisterRequest(
+        schema, canonical_text, str(canonical.guid(canonical_text)), avro.fingerprint(schema), schema_id, version
+    )
 
 
-def register(state: State, subject: str, sent: RegisterRequest, now_ms: int) -> Decision:
+def register(state: RegistryState, subject: str, candidate: RegisterRequest, now_ms: int) -> Decision:
     """Registers a schema as the next version of a subject, unless a version already has this schema."""
     _check_name(subject)
     mode = state.mode(subject)
     if mode == "IMPORT":
-        return _import(state, subject, sent, now_ms)
-    existing = find(state, subject, sent)
-    if existing is not None and sent.schema_id in (None, existing.schema_id):
-        return Decision((), registered(state, existing))
-    if sent.schema_id is not None or sent.version not in (None, _next_version(state, subject)):
-        raise errors.not_permitted(f"Subject {subject} is not in import mode: the registry chooses ids and versions")
+        return _import(state, subject, candidate, now_ms)
+    existing = find(state, subject, candidate)
+    if existing is not None and candidate.schema_id in (None, existing.schema_id):
+        return Decision((), existing_response(state, existing))
+    if candidate.schema_id is not None or candidate.version not in (None, _next_version(state, subject)):
+        raise errors.not_permitted_error(
+            f"Subject {subject} is not in import mode: the registry chooses ids and versions"
+        )
     if mode != "READWRITE":
-        raise errors.not_permitted(f"Subject {subject} is in read-only mode")
-    found = violations(state, subject, sent)
-    if found:
-        raise errors.incompatible(subject, found)
-    return _add(state, subject, sent, _id_for(state, sent), _next_version(state, subject), now_ms)
+        raise errors.not_permitted_error(f"Subject {subject} is in read-only mode")
+    reasons = find_violations(state, subject, candidate)
+    if reasons:
+        raise errors.incompatible_error(subject, reasons)
+    return _add(state, subject, candidate, _assign_id(state, candidate), _next_version(state, subject), now_ms)
 
 
-def _import(state: State, subject: str, sent: RegisterRequest, now_ms: int) -> Decision:
-    if sent.schema_id is None:
-        raise errors.not_permitted(f"Subject {subject} is in import mode, so the request needs the schema's id")
-    holder = state.schemas.get(sent.schema_id)
-    if holder is not None and holder.guid != sent.guid:
-        raise errors.not_permitted(f"Overwrite new schema with id {sent.schema_id} is not permitted.")
-    version = sent.version or _next_version(state, subject)
-    for each in state.versions(subject, deleted=True):
-        if each.version == version:
-            if each.schema_id == sent.schema_id:
-                return Decision((), registered(state, each))
-            raise errors.not_permitted(f"Subject {subject} already has a version {version} with another schema")
-    return _add(state, subject, sent, sent.schema_id, version, now_ms)
+def _import(state: RegistryState, subject: str, candidate: RegisterRequest, now_ms: int) -> Decision:
+    if candidate.schema_id is None:
+        raise errors.not_permitted_error(f"Subject {subject} is in import mode, so the request needs the schema's id")
+    holder = state.schemas.get(candidate.schema_id)
+    if holder is not None and holder.guid != candidate.guid:
+        raise errors.not_permitted_error(f"Overwrite new schema with id {candidate.schema_id} is not permitted.")
+    version = candidate.version or _next_version(state, subject)
+    for subject_version in state.versions(subject, deleted=True):
+        if subject_version.version == version:
+            if subject_version.schema_id == candidate.schema_id:
+                return Decision((), existing_response(state, subject_version))
+            raise errors.not_permitted_error(f"Subject {subject} already has a version {version} with another schema")
+    return _add(state, subject, candidate, candidate.schema_id, version, now_ms)
 
 
-def _add(state: State, subject: str, sent: RegisterRequest, schema_id: int, version: int, now_ms: int) -> Decision:
-    new = SubjectVersion(version=version, schema_id=schema_id)
-    versions = sorted([*state.versions(subject, deleted=True), new], key=lambda each: each.version)
-    change, known = changed(state, subject, now_ms, versions=versions), state.schema(schema_id)
-    text = known or SchemaRegistered(
-        entry=f"schema/{schema_id}", schema_id=schema_id, guid=sent.guid, schema=sent.text, stored_at_ms=now_ms
+def _add(
+    state: RegistryState, subject: str, candidate: RegisterRequest, schema_id: int, version: int, now_ms: int
+) -> Decision:
+    new_version = SubjectVersion(version=version, schema_id=schema_id)
+    versions = sorted(
+        [*state.versions(subject, deleted=True), new_version], key=lambda subject_version: subject_version.version
     )
-    events = (text, change) if known is None else (change, text)
-    return Decision(events, {"id": schema_id, "version": version, "guid": sent.guid})
+    change, existing = build_change(state, subject, now_ms, versions=versions), state.schema(schema_id)
+    text = existing or SchemaRegistered(
+        entry=f"schema/{schema_id}",
+        schema_id=schema_id,
+        guid=candidate.guid,
+        schema=candidate.text,
+        stored_at_ms=now_ms,
+    )
+    events = (text, change) if existing is None else (change, text)
+    return Decision(events, {"id": schema_id, "version": version, "guid": candidate.guid})
 
 
-def _id_for(state: State, sent: RegisterRequest) -> int:
-    known = state.id_of(sent.guid)
-    if known is not None:
-        return known
-    candidate = sent.wire_id
-    while candidate in state.schemas:
-        candidate = candidate + 1 if candidate < VERSION_MAX else 1
-    return candidate
+def _assign_id(state: RegistryState, candidate: RegisterRequest) -> int:
+    existing_id = state.find_id(candidate.guid)
+    if existing_id is not None:
+        return existing_id
+    schema_id = candidate.wire_id
+    while schema_id in state.schemas:
+        schema_id = schema_id + 1 if schema_id < VERSION_MAX else 1
+    return schema_id
 
 
-def _next_version(state: State, subject: str) -> int:
-    return max((each.version for each in state.versions(subject, deleted=True)), default=0) + 1
+def _next_version(state: RegistryState, subject: str) -> int:
+    return max((subject_version.version for subject_version in state.versions(subject, deleted=True)), default=0) + 1
 
 
-def find(state: State, subject: str, sent: RegisterRequest, *, deleted: bool = False) -> SubjectVersion | None:
+def find(
+    state: RegistryState, subject: str, candidate: RegisterRequest, *, deleted: bool = False
+) -> SubjectVersion | None:
     """Returns the latest version of a subject that has exactly this schema, or None."""
-    schema_id = state.id_of(sent.guid)
-    same = [each for each in state.versions(subject, deleted=deleted) if each.schema_id == schema_id]
-    return same[-1] if same else None
+    schema_id = state.find_id(candidate.guid)
+    matches = [
+        subject_version
+        for subject_version in state.versions(subject, deleted=deleted)
+        if subject_version.schema_id == schema_id
+    ]
+    return matches[-1] if matches else None
 
 
-def registered(state: State, version: SubjectVersion) -> dict[str, Any]:
+def existing_response(state: RegistryState, version: SubjectVersion) -> dict[str, Any]:
     """Returns the API response for a request to register a schema that is already registered as `version`."""
     return {"id": version.schema_id, "version": version.version, "guid": state.schemas[version.schema_id].guid}
 
 
-def violations(
-    state: State, subject: str, sent: RegisterRequest, against: Sequence[SubjectVersion] | None = None
+def find_violations(
+    state: RegistryState, subject: str, candidate: RegisterRequest, against: Sequence[SubjectVersion] | None = None
 ) -> tuple[compatibility.Violation, ...]:
     """Returns why a schema is not compatible as the next version of a subject; empty if it is.
 
     `against` are the versions to compare with; by default, the compatibility level determines them.
     """
     older = [
-        (each.version, json.loads(state.schemas[each.schema_id].schema))
-        for each in (state.versions(subject) if against is None else against)
+        (subject_version.version, json.loads(state.schemas[subject_version.schema_id].schema))
+        for subject_version in (state.versions(subject) if against is None else against)
     ]
     # Logical types are ignored, as in all registries with this API. `sixfold schema check` is stricter.
-    return compatibility.violations(state.level(subject), sent.schema, older, logical=False)
+    return compatibility.find_violations(state.level(subject), candidate.schema, older, logical=False)
 
 
-def delete_subject(state: State, subject: str, now_ms: int, *, permanent: bool) -> Decision:
+def delete_subject(state: RegistryState, subject: str, now_ms: int, *, permanent: bool) -> Decision:
     """Soft-deletes all versions of a subject. With `permanent`, removes a subject that is already soft-deleted."""
     _check_writable(state, subject)
-    every = state.versions(subject, deleted=True)
-    if not every:
-        raise errors.no_subject(subject)
-    active = [each for each in every if not each.deleted]
+    all_versions = state.versions(subject, deleted=True)
+    if not all_versions:
+        raise errors.subject_not_found_error(subject)
+    active = [subject_version for subject_version in all_versions if not subject_version.deleted]
     if permanent:
         if active:
-            raise errors.subject_not_deleted(subject)
-        gone = changed(state, subject, now_ms, versions=[], compatibility="", mode="")
-        return Decision((gone, *_purged(state, gone, every, now_ms)), [each.version for each in every])
+            raise errors.subject_not_deleted_error(subject)
+        change = build_change(state, subject, now_ms, versions=[], compatibility="", mode="")
+        return Decision(
+            (change, *_build_purge_events(state, change, all_versions, now_ms)),
+            [subject_version.version for subject_version in all_versions],
+        )
     if not active:
-        raise errors.subject_deleted(subject)
-    deleted = [msgspec.structs.replace(each, deleted=True) for each in every]
+        raise errors.subject_deleted_error(subject)
+    deleted = [msgspec.structs.replace(subject_version, deleted=True) for subject_version in all_versions]
     # The settings of the subject are deleted as well, as in Confluent's registry.
     return Decision(
-        (changed(state, subject, now_ms, versions=deleted, compatibility="", mode=""),),
-        [each.version for each in active],
+        (build_change(state, subject, now_ms, versions=deleted, compatibility="", mode=""),),
+        [subject_version.version for subject_version in active],
     )
 
 
-def delete_version(state: State, subject: str, version: str, now_ms: int, *, permanent: bool) -> Decision:
+def delete_version(state: RegistryState, subject: str, version: str, now_ms: int, *, permanent: bool) -> Decision:
     """Soft-deletes a version of a subject. With `permanent`, removes a version that is already soft-deleted."""
     _check_writable(state, subject)
-    wanted = version_of(state, subject, version, deleted=True)
-    if permanent and not wanted.deleted:
-        raise errors.version_not_deleted(subject, wanted.version)
-    if not permanent and wanted.deleted:
-        raise errors.version_deleted(subject, wanted.version)
-    every = state.versions(subject, deleted=True)
+    target = get_version(state, subject, version, deleted=True)
+    if permanent and not target.deleted:
+        raise errors.version_not_deleted_error(subject, target.version)
+    if not permanent and target.deleted:
+        raise errors.version_deleted_error(subject, target.version)
+    all_versions = state.versions(subject, deleted=True)
     if permanent:
-        gone = changed(state, subject, now_ms, versions=[each for each in every if each != wanted])
-        return Decision((gone, *_purged(state, gone, [wanted], now_ms)), wanted.version)
-    left = [msgspec.structs.replace(each, deleted=True) if each == wanted else each for each in every]
-    return Decision((changed(state, subject, now_ms, versions=left),), wanted.version)
+        change = build_change(
+            state,
+            subject,
+            now_ms,
+            versions=[subject_version for subject_version in all_versions if subject_version != target],
+        )
+        return Decision((change, *_build_purge_events(state, change, [target], now_ms)), target.version)
+    versions = [
+        msgspec.structs.replace(subject_version, deleted=True) if subject_version == target else subject_version
+        for subject_version in all_versions
+    ]
+    return Decision((build_change(state, subject, now_ms, versions=versions),), target.version)
 
 
-def _purged(
-    state: State, after: SubjectChanged, dropped: Sequence[SubjectVersion], now_ms: int
+def _build_purge_events(
+    state: RegistryState, after: SubjectChanged, dropped: Sequence[SubjectVersion], now_ms: int
 ) -> list[SchemaRegistered]:
     """Returns the events that delete the texts of schemas that no version uses any more. Their ids are not reused."""
-    kept = {each.schema_id for each in after.versions}
+    retained_ids = {subject_version.schema_id for subject_version in after.versions}
     purged = []
-    for schema_id in dict.fromkeys(each.schema_id for each in dropped):
-        others = any(name != after.subject for name, _ in state.uses(schema_id, deleted=True))
-        if schema_id not in kept and not others:
+    for schema_id in dict.fromkeys(subject_version.schema_id for subject_version in dropped):
+        is_used_elsewhere = any(name != after.subject for name, _ in state.uses(schema_id, deleted=True))
+        if schema_id not in retained_ids and not is_used_elsewhere:
             purged.append(msgspec.structs.replace(state.schemas[schema_id], schema="", stored_at_ms=now_ms))
     return purged
 
 
-def version_of(state: State, subject: str, version: str, *, deleted: bool = False) -> SubjectVersion:
+def get_version(state: RegistryState, subject: str, version: str, *, deleted: bool = False) -> SubjectVersion:
     """Returns one schema version of a subject. `version` is a version number, or "latest" or "-1" for the newest.
 
-    Raises RefusedError if there is no such version.
+    Raises RejectedError if there is no such version.
     """
-    found = state.versions(subject, deleted=deleted)
+    versions = state.versions(subject, deleted=deleted)
     if version in ("latest", "-1"):
-        newest = state.versions(subject) or found
+        newest = state.versions(subject) or versions
         if not newest:
-            raise errors.no_subject(subject)
+            raise errors.subject_not_found_error(subject)
         return newest[-1]
     if not version.isdecimal() or len(version) > 10 or not 1 <= int(version) <= VERSION_MAX:
-        raise errors.invalid_version(version)
-    if not found:
-        raise errors.no_subject(subject)
-    wanted = next((each for each in found if each.version == int(version)), None)
-    if wanted is None:
-        raise errors.no_version(version)
-    return wanted
+        raise errors.invalid_version_error(version)
+    if not versions:
+        raise errors.subject_not_found_error(subject)
+    target = next((subject_version for subject_version in versions if subject_version.version == int(version)), None)
+    if target is None:
+        raise errors.version_not_found_error(version)
+    return target
 
 
-def check_settings(body: Mapping[str, Any], not_taken: Sequence[str]) -> None:
-    """Raises RefusedError if the request body has an unsupported setting. `not_taken` names these settings."""
-    for name in not_taken:
+def check_settings(body: Mapping[str, Any], unsupported: Sequence[str]) -> None:
+    """Raises RejectedError if the request body has an unsupported setting. `unsupported` names these settings."""
+    for name in unsupported:
         if body.get(name):
-            raise errors.not_permitted(f"{name} is not supported")
+            raise errors.not_permitted_error(f"{name} is not supported")
 
 
-def set_level(state: State, subject: str, level: object, now_ms: int) -> Decision:
+def set_level(state: RegistryState, subject: str, level: object, now_ms: int) -> Decision:
     """Sets the compatibility level of a subject, or the global level."""
-    known = [each.value for each in Level]
-    if not isinstance(level, str) or level.upper() not in known:
-        raise errors.invalid_level(level, known)
+    valid_levels = [member.value for member in Level]
+    if not isinstance(level, str) or level.upper() not in valid_levels:
+        raise errors.invalid_level_error(level, valid_levels)
     if subject != GLOBAL:
         _check_name(subject)
-    event = changed(state, subject, now_ms, compatibility=level.upper())
+    event = build_change(state, subject, now_ms, compatibility=level.upper())
     return Decision((event,), {"compatibility": level.upper()})
 
 
-def unset_level(state: State, subject: str, now_ms: int) -> Decision:
+def unset_level(state: RegistryState, subject: str, now_ms: int) -> Decision:
     """Removes the compatibility level of a subject, or resets the global level. The API response has the old level."""
-    own = own_setting(state, subject, "compatibility")
+    own = get_own_setting(state, subject, "compatibility")
     if subject != GLOBAL and not own:
-        raise errors.no_compatibility(subject)
-    event = changed(state, subject, now_ms, compatibility="")
+        raise errors.no_compatibility_error(subject)
+    event = build_change(state, subject, now_ms, compatibility="")
     return Decision((event,), {"compatibility": own or LEVEL_DEFAULT.value})
 
 
-def set_mode(state: State, subject: str, mode: object, now_ms: int, *, force: bool) -> Decision:
+def set_mode(state: RegistryState, subject: str, mode: object, now_ms: int, *, force: bool) -> Decision:
     """Sets the mode of a subject, or the global mode.
 
     IMPORT mode needs `force` if there already are versions.
     """
     if not isinstance(mode, str) or mode.upper() not in MODES:
-        raise errors.invalid_mode(mode, MODES)
+        raise errors.invalid_mode_error(mode, MODES)
     if subject != GLOBAL:
         _check_name(subject)
-    there = state.names(deleted=True) if subject == GLOBAL else state.versions(subject, deleted=True)
-    if mode.upper() == "IMPORT" and there and not force and state.mode(subject) != "IMPORT":
-        raise errors.not_permitted("Cannot import since found existing subjects; set force=true to import anyway")
-    return Decision((changed(state, subject, now_ms, mode=mode.upper()),), {"mode": mode.upper()})
+    existing = state.names(deleted=True) if subject == GLOBAL else state.versions(subject, deleted=True)
+    if mode.upper() == "IMPORT" and existing and not force and state.mode(subject) != "IMPORT":
+        raise errors.not_permitted_error("Cannot import since found existing subjects; set force=true to import anyway")
+    return Decision((build_change(state, subject, now_ms, mode=mode.upper()),), {"mode": mode.upper()})
 
 
-def unset_mode(state: State, subject: str, now_ms: int) -> Decision:
+def unset_mode(state: RegistryState, subject: str, now_ms: int) -> Decision:
     """Removes the mode of a subject, or resets the global mode. The response to the client contains the old mode."""
-    own = own_setting(state, subject, "mode")
+    own = get_own_setting(state, subject, "mode")
     if subject != GLOBAL and not own:
-        raise errors.no_mode(subject)
-    return Decision((changed(state, subject, now_ms, mode=""),), {"mode": own or MODE_DEFAULT})
+        raise errors.no_mode_error(subject)
+    return Decision((build_change(state, subject, now_ms, mode=""),), {"mode": own or MODE_DEFAULT})
 
 
-def own_setting(state: State, subject: str, name: str) -> str:
+def get_own_setting(state: RegistryState, subject: str, name: str) -> str:
     """Returns the setting `name` of the subject itself; an empty string if it has none."""
-    found = state.subjects.get(subject)
-    return str(getattr(found, name)) if found is not None else ""
+    subject_state = state.subjects.get(subject)
+    return str(getattr(subject_state, name)) if subject_state is not None else ""
 
 
-def changed(state: State, subject: str, now_ms: int, **changes: Any) -> SubjectChanged:
+def build_change(state: RegistryState, subject: str, now_ms: int, **changes: Any) -> SubjectChanged:
     """Returns the event that applies `changes` to a subject, with the next revision number."""
     current = state.subjects.get(subject)
     if current is None:
@@ -404,11 +444,11 @@ def changed(state: State, subject: str, now_ms: int, **changes: Any) -> SubjectC
     return msgspec.structs.replace(current, revision=current.revision + 1, changed_at_ms=now_ms, **changes)
 
 
-def _check_writable(state: State, subject: str) -> None:
+def _check_writable(state: RegistryState, subject: str) -> None:
     if state.mode(subject).startswith("READONLY"):
-        raise errors.not_permitted(f"Subject {subject} is in read-only mode")
+        raise errors.not_permitted_error(f"Subject {subject} is in read-only mode")
 
 
 def _check_name(subject: str) -> None:
     if not subject or len(subject) > SUBJECT_CHARS_MAX or not subject.isprintable():
-        raise errors.invalid_subject(subject)
+        raise errors.invalid_subject_error(subject)

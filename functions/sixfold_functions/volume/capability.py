@@ -40,9 +40,9 @@ capability = Capability(
             name="volume.storage",
             run="sixfold_functions.volume.services:run_storage",
             summary="Storage node: keeps one of the six copies of a volume",
-            options=("volume", "copy"),
+            options=("volume", "node"),
             settings=("kms-key", "kms-role", "kms-token-file", "gateway-url", "scrub-mb-per-s"),
-            instances=tuple({"copy": copy} for copy in placement.COPIES),
+            instances=tuple({"node": node} for node in placement.NODES),
             current="sixfold_functions.volume.discovery:current",
         ),
         Service(
@@ -54,7 +54,7 @@ capability = Capability(
         Service(
             name="volume.backup",
             run="sixfold_functions.volume.services:run_backup",
-            summary="Continuous backup of a volume, to a folder or an object store",
+            summary="Continuous backup of a volume, to a directory or an object store",
             options=("volume", "to", "retention-days"),
         ),
     ),

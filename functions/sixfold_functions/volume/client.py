@@ -3,7 +3,7 @@
 `VolumeClient` appends through the volume's writer and reads from the storage nodes. A process that is the writer itself
 (the SQL engine) uses `VolumeWriter`, which saves two hops over the bus. `Snapshots` stores the state of a volume's owner.
 
-For the backup of a whole system there are `back_up_volumes`, `volume_backups`, `verify_volumes` and
+For the backup of a whole system there are `back_up_volumes`, `list_volume_backups`, `verify_volumes` and
 `restore_volumes`; `backup/system.py` says what each of them needs.
 """
 
@@ -37,36 +37,36 @@ from sixfold_functions.volume.backup.system import (
     RestoredVolume,
     VolumeBackup,
     back_up_volumes,
+    list_volume_backups,
     restore_volumes,
     verify_volumes,
-    volume_backups,
 )
 from sixfold_functions.volume.backup.uploader import FencedError
-from sixfold_functions.volume.disk import folder_of
+from sixfold_functions.volume.disk import node_directory
 from sixfold_functions.volume.encryption.key_provider import KeyProvider, unless_stopped
 from sixfold_functions.volume.encryption.settings import read as key_settings
 from sixfold_functions.volume.errors import (
     QuorumLostError,
     ReadPointLostError,
-    RequestRefusedError,
+    RequestRejectedError,
     StaleWriterError,
     VolumeLimitError,
 )
 from sixfold_functions.volume.node_client import CorruptLogError, NodeClient, NodeUnavailableError
 from sixfold_functions.volume.protocol import placement, sequencer
-from sixfold_functions.volume.protocol.membership import Membership, of_event
+from sixfold_functions.volume.protocol.membership import Membership, from_event
 from sixfold_functions.volume.protocol.replica import ConsistencyPoint
 from sixfold_functions.volume.replica.replica import (
+    RecordsDeletedError,
     ReplicaBehindError,
     ReplicaDivergedError,
     ReplicaLag,
-    ReplicaOvertakenError,
     VolumeReplica,
 )
 from sixfold_functions.volume.services import run_backup, run_storage
 from sixfold_functions.volume.settings import AppendResult, WriterSettings, backup_urls
 from sixfold_functions.volume.snapshot_client import Backup, Snapshots
-from sixfold_functions.volume.status import VolumeState, read_point, readable, state_of
+from sixfold_functions.volume.status import VolumeState, build_state, read_point, readable_lsn
 from sixfold_functions.volume.topics import TOPIC_PATTERN
 from sixfold_functions.volume.writer.writer import VolumeWriter
 
@@ -83,11 +83,11 @@ __all__ = [
     "QuorumLostError",
     "ReadPointLostError",
     "ReadResult",
+    "RecordsDeletedError",
     "ReplicaBehindError",
     "ReplicaDivergedError",
     "ReplicaLag",
-    "ReplicaOvertakenError",
-    "RequestRefusedError",
+    "RequestRejectedError",
     "RestoredVolume",
     "Snapshot",
     "SnapshotError",
@@ -102,15 +102,15 @@ __all__ = [
     "WriterSettings",
     "back_up_volumes",
     "backup_urls",
-    "copies_of",
     "delete_volume",
     "key_settings",
+    "list_nodes",
+    "list_volume_backups",
     "restore_volumes",
     "run_backup",
     "run_storage",
     "unless_stopped",
     "verify_volumes",
-    "volume_backups",
 ]
 
 REQUEST_BYTES_MAX = 800_000
@@ -120,25 +120,25 @@ REQUEST_BYTES_MAX = 800_000
 class ReadResult(NamedTuple):
     """Records returned by `VolumeClient.read`."""
 
-    copy: str
+    node: str
     """Name of the storage node that sent the records; empty if there was nothing to read."""
     first_lsn: int
     payloads: list[bytes]
 
 
-async def copies_of(bus: Bus, registry: TypeRegistry, volume: str) -> Sequence[str]:
+async def list_nodes(bus: Bus, registry: TypeRegistry, volume: str) -> Sequence[str]:
     """Returns the names of the storage nodes of `volume`. Creates its topics if they are missing."""
     await bus.create_topics(topics.specs(volume))
     return (await discovery.load(bus, registry, volume))[0].membership.members
 
 
 async def delete_volume(bus: Bus, data_dir: Path, volume: str) -> None:
-    """Deletes the topics of the stopped `volume`, and its copies in `data_dir`. Its backup stays."""
+    """Deletes the topics of the stopped `volume`, and its nodes in `data_dir`. Its backup stays."""
     existing = await bus.topics()
     for spec in topics.specs(volume):
         if spec.name in existing:
             await bus.delete_topic(spec.name)
-    await asyncio.to_thread(shutil.rmtree, folder_of(data_dir, volume, ""), ignore_errors=True)
+    await asyncio.to_thread(shutil.rmtree, node_directory(data_dir, volume, ""), ignore_errors=True)
 
 
 class VolumeClient:
@@ -158,17 +158,17 @@ class VolumeClient:
         self._clock = clock or clocks.SystemClock()
         self._topics = placement.topics(volume)
         self._durable = TopicPartition(self._topics.durable, 0)
-        self._reader = NodeClient(bus, registry=registry, clock=self._clock, volume=volume)
-        self._asked: dict[str, asyncio.Future[AppendResult]] = {}
+        self._node_client = NodeClient(bus, registry=registry, clock=self._clock, volume=volume)
+        self._pending_appends: dict[str, asyncio.Future[AppendResult]] = {}
         self._listener: asyncio.Task[None] | None = None
         self._announced: VolumeDurableAdvanced | None = None
-        self._roster = discovery.MembershipView(registry, volume)
-        self._changes: dict[str, asyncio.Future[Membership]] = {}
+        self._membership_view = discovery.MembershipView(registry, volume)
+        self._pending_changes: dict[str, asyncio.Future[Membership]] = {}
 
     @property
     def membership(self) -> Membership:
         """The volume's storage nodes, from the newest membership that was announced."""
-        return self._roster.membership
+        return self._membership_view.membership
 
     @property
     def announced(self) -> VolumeDurableAdvanced | None:
@@ -176,32 +176,32 @@ class VolumeClient:
         return self._announced
 
     @property
-    def reader(self) -> NodeClient:
+    def node_client(self) -> NodeClient:
         """The client that sends read requests directly to individual storage nodes."""
-        return self._reader
+        return self._node_client
 
     async def __aenter__(self) -> Self:
         await self._bus.create_topics(topics.specs(self.volume))
-        await self._reader.__aenter__()
+        await self._node_client.__aenter__()
         try:
-            await self._begin_listening()
+            await self._start_listening()
         except BaseException:
-            await self._reader.__aexit__(None, None, None)
+            await self._node_client.__aexit__(None, None, None)
             raise
         return self
 
-    async def _begin_listening(self) -> None:
+    async def _start_listening(self) -> None:
         end = (await self._bus.offsets(self._durable)).end
         for record in await topics.last_records(self._bus, self._topics.durable, 1):
-            self._hear(record)
+            self._on_record(record)
             end = record.offset + 1  # announcements from here on are received, even those before the listener starts
         members = discovery.partition(self.volume)
-        self._roster, told = await discovery.load(self._bus, self._registry, self.volume)
-        self._reader.use(self.membership)
+        self._membership_view, members_offset = await discovery.load(self._bus, self._registry, self.volume)
+        self._node_client.set_membership(self.membership)
         consumer = await self._bus.assign([self._durable, members], start=LATEST).__aenter__()
         try:
             await consumer.seek(self._durable, end)
-            await consumer.seek(members, told)
+            await consumer.seek(members, members_offset)
         except BaseException:
             await consumer.__aexit__(None, None, None)
             raise
@@ -210,10 +210,10 @@ class VolumeClient:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self._end_listening()
-        await self._reader.__aexit__(None, None, None)
+        await self._stop_listening()
+        await self._node_client.__aexit__(None, None, None)
 
-    async def _end_listening(self) -> None:
+    async def _stop_listening(self) -> None:
         if self._listener is not None:
             self._listener.cancel()
             await asyncio.gather(self._listener, return_exceptions=True)
@@ -222,26 +222,26 @@ class VolumeClient:
         try:
             async for records in topics.follow(consumer, self._clock):
                 for record in records:
-                    self._hear(record)
+                    self._on_record(record)
         finally:
             await consumer.__aexit__(None, None, None)
 
-    def _hear_of_members(self, record: Record) -> None:
-        event = self._roster.hear(record)
+    def _on_membership_record(self, record: Record) -> None:
+        event = self._membership_view.on_record(record)
         if not isinstance(event, VolumeMembersAnnounced):
             return
-        self._reader.use(self.membership)
-        asked = self._changes.get(event.request_id)
-        if asked is None or asked.done():
+        self._node_client.set_membership(self.membership)
+        future = self._pending_changes.get(event.request_id)
+        if future is None or future.done():
             return
-        if event.refusal:
-            asked.set_exception(errors.RequestRefusedError(f"volume {self.volume}: {event.refusal}"))
+        if event.rejection:
+            future.set_exception(errors.RequestRejectedError(f"volume {self.volume}: {event.rejection}"))
         else:
-            asked.set_result(of_event(event.membership))
+            future.set_result(from_event(event.membership))
 
-    def _hear(self, record: Record) -> None:
+    def _on_record(self, record: Record) -> None:
         if record.topic == self._topics.membership:
-            self._hear_of_members(record)
+            self._on_membership_record(record)
             return
         try:
             event = self._registry.decode(record.value, record.headers)
@@ -252,146 +252,146 @@ class VolumeClient:
         if self._announced is None or event.epoch >= self._announced.epoch:
             self._announced = event
         results = zip(event.request_ids, event.first_lsns, event.last_lsns, event.errors, strict=True)
-        for request_id, first_lsn, last_lsn, refusal in results:
-            asked = self._asked.get(request_id)
-            if asked is None or asked.done():
+        for request_id, first_lsn, last_lsn, rejection in results:
+            future = self._pending_appends.get(request_id)
+            if future is None or future.done():
                 continue
-            if refusal:
-                asked.set_exception(errors.RequestRefusedError(f"volume {self.volume}: {refusal}"))
+            if rejection:
+                future.set_exception(errors.RequestRejectedError(f"volume {self.volume}: {rejection}"))
             else:
-                asked.set_result(AppendResult(first_lsn, last_lsn))
+                future.set_result(AppendResult(first_lsn, last_lsn))
 
     async def append(self, records: Sequence[bytes], *, timeout_s: float = 10.0) -> AppendResult:
         """Appends `records` as one unit. Returns once they are durable: stored by four nodes.
 
-        Raises VolumeLimitError or RequestRefusedError if nothing was written. Raises QuorumLostError after `timeout_s`;
+        Raises VolumeLimitError or RequestRejectedError if nothing was written. Raises QuorumLostError after `timeout_s`;
         then the records may still become durable.
         """
-        refusal = sequencer.Limits().refusal(records)
-        if not refusal and (size := sum(map(len, records))) > REQUEST_BYTES_MAX:
-            refusal = (
+        rejection = sequencer.WriterLimits().rejection_reason(records)
+        if not rejection and (size := sum(map(len, records))) > REQUEST_BYTES_MAX:
+            rejection = (
                 f"an append over the bus has {size} bytes; the maximum is {REQUEST_BYTES_MAX}; split it into "
                 "several appends"
             )
-        if refusal:
-            raise errors.VolumeLimitError(f"volume {self.volume}: {refusal}")
+        if rejection:
+            raise errors.VolumeLimitError(f"volume {self.volume}: {rejection}")
         request = VolumeAppendRequested(
             volume=self.volume,
             request_id=uuid.uuid4().hex,
             records=list(records),
             expires_at_ms=clocks.now_ms(self._clock) + int(timeout_s * 1000),
         )
-        asked: asyncio.Future[AppendResult] = asyncio.get_running_loop().create_future()
-        self._asked[request.request_id] = asked
-        record = publisher.record_of(
+        future: asyncio.Future[AppendResult] = asyncio.get_running_loop().create_future()
+        self._pending_appends[request.request_id] = future
+        record = publisher.create_record(
             request, source="/volumes/client", clock=self._clock, partition=0, topic=self._topics.append
         )
         try:
             async with asyncio.timeout(timeout_s):
                 await self._bus.publish([record])
-                return await asked
+                return await future
         except TimeoutError:
             pass
         finally:
-            self._asked.pop(request.request_id, None)
-        raise await self._unanswered(timeout_s)
+            self._pending_appends.pop(request.request_id, None)
+        raise await self._append_timeout_error(timeout_s)
 
-    async def _unanswered(self, timeout_s: float) -> errors.QuorumLostError:
+    async def _append_timeout_error(self, timeout_s: float) -> errors.QuorumLostError:
         """Creates the error for an append that was not acknowledged in time."""
-        answers = await self._reader.ask_all()
-        hint = "" if len(answers) < 4 else " Check that its writer is running (volume.writer in `sixfold status`)."
+        replies = await self._node_client.request_all()
+        hint = "" if len(replies) < 4 else " Check that its writer is running (volume.writer in `sixfold status`)."
         return errors.QuorumLostError(
             f"an append is not durable after {timeout_s:g} s",
-            answers,
+            replies,
             volume=self.volume,
             membership=self.membership,
-            joining=[copy for copy, answer in answers.items() if answer.status.joining],
+            joining=[node for node, reply in replies.items() if reply.status.joining],
             outcome=f"It was not acknowledged, but it may still become durable.{hint}",
         )
 
-    async def replace(self, copy: str, *, undo: bool = False, timeout_s: float = 10.0) -> Membership:
-        """Asks the volume's writer to replace the storage node named `copy`. With `undo`, cancels the replacement.
+    async def replace(self, node: str, *, undo: bool = False, timeout_s: float = 10.0) -> Membership:
+        """Asks the volume's writer to replace the storage node named `node`. With `undo`, cancels the replacement.
 
-        Returns the new membership when the replacement has begun; the function `cli.nodes.watch` waits for its end.
-        Raises RequestRefusedError if nothing was changed, or NoWriterError after `timeout_s`.
+        Returns the new membership when the replacement has started; the function `cli.nodes.watch` waits for its end.
+        Raises RequestRejectedError if nothing was changed, or NoWriterError after `timeout_s`.
         """
         request = VolumeReplaceRequested(
             volume=self.volume,
             request_id=uuid.uuid4().hex,
-            copy=copy,
+            node=node,
             undo=undo,
             expires_at_ms=clocks.now_ms(self._clock) + int(timeout_s * 1000),
         )
-        asked: asyncio.Future[Membership] = asyncio.get_running_loop().create_future()
-        self._changes[request.request_id] = asked
-        record = publisher.record_of(
+        future: asyncio.Future[Membership] = asyncio.get_running_loop().create_future()
+        self._pending_changes[request.request_id] = future
+        record = publisher.create_record(
             request, source="/volumes/client", clock=self._clock, partition=0, topic=self._topics.membership
         )
         try:
             with Wait(f"waiting for the writer of volume {self.volume}"):
                 async with asyncio.timeout(timeout_s):
                     await self._bus.publish([record])
-                    return await asked
+                    return await future
         except TimeoutError:
             raise errors.NoWriterError(
                 f"volume {self.volume}: no writer replied within {timeout_s:g} s; check that one is running "
                 "(volume.writer in `sixfold status`), and see the current state with: sixfold volume status"
             ) from None
         finally:
-            self._changes.pop(request.request_id, None)
+            self._pending_changes.pop(request.request_id, None)
 
     async def status(self, *, timeout_s: float = 1.0) -> VolumeState:
         """Asks all storage nodes for their state.
 
         For a node that does not reply, the result has the state that the function `volume.tracker` published last.
         """
-        asked_ms = clocks.now_ms(self._clock)
-        answers, words = await asyncio.gather(
-            self._reader.ask_all(timeout_s=timeout_s),
-            status.read_status_events(self._bus, self._registry, self.volume, asked_ms),
+        requested_at_ms = clocks.now_ms(self._clock)
+        replies, reports = await asyncio.gather(
+            self._node_client.request_all(timeout_s=timeout_s),
+            status.read_status_events(self._bus, self._registry, self.volume, requested_at_ms),
         )
-        return state_of(self.volume, answers, words, self._announced, self.membership, now_ms=asked_ms)
+        return build_state(self.volume, replies, reports, self._announced, self.membership, now_ms=requested_at_ms)
 
     async def durable(self) -> tuple[int, int]:
         """Returns an epoch, and the highest LSN that is known to be durable in it. Raises NodeUnavailableError."""
-        answers = await self._reader.ask_all()
-        if not answers:
+        replies = await self._node_client.request_all()
+        if not replies:
             raise NodeUnavailableError(
-                f"volume {self.volume}: no copy responds; start them: {placement.starting(self.volume)}"
+                f"volume {self.volume}: no node responds; start them: {placement.start_command(self.volume)}"
             )
-        return read_point(answers.values(), self._announced, self.membership)
+        return read_point(replies.values(), self._announced, self.membership)
 
-    async def read(self, from_lsn: int, count: int, *, copy: str | None = None, timeout_s: float = 2.0) -> ReadResult:
+    async def read(self, from_lsn: int, count: int, *, node: str | None = None, timeout_s: float = 2.0) -> ReadResult:
         """Reads up to `count` records from `from_lsn` on.
 
         Returns fewer only at the end of the durable records. All records come from one node, so no quorum is needed. By
-        default, this is a node that has all requested records that are durable now. With `copy`, it is that node, which
+        default, this is a node that has all requested records that are durable now. With `node`, it is that node, which
         returns only the records that it knows to be durable. Raises NodeUnavailableError if no available node has all
-        records, and UsageError if `copy` is not a member.
+        records, and UsageError if `node` is not a member.
         """
-        if copy is not None and copy not in (members := self.membership.members):
-            raise UsageError(f"{copy!r} is not a copy of volume {self.volume}; expected one of {', '.join(members)}")
-        answers = await self._reader.ask_all([copy] if copy else None, timeout_s=min(timeout_s, 1.0))
-        if not answers:
+        if node is not None and node not in (members := self.membership.members):
+            raise UsageError(f"{node!r} is not a node of volume {self.volume}; expected one of {', '.join(members)}")
+        replies = await self._node_client.request_all([node] if node else None, timeout_s=min(timeout_s, 1.0))
+        if not replies:
             raise NodeUnavailableError(
-                f"volume {self.volume}: {f'copy {copy} does not respond' if copy else 'no copy responds'}; "
-                f"start it: {placement.starting(self.volume, copy or 'all')}"
+                f"volume {self.volume}: {f'node {node} does not respond' if node else 'no node responds'}; "
+                f"start it: {placement.start_command(self.volume, node or 'all')}"
             )
-        epoch, durable_lsn = read_point(answers.values(), self._announced, self.membership)
-        ranked = sorted(answers.values(), key=lambda answer: -readable(answer, epoch, durable_lsn))
-        most = readable(ranked[0], epoch, durable_lsn)
-        last_lsn = min(most if copy else durable_lsn, from_lsn + count - 1)
+        epoch, durable_lsn = read_point(replies.values(), self._announced, self.membership)
+        ranked = sorted(replies.values(), key=lambda reply: -readable_lsn(reply, epoch, durable_lsn))
+        readable_lsn_max = readable_lsn(ranked[0], epoch, durable_lsn)
+        last_lsn = min(readable_lsn_max if node else durable_lsn, from_lsn + count - 1)
         failure: Exception = NodeUnavailableError(
-            f"volume {self.volume}: LSN {durable_lsn} is durable, but no available copy "
-            f"({placement.describe(answers, self.membership.member_places)}) has all records up to LSN "
-            f"{last_lsn}; {ranked[0].copy} has the most, up to LSN {most}. Start the others: "
-            f"{placement.starting(self.volume)}; or read the available records: sixfold volume read --copy "
-            f"{ranked[0].copy}"
+            f"volume {self.volume}: LSN {durable_lsn} is durable, but no available node "
+            f"({placement.describe(replies, self.membership.member_placements)}) has all records up to LSN "
+            f"{last_lsn}; {ranked[0].node} has the most, up to LSN {readable_lsn_max}. Start the others: "
+            f"{placement.start_command(self.volume)}; or read the available records: sixfold volume read --node "
+            f"{ranked[0].node}"
         )
-        for answer in ranked:
-            if readable(answer, epoch, durable_lsn) >= last_lsn:
+        for reply in ranked:
+            if readable_lsn(reply, epoch, durable_lsn) >= last_lsn:
                 try:
-                    return await self._read(answer, from_lsn, last_lsn, epoch, durable_lsn, timeout_s)
+                    return await self._read(reply, from_lsn, last_lsn, epoch, durable_lsn, timeout_s)
                 except (NodeUnavailableError, CorruptLogError) as error:
                     failure = error
         raise failure
@@ -401,18 +401,18 @@ class VolumeClient:
     ) -> ReadResult:
         payloads: list[bytes] = []
         while (lsn := from_lsn + len(payloads)) <= last_lsn:
-            answer = await self._reader.ask(
-                source.copy,
+            reply = await self._node_client.request(
+                source.node,
                 from_lsn=lsn,
                 count=last_lsn - lsn + 1,
                 epoch=epoch,
                 durable_lsn=durable_lsn,
                 timeout_s=timeout_s,
             )
-            if not answer.payloads:
+            if not reply.payloads:
                 raise NodeUnavailableError(
-                    f"copy {source.copy} of volume {self.volume} had all records up to LSN {last_lsn}, but "
+                    f"node {source.node} of volume {self.volume} had all records up to LSN {last_lsn}, but "
                     f"now has none from LSN {lsn} on; try again"
                 )
-            payloads.extend(answer.payloads)
-        return ReadResult(source.copy, from_lsn, payloads)
+            payloads.extend(reply.payloads)
+        return ReadResult(source.node, from_lsn, payloads)

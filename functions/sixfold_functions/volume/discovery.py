@@ -1,7 +1,7 @@
 """Discovery of a volume's storage nodes: the memberships that its writers announced.
 
 The membership topic keeps all announcements. The last one is not always the newest membership, because a writer that
-was replaced may have published after the next writer. Use `Listener` to follow changes, and `load` to read once.
+was replaced may have published after the next writer. Use `MembershipListener` to follow changes, and `load` to read once.
 
 The topic also keeps each node's first acknowledgement to a writer. From it, a node with an empty log learns that it is
 not new, but has lost its log. And it names the KMS keys that nodes use, so that a node with an empty log encrypts too.
@@ -30,43 +30,43 @@ from sixfold_events.types.volume import (
 )
 from sixfold_functions.volume import topics
 from sixfold_functions.volume.protocol import placement
-from sixfold_functions.volume.protocol.membership import FIRST, Membership, of_event
+from sixfold_functions.volume.protocol.membership import INITIAL, Membership, from_event
 
 
 class MembershipView:
-    """Tracks which storage nodes belong to a volume, and which requests to replace a node have no answer yet."""
+    """Tracks which storage nodes belong to a volume, and which requests to replace a node have no reply yet."""
 
     def __init__(self, registry: TypeRegistry, volume: str) -> None:
         self._registry = registry
         self._volume = volume
-        self.membership = FIRST
-        self.places: dict[placement.Place, None] = dict.fromkeys(FIRST.places)
-        """All places that writers ever assigned to nodes."""
+        self.membership = INITIAL
+        self.placements: dict[placement.NodePlacement, None] = dict.fromkeys(INITIAL.placements)
+        """All placements that writers ever assigned to nodes."""
         self.requests: dict[str, VolumeReplaceRequested] = {}
-        """Replacement requests without an answer by their ids, oldest first."""
+        """Replacement requests without a reply by their ids, oldest first."""
         self.registered: set[str] = set()
         """Nodes that have acknowledged anything to a writer."""
         self.kms_keys: list[str] = []
         """KMS keys that nodes have announced, oldest first."""
 
-    def hear(self, record: Record) -> VolumeMembersAnnounced | VolumeReplaceRequested | None:
+    def on_record(self, record: Record) -> VolumeMembersAnnounced | VolumeReplaceRequested | None:
         """Updates the known storage nodes of the volume from one record of the membership topic.
 
         Returns the event if it announces this volume's members or asks to replace one of them; otherwise None.
         """
-        event = topics.decoded(self._registry, record)
+        event = topics.try_decode(self._registry, record)
         if isinstance(event, VolumeMembersAnnounced) and event.volume == self._volume:
             self.requests.pop(event.request_id, None)
-            told = of_event(event.membership)
-            self.places.update(dict.fromkeys(told.places))
-            if told.key > self.membership.key:
-                self.membership = told
+            membership = from_event(event.membership)
+            self.placements.update(dict.fromkeys(membership.placements))
+            if membership.key > self.membership.key:
+                self.membership = membership
             return event
         if isinstance(event, VolumeReplaceRequested) and event.volume == self._volume:
             self.requests[event.request_id] = event
             return event
         if isinstance(event, VolumeNodeAcknowledged) and event.volume == self._volume:
-            self.registered.add(event.copy)
+            self.registered.add(event.node)
         if isinstance(event, VolumeKeysReplied) and event.volume == self._volume:
             self.kms_keys += [use.kms_key for use in event.keys if use.current]
         return None
@@ -79,18 +79,18 @@ def partition(volume: str) -> TopicPartition:
 
 async def load(bus: Bus, registry: TypeRegistry, volume: str) -> tuple[MembershipView, int]:
     """Reads a volume's membership topic to its end. Returns the membership found there and the next offset."""
-    roster, place = MembershipView(registry, volume), partition(volume)
-    start, end = await bus.offsets(place)
+    view, topic_partition = MembershipView(registry, volume), partition(volume)
+    start, end = await bus.offsets(topic_partition)
     if start < end:
-        async with bus.assign([place]) as consumer:
-            async for batch in reader.read_to_end(consumer, {place: end}):
+        async with bus.assign([topic_partition]) as consumer:
+            async for batch in reader.read_to_end(consumer, {topic_partition: end}):
                 for record in batch:
                     if record.offset < end:
-                        roster.hear(record)
-    return roster, end
+                        view.on_record(record)
+    return view, end
 
 
-class Listener:
+class MembershipListener:
     """Watches a volume's membership (the list of its nodes), and passes it to a callback at first and on each change.
 
     Use the listener as an async context manager.
@@ -103,28 +103,28 @@ class Listener:
         registry: TypeRegistry,
         clock: clocks.Clock,
         volume: str,
-        use: Callable[[Membership], None],
+        on_change: Callable[[Membership], None],
     ) -> None:
         self._bus = bus
         self._registry = registry
         self._clock = clock
-        self._use = use
-        self._roster = MembershipView(registry, volume)
+        self._on_change = on_change
+        self._view = MembershipView(registry, volume)
         self._volume = volume
         self._task: asyncio.Task[None] | None = None
 
     @property
     def membership(self) -> Membership:
         """The newest membership that was announced."""
-        return self._roster.membership
+        return self._view.membership
 
     async def __aenter__(self) -> Self:
-        self._roster, told = await load(self._bus, self._registry, self._volume)
-        self._use(self.membership)
-        place = partition(self._volume)
-        consumer = self._bus.assign([place], start=LATEST)
+        self._view, offset = await load(self._bus, self._registry, self._volume)
+        self._on_change(self.membership)
+        topic_partition = partition(self._volume)
+        consumer = self._bus.assign([topic_partition], start=LATEST)
         await consumer.__aenter__()
-        await consumer.seek(place, told)
+        await consumer.seek(topic_partition, offset)
         self._task = asyncio.create_task(self._listen(consumer), name=f"volume-{self._volume}-members")
         return self
 
@@ -140,48 +140,48 @@ class Listener:
             async for records in topics.follow(consumer, self._clock):
                 before = self.membership
                 for record in records:
-                    self._roster.hear(record)
+                    self._view.on_record(record)
                 if self.membership is not before:
-                    self._use(self.membership)
+                    self._on_change(self.membership)
         finally:
             await consumer.__aexit__(None, None, None)
 
 
-def named(names: Iterable[str], places: placement.Places) -> list[str]:
-    """Returns the names of the storage nodes in `places` that `names` selects, without duplicates.
+def select_nodes(names: Iterable[str], placements: placement.Placements) -> list[str]:
+    """Returns the names of the storage nodes in `placements` that `names` selects, without duplicates.
 
     Each item of `names` is a node, a zone or `all`. Raises UsageError for anything else.
     """
-    copies: dict[str, None] = {}
+    nodes: dict[str, None] = {}
     for name in names:
-        if not (meant := placement.expand(name, places)):
-            expected = ", ".join((*placement.ZONES, *(place.copy for place in places), "all"))
-            raise errors.UsageError(f"{name!r} is neither a zone nor a copy; expected some of: {expected}")
-        copies.update(dict.fromkeys(meant))
-    return list(copies)
+        if not (matches := placement.expand(name, placements)):
+            expected = ", ".join((*placement.ZONES, *(node_placement.node for node_placement in placements), "all"))
+            raise errors.UsageError(f"{name!r} is neither a zone nor a node; expected some of: {expected}")
+        nodes.update(dict.fromkeys(matches))
+    return list(nodes)
 
 
-async def grow(bus: Bus, volume: str, membership: Membership) -> None:
+async def add_partitions(bus: Bus, volume: str, membership: Membership) -> None:
     """Adds the partitions of new nodes to the volume's topics, with their leaders in the nodes' zones.
 
     Does nothing if all nodes in `membership` have their partitions.
     """
-    zone_of = {place.partition: place.zone for place in membership.places}
+    zone_of = {node_placement.partition: node_placement.zone for node_placement in membership.placements}
     count = max(zone_of) + 1
-    if count == len(placement.PLACES):
+    if count == len(placement.INITIAL_PLACEMENTS):
         return
-    zones = tuple(zone_of[number] for number in range(count))
+    zones = tuple(zone_of[index] for index in range(count))
     existing = await bus.topics()
     for spec in topics.specs(volume):
         if spec.expandable and existing[spec.name].partitions < count:
-            grown = msgspec.structs.replace(
+            expanded_spec = msgspec.structs.replace(
                 existing[spec.name],
                 partitions=count,
                 replication=spec.replication,
                 replica_zones=zones,
                 expandable=True,
             )
-            await bus.alter_topic(grown)
+            await bus.alter_topic(expanded_spec)
 
 
 async def current(bus: Bus, registry: TypeRegistry) -> list[dict[str, str]]:
@@ -189,15 +189,15 @@ async def current(bus: Bus, registry: TypeRegistry) -> list[dict[str, str]]:
 
     Only the nodes of the default volume are started this way.
     """
-    roster, _ = await load(bus, registry, placement.DEFAULT_VOLUME)
-    return [{"copy": copy} for copy in roster.membership.members]
+    view, _ = await load(bus, registry, placement.DEFAULT_VOLUME)
+    return [{"node": node} for node in view.membership.members]
 
 
 def log_removed(log: structlog.stdlib.BoundLogger, membership: Membership) -> None:
     """Logs that this process exits permanently, because its storage node was replaced."""
     log.warning(
-        "this copy was replaced; the process exits, and its folder can be deleted",
-        action="volume.copy.removed",
+        "this node was replaced; the process exits, and its directory can be deleted",
+        action="volume.node.removed",
         version=membership.version,
         members=membership.members,
     )

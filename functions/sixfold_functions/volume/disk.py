@@ -1,6 +1,6 @@
 """File operations of a segment log, as a port: the machine's files, or a simulated disk in tests.
 
-Written data is durable only after `fdatasync`, and a new file only after its folder was synced. All operations raise
+Written data is durable only after `fdatasync`, and a new file only after its directory was synced. All operations raise
 OSError. After a failure, nothing more may be written, because a failed fsync marks pages as clean (Rebello et al., "Can
 Applications Recover from fsync Failures?", ATC 2020).
 """
@@ -47,43 +47,43 @@ class File(Protocol):
 class Disk(Protocol):
     """The file system operations that a storage node needs. Tests replace it with a simulated disk."""
 
-    def make_folder(self, path: Path) -> None:
+    def make_directory(self, path: Path) -> None:
         """Creates `path` and its parents, durably."""
 
     def names(self, path: Path) -> list[str]:
-        """Names of the files in a folder, sorted."""
+        """Names of the files in a directory, sorted."""
 
     def open(self, path: Path, *, create: bool = False) -> File:
         """Opens a file for reading and writing.
 
-        With `create`, a missing file is created. The caller must sync the folder of a new file.
+        With `create`, a missing file is created. The caller must sync the directory of a new file.
         """
 
     def rename(self, path: Path, target: Path) -> None:
-        """Renames a file within its folder, and replaces `target` if it exists.
+        """Renames a file within its directory, and replaces `target` if it exists.
 
-        The rename is durable only after a call of the method `sync_folder`.
+        The rename is durable only after a call of the method `sync_directory`.
         """
 
     def remove(self, path: Path) -> None:
-        """Deletes a file. The deletion is durable only after `sync_folder`."""
+        """Deletes a file. The deletion is durable only after `sync_directory`."""
 
-    def sync_folder(self, path: Path) -> None:
-        """Fsyncs the folder `path`, so that the creation, renaming and deletion of its files survive a power loss."""
+    def sync_directory(self, path: Path) -> None:
+        """Fsyncs the directory `path`, so that the creation, renaming and deletion of its files survive a power loss."""
 
     def lock(self, path: Path) -> File:
         """Takes a lock that ends with the process. Raises BlockingIOError if another process has it."""
 
 
-def folder_of(data_dir: Path, volume: str, copy: str) -> Path:
-    """Folder with the log of the storage node `copy`."""
-    return data_dir / "volume" / volume / copy
+def node_directory(data_dir: Path, volume: str, node: str) -> Path:
+    """Directory with the log of the storage node `node`."""
+    return data_dir / "volume" / volume / node
 
 
-def room(folder: Path) -> tuple[int, int]:
-    """Free bytes and total bytes of the file system of `folder`. Raises OSError."""
-    found = os.statvfs(folder)
-    return found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize
+def disk_usage(directory: Path) -> tuple[int, int]:
+    """Free bytes and total bytes of the file system of `directory`. Raises OSError."""
+    stats = os.statvfs(directory)
+    return stats.f_bavail * stats.f_frsize, stats.f_blocks * stats.f_frsize
 
 
 class OsFile:
@@ -133,11 +133,11 @@ class OsFile:
 class OsDisk:
     """Implements `Disk` with the machine's real file system."""
 
-    def make_folder(self, path: Path) -> None:
-        missing = [each for each in (path, *path.parents) if not each.exists()]
+    def make_directory(self, path: Path) -> None:
+        missing = [directory for directory in (path, *path.parents) if not directory.exists()]
         path.mkdir(parents=True, exist_ok=True)
-        for each in missing:
-            self.sync_folder(each.parent)
+        for directory in missing:
+            self.sync_directory(directory.parent)
 
     def names(self, path: Path) -> list[str]:
         return sorted(os.listdir(path)) if path.exists() else []
@@ -151,7 +151,7 @@ class OsDisk:
     def remove(self, path: Path) -> None:
         path.unlink()
 
-    def sync_folder(self, path: Path) -> None:
+    def sync_directory(self, path: Path) -> None:
         platform.sync_path(path)
 
     def lock(self, path: Path) -> OsFile:
@@ -178,7 +178,7 @@ class LogDamagedError(LogError):
 
 
 class LogForeignError(LogError):
-    """The folder contains the log of another storage node."""
+    """The directory contains the log of another storage node."""
 
 
 class LogFailedError(LogError):
@@ -189,36 +189,36 @@ class LogFullError(LogFailedError):
     """The disk is full."""
 
 
-def remedy(folder: Path, label: str) -> str:
-    """Returns the advice for an operator whose storage node has a damaged log in `folder`. `label` names the node."""
+def repair_advice(directory: Path, label: str) -> str:
+    """Returns the advice for an operator whose storage node has a damaged log in `directory`. `label` names the node."""
     return (
-        f"Check the disk, then move {folder} away and start {label} again: it gets all records from the other "
-        "copies, and counts again once it has caught up"
+        f"Check the disk, then move {directory} away and start {label} again: it gets all records from the other "
+        "nodes, and counts again once it has caught up"
     )
 
 
-def missing(path: Path) -> str:
+def missing_file_message(path: Path) -> str:
     """Error message for a log file that was deleted while the node runs."""
     return (
-        f"{path} is missing; put the deleted files back, or restart this copy: it begins with an empty log "
-        "and gets all records from the other copies"
+        f"{path} is missing; put the deleted files back, or restart this node: it begins with an empty log "
+        "and gets all records from the other nodes"
     )
 
 
-def failure(error: OSError, folder: Path, label: str) -> LogFailedError:
-    """Converts an OSError of a write or sync in `folder` to LogFullError or LogFailedError. `label` names the node."""
+def write_error(error: OSError, directory: Path, label: str) -> LogFailedError:
+    """Converts an OSError of a write or sync in `directory` to LogFullError or LogFailedError. `label` names the node."""
     if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
         return LogFullError(
-            f"{label}: no free disk space in {folder} ({error.strerror}); free some space, then start it "
+            f"{label}: no free disk space in {directory} ({error.strerror}); free some space, then start it "
             "again: the records that it acknowledged are kept, and it catches up"
         )
     return LogFailedError(
-        f"{label}: cannot write to {folder} ({error}); the copy stops, because after a failed sync it is "
+        f"{label}: cannot write to {directory} ({error}); the node stops, because after a failed sync it is "
         "unknown what is on disk. Check the disk, then start it again"
     )
 
 
-def readable(file: File, position: int, size: int) -> bytes:
+def read_or_zeros(file: File, position: int, size: int) -> bytes:
     """Reads `size` bytes at `position`. Pages that the disk cannot read are returned as zeros.
 
     Use it only for data with a checksum, which detects the zeros as damage. Do not use it to find an incomplete last
@@ -233,13 +233,13 @@ def readable(file: File, position: int, size: int) -> bytes:
     cuts = [position, *range(position - position % PAGE_BYTES + PAGE_BYTES, end, PAGE_BYTES), end]
     if len(cuts) == 2:
         return bytes(size)
-    return b"".join(readable(file, first, last - first) for first, last in itertools.pairwise(cuts))
+    return b"".join(read_or_zeros(file, first, last - first) for first, last in itertools.pairwise(cuts))
 
 
-def whole(file: File, path: Path, remedy: str) -> bytes:
+def read_file(file: File, path: Path, remedy: str) -> bytes:
     """Reads a whole file. Raises LogDamagedError if the disk cannot read a part of it.
 
-    The function `readable` returns zeros for such a part. This function never does, because zeros could be mistaken for
+    The function `read_or_zeros` returns zeros for such a part. This function never does, because zeros could be mistaken for
     an incomplete last write. `remedy` is advice for the user, and is added to the error message.
     """
     try:
@@ -250,13 +250,13 @@ def whole(file: File, path: Path, remedy: str) -> bytes:
         raise LogDamagedError(f"{path}: the disk cannot read a part of it ({error.strerror}). {remedy}") from error
 
 
-class Files:
+class FileCache:
     """A cache of open segment files, by segment number. Only the `OPEN_MAX` most recently used files stay open."""
 
-    def __init__(self, disk: Disk, path: Callable[[int], Path], opened: Callable[[int, File], File]) -> None:
+    def __init__(self, disk: Disk, path: Callable[[int], Path], on_open: Callable[[int, File], File]) -> None:
         self._disk = disk
         self._path = path
-        self._opened = opened
+        self._on_open = on_open
         """Called with the number of each existing file that is opened, and the file. Returns the file to use instead,
         for example one that decrypts."""
         self._open: collections.OrderedDict[int, File] = collections.OrderedDict()
@@ -265,21 +265,21 @@ class Files:
         """Returns file `number`, which must exist. Raises OSError."""
         file = self._open.get(number)
         if file is None:
-            return self._keep(number, self._opened(number, self._disk.open(self._path(number))))
+            return self._cache(number, self._on_open(number, self._disk.open(self._path(number))))
         self._open.move_to_end(number)
         return file
 
     def create(self, number: int) -> File:
         """Opens the file with the given `number`, and creates it if it does not exist. Raises OSError."""
-        return self._keep(number, self._disk.open(self._path(number), create=True))
+        return self._cache(number, self._disk.open(self._path(number), create=True))
 
-    def forget(self, number: int) -> None:
+    def evict(self, number: int) -> None:
         """Closes the file with this `number`. Called when the file is replaced or will be deleted."""
         file = self._open.pop(number, None)
         if file is not None:
             file.close()
 
-    def _keep(self, number: int, file: File) -> File:
+    def _cache(self, number: int, file: File) -> File:
         self._open[number] = file
         while len(self._open) > OPEN_MAX:
             self._open.popitem(last=False)[1].close()
@@ -291,11 +291,11 @@ class Files:
         self._open.clear()
 
 
-KEPT_BYTES = 128 * 1024 * 1024
+RESERVED_BYTES = 128 * 1024 * 1024
 """Free disk space that new records may not use (see `FreeSpace`). Records of earlier epochs may use it, so that a
 writer can take over the volume. A node that lacks many of those can use it up, and then stops. An idle writer's batches
 take 4 MB of it a day."""
-KEPT_PART = 20
+RESERVED_DIVISOR = 20
 """On a small disk, the reserved space is the disk's size divided by this number."""
 PLENTY_BYTES = 1 << 30
 PLENTY_S = 0.1
@@ -311,19 +311,19 @@ class FreeSpace:
     records once there is space again.
     """
 
-    def __init__(self, folder: Path, label: str, clock: clocks.Clock) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, label: str, clock: clocks.Clock) -> None:
+        self._directory = directory
         self._label = label
         self._clock = clock
         self._is_full = False
         self._plenty_until_s = 0.0
 
-    def left_bytes(self) -> int:
+    def available_bytes(self) -> int:
         """Returns the free disk space for new records; 0 if the disk is too full to accept any. Raises OSError."""
-        free, size = room(self._folder)
-        return max(free - min(KEPT_BYTES, size // KEPT_PART), 0)
+        free, size = disk_usage(self._directory)
+        return max(free - min(RESERVED_BYTES, size // RESERVED_DIVISOR), 0)
 
-    def takes(self, event: Redo) -> bool:
+    def has_space_for(self, event: Redo) -> bool:
         """Whether the node has enough disk space to store `event`. Raises OSError.
 
         Only batches with new records can be rejected.
@@ -332,16 +332,16 @@ class FreeSpace:
             return True
         if (now_s := self._clock.monotonic()) < self._plenty_until_s:
             return True
-        is_full = not (left := self.left_bytes())
-        if left >= PLENTY_BYTES:
+        is_full = not (available := self.available_bytes())
+        if available >= PLENTY_BYTES:
             self._plenty_until_s = now_s + PLENTY_S
         if is_full != self._is_full:
             self._is_full = is_full
-            log = structlog.get_logger().bind(copy=self._label, folder=str(self._folder), left_bytes=left)
+            log = structlog.get_logger().bind(node=self._label, directory=str(self._directory), left_bytes=available)
             if is_full:
                 log.error(
-                    "the disk is full; the copy serves reads but accepts no new records", action="volume.copy.full"
+                    "the disk is full; the node serves reads but accepts no new records", action="volume.node.full"
                 )
             else:
-                log.info("free disk space again; the copy fetches missing records", action="volume.copy.room")
+                log.info("free disk space again; the node fetches missing records", action="volume.node.disk_available")
         return not is_full

@@ -7,9 +7,9 @@ from collections.abc import Collection, Sequence
 from sixfold import errors
 from sixfold_events.types.volume import VolumeNodeAcknowledged
 from sixfold_functions.volume.protocol import placement, quorum
-from sixfold_functions.volume.protocol.epoch import text
-from sixfold_functions.volume.protocol.membership import FIRST, Membership
-from sixfold_functions.volume.protocol.retention import PATIENCE_S
+from sixfold_functions.volume.protocol.epoch import format_epoch
+from sixfold_functions.volume.protocol.membership import INITIAL, Membership
+from sixfold_functions.volume.protocol.retention import READER_TIMEOUT_S
 
 
 class VolumeError(errors.SixfoldError):
@@ -21,49 +21,53 @@ class QuorumLostError(VolumeError):
 
     def __init__(
         self,
-        what: str,
-        answering: Collection[str],
+        problem: str,
+        responding: Collection[str],
         *,
         volume: str,
         outcome: str,
-        membership: Membership = FIRST,
+        membership: Membership = INITIAL,
         joining: Collection[str] = (),
         cause: str = "",
     ) -> None:
-        places, sets = membership.member_places, membership.counting
-        self.answering = tuple(sorted(answering))
-        self.missing = tuple(copy for copy in membership.members if copy not in answering)
-        self.joining = tuple(sorted(set(joining) & set(answering)))
+        placements, sets = membership.member_placements, membership.quorum_sets
+        self.responding_nodes = tuple(sorted(responding))
+        self.missing = tuple(node for node in membership.members if node not in responding)
+        self.joining = tuple(sorted(set(joining) & set(responding)))
         """Available nodes that do not count for the quorum yet, because they are new or lost their logs."""
-        counting = [copy for copy in self.answering if copy not in joining]
-        found = f"{len(self.answering)} of {len(places)} copies respond ({placement.describe(self.answering, places)})"
+        voting = [node for node in self.responding_nodes if node not in joining]
+        availability = f"{len(self.responding_nodes)} of {len(placements)} nodes respond ({placement.describe(self.responding_nodes, placements)})"
         if self.joining:
-            found += f", of which {', '.join(self.joining)} lost their logs and do not count until they have caught up"
-        found += f", so the volume allows {quorum.FOUR_OF_SIX.power(counting, sets).value}"
+            availability += (
+                f", of which {', '.join(self.joining)} lost their logs and do not count until they have caught up"
+            )
+        availability += f", so the volume allows {quorum.FOUR_OF_SIX.availability(voting, sets).value}"
         need = f"a write needs {quorum.FOUR_OF_SIX.write}{' of each of two sets' if len(sets) > 1 else ''}"
-        if quorum.FOUR_OF_SIX.writes(counting, sets):
-            answer = f"{len(self.answering)} copies respond ({placement.describe(self.answering, places)})"
-            found, need = answer, "it took too long"
-        names = " ".join(_names(self.missing, places))
-        remedy = f" Start the others: {placement.starting(volume, names)}." if self.missing else ""
-        if not quorum.FOUR_OF_SIX.reads(set(membership.members) - set(self.joining), sets):
+        if quorum.FOUR_OF_SIX.is_write_quorum(voting, sets):
+            description = (
+                f"{len(self.responding_nodes)} nodes respond ({placement.describe(self.responding_nodes, placements)})"
+            )
+            availability, need = description, "it took too long"
+        names = " ".join(_abbreviate_nodes(self.missing, placements))
+        remedy = f" Start the others: {placement.start_command(volume, names)}." if self.missing else ""
+        if not quorum.FOUR_OF_SIX.is_read_quorum(set(membership.members) - set(self.joining), sets):
             remedy += (
-                " Too many copies lost their logs. Bring their folders back, or delete the volume and restore it from "
+                " Too many nodes lost their logs. Bring their directories back, or delete the volume and restore it from "
                 "its backup (sixfold volume delete, then sixfold volume restore)."
             )
         super().__init__(
-            f"volume {volume}: {what}: {found}; {need}.{remedy} "
+            f"volume {volume}: {problem}: {availability}; {need}.{remedy} "
             f"{outcome}{f' Error of the bus: {cause}' if cause else ''}"
         )
 
 
-def _names(copies: Sequence[str], places: placement.Places) -> list[str]:
+def _abbreviate_nodes(nodes: Sequence[str], placements: placement.Placements) -> list[str]:
     """Shortens a list of node names: a whole zone becomes the zone's name, and all nodes become `all`."""
-    if len(copies) == len(places):
+    if len(nodes) == len(placements):
         return ["all"]
     names: list[str] = []
-    for zone, members in placement.by_zone(copies, places).items():
-        names.extend([zone] if len(members) == len(placement.expand(zone, places)) else members)
+    for zone, members in placement.group_by_zone(nodes, placements).items():
+        names.extend([zone] if len(members) == len(placement.expand(zone, placements)) else members)
     return names
 
 
@@ -73,8 +77,8 @@ class StaleWriterError(VolumeError):
     def __init__(self, volume: str, writer: str, epoch: int, ack: VolumeNodeAcknowledged) -> None:
         self.successor = ack.writer
         super().__init__(
-            f"volume {volume}: writer {writer} (epoch {text(epoch)}) was replaced by "
-            f"{ack.writer or 'another writer'} (epoch {text(ack.epoch)}), which copy {ack.copy} follows now. "
+            f"volume {volume}: writer {writer} (epoch {format_epoch(epoch)}) was replaced by "
+            f"{ack.writer or 'another writer'} (epoch {format_epoch(ack.epoch)}), which node {ack.node} follows now. "
             "Appends that were not acknowledged may or may not be durable: read the volume before you append "
             "them again"
         )
@@ -91,7 +95,7 @@ class ReadPointLostError(VolumeError):
         self.low_water_lsn = low_water_lsn
         super().__init__(
             f"volume {volume}: {reader} reads at LSN {lsn}, but the volume only keeps states from LSN "
-            f"{low_water_lsn} on, because the writer received no report from it for {PATIENCE_S:g} s. End "
+            f"{low_water_lsn} on, because the writer received no report from it for {READER_TIMEOUT_S:g} s. End "
             "this read and start a new one"
         )
 
@@ -100,7 +104,7 @@ class VolumeLimitError(VolumeError, errors.UsageError):
     """An append exceeds a limit of the volume. Nothing was written."""
 
 
-class RequestRefusedError(VolumeError):
+class RequestRejectedError(VolumeError):
     """The volume's writer rejected an append or a replacement. Nothing was changed."""
 
 

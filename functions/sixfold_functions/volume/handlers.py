@@ -12,13 +12,13 @@ import msgspec
 
 from sixfold import Context, function
 from sixfold_events.types.volume import (
-    CopyStatus,
+    NodeStatus,
     VolumeMembersAnnounced,
     VolumeMembershipChanged,
     VolumeNodeAcknowledged,
     VolumeStatusChanged,
 )
-from sixfold_functions.volume.protocol.membership import FIRST, Membership, of_event
+from sixfold_functions.volume.protocol.membership import INITIAL, Membership, from_event
 from sixfold_functions.volume.protocol.tracker import QuorumTracker
 
 EMIT_EVERY_MS = 100
@@ -26,11 +26,11 @@ EMIT_EVERY_MS = 100
 more event, so the last state is published, too."""
 
 
-class _Row(msgspec.Struct):
+class _AckRow(msgspec.Struct):
     """A storage node's newest acknowledgement, and when it arrived."""
 
     ack: VolumeNodeAcknowledged
-    heard_at_ms: int
+    received_at_ms: int
 
 
 @function(
@@ -43,67 +43,67 @@ async def track(event: VolumeNodeAcknowledged | VolumeMembersAnnounced, ctx: Con
     """Store the acknowledgements of a volume's storage nodes, and publish which records are durable."""
     table = ctx.table("volumes")
     stored = await table.get(event.volume, {})
-    rows = {copy: msgspec.convert(row, _Row) for copy, row in stored.get("copies", {}).items()}
-    tracker = QuorumTracker(epoch=stored.get("epoch", 0), membership=_members(stored))
+    rows = {node: msgspec.convert(row, _AckRow) for node, row in stored.get("nodes", {}).items()}
+    tracker = QuorumTracker(epoch=stored.get("epoch", 0), membership=_load_membership(stored))
     tracker.restore([row.ack for row in rows.values()], stored.get("durable_lsn", 0))
     emitted_at_ms = stored.get("emitted_at_ms", 0)
     if isinstance(event, VolumeMembersAnnounced):
-        told = of_event(event.membership)
-        if told.key > tracker.membership.key:
-            tracker.use(told)
+        membership = from_event(event.membership)
+        if membership.key > tracker.membership.key:
+            tracker.set_membership(membership)
             stored["membership"] = msgspec.to_builtins(event.membership)
     else:
-        emitted_at_ms = _acknowledged(event, tracker, rows, emitted_at_ms, ctx)
+        emitted_at_ms = _on_ack(event, tracker, rows, emitted_at_ms, ctx)
     table.put(
         event.volume,
         {
             "epoch": tracker.epoch,
             "durable_lsn": tracker.durable_lsn,
-            "copies": {copy: msgspec.to_builtins(rows[copy]) for copy in rows if copy in tracker.membership.members},
+            "nodes": {node: msgspec.to_builtins(rows[node]) for node in rows if node in tracker.membership.members},
             "emitted_at_ms": emitted_at_ms,
             "membership": stored.get("membership"),
         },
     )
 
 
-def _members(stored: dict[str, Any]) -> Membership:
-    told = stored.get("membership")
-    return FIRST if told is None else of_event(msgspec.convert(told, VolumeMembershipChanged))
+def _load_membership(stored: dict[str, Any]) -> Membership:
+    stored_event = stored.get("membership")
+    return INITIAL if stored_event is None else from_event(msgspec.convert(stored_event, VolumeMembershipChanged))
 
 
-def _acknowledged(
-    ack: VolumeNodeAcknowledged, tracker: QuorumTracker, rows: dict[str, _Row], emitted_at_ms: int, ctx: Context
+def _on_ack(
+    ack: VolumeNodeAcknowledged, tracker: QuorumTracker, rows: dict[str, _AckRow], emitted_at_ms: int, ctx: Context
 ) -> int:
     """Passes a storage node's acknowledgement to `tracker`, and stores it in `rows` under the node's name.
 
     Emits the volume's status if enough time has passed since `emitted_at_ms`. Returns when it was last emitted.
     """
-    if ack.copy in tracker.membership.members and ack.epoch > tracker.epoch:
-        tracker.begin(ack.epoch)
+    if ack.node in tracker.membership.members and ack.epoch > tracker.epoch:
+        tracker.start_epoch(ack.epoch)
     now_ms = ctx.record.timestamp_ms
     tracker.on_ack(ack)
-    if tracker.copies.get(ack.copy) is ack:
-        rows[ack.copy] = _Row(ack, now_ms)
+    if tracker.acks.get(ack.node) is ack:
+        rows[ack.node] = _AckRow(ack, now_ms)
     if now_ms - emitted_at_ms < EMIT_EVERY_MS:
         return emitted_at_ms
-    ctx.emit(_status(ack.volume, tracker, rows))
+    ctx.emit(_build_status(ack.volume, tracker, rows))
     return now_ms
 
 
-def _status(volume: str, tracker: QuorumTracker, rows: dict[str, _Row]) -> VolumeStatusChanged:
+def _build_status(volume: str, tracker: QuorumTracker, rows: dict[str, _AckRow]) -> VolumeStatusChanged:
     return VolumeStatusChanged(
         volume=volume,
         epoch=tracker.epoch,
         durable_lsn=tracker.durable_lsn,
-        copies=[
-            CopyStatus(
-                copy=copy,
+        nodes=[
+            NodeStatus(
+                node=node,
                 incarnation=row.ack.incarnation,
                 epoch=row.ack.epoch,
                 log_epoch=row.ack.log_epoch,
                 complete_lsn=row.ack.complete_lsn,
-                heard_at_ms=row.heard_at_ms,
+                received_at_ms=row.received_at_ms,
             )
-            for copy, row in sorted(rows.items())
+            for node, row in sorted(rows.items())
         ],
     )

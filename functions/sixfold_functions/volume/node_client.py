@@ -24,10 +24,10 @@ from sixfold_events.types.volume import (
 )
 from sixfold_functions.volume import settings, topics
 from sixfold_functions.volume.protocol import placement
-from sixfold_functions.volume.protocol.membership import FIRST, Membership
+from sixfold_functions.volume.protocol.membership import INITIAL, Membership
 
-Answer = VolumeReadReplied | VolumeKeysReplied
-Request = VolumeReadRequested | VolumeKeysRequested
+NodeReply = VolumeReadReplied | VolumeKeysReplied
+NodeRequest = VolumeReadRequested | VolumeKeysRequested
 
 
 class NodeUnavailableError(errors.SixfoldError):
@@ -41,42 +41,42 @@ class CorruptLogError(errors.SixfoldError):
 class CompactedError(CorruptLogError):
     """A node has deleted the requested records. `compacted_lsn` is the last deleted LSN."""
 
-    def __init__(self, answer: VolumeReadReplied) -> None:
-        super().__init__(answer.error)
-        self.answer = answer
-        self.compacted_lsn = answer.compacted_lsn
+    def __init__(self, reply: VolumeReadReplied) -> None:
+        super().__init__(reply.error)
+        self.reply = reply
+        self.compacted_lsn = reply.compacted_lsn
 
 
 class NodeClient:
     """Sends requests to the storage nodes of one volume. Use it as an async context manager."""
 
     def __init__(
-        self, bus: Bus, *, registry: TypeRegistry, clock: clocks.Clock, volume: str, answer_partition: int = -1
+        self, bus: Bus, *, registry: TypeRegistry, clock: clocks.Clock, volume: str, reply_partition: int = -1
     ) -> None:
         """Creates a client for the storage nodes of `volume`.
 
-        Set `answer_partition` only if the caller is itself a storage node. Replies then arrive in that partition of the
-        request topic. The caller reads this partition anyway, and must pass the replies to the method `hear`.
+        Set `reply_partition` only if the caller is itself a storage node. Replies then arrive in that partition of the
+        request topic. The caller reads this partition anyway, and must pass the replies to the method `on_reply`.
         """
         self._bus = bus
         self._registry = registry
         self._clock = clock
         self.volume = volume
         self._topics = placement.topics(volume)
-        self._answer_partition = answer_partition
+        self._reply_partition = reply_partition
         self._results = TopicPartition(self._topics.node_replies, 0)
         self._consumer = bus.assign([self._results], start=LATEST)
-        self._asked: dict[str, asyncio.Future[Answer]] = {}
+        self._pending: dict[str, asyncio.Future[NodeReply]] = {}
         self._task: asyncio.Task[None] | None = None
-        self.use(FIRST)
+        self.set_membership(INITIAL)
 
-    def use(self, membership: Membership) -> None:
+    def set_membership(self, membership: Membership) -> None:
         """Makes this client send its requests to the storage nodes of `membership` from now on.
 
-        The method `ask_all` sends only to the nodes that are current members.
+        The method `request_all` sends only to the nodes that are current members.
         """
         self._members = membership.members
-        self._partitions = {place.copy: place.partition for place in membership.places}
+        self._partitions = {node_placement.node: node_placement.partition for node_placement in membership.placements}
 
     async def __aenter__(self) -> Self:
         end = (await self._bus.offsets(self._results)).end
@@ -95,108 +95,110 @@ class NodeClient:
 
     async def _listen(self) -> None:
         async for records in topics.follow(self._consumer, self._clock):
-            for record in records if self._asked else ():  # replies to other clients are long
-                answer = topics.decoded(self._registry, record)
-                if isinstance(answer, Answer):
-                    self.hear(answer)
+            for record in records if self._pending else ():  # replies to other clients are long
+                reply = topics.try_decode(self._registry, record)
+                if isinstance(reply, NodeReply):
+                    self.on_reply(reply)
 
-    def hear(self, answer: Answer) -> None:
+    def on_reply(self, reply: NodeReply) -> None:
         """Passes a reply to the request that waits for it. Ignores replies to other clients."""
-        asked = self._asked.pop(answer.request_id, None)
-        if asked is not None and not asked.done():
-            asked.set_result(answer)
+        future = self._pending.pop(reply.request_id, None)
+        if future is not None and not future.done():
+            future.set_result(reply)
 
-    async def ask(
+    async def request(
         self,
-        copy: str,
+        node: str,
         *,
         from_lsn: int = 1,
         count: int = 0,
         epoch: int = 0,
         durable_lsn: int = 0,
-        whole_batches: bool = False,
+        raw_batches: bool = False,
         timeout_s: float = 2.0,
     ) -> VolumeReadReplied:
-        """Requests the status of the storage node named `copy`, and up to `count` records starting at `from_lsn`.
+        """Requests the status of the storage node named `node`, and up to `count` records starting at `from_lsn`.
 
         The node returns only records that it knows to be durable. If the caller knows a higher durable LSN, it passes
-        `durable_lsn` and the `epoch` of that LSN. With `whole_batches`, the node returns batches as it stored them,
+        `durable_lsn` and the `epoch` of that LSN. With `raw_batches`, the node returns batches as it stored them,
         durable or not. Raises NodeUnavailableError after `timeout_s`, CorruptLogError if the node's log is damaged, and
         CompactedError if the node has deleted the records.
         """
         request = VolumeReadRequested(
             volume=self.volume,
-            copy=copy,
+            node=node,
             request_id=uuid.uuid4().hex,
             from_lsn=from_lsn,
             count=count,
             epoch=epoch,
             durable_lsn=durable_lsn,
-            whole_batches=whole_batches,
-            answer_partition=self._answer_partition,
+            raw_batches=raw_batches,
+            reply_partition=self._reply_partition,
         )
-        answer = await self._request(request, timeout_s)
-        assert isinstance(answer, VolumeReadReplied)
-        if answer.error:
-            gone = count > 0 and answer.compacted_lsn >= from_lsn
-            raise CompactedError(answer) if gone else CorruptLogError(answer.error)
-        return answer
+        reply = await self._request(request, timeout_s)
+        assert isinstance(reply, VolumeReadReplied)
+        if reply.error:
+            is_deleted = count > 0 and reply.compacted_lsn >= from_lsn
+            raise CompactedError(reply) if is_deleted else CorruptLogError(reply.error)
+        return reply
 
-    async def keys(
-        self, copy: str, *, rotate: bool = False, reencrypt: bool = False, timeout_s: float = 2.0
+    async def request_keys(
+        self, node: str, *, rotate: bool = False, reencrypt: bool = False, timeout_s: float = 2.0
     ) -> VolumeKeysReplied:
-        """Asks the node named `copy` which data keys its log files use. With `rotate`, it first creates a new key.
+        """Asks the node named `node` which data keys its log files use. With `rotate`, it first creates a new key.
 
         With `reencrypt`, the node then re-encrypts its older files under the new key. Raises NodeUnavailableError. If
         the node cannot create a key, the reply says why.
         """
         request = VolumeKeysRequested(
-            volume=self.volume, copy=copy, request_id=uuid.uuid4().hex, rotate=rotate, reencrypt=reencrypt
+            volume=self.volume, node=node, request_id=uuid.uuid4().hex, rotate=rotate, reencrypt=reencrypt
         )
-        answer = await self._request(request, timeout_s)
-        assert isinstance(answer, VolumeKeysReplied)
-        return answer
+        reply = await self._request(request, timeout_s)
+        assert isinstance(reply, VolumeKeysReplied)
+        return reply
 
-    async def _request(self, request: Request, timeout_s: float) -> Answer:
-        partition = self._partitions.get(request.copy)
+    async def _request(self, request: NodeRequest, timeout_s: float) -> NodeReply:
+        partition = self._partitions.get(request.node)
         if partition is None:
-            known = ", ".join(self._members)
-            raise NodeUnavailableError(f"volume {self.volume} has no copy {request.copy}; expected one of {known}")
-        asked: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
-        self._asked[request.request_id] = asked
-        record = publisher.record_of(
+            member_names = ", ".join(self._members)
+            raise NodeUnavailableError(
+                f"volume {self.volume} has no node {request.node}; expected one of {member_names}"
+            )
+        future: asyncio.Future[NodeReply] = asyncio.get_running_loop().create_future()
+        self._pending[request.request_id] = future
+        record = publisher.create_record(
             request, source="/volumes/reader", clock=self._clock, partition=partition, topic=self._topics.node_requests
         )
         try:
             async with asyncio.timeout(timeout_s):
                 await self._bus.publish([record])
-                answer = await asked
+                reply = await future
         except TimeoutError:
             raise NodeUnavailableError(
-                f"copy {request.copy} of volume {self.volume} did not respond within {timeout_s:g} s; start "
-                f"it with: {placement.starting(self.volume, request.copy)}"
+                f"node {request.node} of volume {self.volume} did not respond within {timeout_s:g} s; start "
+                f"it with: {placement.start_command(self.volume, request.node)}"
             ) from None
         finally:
-            self._asked.pop(request.request_id, None)
-        return answer
+            self._pending.pop(request.request_id, None)
+        return reply
 
-    async def ask_all(
-        self, copies: Iterable[str] | None = None, *, timeout_s: float = 1.0
+    async def request_all(
+        self, nodes: Iterable[str] | None = None, *, timeout_s: float = 1.0
     ) -> dict[str, VolumeReadReplied]:
         """Requests the status of the given nodes, by default of all members.
 
         Nodes that do not reply in time are not in the result.
         """
 
-        async def one(copy: str) -> VolumeReadReplied | None:
+        async def request_status(node: str) -> VolumeReadReplied | None:
             try:
-                return await self.ask(copy, timeout_s=timeout_s)
+                return await self.request(node, timeout_s=timeout_s)
             except (NodeUnavailableError, CorruptLogError, BusError):
                 return None
 
-        names = list(self._members if copies is None else copies)
-        answers = await asyncio.gather(*(one(copy) for copy in names))
-        return {copy: answer for copy, answer in zip(names, answers, strict=True) if answer is not None}
+        names = list(self._members if nodes is None else nodes)
+        replies = await asyncio.gather(*(request_status(node) for node in names))
+        return {node: reply for node, reply in zip(names, replies, strict=True) if reply is not None}
 
     async def read_one(self, lsn: int, *, epoch: int, durable_lsn: int) -> bytes | None:
         """Returns the durable record at `lsn` from the first node that sends it; None if the nodes have deleted it.
@@ -204,12 +206,12 @@ class NodeClient:
         The caller must know that all records up to `durable_lsn` are durable in `epoch`. Raises NodeUnavailableError if
         no node that replies has the record yet.
         """
-        asked = [
-            asyncio.ensure_future(self.ask(copy, from_lsn=lsn, count=1, epoch=epoch, durable_lsn=durable_lsn))
-            for copy in self._members
+        tasks = [
+            asyncio.ensure_future(self.request(node, from_lsn=lsn, count=1, epoch=epoch, durable_lsn=durable_lsn))
+            for node in self._members
         ]
         try:
-            for reply in asyncio.as_completed(asked):
+            for reply in asyncio.as_completed(tasks):
                 try:
                     if payloads := (await reply).payloads:
                         return payloads[0]
@@ -218,45 +220,45 @@ class NodeClient:
                 except (NodeUnavailableError, CorruptLogError, BusError):
                     continue
         finally:
-            for task in asked:
+            for task in tasks:
                 task.cancel()
-            await asyncio.gather(*asked, return_exceptions=True)
+            await asyncio.gather(*tasks, return_exceptions=True)
         raise NodeUnavailableError(
-            f"volume {self.volume}: no available copy has LSN {lsn}; start the others: {placement.starting(self.volume)}"
+            f"volume {self.volume}: no available node has LSN {lsn}; start the others: {placement.start_command(self.volume)}"
         )
 
 
 # Reading ahead: batches from several nodes at once, returned in the order of LSNs.
 
-QUESTIONS_MAX = 4
+PREFETCHES_MAX = 4
 """Maximum number of requests that `ReadAhead` has in flight. It also limits the memory for replies, of 700,000 bytes
 each."""
 RECORDS_MAX = 100_000
 """Maximum number of records in one request. Without it, a reply could have any number of empty records."""
 
 
-class Part(NamedTuple):
+class BatchReply(NamedTuple):
     """A storage node's reply to a read request, together with the decoded batches that it contains."""
 
-    answer: VolumeReadReplied
+    reply: VolumeReadReplied
     batches: list[VolumeRedoBatch]
-    """The batches in `answer`, decoded. `ReadAhead` needs at least one."""
+    """The batches in `reply`, decoded. `ReadAhead` needs at least one."""
 
 
-class Read(Protocol):
+class ReadBatches(Protocol):
     """The type of the function with which the class `ReadAhead` reads stored batches from storage nodes."""
 
-    def __call__(self, first_lsn: int, last_lsn: int, *, turn: int) -> Coroutine[Any, Any, Part | None]:
+    def __call__(self, first_lsn: int, last_lsn: int, *, turn: int) -> Coroutine[Any, Any, BatchReply | None]:
         """Reads the batches from `first_lsn` on that fit into one reply. Returns None if no node has them.
 
         `turn` is the number of the request. It is used to distribute the requests over the nodes.
         """
 
 
-class _Question(NamedTuple):
+class _Prefetch(NamedTuple):
     first_lsn: int
     last_lsn: int
-    answer: asyncio.Task[Part | None]
+    task: asyncio.Task[BatchReply | None]
 
 
 class ReadAhead:
@@ -267,10 +269,10 @@ class ReadAhead:
     the records.
     """
 
-    def __init__(self, read: Read, last_lsn: int) -> None:
+    def __init__(self, read: ReadBatches, last_lsn: int) -> None:
         self._read = read
         self._last_lsn = last_lsn
-        self._questions: collections.deque[_Question] = collections.deque()
+        self._prefetches: collections.deque[_Prefetch] = collections.deque()
         self._records = 0
         """Estimated number of records in a full reply; 0 if unknown."""
         self._aligned = True
@@ -278,108 +280,108 @@ class ReadAhead:
         request is in flight."""
         self._turn = 0
 
-    async def next(self, lsn: int) -> Part | None:
+    async def next(self, lsn: int) -> BatchReply | None:
         """Returns the next reply of a storage node, with the batches from `lsn` on; None if no node has these batches.
 
         Replies are requested in advance. If the request failed, its error is raised here.
         """
-        while self._questions and not (self._aligned and self._questions[0].last_lsn >= lsn):
-            self._questions.popleft().answer.cancel()
-        if not self._questions or self._questions[0].first_lsn > lsn:
+        while self._prefetches and not (self._aligned and self._prefetches[0].last_lsn >= lsn):
+            self._prefetches.popleft().task.cancel()
+        if not self._prefetches or self._prefetches[0].first_lsn > lsn:
             # There is no request yet, or a reply did not contain its whole range. Request the missing part first.
-            last_lsn = self._questions[0].first_lsn - 1 if self._questions else self._last_lsn
-            self._questions.appendleft(self._ask(lsn, min(last_lsn, lsn + self._span() - 1)))
-        self._ask_ahead()
-        question = self._questions.popleft()
+            last_lsn = self._prefetches[0].first_lsn - 1 if self._prefetches else self._last_lsn
+            self._prefetches.appendleft(self._prefetch(lsn, min(last_lsn, lsn + self._span() - 1)))
+        self._fill_window()
+        prefetch = self._prefetches.popleft()
         try:
-            part = await question.answer
+            batch_reply = await prefetch.task
         finally:
-            question.answer.cancel()
-        if part is not None:
-            self._learn(question, part.batches)
-        return part
+            prefetch.task.cancel()
+        if batch_reply is not None:
+            self._update_estimate(prefetch, batch_reply.batches)
+        return batch_reply
 
     def _span(self) -> int:
         """Number of records to ask for in the next request."""
         return self._records if self._records and self._aligned else RECORDS_MAX
 
-    def _ask(self, first_lsn: int, last_lsn: int) -> _Question:
+    def _prefetch(self, first_lsn: int, last_lsn: int) -> _Prefetch:
         self._turn += 1
-        answer = asyncio.create_task(self._read(first_lsn, last_lsn, turn=self._turn), name="volume-read-ahead")
-        answer.add_done_callback(_retrieve_error)
-        return _Question(first_lsn, last_lsn, answer)
+        task = asyncio.create_task(self._read(first_lsn, last_lsn, turn=self._turn), name="volume-read-ahead")
+        task.add_done_callback(_retrieve_error)
+        return _Prefetch(first_lsn, last_lsn, task)
 
-    def _ask_ahead(self) -> None:
-        while self._records and self._aligned and len(self._questions) < QUESTIONS_MAX:
-            first_lsn = self._questions[-1].last_lsn + 1
+    def _fill_window(self) -> None:
+        while self._records and self._aligned and len(self._prefetches) < PREFETCHES_MAX:
+            first_lsn = self._prefetches[-1].last_lsn + 1
             if first_lsn > self._last_lsn:
                 return
-            self._questions.append(self._ask(first_lsn, min(first_lsn + self._records - 1, self._last_lsn)))
+            self._prefetches.append(self._prefetch(first_lsn, min(first_lsn + self._records - 1, self._last_lsn)))
 
-    def _learn(self, question: _Question, batches: list[VolumeRedoBatch]) -> None:
+    def _update_estimate(self, prefetch: _Prefetch, batches: list[VolumeRedoBatch]) -> None:
         reached = batches[-1].first_lsn + len(batches[-1].payloads) - 1
-        held = sum(len(batch.payloads) for batch in batches)
-        size = sum(len(each) for batch in batches for each in batch.payloads)
-        asked = question.last_lsn - question.first_lsn + 1
-        if 4 * max(len(batch.payloads) for batch in batches) <= held:
+        record_count = sum(len(batch.payloads) for batch in batches)
+        size = sum(len(payload) for batch in batches for payload in batch.payloads)
+        requested_count = prefetch.last_lsn - prefetch.first_lsn + 1
+        if 4 * max(len(batch.payloads) for batch in batches) <= record_count:
             self._aligned = True
-        elif asked <= self._records and reached != question.last_lsn:
+        elif requested_count <= self._records and reached != prefetch.last_lsn:
             self._aligned = False
-        if reached < question.last_lsn and size > settings.ANSWER_BYTES_MAX // 4:
-            self._records = held  # the reply was full
-        elif asked >= self._records and size < settings.ANSWER_BYTES_MAX // 4:
-            self._records = min(2 * max(held, self._records), RECORDS_MAX)
+        if reached < prefetch.last_lsn and size > settings.REPLY_BYTES_MAX // 4:
+            self._records = record_count  # the reply was full
+        elif requested_count >= self._records and size < settings.REPLY_BYTES_MAX // 4:
+            self._records = min(2 * max(record_count, self._records), RECORDS_MAX)
 
     async def close(self) -> None:
         """Cancels all requests in flight."""
-        tasks = [question.answer for question in self._questions]
-        self._questions.clear()
+        tasks = [prefetch.task for prefetch in self._prefetches]
+        self._prefetches.clear()
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def _retrieve_error(answer: asyncio.Task[Part | None]) -> None:
+def _retrieve_error(task: asyncio.Task[BatchReply | None]) -> None:
     """Marks the error of an unused request as retrieved, so that asyncio does not log it."""
-    if not answer.cancelled():
-        answer.exception()
+    if not task.cancelled():
+        task.exception()
 
 
 # Source of a backup: the nodes of a running volume, read like by any other client.
 
-Unreadable = (NodeUnavailableError, CorruptLogError, avro.DecodeError)
+READ_ERRORS = (NodeUnavailableError, CorruptLogError, avro.DecodeError)
 
 
-def batches_in(answer: VolumeReadReplied, registry: TypeRegistry) -> list[VolumeRedoBatch]:
+def decode_batches(reply: VolumeReadReplied, registry: TypeRegistry) -> list[VolumeRedoBatch]:
     """Decodes the stored batches in a node's reply. Raises DecodeError."""
-    found = (registry.decode_as(VolumeRedoBatch, value) for value in answer.batches)
-    return [batch for batch in found if isinstance(batch, VolumeRedoBatch)]
+    events = (registry.decode_as(VolumeRedoBatch, value) for value in reply.batches)
+    return [batch for batch in events if isinstance(batch, VolumeRedoBatch)]
 
 
-class Source:
+class BatchSource:
     """Reads stored batches from a volume's nodes, to back them up or to compare them with a backup."""
 
-    def __init__(self, reader: NodeClient, registry: TypeRegistry) -> None:
-        self._reader = reader
+    def __init__(self, client: NodeClient, registry: TypeRegistry) -> None:
+        self._client = client
         self._registry = registry
 
-    async def words(self) -> list[VolumeNodeAcknowledged]:
+    async def statuses(self) -> list[VolumeNodeAcknowledged]:
         """Asks all nodes for their status. Returns the replies, the one with the highest durable LSN first."""
-        answers = await self._reader.ask_all(timeout_s=2.0)
-        return sorted((answer.status for answer in answers.values()), key=lambda ack: -ack.commit_lsn)
+        replies = await self._client.request_all(timeout_s=2.0)
+        return sorted((reply.status for reply in replies.values()), key=lambda ack: -ack.commit_lsn)
 
-    async def batches(self, copy: str, first_lsn: int, last_lsn: int) -> AsyncIterator[list[VolumeRedoBatch]]:
-        """Yields the stored batches of the node `copy` from `first_lsn` to `last_lsn`, one reply at a time.
+    async def batches(self, node: str, first_lsn: int, last_lsn: int) -> AsyncIterator[list[VolumeRedoBatch]]:
+        """Yields the stored batches of the node `node` from `first_lsn` to `last_lsn`, one reply at a time.
 
         Raises NodeUnavailableError, CorruptLogError or avro.DecodeError.
         """
         lsn = first_lsn
         while lsn <= last_lsn:
-            answer = await self._reader.ask(
-                copy, from_lsn=lsn, count=last_lsn - lsn + 1, whole_batches=True, timeout_s=10.0
+            reply = await self._client.request(
+                node, from_lsn=lsn, count=last_lsn - lsn + 1, raw_batches=True, timeout_s=10.0
             )
-            found = batches_in(answer, self._registry)
-            if not found:
+            batches = decode_batches(reply, self._registry)
+            if not batches:
                 return
-            yield found
-            lsn = found[-1].first_lsn + len(found[-1].payloads)
+            yield batches
+            lsn = batches[-1].first_lsn + len(batches[-1].payloads)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from sixfold import capability
 from sixfold.dashboard import blocks
-from sixfold.dashboard.blocks import Block, Copy, Note, Page, Status, Table, Tile, Tiles, link
+from sixfold.dashboard.blocks import Block, Note, Page, QuorumNode, Status, Table, Tile, Tiles, link
 from sixfold.dashboard.panel import Panel, View
 from sixfold_functions.volume.client import VolumeClient
 from sixfold_functions.volume.protocol import placement, quorum
@@ -17,52 +17,57 @@ def _megabytes(size_bytes: int | None) -> float | None:
     return None if size_bytes is None else round(size_bytes / 1e6, 1)
 
 
-def _verdict(state: VolumeState) -> tuple[Status, str]:
+def _summarize_health(state: VolumeState) -> tuple[Status, str]:
     if not state.writable:
-        needs = f"{state.answering} of {len(state.copies)} copies respond, and a write needs {quorum.FOUR_OF_SIX.write}"
+        needs = f"{state.responding_nodes} of {len(state.nodes)} nodes respond, and a write needs {quorum.FOUR_OF_SIX.write}"
         return Status(
             "no writes", "bad"
-        ), f"{needs} with free disk space. Start them: {placement.starting(state.volume)}"
-    if state.lacks_writer:
+        ), f"{needs} with free disk space. Start them: {placement.start_command(state.volume)}"
+    if state.has_no_writer:
         return Status("no writer", "bad"), "No writer is running. Reads still work."
-    if ill := [f"{each.copy} is {each.state}" for each in state.copies if each.state not in ("up", "catching up")]:
-        return Status("degraded", "warning"), f"Writes go on, but {', '.join(ill)}."
+    if unhealthy := [f"{node.node} is {node.state}" for node in state.nodes if node.state not in ("up", "catching up")]:
+        return Status("degraded", "warning"), f"Writes continue, but {', '.join(unhealthy)}."
     return Status("writes and reads", "good"), ""
 
 
 async def _show(view: View) -> Page:
     process, default = view.process, placement.DEFAULT_VOLUME
     others = sorted(
-        each.removeprefix(_PREFIX) for each in await process.require_bus().topics() if each.startswith(_PREFIX)
+        topic.removeprefix(_PREFIX) for topic in await process.require_bus().topics() if topic.startswith(_PREFIX)
     )
     name = view.query.get("name", default)
     if name not in (default, *others):  # a client would create its topics
-        raise capability.unknown("volume", name[:200], (default, *others), "the panel Volumes lists all")
+        raise capability.unknown_name_error("volume", name[:200], (default, *others), "the panel Volumes lists all")
     async with VolumeClient(
         process.require_bus(), registry=process.registry, clock=process.clock, volume=name
     ) as client:
         state = await client.status()
-    status, problem = _verdict(state)
-    shown: list[Block] = [Note(problem, status.tone)] if problem else []
+    status, problem = _summarize_health(state)
+    page_blocks: list[Block] = [Note(problem, status.tone)] if problem else []
     if state.replaced:
-        shown.append(Note(f"{state.replacement} is replacing {state.replaced}.", "busy"))
-    responding = Tile("Copies that respond", f"{state.answering} of {len(state.copies)}")
-    shown.append(Tiles([Tile("Durable LSN", state.durable_lsn), responding, Tile("Epoch", state.epoch)]))
-    copies = [Copy(each.copy, each.zone, blocks.status(each.state), each.complete_lsn) for each in state.copies]
-    caption = f"{quorum.FOUR_OF_SIX.write} copies have all records up to LSN {state.durable_lsn:,}"
-    shown.append(blocks.Quorum("Copies", copies, state.durable_lsn, caption))
+        page_blocks.append(Note(f"{state.replacement} is replacing {state.replaced}.", "busy"))
+    responding = Tile("Nodes that respond", f"{state.responding_nodes} of {len(state.nodes)}")
+    page_blocks.append(Tiles([Tile("Durable LSN", state.durable_lsn), responding, Tile("Epoch", state.epoch)]))
+    nodes = [QuorumNode(node.node, node.zone, blocks.status(node.state), node.complete_lsn) for node in state.nodes]
+    caption = f"{quorum.FOUR_OF_SIX.write} nodes have all records up to LSN {state.durable_lsn:,}"
+    page_blocks.append(blocks.Quorum("Nodes", nodes, state.durable_lsn, caption))
     disks = [
-        (x.copy, x.lag, x.first_lsn, x.damaged, _megabytes(x.log_bytes), _megabytes(x.free_bytes)) for x in state.copies
+        (node.node, node.lag, node.first_lsn, node.damaged, _megabytes(node.log_bytes), _megabytes(node.free_bytes))
+        for node in state.nodes
     ]
-    shown.append(
-        Table("Disks", ("Copy", "Records behind", "First LSN", "Damaged places", "Log, MB", "Free, MB"), disks)
+    page_blocks.append(
+        Table("Disks", ("Node", "Records behind", "First LSN", "Damaged places", "Log, MB", "Free, MB"), disks)
     )
-    if replicas := [(each.replica, each.zone, each.applied_lsn, each.lag, each.lag_ms) for each in state.replicas]:
-        shown.append(Table("Replicas", ("Replica", "Zone", "Applied LSN", "Records behind", "Lag, ms"), replicas))
-    backups = [(each.url, each.last_lsn, blocks.duration(each.silent_s)) for each in state.backups]
-    shown.append(Table("Backups", ("Place", "Last LSN", "Time since its report"), backups, "No backup has reported."))
-    tabs = [link(default, "volumes"), *(link(each, "volumes", name=each) for each in others)]
-    return Page(f"Volume {name}", shown, status, tabs=tabs if others else ())
+    if replicas := [
+        (replica.replica, replica.zone, replica.applied_lsn, replica.lag, replica.lag_ms) for replica in state.replicas
+    ]:
+        page_blocks.append(Table("Replicas", ("Replica", "Zone", "Applied LSN", "Records behind", "Lag, ms"), replicas))
+    backups = [(backup.url, backup.last_lsn, blocks.duration(backup.silent_s)) for backup in state.backups]
+    page_blocks.append(
+        Table("Backups", ("Place", "Last LSN", "Time since its report"), backups, "No backup has reported.")
+    )
+    tabs = [link(default, "volumes"), *(link(other, "volumes", name=other) for other in others)]
+    return Page(f"Volume {name}", page_blocks, status, tabs=tabs if others else ())
 
 
 panel = Panel(name="volumes", title="Volumes", group="Storage", show=_show)

@@ -27,8 +27,8 @@ from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeRestored
 from sixfold_functions.volume import discovery, settings, topics
 from sixfold_functions.volume.backup import archive, restore, system, uploader
-from sixfold_functions.volume.backup.keys import follow, kms_key, unlock
-from sixfold_functions.volume.disk import Disk, FreeSpace, LogDamagedError, LogError, OsDisk, folder_of
+from sixfold_functions.volume.backup.keys import follow, read_kms_key, unlock
+from sixfold_functions.volume.disk import Disk, FreeSpace, LogDamagedError, LogError, OsDisk, node_directory
 from sixfold_functions.volume.encryption import key_provider
 from sixfold_functions.volume.encryption.keyring import KeyAccessDeniedError, Keyring
 from sixfold_functions.volume.encryption.settings import read
@@ -46,11 +46,11 @@ from sixfold_functions.volume.writer.writer import VolumeWriter
 
 ROUNDS = 5
 """How many times `quarantine` asks the other nodes for their status, because they may be starting, too."""
-ANSWER_S = 2.0
-_ASIDE = ".damaged-"
+REPLY_TIMEOUT_S = 2.0
+_QUARANTINE_INFIX = ".damaged-"
 
 
-class NotSetAsideError(errors.SixfoldError):
+class QuarantineError(errors.SixfoldError):
     """A storage node's log cannot be opened, and the node cannot move it away and start with an empty log.
 
     The message says why.
@@ -58,161 +58,169 @@ class NotSetAsideError(errors.SixfoldError):
 
 
 async def quarantine(
-    process: Process, disk: Disk, folder: Path, damage: errors.SixfoldError, *, volume: str, copy: str
+    process: Process, disk: Disk, directory: Path, damage: errors.SixfoldError, *, volume: str, node: str
 ) -> Path:
-    """Moves the folder of the node `copy` aside, because its log cannot be opened. Returns the new path.
+    """Moves the directory of the node `node` aside, because its log cannot be opened. Returns the new path.
 
-    `damage` is the error that opening the log raised. The folder is never deleted. The node then starts with an empty
+    `damage` is the error that opening the log raised. The directory is never deleted. The node then starts with an empty
     log and gets all records from the other nodes. It may have acknowledged records that it no longer has, so it does
     not count for the quorum until it has caught up. A node that does not start would not count either, so the volume
     loses nothing.
 
     In two cases an operator must decide, because the volume may be close to losing data. If fewer than four of the
-    other nodes count, this folder may be needed. If the node's folder was moved aside before, its disk should be
-    checked. Then NotSetAsideError is raised and nothing is changed.
+    other nodes count, this directory may be needed. If the node's directory was moved aside before, its disk should be
+    checked. Then QuarantineError is raised and nothing is changed.
     """
-    if earlier := [name for name in disk.names(folder.parent) if name.startswith(folder.name + _ASIDE)]:
-        raise NotSetAsideError(
-            f"{damage}. The copy does not start with an empty log automatically, because it did so before and "
-            f"{folder.parent / earlier[-1]} still exists: check the disk, and delete that folder once the "
+    if earlier := [
+        name for name in disk.names(directory.parent) if name.startswith(directory.name + _QUARANTINE_INFIX)
+    ]:
+        raise QuarantineError(
+            f"{damage}. The node does not start with an empty log automatically, because it did so before and "
+            f"{directory.parent / earlier[-1]} still exists: check the disk, and delete that directory once the "
             "volume has caught up"
         ) from damage
-    counting = await _counting(process, volume, copy)
-    if len(counting) < quorum.FOUR_OF_SIX.write:
-        raise NotSetAsideError(
-            f"{damage}. The copy does not start with an empty log automatically, because this folder may be "
-            f"needed: {len(counting)} of the other copies respond and count ({placement.describe(counting)}), "
-            f"but {quorum.FOUR_OF_SIX.write} must. Start the others first: {placement.starting(volume)}"
+    voting = await _find_voting_nodes(process, volume, node)
+    if len(voting) < quorum.FOUR_OF_SIX.write:
+        raise QuarantineError(
+            f"{damage}. The node does not start with an empty log automatically, because this directory may be "
+            f"needed: {len(voting)} of the other nodes respond and count ({placement.describe(voting)}), "
+            f"but {quorum.FOUR_OF_SIX.write} must. Start the others first: {placement.start_command(volume)}"
         ) from damage
-    aside = folder.with_name(f"{folder.name}{_ASIDE}{clocks.now_ms(process.clock)}")
+    quarantine_path = directory.with_name(f"{directory.name}{_QUARANTINE_INFIX}{clocks.now_ms(process.clock)}")
     try:
-        disk.rename(folder, aside)
-        disk.sync_folder(folder.parent)
+        disk.rename(directory, quarantine_path)
+        disk.sync_directory(directory.parent)
     except OSError as error:
-        raise NotSetAsideError(f"{damage}. Cannot set the folder aside: {error.strerror}") from damage
+        raise QuarantineError(f"{damage}. Cannot set the directory aside: {error.strerror}") from damage
     structlog.get_logger().error(
-        "the copy's log is damaged; its folder was set aside, and the copy starts with an empty log",
-        action="volume.copy.set_aside",
+        "the node's log is damaged; its directory was set aside, and the node starts with an empty log",
+        action="volume.node.set_aside",
         volume=volume,
-        copy=copy,
+        node=node,
         error=str(damage),
-        folder=str(aside),
+        directory=str(quarantine_path),
     )
-    return aside
+    return quarantine_path
 
 
-async def _counting(process: Process, volume: str, copy: str) -> list[str]:
-    """Returns the names of the storage nodes that reply and count for a quorum, without the node named `copy`.
+async def _find_voting_nodes(process: Process, volume: str, node: str) -> list[str]:
+    """Returns the names of the storage nodes that reply and count for a quorum, without the node named `node`.
 
     While a node is being replaced, the volume has an old and a new set of nodes. Only the set with fewer such nodes is
     used for the result.
     """
-    counting: list[str] = []
-    reader = NodeClient(process.require_bus(), registry=process.registry, clock=process.clock, volume=volume)
+    voting: list[str] = []
+    client = NodeClient(process.require_bus(), registry=process.registry, clock=process.clock, volume=volume)
     try:
         members = (await discovery.load(process.require_bus(), process.registry, volume))[0].membership
-        reader.use(members)
-        others = [name for name in members.members if name != copy]
-        async with reader:
+        client.set_membership(members)
+        others = [name for name in members.members if name != node]
+        async with client:
             for _ in range(ROUNDS):
-                answers = await reader.ask_all(others, timeout_s=ANSWER_S)
-                heard = [name for name, answer in answers.items() if not answer.status.joining]
-                counting = min(([name for name in heard if name in each] for each in members.counting), key=len)
-                if len(counting) >= quorum.FOUR_OF_SIX.write or process.stopping.is_set():
+                replies = await client.request_all(others, timeout_s=REPLY_TIMEOUT_S)
+                responding = [name for name, reply in replies.items() if not reply.status.joining]
+                voting = min(
+                    ([name for name in responding if name in node_set] for node_set in members.quorum_sets), key=len
+                )
+                if len(voting) >= quorum.FOUR_OF_SIX.write or process.stopping.is_set():
                     break
                 await asyncio.sleep(0)
     except BusError as error:
         structlog.get_logger().warning("the bus is unavailable; retrying", action="volume.bus.failed", error=str(error))
-    return counting
+    return voting
 
 
 async def run_storage(process: Process) -> None:
-    """Runs one storage node: `sixfold run volume.storage --copy a1`.
+    """Runs one storage node: `sixfold run volume.storage --node a1`.
 
     Returns when the process is asked to stop, or when the node was replaced.
     """
-    name = process.options.get("copy", "")
+    name = process.options.get("node", "")
     volume = process.options.get("volume", placement.DEFAULT_VOLUME)
-    pace = scrub.pace_of(process.options.get("scrub-mb-per-s") or os.environ.get(scrub.RATE))
-    bus, disk, folder = process.require_bus(), OsDisk(), folder_of(process.data_dir, volume, name)
+    pace = scrub.parse_rate(process.options.get("scrub-mb-per-s") or os.environ.get(scrub.RATE_VARIABLE))
+    bus, disk, directory = process.require_bus(), OsDisk(), node_directory(process.data_dir, volume, name)
     await bus.create_topics(topics.specs(volume))
     view, _ = await discovery.load(bus, process.registry, volume)
     announced = view.membership
-    place = announced.place(name)
-    if place is None:
-        raise errors.UsageError(f"--copy {name!r}: expected one of {', '.join(announced.members)}")
+    node_placement = announced.get_placement(name)
+    if node_placement is None:
+        raise errors.UsageError(f"--node {name!r}: expected one of {', '.join(announced.members)}")
     if announced.is_removed(name):
-        discovery.log_removed(structlog.get_logger().bind(volume=volume, copy=name), announced)
+        discovery.log_removed(structlog.get_logger().bind(volume=volume, node=name), announced)
         process.finished = True
         return
-    await discovery.grow(bus, volume, announced)
-    await key_provider.unless_stopped(process, system.complete(process, volume))
+    await discovery.add_partitions(bus, volume, announced)
+    await key_provider.unless_stopped(process, system.complete_restore(process, volume))
     # Nodes that were added later get the first records of a restored volume from the others.
-    origin = await restore.origin_of(bus, volume, name, process.registry) if name in placement.COPIES else None
-    segments = reencryption.segments(disk, folder)
-    named = read(process.options, os.environ)
-    if view.kms_keys and not segments and not named.kms_key:
-        named = dataclasses.replace(named, kms_key=view.kms_keys[-1])  # as the other nodes
-    if origin is not None and origin.source == volume and not segments and not named.kms_key:
+    origin = await restore.read_origin(bus, volume, name, process.registry) if name in placement.NODES else None
+    segments = reencryption.segments(disk, directory)
+    key_settings = read(process.options, os.environ)
+    if view.kms_keys and not segments and not key_settings.kms_key:
+        key_settings = dataclasses.replace(key_settings, kms_key=view.kms_keys[-1])  # as the other nodes
+    if origin is not None and origin.source == volume and not segments and not key_settings.kms_key:
         backup = archive.Archive(object_store.open_store(origin.url), volume)
-        named = dataclasses.replace(named, kms_key=await asyncio.to_thread(kms_key, backup))  # as before it was lost
-    custodian = key_provider.of_copy(process, named, volume, name)
-    asking = custodian.keyring(
+        key_settings = dataclasses.replace(
+            key_settings, kms_key=await asyncio.to_thread(read_kms_key, backup)
+        )  # as before it was lost
+    provider = key_provider.create_for_node(process, key_settings, volume, name)
+    keyring_request = provider.load_keyring(
         reencryption.envelopes(segments),
         current=segments[-1].envelope if segments else None,
         reencrypt=bool(segments) and segments[-1].reencrypt,
     )
-    keyring = await key_provider.unless_stopped(process, asking)
+    keyring = await key_provider.unless_stopped(process, keyring_request)
     if keyring is None or process.stopping.is_set():
         return
     now_ms, has_run = clocks.now_ms(process.clock), bool(view.registered)
     if origin is not None:
-        await _restore_first_records(process, origin, name, folder, keyring=keyring, now_ms=now_ms, has_run=has_run)
-    left = FreeSpace(folder, name, process.clock)
+        await _restore_first_records(process, origin, name, directory, keyring=keyring, now_ms=now_ms, has_run=has_run)
+    free_space = FreeSpace(directory, name, process.clock)
 
-    def made() -> StorageNode:
-        copy = StorageNode(disk, folder, volume=volume, name=name, registry=process.registry, keyring=keyring)
-        copy.takes = left.takes
-        return copy
+    def create_node() -> StorageNode:
+        node = StorageNode(disk, directory, volume=volume, name=name, registry=process.registry, keyring=keyring)
+        node.event_filter = free_space.has_space_for
+        return node
 
-    copy = made()
+    node = create_node()
     try:
-        copy.open(now_ms)
+        node.open(now_ms)
     except (LogDamagedError, AcknowledgedRecordsLostError) as damage:
         try:
-            await quarantine(process, disk, folder, damage, volume=volume, copy=name)
+            await quarantine(process, disk, directory, damage, volume=volume, node=name)
         finally:
-            copy.close()
+            node.close()
         if origin is not None:
-            await _restore_first_records(process, origin, name, folder, keyring=keyring, now_ms=now_ms, has_run=has_run)
-        copy = made()
-        copy.open(clocks.now_ms(process.clock))
-        copy.join()  # wherever its partition begins, because it may have acknowledged records that are in neither
+            await _restore_first_records(
+                process, origin, name, directory, keyring=keyring, now_ms=now_ms, has_run=has_run
+            )
+        node = create_node()
+        node.open(clocks.now_ms(process.clock))
+        node.join()  # wherever its partition begins, because it may have acknowledged records that are in neither
     try:
-        if origin is not None and copy.node.epoch:
-            copy.shared.check(origin)
-        keys = KeyService(copy, custodian, clock=process.clock)
-        keys.begin()
+        if origin is not None and node.acceptor.epoch:
+            node.shared.check(origin)
+        keys = KeyService(node, provider, clock=process.clock)
+        keys.start()
         if keyring.current is not None and view.kms_keys[-1:] != [keyring.current.kms_key]:
-            source, topic = f"/volumes/{volume}/copies/{name}", placement.topics(volume).membership
-            record = publisher.record_of(keys.state(), source=source, clock=process.clock, partition=0, topic=topic)
+            source, topic = f"/volumes/{volume}/nodes/{name}", placement.topics(volume).membership
+            record = publisher.create_record(keys.state(), source=source, clock=process.clock, partition=0, topic=topic)
             await bus.publish([record])
         service = StorageService(
             bus,
-            copy,
-            place,
+            node,
+            node_placement,
             registered=name in view.registered,
-            left=left,
+            free_space=free_space,
             keys=keys,
             registry=process.registry,
             clock=process.clock,
             pace=pace,
         )
-        async with _shared_records_connected(process, copy):
+        async with _shared_records_connected(process, node):
             await service.run(process.stopping, process.ready)
-        process.finished = copy.node.removed
+        process.finished = node.acceptor.is_removed
     finally:
-        copy.close()
+        node.close()
 
 
 async def run_writer(process: Process) -> None:
@@ -222,9 +230,9 @@ async def run_writer(process: Process) -> None:
     raised: the process waits as a standby until the volume has no other writer.
     """
     volume = process.options.get("volume", placement.DEFAULT_VOLUME)
-    await key_provider.unless_stopped(process, system.complete(process, volume))
-    if not zones.several():
-        await _write(process, volume)
+    await key_provider.unless_stopped(process, system.complete_restore(process, volume))
+    if not zones.is_multi_zone():
+        await _serve_as_writer(process, volume)
         return
     bus, log = process.require_bus(), structlog.get_logger().bind(volume=volume)
     await bus.create_topics(topics.specs(volume))
@@ -234,10 +242,10 @@ async def run_writer(process: Process) -> None:
         waiting = standby.until_no_writer(bus, volume, clock=process.clock, rng=random.SystemRandom())
         await key_provider.unless_stopped(process, waiting)
         with contextlib.suppress(StaleWriterError):
-            await _write(process, volume)
+            await _serve_as_writer(process, volume)
 
 
-async def _write(process: Process, volume: str) -> None:
+async def _serve_as_writer(process: Process, volume: str) -> None:
     if process.stopping.is_set():
         return
     writer = VolumeWriter(
@@ -260,26 +268,33 @@ async def _write(process: Process, volume: str) -> None:
 async def run_backup(process: Process) -> None:
     """Keeps a volume's backup up to date: `sixfold run volume.backup --to s3://bucket/prefix`."""
     volume = process.options.get("volume", placement.DEFAULT_VOLUME)
-    chosen = settings.BackupSettings(retention_days=_days(process.options.get("retention-days")))
+    backup_settings = settings.BackupSettings(
+        retention_days=_parse_retention_days(process.options.get("retention-days"))
+    )
     await process.require_bus().create_topics(topics.specs(volume))
-    await key_provider.unless_stopped(process, system.complete(process, volume))
+    await key_provider.unless_stopped(process, system.complete_restore(process, volume))
     if "to" in process.options:
-        await _back_up(process, volume, process.options["to"], chosen, lambda: False, set())
+        await _back_up(process, volume, process.options["to"], backup_settings, lambda: False, set())
         return
     while not process.stopping.is_set():
-        await _back_up_to_current_place(process, volume, chosen)
+        await _back_up_to_current_url(process, volume, backup_settings)
 
 
-async def _back_up_to_current_place(process: Process, volume: str, chosen: settings.BackupSettings) -> None:
+async def _back_up_to_current_url(process: Process, volume: str, backup_settings: settings.BackupSettings) -> None:
     """Backs up `volume` to the data directory's current backup URL.
 
     Returns when that URL changes or the process stops.
     """
     *former, url = urls = settings.backup_urls(process.data_dir)
     if former:  # part of a system's backup, which is only as recent as its oldest part
-        chosen = dataclasses.replace(chosen, empty_every_s=chosen.every_s)
+        backup_settings = dataclasses.replace(backup_settings, empty_every_s=backup_settings.every_s)
     await _back_up(
-        process, volume, url, chosen, lambda: settings.backup_urls(process.data_dir) != urls, set(former) - {url}
+        process,
+        volume,
+        url,
+        backup_settings,
+        lambda: settings.backup_urls(process.data_dir) != urls,
+        set(former) - {url},
     )
 
 
@@ -287,24 +302,26 @@ async def _back_up(
     process: Process,
     volume: str,
     url: str,
-    chosen: settings.BackupSettings,
-    moved: Callable[[], bool],
+    backup_settings: settings.BackupSettings,
+    has_moved: Callable[[], bool],
     former: set[str],
 ) -> None:
-    named = read(process.options, os.environ)
-    kept = archive.Archive(object_store.open_store(url), volume)
-    await key_provider.unless_stopped(process, unlock(process, kept, named, making=True))
+    key_settings = read(process.options, os.environ)
+    backup = archive.Archive(object_store.open_store(url), volume)
+    await key_provider.unless_stopped(process, unlock(process, backup, key_settings, create_if_missing=True))
     if process.stopping.is_set():
         return
-    following = asyncio.create_task(follow(process, kept, named))  # data keys that somebody makes meanwhile
+    follow_task = asyncio.create_task(follow(process, backup, key_settings))  # data keys that are created meanwhile
     try:
-        await uploader.service_of(process, kept, chosen).run(process.stopping, process.ready, moved, former)
+        await uploader.create_service(process, backup, backup_settings).run(
+            process.stopping, process.ready, has_moved, former
+        )
     finally:
-        following.cancel()
-        await asyncio.gather(following, return_exceptions=True)
+        follow_task.cancel()
+        await asyncio.gather(follow_task, return_exceptions=True)
 
 
-def _days(text: str | None) -> int:
+def _parse_retention_days(text: str | None) -> int:
     if text is None:
         return settings.RETENTION_DAYS
     if not text.isdecimal() or not 1 <= int(text) <= settings.RETENTION_DAYS_MAX:
@@ -313,86 +330,93 @@ def _days(text: str | None) -> int:
 
 
 async def _restore_first_records(
-    process: Process, origin: VolumeRestored, name: str, folder: Path, *, keyring: Keyring, now_ms: int, has_run: bool
+    process: Process,
+    origin: VolumeRestored,
+    name: str,
+    directory: Path,
+    *,
+    keyring: Keyring,
+    now_ms: int,
+    has_run: bool,
 ) -> None:
     """Fills the log of a new storage node from a backup, when the node's volume is a restored volume or a clone.
 
     Does nothing if the node already has a log. `has_run` says whether the volume has had a writer; only then may the
     node begin without records that the backup has deleted. Raises KeyAccessDeniedError and the errors of the function
-    `restore.build`.
+    `restore.build_logs`.
     """
     volume, registry = origin.volume, process.registry
-    if not _is_empty(folder, volume, name, registry, keyring, now_ms):
+    if not _is_empty(directory, volume, name, registry, keyring, now_ms):
         return
     structlog.get_logger().info(
-        "restoring the copy's first records from a backup",
-        action="volume.copy.restored",
+        "restoring the node's first records from a backup",
+        action="volume.node.restored",
         volume=volume,
-        copy=name,
+        node=name,
         source=origin.source,
         store=origin.url,
         last_lsn=origin.last_lsn,
     )
-    source = await _archive(process, origin, keyring)
+    source = await _open_origin_archive(process, origin, keyring)
 
-    def work() -> None:
+    def build_log() -> None:
         source.refresh()
-        begun = origin
+        start_event = origin
         if has_run and source.start_lsn >= origin.first_lsn and not origin.shared:
             # The backup has deleted these records since. The partition has all later ones.
-            begun = msgspec.structs.replace(
+            start_event = msgspec.structs.replace(
                 origin, first_lsn=origin.last_lsn + 1, first_backlink_epoch=origin.last_epoch
             )
-        restore.build({name: folder}, begun, source, registry=registry, keyring=keyring, now_ms=now_ms)
+        restore.build_logs({name: directory}, start_event, source, registry=registry, keyring=keyring, now_ms=now_ms)
 
-    await asyncio.to_thread(work)
+    await asyncio.to_thread(build_log)
 
 
-def _is_empty(folder: Path, volume: str, name: str, registry: TypeRegistry, keyring: Keyring, now_ms: int) -> bool:
-    if not folder.exists():
+def _is_empty(directory: Path, volume: str, name: str, registry: TypeRegistry, keyring: Keyring, now_ms: int) -> bool:
+    if not directory.exists():
         return True
-    copy = StorageNode(OsDisk(), folder, volume=volume, name=name, registry=registry, keyring=keyring)
+    node = StorageNode(OsDisk(), directory, volume=volume, name=name, registry=registry, keyring=keyring)
     try:
-        copy.open(now_ms)
-        return not copy.node.epoch and not copy.position and not copy.node.joining
+        node.open(now_ms)
+        return not node.acceptor.epoch and not node.position and not node.acceptor.joining
     except (LogError, AcknowledgedRecordsLostError):
         return False  # there is a log; the normal start handles it
     finally:
-        copy.close()
+        node.close()
 
 
 @contextlib.asynccontextmanager
-async def _shared_records_connected(process: Process, copy: StorageNode) -> AsyncIterator[None]:
+async def _shared_records_connected(process: Process, node: StorageNode) -> AsyncIterator[None]:
     """Lets the node of a cloned volume read the source volume's backup while the block runs.
 
     The clone shares its first records with that backup. The backup's data keys are loaded before the node serves reads,
     its records only when they are read. Does nothing if the volume is not a clone.
     """
-    origin = copy.shared.origin
+    origin = node.shared.origin
     if origin is None:
         yield
         return
-    source = await _archive(process, origin, copy.keyring)
-    copy.shared.past = restore.SharedPast(source, origin)
-    following = asyncio.create_task(follow(process, source, read(process.options, os.environ)))
+    source = await _open_origin_archive(process, origin, node.keyring)
+    node.shared.reader = restore.AncestorBackup(source, origin)
+    follow_task = asyncio.create_task(follow(process, source, read(process.options, os.environ)))
     try:
         yield
     finally:
-        following.cancel()
-        await asyncio.gather(following, return_exceptions=True)
+        follow_task.cancel()
+        await asyncio.gather(follow_task, return_exceptions=True)
 
 
-async def _archive(process: Process, origin: VolumeRestored, keyring: Keyring) -> archive.Archive:
+async def _open_origin_archive(process: Process, origin: VolumeRestored, keyring: Keyring) -> archive.Archive:
     """Opens the backup from which the volume was restored or cloned, and loads the backup's data keys.
 
     Raises KeyAccessDeniedError if the backup is encrypted but this storage node's log is not.
     """
-    found = archive.Archive(object_store.open_store(origin.url), origin.source, origin.timeline)
-    await unlock(process, found, read(process.options, os.environ))
-    if found.keyring.current is not None and keyring.current is None:
+    backup = archive.Archive(object_store.open_store(origin.url), origin.source, origin.timeline)
+    await unlock(process, backup, read(process.options, os.environ))
+    if backup.keyring.current is not None and keyring.current is None:
         raise KeyAccessDeniedError(
             f"volume {origin.volume} begins with the encrypted backup of volume {origin.source}, so its "
-            "copies must be encrypted too; set a key: SIXFOLD_VOLUME_KMS_KEY=alias/volume sixfold volume "
+            "nodes must be encrypted too; set a key: SIXFOLD_VOLUME_KMS_KEY=alias/volume sixfold volume "
             f"serve {origin.volume}"
         )
-    return found
+    return backup

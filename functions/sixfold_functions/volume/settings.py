@@ -40,8 +40,8 @@ class BackupSettings:
         return self.retention_days * _DAY_MS
 
 
-def default_folder(data_dir: Path) -> Path:
-    """Folder for backups if no other place is configured."""
+def default_directory(data_dir: Path) -> Path:
+    """Directory for backups if no other place is configured."""
     return data_dir / "backups"
 
 
@@ -52,25 +52,25 @@ _URLS = "volume/_backup-urls"
 def backup_urls(data_dir: Path) -> list[str]:
     """Returns all backup URLs that were set for the volumes in `data_dir`. The last one is in use now."""
     try:
-        chosen = (data_dir / _URLS).read_text().splitlines()
+        configured = (data_dir / _URLS).read_text().splitlines()
     except FileNotFoundError:
-        chosen = []
-    return [default_folder(data_dir).absolute().as_uri(), *chosen]
+        configured = []
+    return [default_directory(data_dir).absolute().as_uri(), *configured]
 
 
 def set_backup_url(data_dir: Path, url: str) -> None:
     """Stores `url` as the location to which the volumes in `data_dir` back up from now on. Raises StoreError."""
     urls = backup_urls(data_dir)
     if urls[-1] != url:
-        lines = [*(each for each in urls[1:] if each != url), url]
-        object_store.FolderStore(data_dir.absolute()).replace(_URLS, "\n".join(lines).encode())
+        lines = [*(other_url for other_url in urls[1:] if other_url != url), url]
+        object_store.DirectoryStore(data_dir.absolute()).replace(_URLS, "\n".join(lines).encode())
 
 
 TICK_S = 0.05
 """Interval of a writer's periodic work."""
 IDLE_TICK_S = 1.0
 """The same while a writer has nothing to send and waits for no node."""
-ANSWER_BYTES_MAX = 700_000
+REPLY_BYTES_MAX = 700_000
 """Maximum size of the encoded records in a storage node's reply. A topic's limit is 1,000,000 bytes, which leaves
 enough for headers and the node's status."""
 HOURS_MAX = 1_000_000
@@ -83,7 +83,7 @@ until the backup has them."""
 class WriterSettings:
     """Settings of a volume's writer."""
 
-    limits: sequencer.Limits = field(default_factory=sequencer.Limits)
+    limits: sequencer.WriterLimits = field(default_factory=sequencer.WriterLimits)
     append_timeout_s: float = 10.0
     """An append that is not durable after this time fails with an unknown outcome."""
     takeover_timeout_s: float = 30.0
@@ -110,7 +110,7 @@ class WriterSettings:
     QuorumLostError at their timeout."""
     waiting_bytes_max: int = 67_108_864
     """Maximum number of bytes in the writer's queue. It equals the maximum number of bytes that are sent but not
-    durable (`Limits.window_bytes_max`). Without a quorum, a writer holds twice that, plus the append that exceeds the
+    durable (`WriterLimits.window_bytes_max`). Without a quorum, a writer holds twice that, plus the append that exceeds the
     limit."""
 
 

@@ -21,9 +21,9 @@ from sixfold.files import object_store
 from sixfold.process import Process
 from sixfold_functions.volume import discovery, node_client, settings, topics
 from sixfold_functions.volume.backup import archive, chain, keys, relocation, retention, snapshots
-from sixfold_functions.volume.backup.restore import Restored, RestoreError, earliest_ms, new_volume
+from sixfold_functions.volume.backup.restore import RestoreError, RestoreResult, create_volume, earliest_ms
 from sixfold_functions.volume.backup.snapshots import Snapshot, SnapshotError
-from sixfold_functions.volume.backup.uploader import FencedError, OvertakenError, service_of
+from sixfold_functions.volume.backup.uploader import FencedError, RecordsDeletedError, create_service
 from sixfold_functions.volume.encryption.settings import read
 from sixfold_functions.volume.protocol import epoch as epochs
 from sixfold_functions.volume.protocol import placement, quorum
@@ -49,34 +49,34 @@ class Snapshots:
         self._process = process
         self._url = url or process.options.get("backup-url")
 
-    async def _archive(self, volume: str) -> archive.Archive:
+    async def _open_archive(self, volume: str) -> archive.Archive:
         store = object_store.open_store(self._url or settings.backup_urls(self._process.data_dir)[-1])
-        kept = archive.Archive(store, volume)
-        await asyncio.to_thread(kept.refresh)
-        return kept
+        backup = archive.Archive(store, volume)
+        await asyncio.to_thread(backup.refresh)
+        return backup
 
     async def all(self) -> list[Snapshot]:
         """Returns the snapshots from which the volume can be restored, the oldest first."""
-        return await asyncio.to_thread(snapshots.listed, await self._archive(self.volume))
+        return await asyncio.to_thread(snapshots.list_snapshots, await self._open_archive(self.volume))
 
     async def get(self, lsn: int) -> Snapshot:
         """Returns the snapshot at `lsn`. Raises SnapshotError if there is none."""
-        kept = await self._archive(self.volume)
-        return retention.at(kept, await asyncio.to_thread(snapshots.listed, kept), lsn)
+        backup = await self._open_archive(self.volume)
+        return retention.find_snapshot(backup, await asyncio.to_thread(snapshots.list_snapshots, backup), lsn)
 
     async def read(self, snapshot: Snapshot) -> AsyncIterator[bytes]:
         """Yields the bytes of `snapshot` part by part. Raises ObjectDamagedError if a part is damaged or missing."""
-        holder = await self._archive(snapshot.holder)
+        holder = await self._open_archive(snapshot.holder)
         await keys.unlock(self._process, holder, read(self._process.options, os.environ))
-        for number in range(1, snapshot.parts + 1):
-            yield await asyncio.to_thread(snapshots.read_part, holder, snapshot, number)
+        for part_number in range(1, snapshot.parts + 1):
+            yield await asyncio.to_thread(snapshots.read_part, holder, snapshot, part_number)
 
     async def delete(self, lsn: int) -> None:
         """Deletes the snapshot at `lsn`.
 
         Raises SnapshotError if a clone needs it, or if a restore to a time within the retention period needs it.
         """
-        await asyncio.to_thread(retention.delete_snapshot, await self._archive(self.volume), lsn)
+        await asyncio.to_thread(retention.delete_snapshot, await self._open_archive(self.volume), lsn)
 
     async def save(
         self, lsn: int, chunks: AsyncIterable[bytes], *, label: str = "", epoch: int | None = None
@@ -87,113 +87,121 @@ class Snapshots:
         if its source fails, because the log before the oldest snapshot will be deleted.
 
         `epoch` is the epoch of the writer that produced the state (`VolumeWriter.epoch`). If it is given, the snapshot
-        is refused if a later writer has overwritten the record. Raises SnapshotError, FencedError and the errors of a
+        is rejected if a later writer has overwritten the record. Raises SnapshotError, FencedError and the errors of a
         read from the storage nodes.
         """
-        kept = await self._archive(self.volume)
-        await self._check_room(kept, lsn, label)
-        batch = await self._durable_batch(kept, lsn)
+        backup = await self._open_archive(self.volume)
+        await self._check_limits(backup, lsn, label)
+        batch = await self._read_durable_batch(backup, lsn)
         snapshot = Snapshot(
             lsn=lsn,
             label=label,
             committed_ms=batch.committed_at_ms,
-            timeline=kept.timeline,
+            timeline=backup.timeline,
             first_lsn=batch.first_lsn,
             origin_epoch=batch.origin_epoch,
             backlink_epoch=batch.backlink_epoch,
             holder=self.volume,
-            upload=f"{(began_ms := clocks.now_ms(self._process.clock))}-{uuid.uuid4().hex[:16]}",
+            upload=f"{(started_ms := clocks.now_ms(self._process.clock))}-{uuid.uuid4().hex[:16]}",
         )
-        await keys.unlock(self._process, kept, read(self._process.options, os.environ), making=True)
-        await self._check_history(kept, snapshot, batch, epoch)
+        await keys.unlock(self._process, backup, read(self._process.options, os.environ), create_if_missing=True)
+        await self._check_history(backup, snapshot, batch, epoch)
         try:
-            snapshot = await self._upload(kept, snapshot, chunks)
-            await asyncio.to_thread(kept.refresh)
-            if kept.timeline != snapshot.timeline:
-                raise FencedError(kept)
-            if clocks.now_ms(self._process.clock) - began_ms > snapshots.UPLOAD_MS_MAX:
-                raise self._refused(lsn, "storing it took more than a day")
+            snapshot = await self._upload(backup, snapshot, chunks)
+            await asyncio.to_thread(backup.refresh)
+            if backup.timeline != snapshot.timeline:
+                raise FencedError(backup)
+            if clocks.now_ms(self._process.clock) - started_ms > snapshots.UPLOAD_MS_MAX:
+                raise self._rejection_error(lsn, "storing it took more than a day")
         except Exception:
             with contextlib.suppress(object_store.StoreError):  # else the backup service deletes them later
-                await asyncio.to_thread(snapshots.delete_parts, kept, snapshot.upload)
+                await asyncio.to_thread(snapshots.delete_parts, backup, snapshot.upload)
             raise
         # The parts stay after an error here, because the manifest may exist in spite of it.
-        if not await asyncio.to_thread(snapshots.commit, kept, snapshot):
-            raise self._refused(lsn, "there is one already")
+        if not await asyncio.to_thread(snapshots.commit, backup, snapshot):
+            raise self._rejection_error(lsn, "there is one already")
         if not self._url:  # the backup may have moved meanwhile
-            await asyncio.to_thread(relocation.catch_up, self._process.data_dir, self.volume, kept.url)
+            await asyncio.to_thread(relocation.catch_up, self._process.data_dir, self.volume, backup.url)
         return snapshot
 
-    def _refused(self, lsn: int, why: str) -> SnapshotError:
-        return SnapshotError(f"volume {self.volume}: cannot store a snapshot at LSN {lsn}: {why}")
+    def _rejection_error(self, lsn: int, reason: str) -> SnapshotError:
+        return SnapshotError(f"volume {self.volume}: cannot store a snapshot at LSN {lsn}: {reason}")
 
-    async def _check_room(self, kept: archive.Archive, lsn: int, label: str) -> None:
+    async def _check_limits(self, backup: archive.Archive, lsn: int, label: str) -> None:
         if not label.isprintable() or len(label.encode()) > snapshots.LABEL_BYTES_MAX:
-            raise self._refused(lsn, f"expected a label of at most {snapshots.LABEL_BYTES_MAX} bytes of printable text")
-        if lsn <= kept.pruning_lsn:
-            raise self._refused(lsn, f"the backup's log begins at LSN {kept.pruning_lsn + 1}; use a later state")
-        found = await asyncio.to_thread(snapshots.listed, kept)
-        if any(each.lsn == lsn for each in found):
-            raise self._refused(lsn, "there is one already")
-        if len(found) >= snapshots.SNAPSHOTS_MAX:
-            raise self._refused(lsn, f"there are {len(found)}, which is the maximum; delete old ones first")
+            raise self._rejection_error(
+                lsn, f"expected a label of at most {snapshots.LABEL_BYTES_MAX} bytes of printable text"
+            )
+        if lsn <= backup.pruning_lsn:
+            raise self._rejection_error(
+                lsn, f"the backup's log begins at LSN {backup.pruning_lsn + 1}; use a later state"
+            )
+        existing = await asyncio.to_thread(snapshots.list_snapshots, backup)
+        if any(snapshot.lsn == lsn for snapshot in existing):
+            raise self._rejection_error(lsn, "there is one already")
+        if len(existing) >= snapshots.SNAPSHOTS_MAX:
+            raise self._rejection_error(lsn, f"there are {len(existing)}, which is the maximum; delete old ones first")
 
-    async def _durable_batch(self, kept: archive.Archive, lsn: int) -> chain.Batch:
+    async def _read_durable_batch(self, backup: archive.Archive, lsn: int) -> chain.BackupBatch:
         """Reads the batch that contains `lsn`, from a storage node that reports this LSN as durable."""
         process = self._process
         bus, registry, clock = process.require_bus(), process.registry, process.clock
         await bus.create_topics(topics.specs(self.volume))
-        async with node_client.NodeClient(bus, registry=registry, clock=clock, volume=self.volume) as reader:
-            reader.use((await discovery.load(bus, registry, self.volume))[0].membership)
-            source, deadline = node_client.Source(reader, registry), clock.monotonic() + DURABLE_WAIT_S
+        async with node_client.NodeClient(bus, registry=registry, clock=clock, volume=self.volume) as client:
+            client.set_membership((await discovery.load(bus, registry, self.volume))[0].membership)
+            source, deadline = node_client.BatchSource(client, registry), clock.monotonic() + DURABLE_WAIT_S
             while True:
-                words = await source.words()
-                if 0 < max((word.epoch for word in words), default=0) < kept.first_epoch:
-                    raise FencedError(kept)
-                words = [word for word in words if word.epoch >= kept.first_epoch]
-                why = f"no copy responds; start them: {placement.starting(self.volume)}"
-                if words:
-                    why = f"records are durable only up to LSN {words[0].commit_lsn}"
-                for word in (word for word in words if word.commit_lsn >= lsn):
+                statuses = await source.statuses()
+                if 0 < max((status.epoch for status in statuses), default=0) < backup.first_epoch:
+                    raise FencedError(backup)
+                statuses = [status for status in statuses if status.epoch >= backup.first_epoch]
+                reason = f"no node responds; start them: {placement.start_command(self.volume)}"
+                if statuses:
+                    reason = f"records are durable only up to LSN {statuses[0].commit_lsn}"
+                for status in (status for status in statuses if status.commit_lsn >= lsn):
                     try:
-                        async for found in source.batches(word.copy, lsn, lsn):
-                            return chain.of_redo(found[0])
-                    except node_client.Unreadable as error:
-                        why = str(error)
-                is_unknown = len(words) == len(placement.COPIES) and all(word.complete_lsn < lsn for word in words)
+                        async for batches in source.batches(status.node, lsn, lsn):
+                            return chain.from_redo_batch(batches[0])
+                    except node_client.READ_ERRORS as error:
+                        reason = str(error)
+                is_unknown = len(statuses) == len(placement.NODES) and all(
+                    status.complete_lsn < lsn for status in statuses
+                )
                 if is_unknown or clock.monotonic() >= deadline:
-                    raise self._refused(lsn, why)
+                    raise self._rejection_error(lsn, reason)
                 await clock.sleep(topics.BUS_RETRY_S)
 
     async def _check_history(
-        self, kept: archive.Archive, snapshot: Snapshot, batch: chain.Batch, epoch: int | None
+        self, backup: archive.Archive, snapshot: Snapshot, batch: chain.BackupBatch, epoch: int | None
     ) -> None:
         lsn = snapshot.lsn
         if lsn not in batch.consistency_points:
-            raise self._refused(lsn, "that record is inside an append; use the last LSN of an append")
+            raise self._rejection_error(lsn, "that record is inside an append; use the last LSN of an append")
         if epoch is not None and epoch < batch.origin_epoch:
-            raise self._refused(
+            raise self._rejection_error(
                 lsn,
-                f"the state is of epoch {epochs.text(epoch)}, but a later writer, of epoch "
-                f"{epochs.text(batch.origin_epoch)}, wrote that record; build the state again from the volume",
+                f"the state is of epoch {epochs.format_epoch(epoch)}, but a later writer, of epoch "
+                f"{epochs.format_epoch(batch.origin_epoch)}, wrote that record; build the state again from the volume",
             )
-        if lsn <= kept.chain.last_lsn and not await asyncio.to_thread(snapshots.is_in_log, kept, snapshot):
-            raise self._refused(lsn, f"{kept.url} has the backup of another volume with this name; use another place")
+        if lsn <= backup.chain.last_lsn and not await asyncio.to_thread(snapshots.is_in_log, backup, snapshot):
+            raise self._rejection_error(
+                lsn, f"{backup.url} has the backup of another volume with this name; use another place"
+            )
 
-    async def _upload(self, kept: archive.Archive, snapshot: Snapshot, chunks: AsyncIterable[bytes]) -> Snapshot:
-        waiting, parts, size = bytearray(), 0, 0
+    async def _upload(self, backup: archive.Archive, snapshot: Snapshot, chunks: AsyncIterable[bytes]) -> Snapshot:
+        buffer, parts, size = bytearray(), 0, 0
         async for chunk in chunks:
-            waiting += chunk
+            buffer += chunk
             size += len(chunk)
             if size > snapshots.SNAPSHOT_BYTES_MAX:
-                raise self._refused(snapshot.lsn, f"it has more than {snapshots.SNAPSHOT_BYTES_MAX:,} bytes")
-            while len(waiting) > snapshots.PART_BYTES:
-                data, parts = bytes(waiting[: snapshots.PART_BYTES]), parts + 1
-                del waiting[: snapshots.PART_BYTES]
-                await asyncio.to_thread(snapshots.write_part, kept, snapshot, parts, data, last=False)
+                raise self._rejection_error(snapshot.lsn, f"it has more than {snapshots.SNAPSHOT_BYTES_MAX:,} bytes")
+            while len(buffer) > snapshots.PART_BYTES:
+                data, parts = bytes(buffer[: snapshots.PART_BYTES]), parts + 1
+                del buffer[: snapshots.PART_BYTES]
+                await asyncio.to_thread(snapshots.write_part, backup, snapshot, parts, data, is_last=False)
         if not size:
-            raise self._refused(snapshot.lsn, "it is empty; check the program that made it")
-        await asyncio.to_thread(snapshots.write_part, kept, snapshot, parts + 1, bytes(waiting), last=True)
+            raise self._rejection_error(snapshot.lsn, "it is empty; check the program that made it")
+        await asyncio.to_thread(snapshots.write_part, backup, snapshot, parts + 1, bytes(buffer), is_last=True)
         return msgspec.structs.replace(snapshot, parts=parts + 1, size_bytes=size)
 
     @contextlib.asynccontextmanager
@@ -236,20 +244,20 @@ class Backup(Snapshots):
     It stores and reads snapshots, reads the backed-up log, and restores or clones the volume.
     """
 
-    async def _unlocked(self) -> archive.Archive:
-        kept = await self._archive(self.volume)
-        await keys.unlock(self._process, kept, read(self._process.options, os.environ))
-        return kept
+    async def _open_unlocked(self) -> archive.Archive:
+        backup = await self._open_archive(self.volume)
+        await keys.unlock(self._process, backup, read(self._process.options, os.environ))
+        return backup
 
     async def window(self) -> Window:
         """Returns the times and LSNs that the backup covers now."""
-        kept = await self._archive(self.volume)
-        first_ms = await asyncio.to_thread(earliest_ms, kept)
-        return Window(kept.url, first_ms, kept.latest_ms, kept.start_lsn + 1, kept.chain.last_lsn)
+        backup = await self._open_archive(self.volume)
+        first_ms = await asyncio.to_thread(earliest_ms, backup)
+        return Window(backup.url, first_ms, backup.latest_ms, backup.start_lsn + 1, backup.chain.last_lsn)
 
     async def records(self, first_lsn: int, last_lsn: int) -> AsyncIterator[tuple[int, bytes]]:
         """Yields (LSN, record) from `first_lsn` to `last_lsn`, verified. Raises BackupError or ObjectDamagedError."""
-        batches = (await self._unlocked()).batches(first_lsn, last_lsn)
+        batches = (await self._open_unlocked()).read_batches(first_lsn, last_lsn)
         while batch := await asyncio.to_thread(next, batches, None):
             for lsn, record in enumerate(batch.payloads, batch.first_lsn):
                 if first_lsn <= lsn <= last_lsn:
@@ -257,12 +265,12 @@ class Backup(Snapshots):
 
     async def update(self) -> None:
         """Backs up the records that are known to be durable now. A stopped volume adds none."""
-        process, kept = self._process, await self._unlocked()
+        process, backup = self._process, await self._open_unlocked()
         await process.require_bus().create_topics(topics.specs(self.volume))
         try:
-            await service_of(process, kept, settings.BackupSettings()).once()
-        except OvertakenError:  # also raised if the service has just stored the first records of a restored volume
-            await service_of(process, kept, settings.BackupSettings()).once()
+            await create_service(process, backup, settings.BackupSettings()).run_once()
+        except RecordsDeletedError:  # also raised if the service has just stored the first records of a restored volume
+            await create_service(process, backup, settings.BackupSettings()).run_once()
 
     async def complete(self, timeout_s: float) -> None:
         """Waits until the backup has every append that was acknowledged before this call.
@@ -272,20 +280,24 @@ class Backup(Snapshots):
         process = self._process
         bus, registry, clock = process.require_bus(), process.registry, process.clock
         deadline, needed_lsn = clock.monotonic() + timeout_s, None
-        async with node_client.NodeClient(bus, registry=registry, clock=clock, volume=self.volume) as reader:
-            reader.use((await discovery.load(bus, registry, self.volume))[0].membership)
+        async with node_client.NodeClient(bus, registry=registry, clock=clock, volume=self.volume) as client:
+            client.set_membership((await discovery.load(bus, registry, self.volume))[0].membership)
             while True:
-                # Any three copies together have every acknowledged record. A new writer may truncate other records.
-                ends = [x.complete_lsn for x in await node_client.Source(reader, registry).words() if not x.joining]
-                why = f"expected {quorum.FOUR_OF_SIX.read} copies to respond, found {len(ends)}"
+                # Any three nodes together have every acknowledged record. A new writer may truncate other records.
+                ends = [
+                    status.complete_lsn
+                    for status in await node_client.BatchSource(client, registry).statuses()
+                    if not status.joining
+                ]
+                reason = f"expected {quorum.FOUR_OF_SIX.read} nodes to respond, found {len(ends)}"
                 if len(ends) >= quorum.FOUR_OF_SIX.read:
                     needed_lsn = max(ends) if needed_lsn is None else min(needed_lsn, max(ends))
                     await self.update()
-                    if (await self._archive(self.volume)).chain.last_lsn >= needed_lsn:
+                    if (await self._open_archive(self.volume)).chain.last_lsn >= needed_lsn:
                         return
-                    why = f"it is not known whether LSN {needed_lsn} is durable"
+                    reason = f"it is not known whether LSN {needed_lsn} is durable"
                 if clock.monotonic() >= deadline:
-                    raise RestoreError(f"volume {self.volume}: cannot back up its last records: {why}")
+                    raise RestoreError(f"volume {self.volume}: cannot back up its last records: {reason}")
                 await clock.sleep(topics.BUS_RETRY_S)
 
     async def restore(
@@ -296,25 +308,25 @@ class Backup(Snapshots):
         shared: bool,
         lsn: int | None = None,
         progress: Callable[[int, int], None] = lambda lsn, last_lsn: None,
-    ) -> Restored:
+    ) -> RestoreResult:
         """Creates the volume `new` from this backup, as of the time `at_ms` or of `lsn`; by default with all records.
 
         With `shared`, the new volume is a clone: it reads these records from the backup instead of copying them. Raises
         RestoreError, StoreError and ObjectDamagedError.
         """
-        process, kept = self._process, await self._unlocked()
-        chosen = read(process.options, os.environ)
+        process, backup = self._process, await self._open_unlocked()
+        configured = read(process.options, os.environ)
 
-        async def unlock(backup: archive.Archive, kms_key: str) -> None:
-            named = dataclasses.replace(chosen, kms_key=chosen.kms_key or kms_key)
-            await keys.unlock(process, backup, named, making=backup.volume == new)
+        async def unlock(target: archive.Archive, kms_key: str) -> None:
+            key_settings = dataclasses.replace(configured, kms_key=configured.kms_key or kms_key)
+            await keys.unlock(process, target, key_settings, create_if_missing=target.volume == new)
 
         # If the bus is a file on this machine, all nodes run here. Encrypted nodes create their logs themselves, under
         # their own data keys.
-        encrypted = bool(chosen.kms_key) or kept.keyring.current is not None
-        return await new_volume(
+        encrypted = bool(configured.kms_key) or backup.keyring.current is not None
+        return await create_volume(
             process.require_bus(),
-            kept,
+            backup,
             at_ms,
             volume=new,
             shared=shared,
@@ -328,8 +340,8 @@ class Backup(Snapshots):
 
     async def clones(self) -> list[str]:
         """Returns the names of the volumes that were cloned from this backup and read their first records from it."""
-        return await asyncio.to_thread(archive.clones, await self._archive(self.volume))
+        return await asyncio.to_thread(archive.list_clones, await self._open_archive(self.volume))
 
     async def release(self, clone: str) -> None:
         """Unregisters the deleted volume `clone`, so that the backup no longer keeps a snapshot or records for it."""
-        await asyncio.to_thread((await self._archive(self.volume)).store.delete, archive.CLONES + clone)
+        await asyncio.to_thread((await self._open_archive(self.volume)).store.delete, archive.CLONES + clone)

@@ -19,9 +19,9 @@ from sixfold_events.types.volume import (
 )
 from sixfold_functions.volume import topics
 from sixfold_functions.volume.protocol import placement, quorum
-from sixfold_functions.volume.protocol.epoch import text
-from sixfold_functions.volume.protocol.membership import FIRST, Membership, of_event
-from sixfold_functions.volume.protocol.tracker import NodeProgress, QuorumTracker, standing
+from sixfold_functions.volume.protocol.epoch import format_epoch
+from sixfold_functions.volume.protocol.membership import INITIAL, Membership, from_event
+from sixfold_functions.volume.protocol.tracker import NodeProgress, QuorumTracker, node_progress
 
 Tracked = VolumeStatusChanged
 WRITER_SILENT_S = 15.0
@@ -29,10 +29,10 @@ WRITER_SILENT_S = 15.0
 idle writer's batches, because the clocks of two machines may differ by some seconds."""
 
 
-class CopyState(msgspec.Struct, frozen=True, kw_only=True):
+class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     """One storage node as `sixfold volume status` shows it: its health, its last LSN and its disk space."""
 
-    copy: str
+    node: str
     zone: str
     state: str
     """`up`, `damaged` (running, but its log is being repaired), `catching up`, `full` (it accepts no new records),
@@ -58,7 +58,7 @@ class ReplicaState(msgspec.Struct, frozen=True, kw_only=True):
 
     replica: str
     zone: str
-    copy: str
+    node: str
     """The storage node whose redo partition the replica reads."""
     applied_lsn: int
     read_lsn: int
@@ -87,13 +87,13 @@ class VolumeState(msgspec.Struct, frozen=True, kw_only=True):
     durable_lsn: int
     writable: bool
     """Whether four nodes that count respond and have free disk space. A writer is needed too; see `writer_silent_s`."""
-    answering: int
-    copies: list[CopyState]
+    responding_nodes: int
+    nodes: list[NodeState]
     replicas: list[ReplicaState] = []
     """Replicas that reported in the last seconds."""
     version: int = 0
     """Version of the membership."""
-    settled: bool = True
+    is_membership_committed: bool = True
     """Whether a write quorum has stored this version of the membership."""
     replaced: str = ""
     """The node that is being replaced; empty if there is none."""
@@ -106,7 +106,7 @@ class VolumeState(msgspec.Struct, frozen=True, kw_only=True):
     """Backups, from their last reports."""
 
     @property
-    def lacks_writer(self) -> bool:
+    def has_no_writer(self) -> bool:
         """Whether no writer seems to be running, because the last batch is older than `WRITER_SILENT_S` seconds."""
         return self.writer_silent_s is not None and self.writer_silent_s > WRITER_SILENT_S
 
@@ -116,34 +116,34 @@ class StatusReports(NamedTuple):
 
     tracked: Tracked | None
     """Last status event of the function `volume.tracker`. It is used for nodes that do not respond."""
-    held: Sequence[VolumeReadPointReported]
+    read_points: Sequence[VolumeReadPointReported]
     """Read points that replicas reported in the last seconds, oldest first."""
     backups: list[BackupState]
 
 
-def newest_of(answers: Iterable[VolumeReadReplied], announced: Membership) -> Membership:
-    """Returns the newest membership (set of storage nodes): `announced`, or one in the nodes' `answers`."""
-    stored = [of_event(answer.membership) for answer in answers if answer.membership is not None]
-    return max([announced, *stored], key=lambda each: each.key)
+def newest_membership(replies: Iterable[VolumeReadReplied], announced: Membership) -> Membership:
+    """Returns the newest membership (set of storage nodes): `announced`, or one in the nodes' `replies`."""
+    stored = [from_event(reply.membership) for reply in replies if reply.membership is not None]
+    return max([announced, *stored], key=lambda membership: membership.key)
 
 
 def read_point(
-    answers: Iterable[VolumeReadReplied],
+    replies: Iterable[VolumeReadReplied],
     announced: VolumeDurableAdvanced | None,
-    members: Membership = FIRST,
+    members: Membership = INITIAL,
 ) -> tuple[int, int]:
     """Returns `(epoch, lsn)`: the highest LSN that is known to be durable, and the epoch in which that is known.
 
     They come from the nodes' replies and from the writer's last announcement of the durable LSN.
     """
-    answers = list(answers)
-    counted = QuorumTracker(
-        epoch=max((answer.status.epoch for answer in answers), default=0), membership=newest_of(answers, members)
+    replies = list(replies)
+    tracker = QuorumTracker(
+        epoch=max((reply.status.epoch for reply in replies), default=0), membership=newest_membership(replies, members)
     )
-    for answer in answers:
-        counted.on_ack(answer.status)
-    points = [(counted.durable_lsn, counted.epoch)]
-    points += [(answer.status.commit_lsn, answer.status.log_epoch) for answer in answers]
+    for reply in replies:
+        tracker.on_ack(reply.status)
+    points = [(tracker.durable_lsn, tracker.epoch)]
+    points += [(reply.status.commit_lsn, reply.status.log_epoch) for reply in replies]
     if announced is not None:
         points.append((announced.durable_lsn, announced.epoch))
     # Records that are durable in one epoch stay durable in later ones. So the highest LSN is valid with its own epoch.
@@ -151,109 +151,112 @@ def read_point(
     return epoch, durable_lsn
 
 
-def readable(answer: VolumeReadReplied, epoch: int, durable_lsn: int) -> int:
-    """Highest LSN that the node that sent `answer` can return to a reader.
+def readable_lsn(reply: VolumeReadReplied, epoch: int, durable_lsn: int) -> int:
+    """Highest LSN that the node that sent `reply` can return to a reader.
 
     The reader knows that all records up to `durable_lsn` are durable in `epoch`.
     """
-    status = answer.status
-    agreed = min(status.complete_lsn, durable_lsn) if status.log_epoch >= epoch else 0
-    return max(agreed, status.commit_lsn)
+    status = reply.status
+    matching_lsn = min(status.complete_lsn, durable_lsn) if status.log_epoch >= epoch else 0
+    return max(matching_lsn, status.commit_lsn)
 
 
-def state_of(
+def build_state(
     volume: str,
-    answers: Mapping[str, VolumeReadReplied],
+    replies: Mapping[str, VolumeReadReplied],
     reports: StatusReports,
     announced: VolumeDurableAdvanced | None,
-    members: Membership = FIRST,
+    members: Membership = INITIAL,
     *,
     now_ms: int = 0,
 ) -> VolumeState:
     """Computes the volume's state at `now_ms` from the nodes' replies and from earlier reports."""
-    members = newest_of(answers.values(), members)
-    answers = {copy: answer for copy, answer in answers.items() if copy in members.members}
+    members = newest_membership(replies.values(), members)
+    replies = {node: reply for node, reply in replies.items() if node in members.members}
     replaced, replacement = members.change or ("", "")
-    epoch, durable_lsn = read_point(answers.values(), announced, members)
-    newest = max([epoch, *(answer.status.epoch for answer in answers.values())])
-    known = {copy.copy: copy for copy in reports.tracked.copies} if reports.tracked is not None else {}
-    highest = max([durable_lsn, *(answer.status.complete_lsn for answer in answers.values())])
-    copies = []
-    for place in sorted(members.member_places, key=lambda place: (place.zone, place.partition)):
-        answer, last = answers.get(place.copy), known.get(place.copy)
-        if answer is not None:
-            ack = answer.status
-            complete, copy_epoch, incarnation = ack.complete_lsn, ack.epoch, ack.incarnation
+    epoch, durable_lsn = read_point(replies.values(), announced, members)
+    newest = max([epoch, *(reply.status.epoch for reply in replies.values())])
+    tracked_nodes = {node.node: node for node in reports.tracked.nodes} if reports.tracked is not None else {}
+    highest = max([durable_lsn, *(reply.status.complete_lsn for reply in replies.values())])
+    nodes = []
+    for node_placement in sorted(
+        members.member_placements, key=lambda node_placement: (node_placement.zone, node_placement.partition)
+    ):
+        reply, last = replies.get(node_placement.node), tracked_nodes.get(node_placement.node)
+        if reply is not None:
+            ack = reply.status
+            complete, node_epoch, incarnation = ack.complete_lsn, ack.epoch, ack.incarnation
             behind = bool(ack.missing_last_lsn) or complete < durable_lsn
-            state = "joining" if ack.joining else _word(standing(ack, newest), behind=behind)
-            state = "damaged" if state == "up" and answer.damaged else state
-            state = "full" if state in ("up", "catching up") and answer.free_bytes == 0 else state
+            state = "joining" if ack.joining else _describe_progress(node_progress(ack, newest), behind=behind)
+            state = "damaged" if state == "up" and reply.damaged else state
+            state = "full" if state in ("up", "catching up") and reply.free_bytes == 0 else state
         else:
             complete = last.complete_lsn if last is not None else 0
-            copy_epoch = last.epoch if last is not None else 0
+            node_epoch = last.epoch if last is not None else 0
             incarnation = last.incarnation if last is not None else 0
             state = "down"
-        copies.append(
-            CopyState(
-                copy=place.copy,
-                zone=place.zone,
+        nodes.append(
+            NodeState(
+                node=node_placement.node,
+                zone=node_placement.zone,
                 state=state,
                 complete_lsn=complete,
                 lag=max(highest - complete, 0),
-                epoch=text(copy_epoch),
+                epoch=format_epoch(node_epoch),
                 incarnation=incarnation,
-                damaged=answer.damaged if answer is not None else 0,
-                first_lsn=answer.compacted_lsn + 1 if answer is not None else None,
-                log_bytes=answer.log_bytes if answer is not None else None,
-                free_bytes=answer.free_bytes if answer is not None and answer.free_bytes >= 0 else None,
+                damaged=reply.damaged if reply is not None else 0,
+                first_lsn=reply.compacted_lsn + 1 if reply is not None else None,
+                log_bytes=reply.log_bytes if reply is not None else None,
+                free_bytes=reply.free_bytes if reply is not None and reply.free_bytes >= 0 else None,
             )
         )
-    stamped_ms = max((answer.status.clock_ms for answer in answers.values()), default=0)
-    voting = [copy for copy, answer in answers.items() if not answer.status.joining and answer.free_bytes != 0]
+    stamped_ms = max((reply.status.clock_ms for reply in replies.values()), default=0)
+    voting = [node for node, reply in replies.items() if not reply.status.joining and reply.free_bytes != 0]
     return VolumeState(
         volume=volume,
-        epoch=text(newest),
+        epoch=format_epoch(newest),
         durable_lsn=durable_lsn,
-        writable=quorum.FOUR_OF_SIX.writes(voting, members.counting),
-        answering=len(answers),
-        copies=copies,
+        writable=quorum.FOUR_OF_SIX.is_write_quorum(voting, members.quorum_sets),
+        responding_nodes=len(replies),
+        nodes=nodes,
         version=members.version,
-        settled=members.settled,
+        is_membership_committed=members.is_committed,
         replaced=replaced,
         replacement=replacement,
-        replicas=replicas_of(reports.held, volume),
+        replicas=build_replica_states(reports.read_points, volume),
         writer_silent_s=max(now_ms - stamped_ms, 0) / 1000 if stamped_ms else None,
         backups=reports.backups,
     )
 
 
-def replicas_of(held: Iterable[VolumeReadPointReported], volume: str) -> list[ReplicaState]:
-    """Returns the state of each running read replica, from the replicas' reports in `held` (oldest first)."""
-    newest = {event.reader: event for event in held if event.volume == volume}
+def build_replica_states(reports: Iterable[VolumeReadPointReported], volume: str) -> list[ReplicaState]:
+    """Returns the state of each running read replica, from the replicas' reports in `reports` (oldest first)."""
+    newest = {event.reader: event for event in reports if event.volume == volume}
     return [
         ReplicaState(
             replica=event.reader,
             zone=event.zone,
-            copy=event.copy,
+            node=event.node,
             applied_lsn=event.applied_lsn,
             read_lsn=event.lsn,
             lag=max(event.durable_lsn - event.applied_lsn, 0),
             lag_ms=event.lag_ms if event.lag_ms >= 0 else None,
         )
         for _, event in sorted(newest.items())
-        if not event.released and event.reader != f"copy {event.copy}"  # a storage node that copies its log from others
+        if not event.released
+        and event.reader != f"node {event.node}"  # a storage node that fetches its log from others
     ]
 
 
-def _word(where: NodeProgress, *, behind: bool) -> str:
-    if where is NodeProgress.BEHIND:
+def _describe_progress(progress: NodeProgress, *, behind: bool) -> str:
+    if progress is NodeProgress.BEHIND:
         return "older epoch"
-    return "catching up" if where is NodeProgress.FILLING or behind else "up"
+    return "catching up" if progress is NodeProgress.FILLING or behind else "up"
 
 
 # Last reports about a volume: from readers and backups, and from the tracker.
 
-REPLICA_HEARD_S = 5.0
+REPLICA_TIMEOUT_S = 5.0
 """Time after which a silent replica is no longer shown. Replicas report once a second."""
 REPLICA_REPORTS_MAX = 100
 """Number of replica reports to read: five from each of fifteen replicas (Aurora's maximum), and some from earlier
@@ -267,42 +270,44 @@ async def read_status_events(bus: Bus, registry: TypeRegistry, volume: str, now_
     """Reads the last status events about the volume's storage nodes, read replicas and backups from the bus."""
     return StatusReports(
         *await asyncio.gather(
-            tracked(bus, registry, volume),
-            held(bus, registry, volume, now_ms),
-            backups(bus, registry, volume, now_ms),
+            read_tracker_status(bus, registry, volume),
+            read_replica_reports(bus, registry, volume, now_ms),
+            read_backup_states(bus, registry, volume, now_ms),
         )
     )
 
 
-async def held(bus: Bus, registry: TypeRegistry, volume: str, now_ms: int) -> list[VolumeReadPointReported]:
+async def read_replica_reports(
+    bus: Bus, registry: TypeRegistry, volume: str, now_ms: int
+) -> list[VolumeReadPointReported]:
     """Returns the recent reports of the volume's read replicas. A report says at which LSN a replica reads.
 
-    Reports that are older than `REPLICA_HEARD_S` seconds are left out.
+    Reports that are older than `REPLICA_TIMEOUT_S` seconds are left out.
     """
-    since_ms = now_ms - int(REPLICA_HEARD_S * 1000)
+    since_ms = now_ms - int(REPLICA_TIMEOUT_S * 1000)
     events = [
-        topics.decoded(registry, record)
+        topics.try_decode(registry, record)
         for record in await topics.last_records(bus, placement.topics(volume).read_points, REPLICA_REPORTS_MAX)
         if record.timestamp_ms >= since_ms
     ]
     return [event for event in events if isinstance(event, VolumeReadPointReported)]
 
 
-async def backups(bus: Bus, registry: TypeRegistry, volume: str, now_ms: int) -> list[BackupState]:
+async def read_backup_states(bus: Bus, registry: TypeRegistry, volume: str, now_ms: int) -> list[BackupState]:
     """The last reported progress of each of the volume's backups, without the locations that it has left."""
-    found: dict[str, BackupState] = {}
+    states: dict[str, BackupState] = {}
     for record in await topics.last_records(bus, placement.topics(volume).retention, BACKUP_REPORTS_MAX):
-        event = topics.decoded(registry, record)
+        event = topics.try_decode(registry, record)
         if isinstance(event, VolumeBackupAdvanced) and event.volume == volume:
             silent_s = max(now_ms - record.timestamp_ms, 0) / 1000
-            found[event.backup] = BackupState(url=event.backup, last_lsn=event.last_lsn, silent_s=silent_s)
-    return [found[url] for url in sorted(found) if found[url].last_lsn != topics.ABANDONED_LSN]
+            states[event.backup] = BackupState(url=event.backup, last_lsn=event.last_lsn, silent_s=silent_s)
+    return [states[url] for url in sorted(states) if states[url].last_lsn != topics.ABANDONED_LSN]
 
 
-async def tracked(bus: Bus, registry: TypeRegistry, volume: str) -> Tracked | None:
+async def read_tracker_status(bus: Bus, registry: TypeRegistry, volume: str) -> Tracked | None:
     """The last status event of the function `volume.tracker`; None if there is none."""
     for record in await topics.last_records(bus, placement.topics(volume).status, 1):
-        event = topics.decoded(registry, record)
+        event = topics.try_decode(registry, record)
         if isinstance(event, Tracked):
             return event
     return None

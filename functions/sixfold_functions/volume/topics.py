@@ -48,13 +48,13 @@ def specs(volume: str = placement.DEFAULT_VOLUME) -> tuple[TopicSpec, ...]:
     """
     check_name(volume)
     topics = placement.topics(volume)
-    zones = tuple(place.zone for place in placement.PLACES)
-    copies = len(placement.PLACES)
+    zones = tuple(node_placement.zone for node_placement in placement.INITIAL_PLACEMENTS)
+    node_count = len(placement.INITIAL_PLACEMENTS)
     return (
-        TopicSpec(name=topics.redo, partitions=copies, replication=1, replica_zones=zones, expandable=True),
+        TopicSpec(name=topics.redo, partitions=node_count, replication=1, replica_zones=zones, expandable=True),
         TopicSpec(
             name=topics.node_requests,
-            partitions=copies,
+            partitions=node_count,
             replication=1,
             replica_zones=zones,
             retention_ms=DAY_MS,
@@ -82,7 +82,7 @@ def check_name(volume: str) -> None:
     if not is_name(volume):
         raise errors.UsageError(
             f"volume {volume!r}: expected 1 to 64 lower-case letters, digits and hyphens, because the name is "
-            "used for topics and a folder"
+            "used for topics and a directory"
         )
 
 
@@ -116,7 +116,7 @@ async def follow(consumer: Consumer, clock: clocks.Clock) -> AsyncIterator[Seque
             yield records
 
 
-async def received(channel: Channel, clock: clocks.Clock, *, wait_s: float, count: int = 1) -> list[Record]:
+async def receive(channel: Channel, clock: clocks.Clock, *, wait_s: float, count: int = 1) -> list[Record]:
     """Receives the next records of `channel`. Returns an empty list if the bus is unavailable."""
     try:
         return await channel.receive(wait_s=wait_s, count=count)
@@ -126,7 +126,7 @@ async def received(channel: Channel, clock: clocks.Clock, *, wait_s: float, coun
         return []
 
 
-def decoded(registry: TypeRegistry, record: Record) -> Event | None:
+def try_decode(registry: TypeRegistry, record: Record) -> Event | None:
     """Decodes the event in `record`. Returns None if the record does not contain a known event."""
     try:
         return registry.decode(record.value, record.headers)

@@ -34,12 +34,12 @@ from sixfold_events.types.aws_lambda import FunctionInvocationRequested
 INVALID = "InvalidParameterValueException"
 
 
-def no_function(name: str) -> AwsError:
+def function_not_found_error(name: str) -> AwsError:
     """The error for an unknown function."""
     return AwsError("ResourceNotFoundException", f"Function not found: {arn(name)}")
 
 
-def invalid(message: str) -> AwsError:
+def invalid_parameter_error(message: str) -> AwsError:
     """The error for an invalid parameter."""
     return AwsError(INVALID, message)
 
@@ -67,16 +67,16 @@ RUNNING_MAX = 64
 
 def invoke_routes(gateway: Gateway, functions: Mapping[str, AnyFunction]) -> list[Route]:
     """Creates the HTTP route for AWS Lambda's Invoke operation. `functions` maps names to the functions to invoke."""
-    service = Service("lambda", {"Invoke": _Invoker(gateway, functions).answer})
-    return rest.routes(service, body_bytes_max=ROUTE_BODY_BYTES_MAX, invalid=INVALID, own=ARN_PREFIX)
+    service = Service("lambda", {"Invoke": _Invoker(gateway, functions).handle})
+    return rest.routes(service, body_bytes_max=ROUTE_BODY_BYTES_MAX, invalid_code=INVALID, arn_prefix=ARN_PREFIX)
 
 
-def named(name: str, functions: Mapping[str, AnyFunction], qualifier: str = "") -> AnyFunction:
+def get_function(name: str, functions: Mapping[str, AnyFunction], qualifier: str = "") -> AnyFunction:
     """Returns the function for a name or a partial ARN. Raises AwsError (ResourceNotFoundException)."""
-    plain, _, version = name.removeprefix(f"{ACCOUNT}:").removeprefix("function:").partition(":")
-    if plain not in functions or (qualifier or version or VERSION) != VERSION:
-        raise no_function(name)
-    return functions[plain]
+    function_name, _, version = name.removeprefix(f"{ACCOUNT}:").removeprefix("function:").partition(":")
+    if function_name not in functions or (qualifier or version or VERSION) != VERSION:
+        raise function_not_found_error(name)
+    return functions[function_name]
 
 
 class _Invoker:
@@ -86,24 +86,24 @@ class _Invoker:
         self._running = 0
         self._publisher = Publisher(self._process.require_bus(), source="/lambda", clock=self._process.clock)
 
-    async def answer(self, call: Call) -> Mapping[str, Any]:
+    async def handle(self, call: Call) -> Mapping[str, Any]:
         """Executes one Invoke call. Raises AwsError."""
-        asked = call.parameters
-        function = named(asked["FunctionName"], self._functions, asked.get("Qualifier", ""))
-        kind, payload = asked.get("InvocationType", "RequestResponse"), asked.get("Payload", b"")
+        parameters = call.parameters
+        function = get_function(parameters["FunctionName"], self._functions, parameters.get("Qualifier", ""))
+        kind, payload = parameters.get("InvocationType", "RequestResponse"), parameters.get("Payload", b"")
         limit = ASYNC_BYTES_MAX if kind == "Event" else SYNC_BYTES_MAX
         if len(payload) > limit:
             raise AwsError("RequestTooLargeException", f"The payload has {len(payload)} bytes, the limit is {limit}")
-        client_context = _client_context(asked.get("ClientContext", ""))
+        client_context = _decode_client_context(parameters.get("ClientContext", ""))
         try:
             invoke.check(function, payload, self._process, call.request_id)
         except invoke.PayloadError as error:
             raise AwsError("InvalidRequestContentException", str(error)) from error
         except invoke.NotInvocableError as error:
-            raise invalid(str(error)) from error
-        answer: dict[str, Any] = {"ExecutedVersion": VERSION}
+            raise invalid_parameter_error(str(error)) from error
+        response: dict[str, Any] = {"ExecutedVersion": VERSION}
         if kind == "DryRun":
-            return answer | {"StatusCode": 204}
+            return response | {"StatusCode": 204}
         if kind == "Event":
             await self._publisher.publish(
                 FunctionInvocationRequested(
@@ -114,13 +114,13 @@ class _Invoker:
                     invoked_at_ms=clocks.now_ms(self._process.clock),
                 )
             )
-            return answer | {"StatusCode": 202}
+            return response | {"StatusCode": 202}
         outcome = await self._call(function, payload, call.request_id, client_context)
         if outcome.error:
-            answer["FunctionError"] = outcome.error
-        if asked.get("LogType") == "Tail":
-            answer["LogResult"] = base64.b64encode(outcome.log).decode()
-        return answer | {"Payload": outcome.body}
+            response["FunctionError"] = outcome.error
+        if parameters.get("LogType") == "Tail":
+            response["LogResult"] = base64.b64encode(outcome.log).decode()
+        return response | {"Payload": outcome.body}
 
     async def _call(self, function: AnyFunction, payload: bytes, request_id: str, context: Any) -> invoke.Outcome:
         if self._running >= RUNNING_MAX:
@@ -134,13 +134,13 @@ class _Invoker:
             self._running -= 1
 
 
-def _client_context(given: str) -> Any:
-    if not given:
+def _decode_client_context(encoded: str) -> Any:
+    if not encoded:
         return None
     try:
-        if len(given) > CLIENT_CONTEXT_CHARS_MAX:
+        if len(encoded) > CLIENT_CONTEXT_CHARS_MAX:
             raise ValueError("longer than 3,583 characters")
-        return json.loads(base64.b64decode(given, validate=True))
+        return json.loads(base64.b64decode(encoded, validate=True))
     except (ValueError, binascii.Error, RecursionError) as error:
         raise AwsError(
             "InvalidRequestContentException", f"X-Amz-Client-Context: expected base64 of a JSON object: {error}"
@@ -148,7 +148,6 @@ def _client_context(given: str) -> Any:
 
 
 # Read access to functions: GetFunction, GetFunctionConfiguration, ListFunctions.
-#
 # Members without a meaning here, such as the role and the code size, are omitted. Source: AWS Lambda API Reference.
 
 BODY_BYTES_MAX = 1024
@@ -161,23 +160,25 @@ def configuration_routes(functions: Mapping[str, AnyFunction]) -> list[Route]:
     """Creates the routes of GetFunction, GetFunctionConfiguration and ListFunctions, for `functions` by name."""
 
     async def configuration(call: Call) -> Mapping[str, Any]:
-        return shown(named(call.parameters["FunctionName"], functions, call.parameters.get("Qualifier", "")))
+        return to_configuration(
+            get_function(call.parameters["FunctionName"], functions, call.parameters.get("Qualifier", ""))
+        )
 
     async def get(call: Call) -> Mapping[str, Any]:
         return {"Configuration": await configuration(call)}
 
-    async def several(call: Call) -> Mapping[str, Any]:
-        left = sorted(name for name in functions if name > call.parameters.get("Marker", ""))
-        page = left[: min(call.parameters.get("MaxItems", LIST_MAX), LIST_MAX)]
-        answer: dict[str, Any] = {"Functions": [shown(functions[name]) for name in page]}
-        return answer | ({"NextMarker": page[-1]} if len(left) > len(page) else {})
+    async def list_functions(call: Call) -> Mapping[str, Any]:
+        remaining = sorted(name for name in functions if name > call.parameters.get("Marker", ""))
+        page = remaining[: min(call.parameters.get("MaxItems", LIST_MAX), LIST_MAX)]
+        response: dict[str, Any] = {"Functions": [to_configuration(functions[name]) for name in page]}
+        return response | ({"NextMarker": page[-1]} if len(remaining) > len(page) else {})
 
-    handlers = {"GetFunction": get, "GetFunctionConfiguration": configuration, "ListFunctions": several}
+    handlers = {"GetFunction": get, "GetFunctionConfiguration": configuration, "ListFunctions": list_functions}
     service = Service("lambda", handlers)
-    return rest.routes(service, body_bytes_max=BODY_BYTES_MAX, invalid=INVALID, own=ARN_PREFIX)
+    return rest.routes(service, body_bytes_max=BODY_BYTES_MAX, invalid_code=INVALID, arn_prefix=ARN_PREFIX)
 
 
-def shown(function: AnyFunction) -> dict[str, Any]:
+def to_configuration(function: AnyFunction) -> dict[str, Any]:
     """Converts a function to Lambda's `FunctionConfiguration`."""
     code = function.code if isinstance(function, LambdaFunction) else function.handler
     return {

@@ -48,16 +48,16 @@ def unmarshal(payload: bytes) -> Any:
     """Decodes the event. Raises ReportedError for invalid JSON, including NaN."""
     text = payload.decode(errors="replace")
 
-    def refuse(constant: str) -> None:
+    def reject(constant: str) -> None:
         raise json.JSONDecodeError("Expecting value", text, text.index(constant))
 
     try:
-        return json.loads(text, parse_constant=refuse)
+        return json.loads(text, parse_constant=reject)
     except (ValueError, RecursionError) as error:
-        why = str(error)
+        reason = str(error)
         if isinstance(error, json.JSONDecodeError) and text[: error.pos].rstrip().endswith("{"):
-            why = why.replace("double quotes", "double quotes or '}'", 1)
-        raise ReportedError("Runtime.UnmarshalError", f"Unable to unmarshal input: {why}") from error
+            reason = reason.replace("double quotes", "double quotes or '}'", 1)
+        raise ReportedError("Runtime.UnmarshalError", f"Unable to unmarshal input: {reason}") from error
 
 
 def marshal(result: Any) -> bytes:
@@ -84,18 +84,18 @@ def _encode(value: Any, add: Callable[[str], None]) -> None:
     elif not isinstance(value, list) and callable(as_dict := getattr(value, "_asdict", None)):
         _encode(dict(as_dict()), add)
     elif isinstance(value, list | tuple):
-        between = "["
-        for each in value:
-            add(between)
-            _encode(each, add)
-            between = ", "
+        separator = "["
+        for element in value:
+            add(separator)
+            _encode(element, add)
+            separator = ", "
         add("]" if value else "[]")
     elif isinstance(value, dict):
-        between = "{"
-        for key, each in value.items():
-            add(between + json.encoder.encode_basestring(_key(key)) + ": ")
-            _encode(each, add)
-            between = ", "
+        separator = "{"
+        for key, member in value.items():
+            add(separator + json.encoder.encode_basestring(_key(key)) + ": ")
+            _encode(member, add)
+            separator = ", "
         add("}" if value else "{}")
     elif (decimal := sys.modules.get("decimal")) is not None and isinstance(value, decimal.Decimal):
         add("NaN" if value.is_nan() else str(value))
@@ -143,9 +143,9 @@ class LambdaContext:
         self.aws_request_id: str = call["request_id"]
         self.tenant_id: str | None = None
         self.identity = types.SimpleNamespace(cognito_identity_id=None, cognito_identity_pool_id=None)
-        given = call["client_context"] if isinstance(call["client_context"], dict) else None
-        self.client_context = None if given is None else _client_context(given)
-        self._w3c = (given or {}).get("w3c")
+        client_context = call["client_context"] if isinstance(call["client_context"], dict) else None
+        self.client_context = None if client_context is None else _client_context(client_context)
+        self._w3c = (client_context or {}).get("w3c")
         self._deadline_s = _now_s() + call["timeout_s"]
 
     def get_remaining_time_in_millis(self) -> int:
@@ -158,18 +158,18 @@ class LambdaContext:
 
     def w3c(self) -> dict[str, str]:
         """Returns the W3C trace context that the caller sent in the field `w3c` of Lambda's client context."""
-        given = self._w3c if isinstance(self._w3c, dict) else {}
-        return {name: given[name] for name in W3C_FIELDS if isinstance(given.get(name), str)}
+        trace_context = self._w3c if isinstance(self._w3c, dict) else {}
+        return {name: trace_context[name] for name in W3C_FIELDS if isinstance(trace_context.get(name), str)}
 
     def __repr__(self) -> str:
         return f"LambdaContext(function_name={self.function_name!r}, aws_request_id={self.aws_request_id!r})"
 
 
-def _client_context(given: dict[str, Any]) -> types.SimpleNamespace:
-    client = given.get("client")
+def _client_context(client_context: dict[str, Any]) -> types.SimpleNamespace:
+    client = client_context.get("client")
     if isinstance(client, dict):
         client = types.SimpleNamespace(**{name: client.get(name) for name in CLIENT_FIELDS})
-    return types.SimpleNamespace(custom=given.get("custom"), env=given.get("env"), client=client)
+    return types.SimpleNamespace(custom=client_context.get("custom"), env=client_context.get("env"), client=client)
 
 
 def _now_s() -> float:
@@ -203,24 +203,24 @@ class LogHandler(logging.Handler):
 def load(module: str, attribute: str, file: str | None) -> Callable[[Any, Any], Any]:
     """Imports `module` from `file`, and returns the handler named `attribute`. Raises ReportedError if that fails."""
     try:
-        found: Any = importlib.import_module(module) if file is None else _import_file(module, file)
+        target: Any = importlib.import_module(module) if file is None else _import_file(module, file)
     except ImportError as error:
         raise ReportedError("Runtime.ImportModuleError", f"Unable to import module '{module}': {error}") from error
     except SyntaxError as error:
-        place = f'  File "{error.filename}" Line {error.lineno}\n    {error.text}'
+        location = f'  File "{error.filename}" Line {error.lineno}\n    {error.text}'
         raise ReportedError(
-            "Runtime.UserCodeSyntaxError", f"Syntax error in module '{module}': {error}", [place]
+            "Runtime.UserCodeSyntaxError", f"Syntax error in module '{module}': {error}", [location]
         ) from error
     try:
-        found = functools.reduce(getattr, attribute.split("."), found)
+        target = functools.reduce(getattr, attribute.split("."), target)
     except AttributeError as error:
         raise ReportedError("Runtime.HandlerNotFound", f"Handler '{attribute}' missing on module '{module}'") from error
-    if not callable(found):
+    if not callable(target):
         raise ReportedError(
             "Runtime.HandlerNotFound",
-            f"'{attribute}' of module '{module}': expected handler(event, context), found {found!r}",
+            f"'{attribute}' of module '{module}': expected handler(event, context), found {target!r}",
         )
-    return cast("Callable[[Any, Any], Any]", found)
+    return cast("Callable[[Any, Any], Any]", target)
 
 
 def _import_file(name: str, file: str) -> types.ModuleType:
@@ -249,7 +249,7 @@ def respond(handler: Callable[[Any, Any], Any], payload: bytes, context: LambdaC
             result = _event_loop().run_until_complete(result)
         return b"\n" + marshal(result)
     except Exception as error:
-        return failure(error)
+        return encode_error(error)
 
 
 @functools.cache
@@ -265,33 +265,34 @@ def _event_loop() -> Any:
     return loop
 
 
-def failure(error: Exception) -> bytes:
+def encode_error(error: Exception) -> bytes:
     """Encodes an exception as JSON in AWS's error format, and adds the names of its class and base classes."""
     if isinstance(error, ReportedError):
-        found = {"errorType": error.kind, "errorMessage": str(error), "stackTrace": error.stack, "classes": []}
+        payload = {"errorType": error.kind, "errorMessage": str(error), "stackTrace": error.stack, "classes": []}
     else:
-        classes = [f"{each.__module__}.{each.__qualname__}" for each in type(error).__mro__]
-        found = {
+        classes = [f"{cls.__module__}.{cls.__qualname__}" for cls in type(error).__mro__]
+        payload = {
             "errorType": type(error).__name__,
             "errorMessage": str(error),
             "stackTrace": _stack(error),
             "classes": classes,
         }
-    return json.dumps(found).encode()
+    return json.dumps(payload).encode()
 
 
 def _stack(error: Exception) -> list[str]:
     """The stack trace, starting with the first frame of the user's code."""
     frames = [
-        (each.filename, each.lineno or 0, each.name, each.line) for each in traceback.extract_tb(error.__traceback__)
+        (frame.filename, frame.lineno or 0, frame.name, frame.line)
+        for frame in traceback.extract_tb(error.__traceback__)
     ]
-    ours = (
+    runtime_paths = (
         __file__,
         "<frozen importlib",
         os.path.dirname(importlib.__file__),
         f"{os.path.dirname(os.__file__)}/asyncio/",
     )
-    while frames and frames[0][0].startswith(ours):
+    while frames and frames[0][0].startswith(runtime_paths):
         frames.pop(0)
     return traceback.format_list(frames)  # from plain tuples, without the markers below a line
 
@@ -343,7 +344,7 @@ def main(descriptor: int) -> None:
         try:
             handler = load(setup["module"], setup["attribute"], setup["file"])
         except Exception as error:
-            write(replies, failure(error))
+            write(replies, encode_error(error))
             return
         write(replies, b"")
         while (message := read(requests)) is not None:

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from sixfold import clock as clocks
 from sixfold import filters
 from sixfold.aws_lambda import api, execution_environment, handler
-from sixfold.aws_lambda.api import MAPPINGS, invalid
+from sixfold.aws_lambda.api import MAPPINGS, invalid_parameter_error
 from sixfold.aws_lambda.handler import LambdaFunction
 from sixfold.bus import reader
 from sixfold.bus.base import EARLIEST, LATEST, BusError, Record, Start, TopicPartition
@@ -37,7 +37,6 @@ from sixfold_events import DecodeError, Event
 from sixfold_events.types.aws_lambda import EventSourceMappingChanged
 
 # The process that runs all functions reads the topic `lambda.mappings`, and runs one worker for each mapping.
-#
 # A changed mapping is stopped in an orderly way, after its running batches were committed, and restarted with the new
 # settings. Its consumer group keeps its offsets.
 
@@ -47,10 +46,10 @@ applies."""
 ATTEMPTS_WITH_DESTINATION = 10
 """Maximum attempts for a mapping that has an on-failure destination but no limit of its own, as on Lambda."""
 UNLIMITED = 2**31
-AGAIN_S = 1.0
+RETRY_DELAY_S = 1.0
 
 
-def function_of(mapping: EventSourceMappingChanged, target: LambdaFunction) -> LambdaFunction:
+def build_function(mapping: EventSourceMappingChanged, target: LambdaFunction) -> LambdaFunction:
     """Returns the function that a worker runs for `mapping`. It calls `target` with records of the mapping's topic.
 
     After the last failed attempt, records go to the mapping's destination. Without a destination, Lambda discards them;
@@ -63,7 +62,7 @@ def function_of(mapping: EventSourceMappingChanged, target: LambdaFunction) -> L
         mapping.starting_position, Start("timestamp", mapping.starting_timestamp_ms)
     )
     window_s = handler.BATCH.window_s if mapping.batching_window_s < 0 else float(mapping.batching_window_s)
-    return handler.mapped(
+    return handler.with_event_source(
         target,
         group=mapping.consumer_group,
         topic=mapping.topic,
@@ -86,31 +85,31 @@ class EventSourceMappingRunner:
     """Runs a worker in this process for each event source mapping, which passes records to a Lambda handler."""
 
     def __init__(
-        self, process: Process, functions: Mapping[str, LambdaFunction], *, limits: WorkerSettings = DEFAULT
+        self, process: Process, functions: Mapping[str, LambdaFunction], *, settings: WorkerSettings = DEFAULT
     ) -> None:
         self._process = process
         self._functions = functions
-        self._limits = limits
-        self._wanted: dict[str, EventSourceMappingChanged] = {}
-        self._runs: dict[str, _Running] = {}
+        self._settings = settings
+        self._mappings: dict[str, EventSourceMappingChanged] = {}
+        self._runs: dict[str, _MappingWorker] = {}
         self._log = structlog.get_logger()
 
     async def run(self, stopping: asyncio.Event) -> None:
         """Reads the topic of mappings until `stopping` is set, then stops all workers in an orderly way."""
-        following = asyncio.create_task(self._follow_on(), name="event source mappings")
-        asked = asyncio.create_task(stopping.wait())
+        following = asyncio.create_task(self._follow_with_retries(), name="event source mappings")
+        stop_requested = asyncio.create_task(stopping.wait())
         try:
-            await asyncio.wait((following, asked), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((following, stop_requested), return_when=asyncio.FIRST_COMPLETED)
         finally:
-            for task in (following, asked):
+            for task in (following, stop_requested):
                 task.cancel()
-            ended = await asyncio.gather(following, asked, return_exceptions=True)
-            await asyncio.gather(*(each.stop() for each in self._runs.values()))
-        for error in ended:
+            outcomes = await asyncio.gather(following, stop_requested, return_exceptions=True)
+            await asyncio.gather(*(worker.stop() for worker in self._runs.values()))
+        for error in outcomes:
             if isinstance(error, Exception):
                 raise error
 
-    async def _follow_on(self) -> None:
+    async def _follow_with_retries(self) -> None:
         while True:
             try:
                 await self._follow()
@@ -118,9 +117,9 @@ class EventSourceMappingRunner:
                 self._log.warning(
                     "bus unavailable; reading event source mappings will be retried",
                     action="lambda.mappings.waiting",
-                    why=str(error),
+                    reason=str(error),
                 )
-                await self._process.clock.sleep(AGAIN_S)
+                await self._process.clock.sleep(RETRY_DELAY_S)
 
     async def _follow(self) -> None:
         bus = self._process.require_bus()
@@ -129,13 +128,13 @@ class EventSourceMappingRunner:
         partition = TopicPartition(MAPPINGS.name, 0)
         async with bus.assign([partition], start=EARLIEST) as consumer:
             async for records in reader.read_to_end(consumer, await reader.end_offsets(bus, [partition])):
-                self._take(records)
+                self._apply_records(records)
             await self._reconcile()
             async for records in reader.follow(consumer):
-                self._take(records)
+                self._apply_records(records)
                 await self._reconcile()
 
-    def _take(self, records: list[Record]) -> None:
+    def _apply_records(self, records: list[Record]) -> None:
         for record in records:
             if record.value is None:
                 continue
@@ -143,25 +142,25 @@ class EventSourceMappingRunner:
                 event = self._process.registry.decode(record.value, record.headers)
             except DecodeError as error:
                 self._log.error(
-                    "skipped an invalid event source mapping", action="lambda.mapping.skipped", why=str(error)
+                    "skipped an invalid event source mapping", action="lambda.mapping.skipped", reason=str(error)
                 )
                 continue
             if isinstance(event, EventSourceMappingChanged):
-                self._wanted[event.uuid] = event
+                self._mappings[event.uuid] = event
 
     async def _reconcile(self) -> None:
-        for identifier, mapping in list(self._wanted.items()):
-            running_now = self._runs.get(identifier)
-            if running_now is not None and running_now.mapping == mapping:
+        for identifier, mapping in list(self._mappings.items()):
+            worker = self._runs.get(identifier)
+            if worker is not None and worker.mapping == mapping:
                 continue
-            if running_now is not None:
-                await running_now.stop()
+            if worker is not None:
+                await worker.stop()
                 del self._runs[identifier]
             if mapping.deleted:
-                del self._wanted[identifier]
+                del self._mappings[identifier]
             elif mapping.enabled and mapping.function in self._functions:
-                made = function_of(mapping, self._functions[mapping.function])
-                self._runs[identifier] = _Running(mapping, made, self._process, self._limits)
+                function = build_function(mapping, self._functions[mapping.function])
+                self._runs[identifier] = _MappingWorker(mapping, function, self._process, self._settings)
             elif mapping.enabled:
                 self._log.error(
                     "the function of an event source mapping does not exist in this process",
@@ -170,46 +169,46 @@ class EventSourceMappingRunner:
                 )
 
 
-class _Running:
+class _MappingWorker:
     """Runs the worker that passes records to a Lambda function for one event source mapping."""
 
     def __init__(
-        self, mapping: EventSourceMappingChanged, made: LambdaFunction, process: Process, limits: WorkerSettings
+        self, mapping: EventSourceMappingChanged, function: LambdaFunction, process: Process, settings: WorkerSettings
     ) -> None:
         self.mapping = mapping
-        self._made = made
+        self._function = function
         self._process = process
         self._stopping = asyncio.Event()
-        self._run = runner.FunctionRunner(made, process, limits=limits)
+        self._run = runner.FunctionRunner(function, process, settings=settings)
         self._task = asyncio.create_task(self._work(), name=f"mapping {mapping.uuid}")
 
     async def _work(self) -> None:
         reported = await self._process.resources.get(runner.RunningFunctions)
         reported.add(self._run)
         try:
-            await self._run_on()
+            await self._run_with_retries()
         finally:
             reported.remove(self._run)
 
-    async def _run_on(self) -> None:
+    async def _run_with_retries(self) -> None:
         log, counters = structlog.get_logger().bind(mapping=self.mapping.uuid), self._run.counters
-        wait_s = AGAIN_S
+        wait_s = RETRY_DELAY_S
         while not self._stopping.is_set():
             try:
-                await runner.create_topics(self._process.require_bus(), [self._made])
+                await runner.create_topics(self._process.require_bus(), [self._function])
                 counters.halted = ""
                 await self._run.run(self._stopping)
                 await self._stopping.wait()  # a halted mapping stays in the reports
                 return
             except BusError as error:
-                wait_s = AGAIN_S
+                wait_s = RETRY_DELAY_S
                 log.warning(
                     "bus unavailable; the event source mapping will be retried",
                     action="lambda.mapping.waiting",
-                    why=str(error),
+                    reason=str(error),
                 )
             except Exception as error:
-                wait_s = min(2 * wait_s, runner.RESTART_MAX_S)
+                wait_s = min(2 * wait_s, runner.RESTART_DELAY_MAX_S)
                 counters.restarts += 1
                 counters.halted = f"it cannot start and will be retried: {type(error).__name__}: {error}"
                 log.exception(
@@ -236,7 +235,7 @@ ONLY_ON_CREATE = (
 )  # fmt: skip
 
 
-def created(
+def create_mapping(
     body: Mapping[str, Any], *, uuid: str, function: str, topics: Sequence[str], servers: str, now_ms: int
 ) -> EventSourceMappingChanged:
     """Validates a CreateEventSourceMapping request and returns the mapping. Raises AwsError.
@@ -244,24 +243,28 @@ def created(
     `topics` are the existing topics, `servers` the addresses of the bus.
     """
     if not body.get("Topics"):
-        raise invalid("Topics: expected the name of a single topic")
+        raise invalid_parameter_error("Topics: expected the name of a single topic")
     [topic] = body["Topics"]
     if topic not in topics:
-        raise invalid(f"Topics: topic {topic!r} does not exist")
+        raise invalid_parameter_error(f"Topics: topic {topic!r} does not exist")
     if "EventSourceArn" in body:
-        raise invalid("EventSourceArn: only topics of this bus are supported; omit it, or use SelfManagedEventSource")
+        raise invalid_parameter_error(
+            "EventSourceArn: only topics of this bus are supported; omit it, or use SelfManagedEventSource"
+        )
     _check_servers(body.get("SelfManagedEventSource"), servers)
     group = body.get("SelfManagedKafkaEventSourceConfig", {}).get("ConsumerGroupId", uuid)
     position = body.get("StartingPosition")
     if position is None:
-        raise invalid("StartingPosition: expected TRIM_HORIZON, LATEST or AT_TIMESTAMP")
+        raise invalid_parameter_error("StartingPosition: expected TRIM_HORIZON, LATEST or AT_TIMESTAMP")
     stamp: datetime.datetime | None = body.get("StartingPositionTimestamp")
     if (stamp is not None) != (position == "AT_TIMESTAMP"):
-        raise invalid("StartingPositionTimestamp: required with AT_TIMESTAMP, and not allowed otherwise")
+        raise invalid_parameter_error(
+            "StartingPositionTimestamp: required with AT_TIMESTAMP, and not allowed otherwise"
+        )
     stamp_ms = 0 if stamp is None else round(stamp.timestamp() * 1000)
     if not 0 <= stamp_ms <= now_ms:
-        raise invalid(f"StartingPositionTimestamp: expected a time between 1970 and now, found {stamp}")
-    made = EventSourceMappingChanged(
+        raise invalid_parameter_error(f"StartingPositionTimestamp: expected a time between 1970 and now, found {stamp}")
+    mapping = EventSourceMappingChanged(
         uuid=uuid,
         function=function,
         topic=topic,
@@ -270,10 +273,10 @@ def created(
         starting_timestamp_ms=stamp_ms,
         modified_at_ms=now_ms,
     )
-    return _with(made, body)
+    return _apply_settings(mapping, body)
 
 
-def updated(
+def update_mapping(
     mapping: EventSourceMappingChanged, body: Mapping[str, Any], *, function: str | None, now_ms: int
 ) -> EventSourceMappingChanged:
     """Applies an UpdateEventSourceMapping request.
@@ -282,13 +285,13 @@ def updated(
     """
     for name in ONLY_ON_CREATE:
         if name in body:
-            raise invalid(f"{name}: cannot be changed; delete this mapping and create another")
-    return _with(replace(mapping, function=function or mapping.function, modified_at_ms=now_ms), body)
+            raise invalid_parameter_error(f"{name}: cannot be changed; delete this mapping and create another")
+    return _apply_settings(replace(mapping, function=function or mapping.function, modified_at_ms=now_ms), body)
 
 
-def shown(mapping: EventSourceMappingChanged, servers: str, state: str = "") -> dict[str, Any]:
+def to_configuration(mapping: EventSourceMappingChanged, servers: str, state: str = "") -> dict[str, Any]:
     """Converts `mapping` to an EventSourceMappingConfiguration. `state` is, for example, `Updating` during a change."""
-    answer: dict[str, Any] = {
+    response: dict[str, Any] = {
         "UUID": mapping.uuid,
         "EventSourceMappingArn": f"{execution_environment.ARN_PREFIX}event-source-mapping:{mapping.uuid}",
         "FunctionArn": execution_environment.arn(mapping.function),
@@ -302,67 +305,77 @@ def shown(mapping: EventSourceMappingChanged, servers: str, state: str = "") -> 
         "MaximumRecordAgeInSeconds": mapping.record_age_s,
         "FunctionResponseTypes": [REPORT] if mapping.report_failures else [],
         "DestinationConfig": {"OnFailure": {"Destination": KAFKA + mapping.on_failure} if mapping.on_failure else {}},
-        "LastModified": _moment(mapping.modified_at_ms),
+        "LastModified": _to_datetime(mapping.modified_at_ms),
         "State": state or ("Enabled" if mapping.enabled else "Disabled"),
         "StateTransitionReason": "USER_INITIATED",
     }
     if mapping.starting_position == "AT_TIMESTAMP":
-        answer["StartingPositionTimestamp"] = _moment(mapping.starting_timestamp_ms)
+        response["StartingPositionTimestamp"] = _to_datetime(mapping.starting_timestamp_ms)
     if mapping.batching_window_s >= 0:
-        answer["MaximumBatchingWindowInSeconds"] = mapping.batching_window_s
+        response["MaximumBatchingWindowInSeconds"] = mapping.batching_window_s
     if mapping.filters:
-        answer["FilterCriteria"] = {"Filters": [{"Pattern": pattern} for pattern in mapping.filters]}
-    return answer
+        response["FilterCriteria"] = {"Filters": [{"Pattern": pattern} for pattern in mapping.filters]}
+    return response
 
 
-def _with(mapping: EventSourceMappingChanged, body: Mapping[str, Any]) -> EventSourceMappingChanged:
+def _apply_settings(mapping: EventSourceMappingChanged, body: Mapping[str, Any]) -> EventSourceMappingChanged:
     """Applies the changeable settings in a request to `mapping`, and returns the result. Raises AwsError."""
-    known = {*_FIELDS, *ONLY_ON_CREATE, "FunctionName", "UUID"}
-    if unknown := sorted(set(body) - known):
-        raise invalid(f"{unknown[0]}: not supported for topics; supported are {', '.join(sorted(known))}")
+    supported = {*_FIELDS, *ONLY_ON_CREATE, "FunctionName", "UUID"}
+    if unknown := sorted(set(body) - supported):
+        raise invalid_parameter_error(
+            f"{unknown[0]}: not supported for topics; supported are {', '.join(sorted(supported))}"
+        )
     changes = {field: read(body[name]) for name, (field, read) in _FIELDS.items() if name in body}
-    made: EventSourceMappingChanged = replace(mapping, **changes)
-    if made.batch_size > 10 and made.batching_window_s == 0:
-        raise invalid("MaximumBatchingWindowInSeconds: expected 1 or more if BatchSize is more than 10")
-    if made.on_failure == made.topic:
-        raise invalid("DestinationConfig: the destination is the source topic, so failed records would loop")
-    return made
+    new_mapping: EventSourceMappingChanged = replace(mapping, **changes)
+    if new_mapping.batch_size > 10 and new_mapping.batching_window_s == 0:
+        raise invalid_parameter_error("MaximumBatchingWindowInSeconds: expected 1 or more if BatchSize is more than 10")
+    if new_mapping.on_failure == new_mapping.topic:
+        raise invalid_parameter_error(
+            "DestinationConfig: the destination is the source topic, so failed records would loop"
+        )
+    return new_mapping
 
 
-def _age(seconds: int) -> int:
+def _parse_age(seconds: int) -> int:
     if -1 < seconds < AGE_S_MIN:
-        raise invalid(f"MaximumRecordAgeInSeconds: expected -1 or {AGE_S_MIN} to 604800, found {seconds}")
+        raise invalid_parameter_error(
+            f"MaximumRecordAgeInSeconds: expected -1 or {AGE_S_MIN} to 604800, found {seconds}"
+        )
     return seconds
 
 
-def _patterns(criteria: Mapping[str, Any]) -> list[str]:
-    found = [each.get("Pattern", "") for each in criteria.get("Filters", ())]
-    if len(found) > FILTERS_MAX:
-        raise invalid(f"FilterCriteria: expected at most {FILTERS_MAX} Filters")
-    for pattern in found:
+def _parse_patterns(criteria: Mapping[str, Any]) -> list[str]:
+    patterns = [criterion.get("Pattern", "") for criterion in criteria.get("Filters", ())]
+    if len(patterns) > FILTERS_MAX:
+        raise invalid_parameter_error(f"FilterCriteria: expected at most {FILTERS_MAX} Filters")
+    for pattern in patterns:
         try:
             filters.Filter([msgspec.json.decode(pattern)])
         except (msgspec.DecodeError, filters.PatternError, RecursionError) as error:
-            raise invalid(f"FilterCriteria: {error}") from error
-    return found
+            raise invalid_parameter_error(f"FilterCriteria: {error}") from error
+    return patterns
 
 
-def _destination(config: Mapping[str, Any]) -> str:
+def _parse_destination(config: Mapping[str, Any]) -> str:
     if config.get("OnSuccess"):
-        raise invalid("DestinationConfig: only OnFailure is supported")
-    place: str = config.get("OnFailure", {}).get("Destination", "")
-    if place and not place.startswith(KAFKA):
-        raise invalid(f"DestinationConfig: expected a topic, for example {KAFKA}orders-failed, found {place!r}")
-    return place.removeprefix(KAFKA)
+        raise invalid_parameter_error("DestinationConfig: only OnFailure is supported")
+    destination: str = config.get("OnFailure", {}).get("Destination", "")
+    if destination and not destination.startswith(KAFKA):
+        raise invalid_parameter_error(
+            f"DestinationConfig: expected a topic, for example {KAFKA}orders-failed, found {destination!r}"
+        )
+    return destination.removeprefix(KAFKA)
 
 
 def _check_servers(source: Mapping[str, Any] | None, servers: str) -> None:
-    named = set((source or {}).get("Endpoints", {}).get("KAFKA_BOOTSTRAP_SERVERS", ()))
-    if source is not None and not (named and named <= set(servers.split(","))):
-        raise invalid(f"SelfManagedEventSource: expected KAFKA_BOOTSTRAP_SERVERS with addresses of this bus: {servers}")
+    requested = set((source or {}).get("Endpoints", {}).get("KAFKA_BOOTSTRAP_SERVERS", ()))
+    if source is not None and not (requested and requested <= set(servers.split(","))):
+        raise invalid_parameter_error(
+            f"SelfManagedEventSource: expected KAFKA_BOOTSTRAP_SERVERS with addresses of this bus: {servers}"
+        )
 
 
-def _moment(at_ms: int) -> datetime.datetime:
+def _to_datetime(at_ms: int) -> datetime.datetime:
     return datetime.datetime.fromtimestamp(at_ms / 1000, datetime.UTC)
 
 
@@ -370,23 +383,23 @@ _FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "Enabled": ("enabled", bool),
     "BatchSize": ("batch_size", int),
     "MaximumBatchingWindowInSeconds": ("batching_window_s", int),
-    "FilterCriteria": ("filters", _patterns),
+    "FilterCriteria": ("filters", _parse_patterns),
     "MaximumRetryAttempts": ("retry_attempts", int),
-    "MaximumRecordAgeInSeconds": ("record_age_s", _age),
+    "MaximumRecordAgeInSeconds": ("record_age_s", _parse_age),
     "BisectBatchOnFunctionError": ("bisect", bool),
     "FunctionResponseTypes": ("report_failures", bool),
-    "DestinationConfig": ("on_failure", _destination),
+    "DestinationConfig": ("on_failure", _parse_destination),
 }
 """For each setting in a request: the field of the mapping that stores it, and the function that converts and checks
 it."""
 
 
-def no_mapping() -> AwsError:
+def mapping_not_found_error() -> AwsError:
     """The error for an unknown mapping."""
     return AwsError("ResourceNotFoundException", "The resource you requested does not exist.")
 
 
-def taken(other: EventSourceMappingChanged) -> AwsError:
+def conflict_error(other: EventSourceMappingChanged) -> AwsError:
     """The error for a request that conflicts with `other`, an existing mapping."""
     return AwsError(
         "ResourceConflictException",
@@ -396,7 +409,6 @@ def taken(other: EventSourceMappingChanged) -> AwsError:
 
 
 # API calls of event source mappings: create, get, update, list, delete.
-#
 # Mappings are stored in the topic `lambda.mappings`. Each call first reads new changes, and the gateways of a machine
 # make changes one after another, so they agree. Source: AWS Lambda API Reference, CreateEventSourceMapping and related
 # calls.
@@ -419,7 +431,7 @@ def routes(gateway: Gateway, functions: Mapping[str, AnyFunction]) -> list[Route
     }
     service = Service("lambda", handlers)
     return rest.routes(
-        service, body_bytes_max=BODY_BYTES_MAX, invalid=api.INVALID, own=execution_environment.ARN_PREFIX
+        service, body_bytes_max=BODY_BYTES_MAX, invalid_code=api.INVALID, arn_prefix=execution_environment.ARN_PREFIX
     )
 
 
@@ -433,9 +445,9 @@ class _Operations:
         self._clock = process.clock
         self._servers = handler.bootstrap_servers(self._bus.url)
         self._publisher = Publisher(self._bus, source="/lambda", clock=process.clock)
-        self._known: dict[str, EventSourceMappingChanged] = {}
-        self._follower = process.follower(MAPPINGS.name, self._apply)
-        self._changing = FileLock(process.data_dir / control.FOLDER / "lambda.mappings.lock")
+        self._mappings: dict[str, EventSourceMappingChanged] = {}
+        self._follower = process.topic_view(MAPPINGS.name, self._apply)
+        self._change_lock = FileLock(process.data_dir / control.DIRECTORY / "lambda.mappings.lock")
 
     async def close(self) -> None:
         """Stops reading the topic in which the event source mappings are stored."""
@@ -443,10 +455,10 @@ class _Operations:
 
     async def create(self, call: Call) -> Mapping[str, Any]:
         """Implements CreateEventSourceMapping."""
-        function = self._target(call.parameters["FunctionName"])
-        async with self._changing.held(self._clock):
+        function = self._get_target(call.parameters["FunctionName"])
+        async with self._change_lock.hold(self._clock):
             await self._follower.catch_up()
-            made = created(
+            mapping = create_mapping(
                 call.parameters,
                 uuid=str(uuid.uuid4()),
                 function=function.name,
@@ -454,84 +466,86 @@ class _Operations:
                 servers=self._servers,
                 now_ms=clocks.now_ms(self._clock),
             )
-            self._check_free(made)
-            await self._publisher.publish(made)
-        return shown(made, self._servers, "Creating")
+            self._check_no_conflict(mapping)
+            await self._publisher.publish(mapping)
+        return to_configuration(mapping, self._servers, "Creating")
 
     async def get(self, call: Call) -> Mapping[str, Any]:
         """Implements GetEventSourceMapping."""
-        return shown(await self._found(call), self._servers)
+        return to_configuration(await self._get_mapping(call), self._servers)
 
     async def update(self, call: Call) -> Mapping[str, Any]:
         """Implements UpdateEventSourceMapping."""
         name = call.parameters.get("FunctionName")
-        function = None if name is None else self._target(name).name
-        async with self._changing.held(self._clock):
-            found = await self._found(call)
-            made = updated(found, call.parameters, function=function, now_ms=clocks.now_ms(self._clock))
-            self._check_free(made)
-            await self._publisher.publish(made)
-        return shown(made, self._servers, "Updating")
+        function = None if name is None else self._get_target(name).name
+        async with self._change_lock.hold(self._clock):
+            mapping = await self._get_mapping(call)
+            new_mapping = update_mapping(mapping, call.parameters, function=function, now_ms=clocks.now_ms(self._clock))
+            self._check_no_conflict(new_mapping)
+            await self._publisher.publish(new_mapping)
+        return to_configuration(new_mapping, self._servers, "Updating")
 
     async def delete(self, call: Call) -> Mapping[str, Any]:
         """Implements DeleteEventSourceMapping."""
-        async with self._changing.held(self._clock):
-            found = await self._found(call)
-            gone = msgspec.structs.replace(found, deleted=True, modified_at_ms=clocks.now_ms(self._clock))
-            await self._publisher.publish(gone)
-        return shown(gone, self._servers, "Deleting")
+        async with self._change_lock.hold(self._clock):
+            mapping = await self._get_mapping(call)
+            deleted_mapping = msgspec.structs.replace(mapping, deleted=True, modified_at_ms=clocks.now_ms(self._clock))
+            await self._publisher.publish(deleted_mapping)
+        return to_configuration(deleted_mapping, self._servers, "Deleting")
 
     async def list(self, call: Call) -> Mapping[str, Any]:
         """Implements ListEventSourceMappings."""
-        asked, function = call.parameters, None
-        if "FunctionName" in asked:
-            function = api.named(asked["FunctionName"], self._functions).name
+        parameters, function = call.parameters, None
+        if "FunctionName" in parameters:
+            function = api.get_function(parameters["FunctionName"], self._functions).name
         await self._follower.catch_up()
-        chosen = sorted(
+        mappings = sorted(
             (
-                each
-                for each in self._known.values()
-                if function in (None, each.function) and "EventSourceArn" not in asked
+                mapping
+                for mapping in self._mappings.values()
+                if function in (None, mapping.function) and "EventSourceArn" not in parameters
             ),
-            key=lambda each: each.uuid,
+            key=lambda mapping: mapping.uuid,
         )
-        left = [each for each in chosen if each.uuid > asked.get("Marker", "")]
-        page = left[: asked.get("MaxItems", LIST_DEFAULT)]
-        answer: dict[str, Any] = {"EventSourceMappings": [shown(each, self._servers) for each in page]}
-        return answer | ({"NextMarker": page[-1].uuid} if len(left) > len(page) else {})
+        remaining = [mapping for mapping in mappings if mapping.uuid > parameters.get("Marker", "")]
+        page = remaining[: parameters.get("MaxItems", LIST_DEFAULT)]
+        response: dict[str, Any] = {
+            "EventSourceMappings": [to_configuration(mapping, self._servers) for mapping in page]
+        }
+        return response | ({"NextMarker": page[-1].uuid} if len(remaining) > len(page) else {})
 
     def _apply(self, event: Event) -> None:
         if isinstance(event, EventSourceMappingChanged):
             if event.deleted:
-                self._known.pop(event.uuid, None)
+                self._mappings.pop(event.uuid, None)
             else:
-                self._known[event.uuid] = event
+                self._mappings[event.uuid] = event
 
-    def _target(self, name: str) -> AnyFunction:
-        function = api.named(name, self._functions)
+    def _get_target(self, name: str) -> AnyFunction:
+        function = api.get_function(name, self._functions)
         if not isinstance(function, LambdaFunction):
-            raise api.invalid(
+            raise api.invalid_parameter_error(
                 f"FunctionName: {function.name} consumes typed events from their own topics; expected a "
                 "Lambda handler(event, context)"
             )
         return function
 
-    def _check_free(self, made: EventSourceMappingChanged) -> None:
-        if made.consumer_group in self._functions:
+    def _check_no_conflict(self, mapping: EventSourceMappingChanged) -> None:
+        if mapping.consumer_group in self._functions:
             raise AwsError(
                 "ResourceConflictException",
-                f"ConsumerGroupId: {made.consumer_group} is the consumer group of an existing function; choose another",
+                f"ConsumerGroupId: {mapping.consumer_group} is the consumer group of an existing function; choose another",
             )
-        for other in self._known.values():
-            if other.uuid != made.uuid and (
-                (other.topic, other.function) == (made.topic, made.function)
-                or other.consumer_group == made.consumer_group
+        for other in self._mappings.values():
+            if other.uuid != mapping.uuid and (
+                (other.topic, other.function) == (mapping.topic, mapping.function)
+                or other.consumer_group == mapping.consumer_group
             ):
-                raise taken(other)
+                raise conflict_error(other)
 
-    async def _found(self, call: Call) -> EventSourceMappingChanged:
+    async def _get_mapping(self, call: Call) -> EventSourceMappingChanged:
         await self._follower.catch_up()
-        found = self._known.get(call.parameters["UUID"])
-        if found is None:
-            raise no_mapping()
-        return found
+        mapping = self._mappings.get(call.parameters["UUID"])
+        if mapping is None:
+            raise mapping_not_found_error()
+        return mapping

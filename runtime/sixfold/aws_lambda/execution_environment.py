@@ -1,7 +1,7 @@
 """Lambda's execution environments: processes that call a handler, one event at a time.
 
 If no process is free for a call, a new one is started. It is kept for further calls, and ends when it has been idle for
-`WARM_S`. If a call exceeds its time limit, its process is killed. A timeout, an exit or a crash counts as a failed
+`IDLE_TIMEOUT_S`. If a call exceeds its time limit, its process is killed. A timeout, an exit or a crash counts as a failed
 attempt. The handler's output goes to the standard output and error of the parent. Each process runs `bootstrap.py`.
 """
 
@@ -25,7 +25,7 @@ import msgspec
 from sixfold import errors
 from sixfold.gateway.aws.account import ACCOUNT, REGION
 from sixfold.process import Process
-from sixfold.worker.executor import START_S, ChildProcess
+from sixfold.worker.executor import START_TIMEOUT_S, ChildProcess
 from sixfold.worker.retry import AttemptTimeoutError
 
 # The configuration of a Lambda function: name, limits, and location of its handler.
@@ -53,20 +53,20 @@ class Configuration:
     memory_mb: int
 
 
-def reference_of(handler: Callable[[Any, Any], Any], holds: Callable[[Any], bool]) -> HandlerReference:
+def find_handler_reference(handler: Callable[[Any, Any], Any], is_wrapper: Callable[[Any], bool]) -> HandlerReference:
     """Finds the module attribute from which another process can import `handler`.
 
-    The attribute's value must be `handler` itself or a wrapper of it. The function `holds` tells whether a value is
+    The attribute's value must be `handler` itself or a wrapper of it. The function `is_wrapper` tells whether a value is
     such a wrapper. Raises DeclarationError if there is no such attribute.
     """
-    own = sys.modules.get(getattr(handler, "__module__", ""))
+    own_module = sys.modules.get(getattr(handler, "__module__", ""))
     namespaces = [
         getattr(handler, "__globals__", {}),
-        *(getattr(each, "__dict__", {}) for each in (own, *sys.modules.values())),
+        *(getattr(loaded_module, "__dict__", {}) for loaded_module in (own_module, *sys.modules.values())),
     ]
     for namespace in namespaces:
-        names = (name for name, value in list(namespace.items()) if value is handler or holds(value))
-        attribute = _method(namespace, handler) or next(names, None)
+        names = (name for name, value in list(namespace.items()) if value is handler or is_wrapper(value))
+        attribute = _find_method_name(namespace, handler) or next(names, None)
         if attribute is not None:
             module, file = namespace["__name__"], namespace.get("__file__")
             if module == "__main__" and file is not None:
@@ -78,22 +78,22 @@ def reference_of(handler: Callable[[Any, Any], Any], holds: Callable[[Any], bool
     )
 
 
-def _method(namespace: dict[str, Any], handler: Callable[[Any, Any], Any]) -> str | None:
+def _find_method_name(namespace: dict[str, Any], handler: Callable[[Any, Any], Any]) -> str | None:
     """Returns the name of `handler` if it is a static or class method, for example `Orders.handler`.
 
     Returns None if it is not a method of a class in `namespace`.
     """
     name = getattr(handler, "__qualname__", "")
     first, *rest = name.split(".")
-    found = functools.reduce(lambda value, each: getattr(value, each, None), rest, namespace.get(first))
-    return name if rest and found == handler else None
+    resolved = functools.reduce(lambda value, attribute: getattr(value, attribute, None), rest, namespace.get(first))
+    return name if rest and resolved == handler else None
 
 
 VERSION = "$LATEST"
 ARN_PREFIX = f"arn:aws:lambda:{REGION}:{ACCOUNT}:"
 COMMAND = (sys.executable, "-P", "-u", str(Path(__file__).with_name("bootstrap.py")))
 LOAD_ERRORS = ("Runtime.ImportModuleError", "Runtime.UserCodeSyntaxError", "Runtime.HandlerNotFound")
-WARM_S = 300.0
+IDLE_TIMEOUT_S = 300.0
 """How long an idle process is kept."""
 
 
@@ -116,12 +116,14 @@ class HandlerLoadError(errors.DeclarationError, HandlerError):
     """The handler's module cannot be imported, or does not contain the handler."""
 
 
-def error_of(failure: Mapping[str, Any]) -> Exception:
+def rebuild_error(failure: Mapping[str, Any]) -> Exception:
     """Recreates the exception that a handler's process reported. A `PermanentError` stays a `PermanentError`."""
     name, classes = failure["errorType"], failure["classes"]
     module = classes[0].rpartition(".")[0] if classes else "lambda"
     base = HandlerLoadError if name in LOAD_ERRORS else HandlerError
-    error = _class(name, module, base, _name(errors.PermanentError) in classes)(failure["errorMessage"])
+    error = _create_error_class(name, module, base, _qualified_name(errors.PermanentError) in classes)(
+        failure["errorMessage"]
+    )
     error.stack = tuple(failure["stackTrace"])
     if error.stack:
         error.add_note("in the handler's process:\n" + "".join(error.stack))
@@ -129,12 +131,12 @@ def error_of(failure: Mapping[str, Any]) -> Exception:
 
 
 @functools.lru_cache(maxsize=256)
-def _class(name: str, module: str, base: type[HandlerError], permanent: bool) -> type[HandlerError]:
+def _create_error_class(name: str, module: str, base: type[HandlerError], permanent: bool) -> type[HandlerError]:
     bases = (errors.PermanentError, base) if permanent else (base,)
     return type(name, bases, {"__module__": module, "__doc__": "Raised by a Lambda handler."})
 
 
-def _name(cls: type) -> str:
+def _qualified_name(cls: type) -> str:
     return f"{cls.__module__}.{cls.__qualname__}"
 
 
@@ -145,13 +147,13 @@ class ExecutionEnvironment:
         self._function = configuration
         self._log_stream = log_stream
         self._log: Callable[[bytes], None] | None = None
-        self.process = ChildProcess(configuration.name, self._printed)
+        self.process = ChildProcess(configuration.name, self._on_output)
 
     async def start(self) -> None:
         """Starts the process and imports the handler.
 
         Raises HandlerLoadError if the handler cannot be imported, HandlerError if its module raised another error, and
-        ChildGoneError if the process ended.
+        ChildExitedError if the process ended.
         """
         function, handler = self._function, self._function.handler
         # LAMBDA_TASK_ROOT is omitted, because AWS's tracing libraries would then look for the X-Ray daemon.
@@ -169,9 +171,9 @@ class ExecutionEnvironment:
         setup = {"module": handler.module, "attribute": handler.attribute, "file": handler.file, "path": sys.path}
         try:
             await self.process.start(COMMAND, {**os.environ, **variables})
-            async with asyncio.timeout(START_S):
-                if failure := await self.process.ask(msgspec.json.encode(setup)):
-                    raise error_of(json.loads(failure))
+            async with asyncio.timeout(START_TIMEOUT_S):
+                if failure := await self.process.request(msgspec.json.encode(setup)):
+                    raise rebuild_error(json.loads(failure))
         except BaseException:
             self.process.kill()
             raise
@@ -182,7 +184,7 @@ class ExecutionEnvironment:
         """Calls the handler with the event `payload` and returns its result, both as JSON.
 
         `log` is called with the handler's output. Raises HandlerError if the handler failed, AttemptTimeoutError, and
-        ChildGoneError if the process ended.
+        ChildExitedError if the process ended.
         """
         function = self._function
         call = {
@@ -195,17 +197,17 @@ class ExecutionEnvironment:
         limit = asyncio.timeout(function.timeout_s)
         try:
             async with limit:
-                answer = await self.process.ask(msgspec.json.encode(call) + b"\n" + payload)
+                response = await self.process.request(msgspec.json.encode(call) + b"\n" + payload)
         except TimeoutError as error:
             raise AttemptTimeoutError(f"took longer than timeout_s={function.timeout_s:g}") from error
         finally:
             self._log = None
-        failure, _, result = answer.partition(b"\n")
+        failure, _, result = response.partition(b"\n")
         if failure:
-            raise error_of(json.loads(failure))
+            raise rebuild_error(json.loads(failure))
         return result
 
-    def _printed(self, descriptor: int, data: bytes) -> None:
+    def _on_output(self, descriptor: int, data: bytes) -> None:
         if self._log is not None:
             self._log(data)
         stream = sys.stdout if descriptor == 1 else sys.stderr
@@ -226,7 +228,7 @@ class ExecutionEnvironments:
         self._numbers = itertools.count(1)
         self._free: dict[Configuration, list[ExecutionEnvironment]] = {}
         """Free processes. The last used one is at the end."""
-        self._ends: dict[ExecutionEnvironment, asyncio.TimerHandle] = {}
+        self._idle_timers: dict[ExecutionEnvironment, asyncio.TimerHandle] = {}
         self._all: set[ExecutionEnvironment] = set()
 
     async def prepare(self, function: Configuration) -> None:
@@ -234,8 +236,8 @@ class ExecutionEnvironments:
 
         Raises the errors of `ExecutionEnvironment.start`.
         """
-        if not any(each.process.running for each in self._free.get(function, ())):
-            self._release(function, await self._started(function))
+        if not any(environment.process.running for environment in self._free.get(function, ())):
+            self._release(function, await self._start_environment(function))
 
     async def invoke(
         self,
@@ -249,9 +251,9 @@ class ExecutionEnvironments:
         """Calls the Lambda handler with the event `payload` and returns its result. Both are JSON.
 
         The callback `log` gets the handler's output. Raises HandlerLoadError if the handler cannot be imported,
-        HandlerError if it failed, AttemptTimeoutError, and ChildGoneError if its process ended.
+        HandlerError if it failed, AttemptTimeoutError, and ChildExitedError if its process ended.
         """
-        environment = self._take(function) or await self._started(function)
+        environment = self._acquire(function) or await self._start_environment(function)
         try:
             result = await environment.invoke(payload, request_id, client_context, log)
         except HandlerError:
@@ -265,37 +267,39 @@ class ExecutionEnvironments:
 
     async def close(self) -> None:
         """Kills all processes."""
-        for handle in self._ends.values():
+        for handle in self._idle_timers.values():
             handle.cancel()
         for environment in self._all:
             environment.process.kill()
         for environment in self._all:
             await environment.process.closed.wait()
 
-    async def _started(self, function: Configuration) -> ExecutionEnvironment:
+    async def _start_environment(self, function: Configuration) -> ExecutionEnvironment:
         day = datetime.datetime.fromtimestamp(self._process.clock.now(), datetime.UTC).strftime("%Y/%m/%d")
         stream = f"{day}/[{VERSION}]{self._process.name}-{os.getpid()}-{next(self._numbers)}"
         environment = ExecutionEnvironment(function, stream)
-        self._all = {each for each in self._all if not each.process.closed.is_set()} | {environment}
+        self._all = {other for other in self._all if not other.process.closed.is_set()} | {environment}
         await environment.start()
         return environment
 
-    def _take(self, function: Configuration) -> ExecutionEnvironment | None:
+    def _acquire(self, function: Configuration) -> ExecutionEnvironment | None:
         free = self._free.get(function, [])
         while free:
             environment = free.pop()
-            self._ends.pop(environment).cancel()
+            self._idle_timers.pop(environment).cancel()
             if environment.process.running:
                 return environment
         return None
 
     def _release(self, function: Configuration, environment: ExecutionEnvironment) -> None:
         self._free.setdefault(function, []).append(environment)
-        self._ends[environment] = asyncio.get_running_loop().call_later(WARM_S, self._end, function, environment)
+        self._idle_timers[environment] = asyncio.get_running_loop().call_later(
+            IDLE_TIMEOUT_S, self._end, function, environment
+        )
 
     def _end(self, function: Configuration, environment: ExecutionEnvironment) -> None:
         self._free[function].remove(environment)
-        del self._ends[environment]
+        del self._idle_timers[environment]
         environment.process.kill()
 
 

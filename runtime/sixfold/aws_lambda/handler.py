@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from sixfold import errors, filters
-from sixfold.aws_lambda.execution_environment import Configuration, HandlerReference, reference_of
+from sixfold.aws_lambda.execution_environment import Configuration, HandlerReference, find_handler_reference
 from sixfold.bus.base import EARLIEST, Record, Start
 from sixfold.function import (
     Batch,
@@ -30,9 +30,9 @@ from sixfold.function import (
     Ordering,
     Retry,
     StartName,
+    accepts_event_and_context,
     check,
-    start_of,
-    takes_two,
+    parse_start,
 )
 
 if TYPE_CHECKING:
@@ -40,13 +40,12 @@ if TYPE_CHECKING:
     from sixfold.context import BatchContext
 
 # The event that Lambda passes for records of a self-managed Kafka cluster. Free of I/O.
-#
 # Source: AWS Lambda Developer Guide, "Using Lambda with self-managed Apache Kafka", example event.
 
 SOURCE = "SelfManagedKafka"
 
 
-def kafka_event(records: Iterable[Record], bootstrap_servers: str) -> dict[str, Any]:
+def to_kafka_event(records: Iterable[Record], bootstrap_servers: str) -> dict[str, Any]:
     """Converts records to Lambda's Kafka event, grouped by `topic-partition`.
 
     Keys and values are base64; header values are lists of signed bytes, as in Java. A record without a key has no
@@ -65,7 +64,7 @@ def kafka_event(records: Iterable[Record], bootstrap_servers: str) -> dict[str, 
             item["key"] = base64.b64encode(record.key).decode()
         if record.value is not None:
             item["value"] = base64.b64encode(record.value).decode()
-        item["headers"] = [{name: _signed(data or b"")} for name, data in record.headers]
+        item["headers"] = [{name: _to_signed_bytes(data or b"")} for name, data in record.headers]
         grouped.setdefault(partition_name(record), []).append(item)
     return {"eventSource": SOURCE, "bootstrapServers": bootstrap_servers, "records": grouped}
 
@@ -81,13 +80,12 @@ def bootstrap_servers(bus_url: str) -> str:
     return rest.removeprefix("//") if scheme == "kafka" else f"{scheme}:0"
 
 
-def _signed(data: bytes) -> list[int]:
+def _to_signed_bytes(data: bytes) -> list[int]:
     """Converts bytes to numbers from -128 to 127."""
     return [byte - 256 if byte > 127 else byte for byte in data]
 
 
 # The response of a handler to a batch, by Lambda's rules for `ReportBatchItemFailures` with Kafka. Free of I/O.
-#
 # =====================================================================  ===========================================
 # response                                                               result
 # =====================================================================  ===========================================
@@ -99,14 +97,13 @@ def _signed(data: bytes) -> list[int]:
 # an identifier that is malformed, or of no record of the batch          the whole batch has failed
 # anything but an object                                                 the whole batch has failed
 # =====================================================================  ===========================================
-#
 # An invalid response fails the whole batch, so that a typing error loses no records.
 
 FAILURES = "batchItemFailures"
 IDENTIFIER = "itemIdentifier"
 
 
-class MalformedAnswerError(errors.TemporaryError):
+class MalformedResponseError(errors.TemporaryError):
     """The handler's response is invalid, so the whole batch counts as failed."""
 
 
@@ -118,56 +115,56 @@ class BehindFailureError(errors.TemporaryError):
     """A record must be retried because the Lambda handler reported an earlier record of its partition as failed."""
 
 
-def failures(answer: Any, records: Sequence[Record]) -> dict[int, errors.TemporaryError]:
+def parse_failures(response: Any, records: Sequence[Record]) -> dict[int, errors.TemporaryError]:
     """Reads a Lambda handler's partial batch response. Returns an error for each failed record, by its batch index.
 
-    Raises MalformedAnswerError if the response is invalid.
+    Raises MalformedResponseError if the response is invalid.
     """
-    if answer is None:
+    if response is None:
         return {}
-    if not isinstance(answer, Mapping):
-        raise MalformedAnswerError(f'expected None or {{"{FAILURES}": […]}}, found {_shown(answer)}')
-    for name in answer:
+    if not isinstance(response, Mapping):
+        raise MalformedResponseError(f'expected None or {{"{FAILURES}": […]}}, found {_truncate_repr(response)}')
+    for name in response:
         if name != FAILURES and isinstance(name, str) and name.lower() == FAILURES.lower():
-            raise MalformedAnswerError(f"expected {FAILURES!r}, found {name!r}; names are case-sensitive")
-    named = answer.get(FAILURES)
-    if named is None:
+            raise MalformedResponseError(f"expected {FAILURES!r}, found {name!r}; names are case-sensitive")
+    item_failures = response.get(FAILURES)
+    if item_failures is None:
         return {}
-    if not isinstance(named, Sequence) or isinstance(named, str | bytes):
-        raise MalformedAnswerError(f"{FAILURES}: expected a list, found {_shown(named)}")
+    if not isinstance(item_failures, Sequence) or isinstance(item_failures, str | bytes):
+        raise MalformedResponseError(f"{FAILURES}: expected a list, found {_truncate_repr(item_failures)}")
     indexes = {(partition_name(record), record.offset): index for index, record in enumerate(records)}
-    reported = {_index_of(each, indexes) for each in named}
+    reported = {_find_index(item_failure, indexes) for item_failure in item_failures}
     failed: dict[int, errors.TemporaryError] = {}
-    broken: dict[str, int] = {}
+    first_failed_offsets: dict[str, int] = {}
     for index, record in enumerate(records):
         partition = partition_name(record)
         if index in reported:
-            broken.setdefault(partition, record.offset)
+            first_failed_offsets.setdefault(partition, record.offset)
             failed[index] = ReportedFailureError(f"the handler reported it in {FAILURES}")
-        elif partition in broken:
-            failed[index] = BehindFailureError(f"offset {broken[partition]} of {partition} failed before")
+        elif partition in first_failed_offsets:
+            failed[index] = BehindFailureError(f"offset {first_failed_offsets[partition]} of {partition} failed before")
     return failed
 
 
-def _index_of(failure: Any, indexes: Mapping[tuple[str, int], int]) -> int:
+def _find_index(failure: Any, indexes: Mapping[tuple[str, int], int]) -> int:
     """Returns the index in the batch of a record that the handler reported as failed."""
     if not isinstance(failure, Mapping) or IDENTIFIER not in failure:
-        raise MalformedAnswerError(f'{FAILURES}: expected {{"{IDENTIFIER}": …}}, found {_shown(failure)}')
+        raise MalformedResponseError(f'{FAILURES}: expected {{"{IDENTIFIER}": …}}, found {_truncate_repr(failure)}')
     match failure[IDENTIFIER]:
         case {"partition": str(partition), "offset": int(offset)} if not isinstance(offset, bool):
             if (partition, offset) not in indexes:
-                raise MalformedAnswerError(
+                raise MalformedResponseError(
                     f"{IDENTIFIER}: offset {offset} of {partition} is not in the batch; expected a record of "
                     'the event, with its partition as "topic-partition"'
                 )
             return indexes[partition, offset]
         case other:
-            raise MalformedAnswerError(
-                f'{IDENTIFIER}: expected {{"partition": "topic-0", "offset": 15}}, found {_shown(other)}'
+            raise MalformedResponseError(
+                f'{IDENTIFIER}: expected {{"partition": "topic-0", "offset": 15}}, found {_truncate_repr(other)}'
             )
 
 
-def _shown(value: Any) -> str:
+def _truncate_repr(value: Any) -> str:
     text = repr(value)
     return text if len(text) <= 100 else f"{text[:100]}…"
 
@@ -199,7 +196,7 @@ class LambdaFunction(Function[Any, Any]):
         """The settings for the handler's process. Raises DeclarationError if that process cannot import the handler."""
         code = self.code
         if not isinstance(code, HandlerReference):
-            code = reference_of(code, lambda value: type(value) is LambdaFunction and value.code is self.code)
+            code = find_handler_reference(code, lambda value: type(value) is LambdaFunction and value.code is self.code)
         return Configuration(self.function_name, code, self.timeout_s, self.memory_mb)
 
     @property
@@ -245,15 +242,15 @@ def lambda_function(
     FunctionDefinitionError if the options contradict each other.
     """
     if isinstance(handler, HandlerReference):
-        place, called = handler.module, handler.attribute
-    elif callable(handler) and takes_two(handler):
-        place, called = handler.__module__, getattr(handler, "__name__", type(handler).__name__)
+        module_name, handler_name = handler.module, handler.attribute
+    elif callable(handler) and accepts_event_and_context(handler):
+        module_name, handler_name = handler.__module__, getattr(handler, "__name__", type(handler).__name__)
     else:
         raise FunctionDefinitionError(f"expected a callable handler(event, context), found {handler!r}")
-    chosen = name or f"{place.rpartition('.')[2]}.{called}".replace("_", "-")
-    made = LambdaFunction(
-        name=chosen,
-        function_name=chosen,
+    function_name = name or f"{module_name.rpartition('.')[2]}.{handler_name}".replace("_", "-")
+    function = LambdaFunction(
+        name=function_name,
+        function_name=function_name,
         code=handler,
         memory_mb=memory_mb,
         report_failures=report_failures,
@@ -264,15 +261,15 @@ def lambda_function(
         batch=batch,
         filter=(filter,) if isinstance(filter, Mapping) else tuple(filter),
         retry=retry or Retry(),
-        start=start_of(start),
+        start=parse_start(start),
         timeout_s=timeout_s,
         ordering=ordering,
         concurrency=concurrency,
         on_failure=on_failure,
         summary=_summary(handler),
     )
-    check(made)
-    return made
+    check(function)
+    return function
 
 
 def _summary(handler: Code | HandlerReference) -> str:
@@ -280,7 +277,7 @@ def _summary(handler: Code | HandlerReference) -> str:
     return (text or "").partition("\n\n")[0].replace("\n", " ")
 
 
-def mapped(
+def with_event_source(
     function: LambdaFunction,
     *,
     group: str,
@@ -311,7 +308,7 @@ def mapped(
     )
 
 
-async def _environments(ctx: BatchContext) -> tuple[LambdaFunction, ExecutionEnvironments]:
+async def _get_environments(ctx: BatchContext) -> tuple[LambdaFunction, ExecutionEnvironments]:
     from sixfold.aws_lambda.execution_environment import open_environments
 
     assert isinstance(ctx.function, LambdaFunction)
@@ -320,24 +317,24 @@ async def _environments(ctx: BatchContext) -> tuple[LambdaFunction, ExecutionEnv
 
 async def _prepare(ctx: BatchContext) -> None:
     """Ensures that a process for the Lambda handler is ready, so that startup does not count toward the time limit."""
-    function, environments = await _environments(ctx)
+    function, environments = await _get_environments(ctx)
     await environments.prepare(function.configuration)
 
 
 async def _call(records: Sequence[Record], ctx: BatchContext) -> None:
-    """Calls the handler with a batch. Raises MalformedAnswerError if its response is invalid."""
-    function, environments = await _environments(ctx)
-    event = msgspec.json.encode(kafka_event(records, bootstrap_servers(ctx.process.bus_url)))
-    answer = await environments.invoke(function.configuration, event, request_id=str(uuid.uuid4()))
+    """Calls the handler with a batch. Raises MalformedResponseError if its response is invalid."""
+    function, environments = await _get_environments(ctx)
+    event = msgspec.json.encode(to_kafka_event(records, bootstrap_servers(ctx.process.bus_url)))
+    response = await environments.invoke(function.configuration, event, request_id=str(uuid.uuid4()))
     if not function.report_failures:
         return
     try:
-        failed = failures(_parsed(answer), records)
-    except MalformedAnswerError as error:
+        failed = parse_failures(_parse_response(response), records)
+    except MalformedResponseError as error:
         ctx.log.error(
             "invalid response of a Lambda handler; the whole batch has failed",
-            action="lambda.malformed_answer",
-            why=str(error),
+            action="lambda.malformed_response",
+            reason=str(error),
         )
         raise
     assert function.batch is not None
@@ -347,8 +344,8 @@ async def _call(records: Sequence[Record], ctx: BatchContext) -> None:
         ctx.fail(index, failure)
 
 
-def _parsed(answer: bytes) -> Any:
+def _parse_response(response: bytes) -> Any:
     try:
-        return json.loads(answer)
+        return json.loads(response)
     except ValueError as error:
-        raise MalformedAnswerError(f"expected JSON, found {_shown(answer)}") from error
+        raise MalformedResponseError(f"expected JSON, found {_truncate_repr(response)}") from error

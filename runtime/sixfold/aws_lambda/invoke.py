@@ -30,13 +30,12 @@ from sixfold.function import AnyFunction, Function, Retry, function
 from sixfold.process import Process
 from sixfold.publisher import EventTooLargeError
 from sixfold.worker import retry
-from sixfold.worker.executor import ChildGoneError
+from sixfold.worker.executor import ChildExitedError
 from sixfold.worker.retry import AttemptTimeoutError
 from sixfold_events import json_format
 from sixfold_events.types.aws_lambda import FunctionInvocationRequested
 
 # The log of a call, whose last part is returned in `X-Amz-Log-Result`.
-#
 # A Lambda handler has its own process, whose output is captured. Typed functions run in this process. For them,
 # standard output and error and Python's logging are captured while a call needs it. A context variable assigns each
 # line to its call, also in threads, so that concurrent calls do not mix.
@@ -45,7 +44,7 @@ BYTES_MAX = 4096
 """Maximum size of the returned log. Lambda also returns the last 4 KB."""
 
 
-class Tail:
+class LogTail:
     """Keeps the last `BYTES_MAX` bytes of the log of one Lambda invocation."""
 
     def __init__(self) -> None:
@@ -68,19 +67,19 @@ class Tail:
             return b"".join(self._lines)[-BYTES_MAX:]
 
 
-_current: contextvars.ContextVar[Tail | None] = contextvars.ContextVar("sixfold-lambda-tail", default=None)
+_current: contextvars.ContextVar[LogTail | None] = contextvars.ContextVar("sixfold-lambda-tail", default=None)
 _lock = threading.Lock()
 _installed: list[tuple[_Tee, _Tee, logging.Handler]] = []
 _listeners = 0
 
 
 @contextlib.contextmanager
-def listening() -> Iterator[Tail]:
+def capture_output() -> Iterator[LogTail]:
     """Captures what the current asyncio task prints and logs during the `with` block.
 
     This includes threads that inherit the task's context variables.
     """
-    tail = Tail()
+    tail = LogTail()
     _install()
     token = _current.set(tail)
     try:
@@ -118,7 +117,7 @@ class _Tee(io.TextIOBase):
         return self.stream.isatty()
 
 
-class _Logged(logging.Handler):
+class _TailLogHandler(logging.Handler):
     """A logging handler that adds each message to the log of the current Lambda invocation."""
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -133,9 +132,9 @@ def _install() -> None:
         _listeners += 1
         if _listeners > 1:
             return
-        out, problems, handler = _Tee(sys.stdout), _Tee(sys.stderr), _Logged()
-        _installed.append((out, problems, handler))
-        sys.stdout, sys.stderr = out, problems
+        out, err, handler = _Tee(sys.stdout), _Tee(sys.stderr), _TailLogHandler()
+        _installed.append((out, err, handler))
+        sys.stdout, sys.stderr = out, err
         logging.getLogger().addHandler(handler)
 
 
@@ -145,11 +144,11 @@ def _remove() -> None:
         _listeners -= 1
         if _listeners:
             return
-        out, problems, handler = _installed.pop()
+        out, err, handler = _installed.pop()
         if sys.stdout is out:
             sys.stdout = out.stream
-        if sys.stderr is problems:
-            sys.stderr = problems.stream
+        if sys.stderr is err:
+            sys.stderr = err.stream
         logging.getLogger().removeHandler(handler)
 
 
@@ -176,11 +175,11 @@ class Outcome(NamedTuple):
     error: str = ""
     """`Handled` if the function raised a PermanentError, `Unhandled` for other errors; empty if it succeeded."""
     verdict: str = "ack"
-    """What a worker would do next: `ack` (commit), `retry`, `park` (dead-letter topic) or `halt` (stop the
+    """What a worker would do next: `ack` (commit), `retry`, `dead_letter` or `halt` (stop the
     function)."""
     log: bytes = b""
     """The last part of the call's log."""
-    why: str = ""
+    reason: str = ""
     """The error in one line."""
 
 
@@ -190,14 +189,14 @@ def check(function: AnyFunction, payload: bytes, process: Process, request_id: s
     Raises PayloadError or NotInvocableError.
     """
     if isinstance(function, LambdaFunction):
-        _json(payload)
+        _parse_json(payload)
         return
     if function.tables:
         raise NotInvocableError(
             f"{function.name} has tables, which belong to partitions of its topics; publish its event instead"
         )
     try:
-        invoke.encode_input(*invoke.read_event(function, _cloudevent(payload, request_id), process=process))
+        invoke.encode_input(*invoke.read_event(function, _to_cloudevent(payload, request_id), process=process))
     except (errors.UsageError, json_format.EventDataError, EventTooLargeError) as error:
         raise PayloadError(str(error)) from error
 
@@ -212,25 +211,27 @@ async def call(
     check(function, payload, process, request_id)
     clock = process.clock
     if isinstance(function, LambdaFunction):
-        listened: contextlib.AbstractContextManager[Tail] = contextlib.nullcontext(Tail())
+        log_capture: contextlib.AbstractContextManager[LogTail] = contextlib.nullcontext(LogTail())
     else:
-        listened = listening()
-    with listened as log:
+        log_capture = capture_output()
+    with log_capture as log:
         log.write(f"START RequestId: {request_id} Version: {VERSION}\n")
-        begun = clock.monotonic()
+        started_s = clock.monotonic()
         if isinstance(function, LambdaFunction):
-            made = await _code(function, payload.strip() or b"{}", process, request_id, client_context, log)
+            outcome = await _call_lambda_handler(
+                function, payload.strip() or b"{}", process, request_id, client_context, log
+            )
         else:
-            made = await _typed(function, payload, process, request_id)
-        taken_ms = (clock.monotonic() - begun) * 1000
-        if made.error:
-            log.write(f"[ERROR] {made.why}\n")
-        log.write(f"END RequestId: {request_id}\nREPORT RequestId: {request_id}\tDuration: {taken_ms:.2f} ms\n")
-    return made._replace(log=log.bytes())
+            outcome = await _call_typed_function(function, payload, process, request_id)
+        duration_ms = (clock.monotonic() - started_s) * 1000
+        if outcome.error:
+            log.write(f"[ERROR] {outcome.reason}\n")
+        log.write(f"END RequestId: {request_id}\nREPORT RequestId: {request_id}\tDuration: {duration_ms:.2f} ms\n")
+    return outcome._replace(log=log.bytes())
 
 
-async def _code(
-    function: LambdaFunction, payload: bytes, process: Process, request_id: str, client_context: Any, log: Tail
+async def _call_lambda_handler(
+    function: LambdaFunction, payload: bytes, process: Process, request_id: str, client_context: Any, log: LogTail
 ) -> Outcome:
     environments = await process.resources.get(open_environments)
     try:
@@ -239,39 +240,41 @@ async def _code(
         )
     except AttemptTimeoutError as error:
         message = f"{request_id} Task timed out after {function.timeout_s:.2f} seconds"
-        return _error(request_id, "Sandbox.Timedout", message, [], retry.rule_of(error).value)
-    except ChildGoneError as error:
-        message = f"RequestId: {request_id} Error: {_exited(error.code)}"
-        return _error(request_id, "Runtime.ExitError", message, [], retry.rule_of(error).value)
+        return _build_error_outcome(request_id, "Sandbox.Timedout", message, [], retry.get_rule(error).value)
+    except ChildExitedError as error:
+        message = f"RequestId: {request_id} Error: {_describe_exit(error.code)}"
+        return _build_error_outcome(request_id, "Runtime.ExitError", message, [], retry.get_rule(error).value)
     except Exception as error:
         stack = list(error.stack) if isinstance(error, HandlerError) else []
-        return _error(request_id, type(error).__name__, str(error), stack, retry.rule_of(error).value)
-    return _checked(request_id, body)
+        return _build_error_outcome(request_id, type(error).__name__, str(error), stack, retry.get_rule(error).value)
+    return _check_result_size(request_id, body)
 
 
-def _exited(code: int) -> str:
+def _describe_exit(code: int) -> str:
     """Returns the error message that AWS Lambda gives when a handler's process ends with the exit code `code`."""
     if code < 0:
         return f"Runtime exited with error: signal: {(signal.strsignal(-code) or str(-code)).lower()}"
     return f"Runtime exited with error: exit status {code}" if code else "Runtime exited without providing a reason"
 
 
-async def _typed(function: AnyFunction, payload: bytes, process: Process, request_id: str) -> Outcome:
-    event = _cloudevent(payload, request_id)
-    made = await invoke.invoke(function, event, process=process, emit=True, allows_timers=False)
-    if made.error is None:
-        return _returned(request_id, made.result)
-    failure = made.error
-    return _error(request_id, failure.errorType, failure.errorMessage, failure.stackTrace, made.verdict)
+async def _call_typed_function(function: AnyFunction, payload: bytes, process: Process, request_id: str) -> Outcome:
+    event = _to_cloudevent(payload, request_id)
+    invocation = await invoke.invoke(function, event, process=process, emit=True, allows_timers=False)
+    if invocation.error is None:
+        return _encode_result(request_id, invocation.result)
+    failure = invocation.error
+    return _build_error_outcome(
+        request_id, failure.errorType, failure.errorMessage, failure.stackTrace, invocation.verdict
+    )
 
 
-async def shown(function: LambdaFunction, payload: bytes, process: Process) -> invoke.Invocation:
+async def invoke_for_cli(function: LambdaFunction, payload: bytes, process: Process) -> invoke.Invocation:
     """Calls a Lambda function for `sixfold invoke`, and returns the same kind of result as for typed functions.
 
     Raises PayloadError.
     """
     request_id = str(uuid.uuid4())
-    begun = process.clock.monotonic()
+    started_s = process.clock.monotonic()
     outcome = await call(function, payload, process=process, request_id=request_id)
     failure = None
     if outcome.error:
@@ -280,14 +283,14 @@ async def shown(function: LambdaFunction, payload: bytes, process: Process) -> i
     return invoke.Invocation(
         function=function.name,
         event_id=request_id,
-        result=None if failure else _as_returned(outcome.body),
+        result=None if failure else _to_json_result(outcome.body),
         error=failure,
         verdict=outcome.verdict,
-        duration_ms=(process.clock.monotonic() - begun) * 1000,
+        duration_ms=(process.clock.monotonic() - started_s) * 1000,
     )
 
 
-def _as_returned(body: bytes) -> Any:
+def _to_json_result(body: bytes) -> Any:
     """Prepares a function's response body for use inside JSON: unchanged if it is valid JSON, else as text.
 
     Valid JSON is not decoded, because `msgspec` rejects NaN.
@@ -299,49 +302,50 @@ def _as_returned(body: bytes) -> Any:
     return msgspec.Raw(body)
 
 
-def _returned(request_id: str, result: Any) -> Outcome:
+def _encode_result(request_id: str, result: Any) -> Outcome:
     try:
         body = json.dumps(result, ensure_ascii=False).encode()
     except (TypeError, ValueError) as error:
-        return _error(request_id, "Runtime.MarshalError", f"Unable to marshal response: {error}", [], "park")
-    return _checked(request_id, body)
+        return _build_error_outcome(
+            request_id, "Runtime.MarshalError", f"Unable to marshal response: {error}", [], "dead_letter"
+        )
+    return _check_result_size(request_id, body)
 
 
-def _checked(request_id: str, body: bytes) -> Outcome:
+def _check_result_size(request_id: str, body: bytes) -> Outcome:
     if len(body) > RESULT_BYTES_MAX:
-        why = f"Response payload size ({len(body)} bytes) exceeded maximum allowed payload size ({RESULT_BYTES_MAX} bytes)."
-        return _error(request_id, "Function.ResponseSizeTooLarge", why, [], "park")
+        reason = f"Response payload size ({len(body)} bytes) exceeded maximum allowed payload size ({RESULT_BYTES_MAX} bytes)."
+        return _build_error_outcome(request_id, "Function.ResponseSizeTooLarge", reason, [], "dead_letter")
     return Outcome(body)
 
 
-def _error(request_id: str, kind: str, message: str, stack: list[str], verdict: str) -> Outcome:
+def _build_error_outcome(request_id: str, kind: str, message: str, stack: list[str], verdict: str) -> Outcome:
     body = {"errorMessage": message, "errorType": kind, "requestId": request_id, "stackTrace": stack}
-    handled = verdict == retry.Rule.PARK.value and "." not in kind
+    handled = verdict == retry.Rule.DEAD_LETTER.value and "." not in kind
     return Outcome(
-        json.dumps(body, separators=(",", ":")).encode(),  # msgspec refuses lone surrogates
+        json.dumps(body, separators=(",", ":")).encode(),  # msgspec rejects lone surrogates
         "Handled" if handled else "Unhandled",
         verdict,
-        why=f"{kind}: {message}".removesuffix(": "),
+        reason=f"{kind}: {message}".removesuffix(": "),
     )
 
 
-def _json(payload: bytes) -> Any:
+def _parse_json(payload: bytes) -> Any:
     try:
         return json.loads(payload.decode()) if payload.strip() else {}
     except (ValueError, RecursionError) as error:
         raise PayloadError(f"Could not parse request body into json: {error}") from error
 
 
-def _cloudevent(payload: bytes, request_id: str) -> Any:
+def _to_cloudevent(payload: bytes, request_id: str) -> Any:
     """Returns the payload as a CloudEvent. Plain data becomes its `data`, with the request id as the event id."""
-    given = json_format.parse(payload)
-    if isinstance(given, dict) and "specversion" in given:
-        return given
-    return {"specversion": "1.0", "id": request_id, "source": "/lambda", "data": given}
+    document = json_format.parse(payload)
+    if isinstance(document, dict) and "specversion" in document:
+        return document
+    return {"specversion": "1.0", "id": request_id, "source": "/lambda", "data": document}
 
 
 # Asynchronous invocations: the process that runs all functions reads them from their topic.
-#
 # An invocation is accepted once it is stored in `lambda.invocations`. As on Lambda, it has three attempts. Then it goes
 # to `lambda.invoke.dlq`, from which `sixfold dlq` can redrive it.
 
@@ -359,22 +363,22 @@ class FinalInvocationError(errors.PermanentError):
     """The invoked function failed with a permanent error, or cannot be called. The invocation will not be retried."""
 
 
-def invoker(functions: Iterable[AnyFunction]) -> Function[Any, Any]:
+def build_invoker(functions: Iterable[AnyFunction]) -> Function[Any, Any]:
     """Creates the internal Sixfold function that calls one of `functions` for each asynchronous Lambda invocation."""
-    known = {each.name: each for each in functions}
+    functions_by_name = {candidate.name: candidate for candidate in functions}
     declare: Callable[[Any], Function[Any, Any]] = function(
         on=FunctionInvocationRequested,
         name=NAME,
         ordering="none",
         concurrency=CONCURRENCY,
         retry=RETRY,
-        timeout_s=max((each.timeout_s for each in known.values()), default=0.0) + 10.0,
+        timeout_s=max((candidate.timeout_s for candidate in functions_by_name.values()), default=0.0) + 10.0,
     )
 
     @declare
     async def invoke(invoked: FunctionInvocationRequested, ctx: Context) -> None:
         """Call a function that a client invoked asynchronously"""
-        target = known.get(invoked.function)
+        target = functions_by_name.get(invoked.function)
         if target is None:
             raise FinalInvocationError(f"function {invoked.function!r} does not exist in this process")
         try:
@@ -388,7 +392,7 @@ def invoker(functions: Iterable[AnyFunction]) -> Function[Any, Any]:
         except errors.UsageError as error:
             raise FinalInvocationError(str(error)) from error
         if outcome.error:
-            final = outcome.verdict == "park"
-            raise (FinalInvocationError if final else InvocationError)(f"{invoked.function}: {outcome.why}")
+            is_final = outcome.verdict == "dead_letter"
+            raise (FinalInvocationError if is_final else InvocationError)(f"{invoked.function}: {outcome.reason}")
 
     return invoke

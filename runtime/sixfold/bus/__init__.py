@@ -17,7 +17,7 @@ from sixfold.bus.base import (
     LATEST,
     Bus,
     BusError,
-    BusRefusedError,
+    BusRejectedError,
     BusUnavailableError,
     Cleanup,
     Consumer,
@@ -71,8 +71,10 @@ def open_bus(
         from sixfold.bus.kafka.bus import KafkaBus
         from sixfold.bus.kafka.settings import KafkaSettings
 
-        found = kafka_settings.read(os.environ, data_dir)
-        settings = KafkaSettings(security=found.security, compression=found.compression, rack=found.rack)
+        client_settings = kafka_settings.read(os.environ, data_dir)
+        settings = KafkaSettings(
+            security=client_settings.security, compression=client_settings.compression, rack=client_settings.rack
+        )
         bus = KafkaBus(rest.strip("/"), data_dir=data_dir, clock=clock, settings=settings)
         if threaded:
             from sixfold.bus.kafka.client_thread import ThreadedBus
@@ -90,13 +92,13 @@ def open_exporter(bus: Bus, *, without: Sequence[str] = ()) -> changes.Exporter:
     from sixfold.bus.embedded.bus import EmbeddedBus
 
     if isinstance(bus, EmbeddedBus):
-        return bus.exporter(without)
+        return bus.open_exporter(without)
     from sixfold.bus.kafka.client_thread import ThreadedBus
     from sixfold.bus.kafka.export.exporter import KafkaExporter
 
-    opened = cast("KafkaBus | ThreadedBus", bus)
-    make = functools.partial(KafkaExporter, without=without)
-    return opened.in_thread(make) if isinstance(opened, ThreadedBus) else make(opened)
+    kafka_bus = cast("KafkaBus | ThreadedBus", bus)
+    create_exporter = functools.partial(KafkaExporter, without=without)
+    return kafka_bus.in_thread(create_exporter) if isinstance(kafka_bus, ThreadedBus) else create_exporter(kafka_bus)
 
 
 def open_importer(url: str, *, data_dir: Path, clock: clocks.Clock, journal: Path) -> changes.Importer:
@@ -123,11 +125,11 @@ def inspect_log(data_dir: Path) -> changes.StoredLog | None:
     return storage.inspect(data_dir / "bus")
 
 
-def stored_records(data_dir: Path, topic: str) -> Generator[Record, None, None]:
+def read_stored_records(data_dir: Path, topic: str) -> Generator[Record, None, None]:
     """Reads a topic from the file of the embedded log, and changes nothing. Raises BusError."""
     from sixfold.bus.embedded import storage
 
-    return storage.stored_records(data_dir / "bus", topic)
+    return storage.read_stored_records(data_dir / "bus", topic)
 
 
 def log_has_owner(data_dir: Path) -> bool:
@@ -141,7 +143,7 @@ def log_has_owner(data_dir: Path) -> bool:
         return probe.connect_ex(str(embedded.socket_path(data_dir / "bus"))) == 0
 
 
-def modules_of(url: str) -> tuple[str, ...]:
+def get_backend_modules(url: str) -> tuple[str, ...]:
     """Returns the names of the modules that `open_bus` imports for `url`, so that a process can import them early.
 
     Empty for unknown URLs.
@@ -151,7 +153,7 @@ def modules_of(url: str) -> tuple[str, ...]:
     return tuple(f"{_PACKAGE}.{scheme}.{module}" for module in modules.get(scheme, ()))
 
 
-def keeps_places(url: str) -> bool:
+def supports_static_membership(url: str) -> bool:
     """Whether the bus at `url` reserves the partitions of every group member that lost its connection, as Kafka does.
 
     A stable member name is useful only on such a bus. The embedded bus detects the end of a process at once and
@@ -165,7 +167,7 @@ __all__ = [
     "LATEST",
     "Bus",
     "BusError",
-    "BusRefusedError",
+    "BusRejectedError",
     "BusUnavailableError",
     "Cleanup",
     "Consumer",

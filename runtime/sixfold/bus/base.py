@@ -52,7 +52,6 @@ import msgspec
 from sixfold import errors
 
 # A low-level interface for protocols that track received records themselves. Cheaper than a consumer and `publish`.
-#
 # The storage nodes of a quorum volume identify records by epoch and LSN, store their own position, and repair gaps from
 # each other. They do not need the bus to prevent lost and duplicate records.
 
@@ -113,7 +112,7 @@ ROW_BYTES_MAX = 999_000
 record."""
 
 
-NOTE_CHARS_MAX = 4_000
+OFFSET_METADATA_CHARS_MAX = 4_000
 """Maximum length of the metadata of a committed offset. Kafka stores up to 4,096 bytes
 (`offset.metadata.max.bytes`)."""
 
@@ -196,7 +195,7 @@ class Start(NamedTuple):
     """`earliest`, `latest` or `timestamp`."""
     timestamp_ms: int = 0
     """For `timestamp`: start at the first record with this or a later timestamp, or at the end if there is none."""
-    whole: tuple[str, ...] = ()
+    from_beginning: tuple[str, ...] = ()
     """Topics that are always read from the beginning."""
 
 
@@ -215,7 +214,7 @@ Rows = Mapping[bytes, bytes | None]
 """Rows of one partition of a table by key. None deletes a row, or means that it does not exist."""
 State = Mapping[tuple[str, int], Rows]
 """Rows by table and partition. Tables belong to a consumer group."""
-StateNow = Callable[[str, int, bytes], bytes | None]
+SyncRowReader = Callable[[str, int, bytes], bytes | None]
 """Reads a row by table, partition and key without waiting."""
 
 
@@ -227,7 +226,7 @@ class BusUnavailableError(BusError):
     """No broker responds, or the embedded bus cannot be opened. A retry may help."""
 
 
-class BusRefusedError(BusError):
+class BusRejectedError(BusError):
     """The brokers rejected the connection or the request. A retry does not help.
 
     Possible causes are a wrong password, an untrusted certificate, a missing ACL, or a wrong setting.
@@ -313,7 +312,7 @@ class Consumer(Protocol):
         UsageError if the partition is not assigned to this consumer.
         """
 
-    def take_deleted(self) -> Mapping[TopicPartition, Offsets]:
+    def pop_deleted_ranges(self) -> Mapping[TopicPartition, Offsets]:
         """Returns, by partition, the offsets that retention deleted before this consumer read them.
 
         Each call reports only what is new since the last call. On the embedded bus, each of these offsets is a lost
@@ -340,7 +339,7 @@ class Consumer(Protocol):
         See "Commit" in this module's docstring.
 
         `state` may only contain partitions whose offset is in `offsets`, and must not be changed afterwards. `metadata`
-        has a short text for each partition, stored with its offset: ASCII without spaces, at most `NOTE_CHARS_MAX`
+        has a short text for each partition, stored with its offset: ASCII without spaces, at most `OFFSET_METADATA_CHARS_MAX`
         characters. Committing an offset without a text deletes the partition's previous text.
         """
 
@@ -360,7 +359,7 @@ class Consumer(Protocol):
         """
 
     @property
-    def get_row_nowait(self) -> StateNow | None:
+    def get_row_nowait(self) -> SyncRowReader | None:
         """A function that reads a table row without waiting; None if the rows are stored in another process.
 
         It replaces the async method `get_row` for callers that read a row for each event.

@@ -85,7 +85,7 @@ class Page(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     complete: bool = True
     """Whether nothing was left for the next page."""
     diverged: bool = False
-    """Whether the bus has lost records that were exported. The page is empty then, and the export must start anew."""
+    """Whether the bus has lost records that were exported. The page is empty then, and the export must start from scratch."""
     left_out: list[str] = []
     """Names of the topics that are not exported."""
 

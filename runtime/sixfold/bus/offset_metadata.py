@@ -39,12 +39,12 @@ def encode(position: int, finished: Iterable[Range]) -> str:
     data = bytearray()
     last = position
     for start, end in finished:
-        pair = _number(start - last) + _number(end - start)
+        pair = _encode_leb128(start - last) + _encode_leb128(end - start)
         if len(data) + len(pair) > _BYTES_MAX:
             break
         data += pair
         last = end
-    return _text(PREFIX, data)
+    return _encode_part(PREFIX, data)
 
 
 def encode_attempts(position: int, attempts: Mapping[int, int]) -> str:
@@ -54,17 +54,17 @@ def encode_attempts(position: int, attempts: Mapping[int, int]) -> str:
     """
     data, last = bytearray(), position
     offsets = sorted(offset for offset in attempts if offset >= position)
-    for (_, count), run in itertools.groupby(enumerate(offsets), lambda each: (each[1] - each[0], attempts[each[1]])):
+    for (_, count), run in itertools.groupby(enumerate(offsets), lambda pair: (pair[1] - pair[0], attempts[pair[1]])):
         first, *rest = [offset for _, offset in run]
-        triple = _number(first - last) + _number(len(rest) + 1) + _number(count)
+        triple = _encode_leb128(first - last) + _encode_leb128(len(rest) + 1) + _encode_leb128(count)
         if len(data) + len(triple) > _ATTEMPTS_BYTES_MAX:
             break
         data += triple
         last = first + len(rest) + 1
-    return _text(ATTEMPTS_PREFIX, data)
+    return _encode_part(ATTEMPTS_PREFIX, data)
 
 
-def _text(prefix: str, data: bytearray) -> str:
+def _encode_part(prefix: str, data: bytearray) -> str:
     return prefix + base64.urlsafe_b64encode(data).decode().rstrip("=") if data else ""
 
 
@@ -73,13 +73,13 @@ def decode(position: int, text: str) -> Sequence[Range]:
 
     Returns no ranges if the text is damaged or has another format. This is safe: the records are handled again.
     """
-    numbers = _numbers_of(PREFIX, text, group=2)
+    numbers = _decode_part(PREFIX, text, group=2)
     ranges, last = [], position
-    for skipped, done in zip(numbers[::2], numbers[1::2], strict=True):
-        if done == 0:
+    for skipped, finished_count in zip(numbers[::2], numbers[1::2], strict=True):
+        if finished_count == 0:
             return []
-        ranges.append((last + skipped, last + skipped + done))
-        last += skipped + done
+        ranges.append((last + skipped, last + skipped + finished_count))
+        last += skipped + finished_count
     return ranges
 
 
@@ -88,35 +88,35 @@ def decode_attempts(position: int, text: str) -> dict[int, int]:
 
     Returns nothing if the text is damaged or of another format.
     """
-    numbers = _numbers_of(ATTEMPTS_PREFIX, text, group=3)
-    found: dict[int, int] = {}
+    numbers = _decode_part(ATTEMPTS_PREFIX, text, group=3)
+    attempts_by_offset: dict[int, int] = {}
     last = position
     for skipped, length, attempts in zip(numbers[::3], numbers[1::3], numbers[2::3], strict=True):
         if length > _RUN_MAX:
             return {}
-        found.update(dict.fromkeys(range(last + skipped, last + skipped + length), attempts))
+        attempts_by_offset.update(dict.fromkeys(range(last + skipped, last + skipped + length), attempts))
         last += skipped + length
-    return found
+    return attempts_by_offset
 
 
-def _numbers_of(prefix: str, text: str, *, group: int) -> Sequence[int]:
+def _decode_part(prefix: str, text: str, *, group: int) -> Sequence[int]:
     """Returns the numbers in the part of `text` that starts with `prefix`. They are encoded as LEB128, then base64url.
 
     The numbers come in groups, and `group` is the size of one. Returns no numbers if the part is missing or damaged, or
     if the last group is incomplete.
     """
-    body = next((each.removeprefix(prefix) for each in text.split(";") if each.startswith(prefix)), "")
+    body = next((part.removeprefix(prefix) for part in text.split(";") if part.startswith(prefix)), "")
     if len(body) > TEXT_CHARS_MAX:
         return ()
     try:
         data = base64.b64decode(body + "=" * (-len(body) % 4), altchars=b"-_", validate=True)
     except ValueError:  # also for text that is not ASCII
         return ()
-    numbers = _numbers(data)
+    numbers = _decode_leb128(data)
     return () if numbers is None or len(numbers) % group else numbers
 
 
-def _number(value: int) -> bytes:
+def _encode_leb128(value: int) -> bytes:
     out = bytearray()
     while value > 0x7F:
         out.append(value & 0x7F | 0x80)
@@ -125,7 +125,7 @@ def _number(value: int) -> bytes:
     return bytes(out)
 
 
-def _numbers(data: bytes) -> list[int] | None:
+def _decode_leb128(data: bytes) -> list[int] | None:
     numbers, value, shift = [], 0, 0
     for byte in data:
         value |= (byte & 0x7F) << shift

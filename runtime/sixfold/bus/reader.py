@@ -18,24 +18,23 @@ from sixfold_events import DecodeError, Event
 from sixfold_events.type_registry import TypeRegistry
 
 # Reading up to the current end: returns all records or raises, on both back ends.
-#
 # An empty fetch only means that nothing arrived in time, because a broker may be slow or unavailable. The end is not
 # always the offset after the last record, because of transaction markers and compaction. So the consumer's position
 # decides, which also advances over such offsets.
 
-FETCH_S = 0.1
+FETCH_WAIT_S = 0.1
 """Timeout of a fetch, and so the maximum cost of advancing over offsets without records."""
-FETCH_ON_S = 5.0
-STALLED_S = 15.0
+FOLLOW_WAIT_S = 5.0
+STALL_TIMEOUT_S = 15.0
 """How long reading may make no progress: the maximum duration of one request to a Kafka broker
 (`KafkaSettings.request_timeout_s`)."""
 
 
 async def end_offsets(bus: Bus, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, int]:
     """The current end offsets of partitions."""
-    asked = list(partitions)
-    found = await asyncio.gather(*(bus.offsets(partition) for partition in asked))
-    return {partition: offsets.end for partition, offsets in zip(asked, found, strict=True)}
+    requested = list(partitions)
+    ranges = await asyncio.gather(*(bus.offsets(partition) for partition in requested))
+    return {partition: offsets.end for partition, offsets in zip(requested, ranges, strict=True)}
 
 
 async def read_to_end(
@@ -43,7 +42,7 @@ async def read_to_end(
     ends: Mapping[TopicPartition, int],
     *,
     records_max: int = 500,
-    stalled_s: float = STALLED_S,
+    stalled_s: float = STALL_TIMEOUT_S,
 ) -> AsyncGenerator[list[Record], None]:
     """Yields the records of `consumer` until each partition has reached its end offset in `ends`.
 
@@ -52,17 +51,22 @@ async def read_to_end(
     """
     loop = asyncio.get_running_loop()
     before: dict[TopicPartition, int] = {}
-    moved_s = loop.time()
-    while left := {each: at for each, end in ends.items() if (at := consumer.position(each)) < end}:
-        if left != before:
-            before, moved_s = left, loop.time()
-        elif loop.time() - moved_s >= stalled_s:
-            where = ", ".join(f"{each.topic}:{each.partition} at {at} of {ends[each]}" for each, at in left.items())
+    progressed_s = loop.time()
+    while remaining := {
+        partition: position for partition, end in ends.items() if (position := consumer.position(partition)) < end
+    }:
+        if remaining != before:
+            before, progressed_s = remaining, loop.time()
+        elif loop.time() - progressed_s >= stalled_s:
+            positions_text = ", ".join(
+                f"{partition.topic}:{partition.partition} at {position} of {ends[partition]}"
+                for partition, position in remaining.items()
+            )
             raise BusUnavailableError(
-                f"no records received for {stalled_s:g} s, end offset not reached ({where}); check the "
+                f"no records received for {stalled_s:g} s, end offset not reached ({positions_text}); check the "
                 "brokers, then try again"
             )
-        for records in (await consumer.fetch(records_max=records_max, wait_s=FETCH_S)).values():
+        for records in (await consumer.fetch(records_max=records_max, wait_s=FETCH_WAIT_S)).values():
             yield records
 
 
@@ -86,7 +90,7 @@ async def follow(consumer: Consumer) -> AsyncGenerator[list[Record], None]:
     """Yields the records of `consumer` in batches until cancelled. Errors of `consumer.fetch` are passed on."""
     loop = asyncio.get_running_loop()
     while True:
-        for records in (await consumer.fetch(wait_s=clocks.until_tick_s(loop.time(), FETCH_ON_S))).values():
+        for records in (await consumer.fetch(wait_s=clocks.until_tick_s(loop.time(), FOLLOW_WAIT_S))).values():
             yield records
 
 
@@ -104,7 +108,7 @@ class TopicView:
         topic: str,
         apply: Callable[[Event], None],
         *,
-        stalled_s: float = STALLED_S,
+        stalled_s: float = STALL_TIMEOUT_S,
     ) -> None:
         """Creates a view of `topic`. The method `catch_up` reads the events and passes each to the callback `apply`.
 
@@ -118,7 +122,7 @@ class TopicView:
         self._stalled_s = stalled_s
         self._consumer: Consumer | None = None
         self._lock = asyncio.Lock()
-        self._fresh_s = float("-inf")
+        self._updated_s = float("-inf")
 
     async def catch_up(self, *, age_s_max: float = 0.0) -> None:
         """Updates this view with all events that were published to its topic until now.
@@ -127,22 +131,22 @@ class TopicView:
         events could be read. Those that were read have been applied.
         """
         called_s = self._clock.monotonic()
-        if called_s - self._fresh_s < age_s_max:
+        if called_s - self._updated_s < age_s_max:
             return
         async with self._lock:
-            if called_s - self._fresh_s < age_s_max:  # callers that waited together share one read
+            if called_s - self._updated_s < age_s_max:  # callers that waited together share one read
                 return
-            asked_s = self._clock.monotonic()
+            started_s = self._clock.monotonic()
             if self._consumer is None:
                 consumer = self._bus.assign([self._partition], start=EARLIEST)
                 self._consumer = await consumer.__aenter__()
             until = await end_offsets(self._bus, [self._partition])
             async for records in read_to_end(self._consumer, until, stalled_s=self._stalled_s):
                 for record in records:
-                    self._take(record)
-            self._fresh_s = asked_s
+                    self._apply_record(record)
+            self._updated_s = started_s
 
-    def _take(self, record: Record) -> None:
+    def _apply_record(self, record: Record) -> None:
         if record.value is None:
             return
         try:

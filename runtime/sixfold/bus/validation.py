@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 
 from sixfold import errors
 from sixfold.bus.base import (
-    NOTE_CHARS_MAX,
+    OFFSET_METADATA_CHARS_MAX,
     ROW_BYTES_MAX,
     Header,
     RecordTooLargeError,
@@ -28,10 +28,10 @@ NAME_LENGTH_MAX = 249
 """Maximum length of a topic name, as on Kafka."""
 _TOPIC = re.compile(r"[A-Za-z0-9._-]+")
 _TABLE = re.compile(r"[A-Za-z0-9_-]{1,50}")
-_NOTE = re.compile(r"[!-~]*")
+_OFFSET_METADATA = re.compile(r"[!-~]*")
 
 
-def topic(spec: TopicSpec) -> None:
+def check_topic(spec: TopicSpec) -> None:
     """Checks a topic's name and number of partitions."""
     if not 1 <= spec.partitions <= PARTITIONS_MAX:
         raise errors.UsageError(f"topic {spec.name!r}: {spec.partitions} partitions; expected 1 to {PARTITIONS_MAX}")
@@ -41,25 +41,25 @@ def topic(spec: TopicSpec) -> None:
         )
 
 
-def unknown_topic(name: str) -> UnknownTopicError:
+def unknown_topic_error(name: str) -> UnknownTopicError:
     """The error for a topic that does not exist."""
     return UnknownTopicError(f"no topic {name!r}; create it, or check its name with `sixfold topics`")
 
 
-def no_partition(topic: str, number: int, count: int) -> errors.UsageError:
+def unknown_partition_error(topic: str, index: int, count: int) -> errors.UsageError:
     """The error for a partition that the topic does not have."""
-    return errors.UsageError(f"topic {topic!r} has partitions 0 to {count - 1}, not {number}")
+    return errors.UsageError(f"topic {topic!r} has partitions 0 to {count - 1}, not {index}")
 
 
-def keyless(topic: str) -> errors.UsageError:
+def missing_key_error(topic: str) -> errors.UsageError:
     """The error for a record of a compacted topic that has no key."""
     return errors.UsageError(f"a record for topic {topic!r} has no key, but the topic is compacted by key; add a key")
 
 
-def too_large(spec: TopicSpec, found: int) -> RecordTooLargeError:
+def record_too_large_error(spec: TopicSpec, size: int) -> RecordTooLargeError:
     """The error for a record above its topic's size limit."""
     return RecordTooLargeError(
-        f"the record has {found} bytes with its headers, topic {spec.name!r} allows {spec.record_bytes_max}; "
+        f"the record has {size} bytes with its headers, topic {spec.name!r} allows {spec.record_bytes_max}; "
         "store the content elsewhere and publish a reference, or raise the topic's record_bytes_max. Nothing "
         "was stored"
     )
@@ -77,53 +77,53 @@ def size_bytes(key: bytes | None, value: bytes | None, headers: Sequence[Header]
 
 
 @functools.lru_cache(1024)  # called for each row that is read
-def table(name: str) -> None:
+def check_table_name(name: str) -> None:
     """Checks a table's name."""
     if not _TABLE.fullmatch(name):
         raise errors.UsageError(f"table {name!r}: expected 1 to 50 letters, digits, _ or -; rename it")
 
 
-def offset(partition: TopicPartition, number: int) -> None:
-    """Raises UsageError if the offset `number` is negative. Used before a commit or a seek."""
-    if number < 0:
-        raise errors.UsageError(f"{partition.topic}:{partition.partition}: offset {number}, expected 0 or more")
+def check_offset(partition: TopicPartition, offset: int) -> None:
+    """Raises UsageError if the offset `offset` is negative. Used before a commit or a seek."""
+    if offset < 0:
+        raise errors.UsageError(f"{partition.topic}:{partition.partition}: offset {offset}, expected 0 or more")
 
 
-def settle(
+def check_commit(
     state: State,
     offsets: Mapping[TopicPartition, int],
-    notes: Mapping[TopicPartition, str],
+    metadata: Mapping[TopicPartition, str],
 ) -> None:
-    """Validates the table rows, the offsets and the offsets' metadata (`notes`) that a consumer wants to commit.
+    """Validates the table rows, the offsets and the offsets' metadata (`metadata`) that a consumer wants to commit.
 
     Raises RecordTooLargeError for a row that is too large.
     """
-    for partition, number in offsets.items():
-        offset(partition, number)
-    for partition, note in notes.items():
+    for partition, offset in offsets.items():
+        check_offset(partition, offset)
+    for partition, text in metadata.items():
         if partition not in offsets:
             raise errors.UsageError(f"metadata for {partition} without an offset; commit both together")
-        if len(note) > NOTE_CHARS_MAX or not _NOTE.fullmatch(note):
+        if len(text) > OFFSET_METADATA_CHARS_MAX or not _OFFSET_METADATA.fullmatch(text):
             raise errors.UsageError(
-                f"metadata of {len(note)} characters for {partition}; expected at most {NOTE_CHARS_MAX}, "
+                f"metadata of {len(text)} characters for {partition}; expected at most {OFFSET_METADATA_CHARS_MAX}, "
                 "ASCII and no spaces"
             )
     numbers = {partition.partition for partition in offsets}
-    for (name, number), rows in state.items():
-        table(name)
-        if number not in numbers:
+    for (name, index), rows in state.items():
+        check_table_name(name)
+        if index not in numbers:
             raise errors.UsageError(
-                f"state of table {name!r}, partition {number}: `offsets` has no offset of that partition; "
+                f"state of table {name!r}, partition {index}: `offsets` has no offset of that partition; "
                 "commit the offset that the state reflects together with it"
             )
-        if (size := above(rows, ROW_BYTES_MAX)) is not None:
+        if (size := oversized_row_bytes(rows, ROW_BYTES_MAX)) is not None:
             raise RecordTooLargeError(
                 f"a row of table {name!r} has {size} bytes with its key, the limit is {ROW_BYTES_MAX}; split "
                 "it over several keys. Nothing was stored"
             )
 
 
-def above(rows: Rows, limit: int) -> int | None:
+def oversized_row_bytes(rows: Rows, limit: int) -> int | None:
     """Returns the size in bytes of the largest row (key and value) if that exceeds `limit`; otherwise None."""
     # Fast path: there are ten thousand rows per second, and almost none needs the exact check.
     if max(map(len, rows), default=0) + max(map(len, filter(None, rows.values())), default=0) <= limit:
@@ -132,6 +132,6 @@ def above(rows: Rows, limit: int) -> int | None:
     return size if size > limit else None
 
 
-def fits(spec: TopicSpec, partitions: int) -> bool:
+def is_partition_count_valid(spec: TopicSpec, partitions: int) -> bool:
     """Whether an existing topic with this number of `partitions` matches the declaration `spec`."""
     return partitions == spec.partitions or (spec.expandable and partitions > spec.partitions)

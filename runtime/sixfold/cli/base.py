@@ -55,12 +55,12 @@ def is_reference(text: str) -> bool:
     return ":" in text or text.endswith(".py")
 
 
-def is_module(name: str, known: capability.Catalog | None = None) -> bool:
-    """Whether `name`, such as `shop.app`, names a module. A function or service of `known` has priority.
+def is_module(name: str, catalog: capability.Catalog | None = None) -> bool:
+    """Whether `name`, such as `shop.app`, names a module. A function or service of `catalog` has priority.
 
     Imports nothing, so it runs no user code.
     """
-    if known is not None and (name in known.services or name in known.functions):
+    if catalog is not None and (name in catalog.services or name in catalog.functions):
         return False
     package, *submodules = name.split(".")
     if not all(part.isidentifier() for part in (package, *submodules)) or package == "__main__":
@@ -74,120 +74,124 @@ def is_module(name: str, known: capability.Catalog | None = None) -> bool:
     return spec is not None and spec.origin is not None  # a mere directory has no origin
 
 
-def functions_in(reference: str) -> tuple[AnyFunction, ...]:
+def load_functions(reference: str) -> tuple[AnyFunction, ...]:
     """Returns the functions in the user code that `reference` names: an App, a Function, a module or a Lambda handler.
 
     A Lambda handler has no topics and can only be invoked. Raises AppReferenceError.
     """
-    if ":" in reference and (handler := _plain_handler(reference)) is not None:
+    if ":" in reference and (handler := _find_plain_handler(reference)) is not None:
         from sixfold.aws_lambda import lambda_function
 
         return (lambda_function(handler),)
-    value = value_of(reference)
+    value = resolve_reference(reference)
     if isinstance(value, Function):
         return (value,)
     if isinstance(value, App):
         return value.functions
     if isinstance(value, types.ModuleType):
-        apps = [each for each in vars(value).values() if isinstance(each, App)]
-        found = tuple(function for app in apps for function in app.functions) or capability.functions_in(value)
-        if found:
-            return tuple(dict.fromkeys(found))
+        apps = [member for member in vars(value).values() if isinstance(member, App)]
+        functions = tuple(function for app in apps for function in app.functions) or capability.functions_in(value)
+        if functions:
+            return tuple(dict.fromkeys(functions))
         raise AppReferenceError(f"{reference}: contains no function; decorate one with @function(on=…)")
     if callable(value) and not isinstance(value, type):
         from sixfold.aws_lambda import lambda_function
 
         summary = lambda_function(value).summary  # raises an error if the handler takes other arguments
-        return (lambda_function(replace(handler_reference(reference), summary=summary)),)
+        return (lambda_function(replace(resolve_handler(reference), summary=summary)),)
     raise AppReferenceError(f"{reference}: expected a Function, an App or a module, found {type(value).__name__}")
 
 
-def handler_reference(reference: str) -> HandlerReference:
+def resolve_handler(reference: str) -> HandlerReference:
     """The Lambda handler named by `reference`. Raises AppReferenceError if the file is missing.
 
     Only the packages above its module are imported here. The handler's own process imports the module.
     """
     from sixfold.aws_lambda.execution_environment import HandlerReference
 
-    place, _, attribute = reference.partition(":")
+    module_path, _, attribute = reference.partition(":")
     if not attribute:
         raise AppReferenceError(f"{reference}: expected MODULE:HANDLER or path/to/file.py:HANDLER")
-    if place.endswith(".py"):
-        path, name = _located(Path(place))
+    if module_path.endswith(".py"):
+        path, name = _locate_file(Path(module_path))
         return HandlerReference(name, attribute, str(path))
     add_path(Path.cwd())
     try:
-        spec = importlib.util.find_spec(place)
+        spec = importlib.util.find_spec(module_path)
     except Exception:  # it ran the user's packages; the import of the module reports their error
         spec = None
-    return HandlerReference(place, attribute, None if spec is None or not spec.has_location else spec.origin)
+    return HandlerReference(module_path, attribute, None if spec is None or not spec.has_location else spec.origin)
 
 
-def _plain_handler(reference: str) -> HandlerReference | None:
+def _find_plain_handler(reference: str) -> HandlerReference | None:
     """Returns the Lambda handler that `reference` names; None unless it is a `def` without decorators.
 
     The source is only parsed. It is not imported, because it may need Lambda's environment or have side effects.
     """
-    found = handler_reference(reference)
-    if found.file is None or not found.file.endswith(".py"):
+    candidate = resolve_handler(reference)
+    if candidate.file is None or not candidate.file.endswith(".py"):
         return None
     try:
-        statements = ast.parse(Path(found.file).read_bytes()).body
+        statements = ast.parse(Path(candidate.file).read_bytes()).body
     except SyntaxError:
         return None
     handler = None
-    for each in statements:
-        if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef) and each.name == found.attribute:
-            handler = None if each.decorator_list else each
-        elif isinstance(each, ast.Assign) and any(ast.unparse(target) == found.attribute for target in each.targets):
+    for statement in statements:
+        if isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef) and statement.name == candidate.attribute:
+            handler = None if statement.decorator_list else statement
+        elif isinstance(statement, ast.Assign) and any(
+            ast.unparse(target) == candidate.attribute for target in statement.targets
+        ):
             handler = None
-    return None if handler is None else replace(found, summary=ast.get_docstring(handler) or "")
+    return None if handler is None else replace(candidate, summary=ast.get_docstring(handler) or "")
 
 
-def value_of(reference: str) -> Any:
+def resolve_reference(reference: str) -> Any:
     """The object named by `module:attribute` or `path/to/file.py:attribute`. Raises AppReferenceError."""
-    place, _, attribute = reference.partition(":")
-    module = _file(Path(place)) if place.endswith(".py") else _module(place)
+    module_path, _, attribute = reference.partition(":")
+    module = _import_file(Path(module_path)) if module_path.endswith(".py") else _import_module(module_path)
     if not attribute:
         return module
     value = getattr(module, attribute, None)
     if value is None:
-        names = ", ".join(name for name, each in vars(module).items() if _callable(each, module))
-        raise AppReferenceError(f"{reference}: {place} has no {attribute!r}; its functions are: {names or 'none'}")
+        names = ", ".join(name for name, member in vars(module).items() if _is_runnable(member, module))
+        raise AppReferenceError(
+            f"{reference}: {module_path} has no {attribute!r}; its functions are: {names or 'none'}"
+        )
     return value
 
 
-def _callable(value: Any, module: types.ModuleType) -> bool:
+def _is_runnable(value: Any, module: types.ModuleType) -> bool:
     """Whether `value` can be run: a function, an app, or a Lambda handler defined in the module."""
     return isinstance(value, App | Function) or (
         isinstance(value, types.FunctionType) and value.__module__ == module.__name__
     )
 
 
-def _module(name: str) -> types.ModuleType:
+def _import_module(name: str) -> types.ModuleType:
     # Include the current directory, as `python -m` does, because user modules are there.
     if "" not in sys.path:
         add_path(Path.cwd())
     try:
         return importlib.import_module(name)
     except (Exception, SystemExit) as error:
-        raise AppReferenceError(f"cannot import {name}: {_said(error)}") from error
+        raise AppReferenceError(f"cannot import {name}: {_format_error(error)}") from error
 
 
-def _file(path: Path) -> types.ModuleType:
-    path, name = _located(path)
+def _import_file(path: Path) -> types.ModuleType:
+    path, name = _locate_file(path)
     try:
         if package := name.rpartition(".")[0]:
             importlib.import_module(package)  # may import the file itself
-        loaded = sys.modules.get(name)
-        if loaded is not None and getattr(loaded, "__file__", None) == str(path):
-            return loaded
-        return _executed(path, name)
+        module = sys.modules.get(name)
+        if module is not None and getattr(module, "__file__", None) == str(path):
+            return module
+        return _execute_file(path, name)
     except (Exception, SystemExit) as error:
-        raise AppReferenceError(f"cannot import {path}: {_said(error)}") from error
+        raise AppReferenceError(f"cannot import {path}: {_format_error(error)}") from error
 
 
-def _executed(path: Path, name: str) -> types.ModuleType:
+def _execute_file(path: Path, name: str) -> types.ModuleType:
     spec = importlib.util.spec_from_file_location(name, path)
     assert spec is not None  # the name ends with .py
     assert spec.loader is not None
@@ -202,7 +206,7 @@ def _executed(path: Path, name: str) -> types.ModuleType:
     return module
 
 
-def _located(path: Path) -> tuple[Path, str]:
+def _locate_file(path: Path) -> tuple[Path, str]:
     """Returns the absolute path and the module name of a Python file.
 
     Also extends `sys.path`, so that the imports in the file work. The file's directory counts as a package if it has an
@@ -211,12 +215,12 @@ def _located(path: Path) -> tuple[Path, str]:
     path = path.absolute()
     if not path.is_file():
         raise AppReferenceError(f"{path} does not exist")
-    name, folder = path.stem.replace("-", "_"), path.parent
-    add_path(folder)
-    inside = re.search(rb"^\s*from\s+\.", path.read_bytes(), re.MULTILINE) is not None
-    while inside or (folder / "__init__.py").is_file():
-        name, folder, inside = f"{folder.name}.{name}", folder.parent, False
-        add_path(folder)
+    name, directory = path.stem.replace("-", "_"), path.parent
+    add_path(directory)
+    is_in_package = re.search(rb"^\s*from\s+\.", path.read_bytes(), re.MULTILINE) is not None
+    while is_in_package or (directory / "__init__.py").is_file():
+        name, directory, is_in_package = f"{directory.name}.{name}", directory.parent, False
+        add_path(directory)
     return path, name
 
 
@@ -225,28 +229,28 @@ def _check_module_names(references: Iterable[str]) -> None:
     files: dict[str, Path] = {}
     search_path = [*sys.path]
     for reference in references:
-        place, _, attribute = reference.partition(":")
-        if place.endswith(".py") and not (attribute and _plain_handler(reference)):
-            path, name = _located(Path(place))
-            sys.path[:] = search_path  # an earlier file must not import its modules from this one's folder
+        module_path, _, attribute = reference.partition(":")
+        if module_path.endswith(".py") and not (attribute and _find_plain_handler(reference)):
+            path, name = _locate_file(Path(module_path))
+            sys.path[:] = search_path  # an earlier file must not import its modules from this one's directory
             if not files.setdefault(name, path).samefile(path):
                 raise AppReferenceError(
-                    f"{files[name]} and {path} are both the module {name}; rename one, or add __init__.py to its folder"
+                    f"{files[name]} and {path} are both the module {name}; rename one, or add __init__.py to its directory"
                 )
 
 
-def add_path(folder: Path) -> None:
-    """Makes the modules in `folder` importable."""
-    if str(folder) not in sys.path:
-        sys.path.insert(0, str(folder))
+def add_path(directory: Path) -> None:
+    """Makes the modules in `directory` importable."""
+    if str(directory) not in sys.path:
+        sys.path.insert(0, str(directory))
 
 
-def _said(error: BaseException) -> str:
+def _format_error(error: BaseException) -> str:
     """Formats `error` for a message, with the file and line of the user code that raised it."""
     if isinstance(error, SyntaxError):
         return f"{type(error).__name__}: {error}"  # a syntax error contains its position, and no user code was running
-    place = errors.user_code_location(error)
-    return f"{type(error).__name__}: {error}" + (f" ({place})" if place else "")
+    location = errors.user_code_location(error)
+    return f"{type(error).__name__}: {error}" + (f" ({location})" if location else "")
 
 
 T = TypeVar("T")
@@ -254,7 +258,7 @@ DATA_DIR = Path(".sixfold")
 BUS_URL = "embedded:"
 
 
-def _add_only(ctx: typer.Context, only: str | None) -> str | None:
+def _on_only_option(ctx: typer.Context, only: str | None) -> str | None:
     if only is not None:
         names = tuple(filter(None, (name.strip() for name in only.split(","))))
         if not names:
@@ -266,10 +270,10 @@ def _add_only(ctx: typer.Context, only: str | None) -> str | None:
 OnlyOption = Annotated[
     str | None,
     typer.Option(
-        "--only", callback=_add_only, metavar="NAME,…", help="Only these capabilities, and those that they need."
+        "--only", callback=_on_only_option, metavar="NAME,…", help="Only these capabilities, and those that they need."
     ),
 ]
-"""The option `--only`. Its callback stores the value in the settings, which `known` reads."""
+"""The option `--only`. Its callback stores the value in the settings, which `get_catalog` reads."""
 
 
 @dataclass(frozen=True)
@@ -286,16 +290,16 @@ class Settings:
     """Names of the capabilities to use, with those that they need; empty for all."""
 
 
-def resolved(data_dir: Path | None, bus_url: str | None, apps: Sequence[str] = ()) -> Settings:
+def resolve_settings(data_dir: Path | None, bus_url: str | None, apps: Sequence[str] = ()) -> Settings:
     """Creates the settings from the global options.
 
     For an option that is None, uses the running system's value or the default.
     """
-    folder = (data_dir or DATA_DIR).absolute()
+    directory = (data_dir or DATA_DIR).absolute()
     if bus_url is None:
-        recorded = system_file.read(folder)
-        bus_url = recorded.bus_url if recorded else BUS_URL
-    return Settings(folder, bus_url, tuple(apps))
+        system = system_file.read(directory)
+        bus_url = system.bus_url if system else BUS_URL
+    return Settings(directory, bus_url, tuple(apps))
 
 
 def settings(ctx: typer.Context) -> Settings:
@@ -303,13 +307,15 @@ def settings(ctx: typer.Context) -> Settings:
     root = ctx.find_root()
     if not isinstance(root.obj, Settings):
         data_dir = root.params.get("data_dir")
-        root.obj = resolved(Path(data_dir) if data_dir else None, root.params.get("bus"), root.params.get("app") or ())
+        root.obj = resolve_settings(
+            Path(data_dir) if data_dir else None, root.params.get("bus"), root.params.get("app") or ()
+        )
     return root.obj
 
 
-def known(ctx: typer.Context) -> capability.Catalog:
+def get_catalog(ctx: typer.Context) -> capability.Catalog:
     """Returns the catalog of all functions, event types and topics: the installed ones and those of `--app`."""
-    return catalog(settings(ctx))
+    return load_catalog(settings(ctx))
 
 
 def functions(ctx: typer.Context) -> tuple[system_file.DeclaredFunction, ...]:
@@ -317,13 +323,13 @@ def functions(ctx: typer.Context) -> tuple[system_file.DeclaredFunction, ...]:
 
     If no system runs, or if `--app` is given, returns those of the installed functions and of the functions in `--app`.
     """
-    recorded = None if settings(ctx).apps else running_system(ctx)
-    return (recorded.functions if recorded else ()) or known(ctx).declared
+    system = None if settings(ctx).apps else running_system(ctx)
+    return (system.functions if system else ()) or get_catalog(ctx).declared
 
 
 def selected_functions(ctx: typer.Context) -> tuple[AnyFunction, ...]:
     """Returns the functions of `--app`, or else those of Sixfold's services. Raises UsageError if there are none."""
-    selection = known(ctx).user_functions or tuple(known(ctx).functions.values())
+    selection = get_catalog(ctx).user_functions or tuple(get_catalog(ctx).functions.values())
     if not selection:
         raise UsageError("expected functions, found none; name your code with --app FILE, or set SIXFOLD_APP")
     return selection
@@ -331,17 +337,17 @@ def selected_functions(ctx: typer.Context) -> tuple[AnyFunction, ...]:
 
 def running_system(ctx: typer.Context) -> system_file.System | None:
     """The system that runs in the data directory; None if there is none, or if `--bus` names another bus."""
-    chosen = settings(ctx)
-    recorded = system_file.running(chosen.data_dir)
-    return recorded if recorded is not None and recorded.bus_url == chosen.bus_url else None
+    options = settings(ctx)
+    system = system_file.read_if_running(options.data_dir)
+    return system if system is not None and system.bus_url == options.bus_url else None
 
 
-def catalog(chosen: Settings) -> capability.Catalog:
+def load_catalog(options: Settings) -> capability.Catalog:
     """Returns the catalog of the capabilities and user functions that the options `--only` and `--app` select."""
-    if len(chosen.apps) > 1:
-        _check_module_names(chosen.apps)
-    functions = [function for app in chosen.apps for function in functions_in(app)]
-    return capability.installed(functions, only=chosen.only)
+    if len(options.apps) > 1:
+        _check_module_names(options.apps)
+    functions = [function for app in options.apps for function in load_functions(app)]
+    return capability.load_catalog(functions, only=options.only)
 
 
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
@@ -359,16 +365,16 @@ def serve(coroutine: Coroutine[Any, Any, T]) -> T:
         import uvloop
 
         if not structlog.is_configured():
-            logs.to_terminal(level=logging.WARNING, everything=False)
+            logs.to_terminal(level=logging.WARNING, include_stdlib=False)
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             return runner.run(coroutine)
     except BrokenPipeError:
-        output.leave_quietly()
+        output.exit_on_broken_pipe()
     except Exception as error:
-        expected = output.as_failure(error)
-        if expected is None:
+        failure = output.as_failure(error)
+        if failure is None:
             raise
-        output.fail(expected)
+        output.fail(failure)
     finally:
         coroutine.close()  # prevents a warning if an interrupt came before its start
 
@@ -389,18 +395,18 @@ async def process(ctx: typer.Context, events: Iterable[type[Event]] | None = Non
     `events` lists the event classes that the object can decode. None means all installed event classes, which are slow
     to import. Raises ProcessDownError if the command waits for a process that is down; see `liveness`.
     """
-    chosen = settings(ctx)
-    registry = known(ctx).events_only.registry if events is None else TypeRegistry(events)
-    chosen.data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
+    options = settings(ctx)
+    registry = get_catalog(ctx).events_only.registry if events is None else TypeRegistry(events)
+    options.data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
     tracing.configure(os.environ, "cli")
-    monitor = liveness.Monitor(chosen.data_dir, chosen.bus_url, clocks.SystemClock())
-    async with open_bus(chosen.bus_url, data_dir=chosen.data_dir) as bus:
-        this = Process(name="cli", data_dir=chosen.data_dir, registry=registry, bus=bus)
+    monitor = liveness.LivenessMonitor(options.data_dir, options.bus_url, clocks.SystemClock())
+    async with open_bus(options.bus_url, data_dir=options.data_dir) as bus:
+        cli_process = Process(name="cli", data_dir=options.data_dir, registry=registry, bus=bus)
         try:
             async with monitor.watching():
-                yield this
+                yield cli_process
         finally:
-            await this.resources.close()
+            await cli_process.resources.close()
 
 
 async def gateway_client(ctx: typer.Context) -> httpx.AsyncClient:
@@ -410,10 +416,10 @@ async def gateway_client(ctx: typer.Context) -> httpx.AsyncClient:
     """
     from sixfold.files.gateway_client import OperatorSignature, WaitingClient
 
-    chosen = settings(ctx)
-    recorded = system_file.read(chosen.data_dir)
-    if recorded is None:
-        raise UsageError(f"no gateway runs on {chosen.data_dir}; start it with `sixfold up`, or check --data-dir")
+    options = settings(ctx)
+    system = system_file.read(options.data_dir)
+    if system is None:
+        raise UsageError(f"no gateway runs on {options.data_dir}; start it with `sixfold up`, or check --data-dir")
     return WaitingClient(
-        base_url=recorded.gateway_url, auth=OperatorSignature(chosen.data_dir), timeout=60.0, trust_env=False
+        base_url=system.gateway_url, auth=OperatorSignature(options.data_dir), timeout=60.0, trust_env=False
     )

@@ -74,7 +74,7 @@ def _load_functions(ctx: typer.Context) -> tuple[DeclaredFunction, ...]:
         return system.functions if system else ()
     try:
         with contextlib.redirect_stdout(io.StringIO()):  # the shell would read what an app prints
-            functions = [function for app in apps for function in base.functions_in(app)]
+            functions = [function for app in apps for function in base.load_functions(app)]
         return capability.Catalog((), functions).declared
     except SixfoldError:
         return ()  # the command itself reports the error

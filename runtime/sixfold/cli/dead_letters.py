@@ -20,7 +20,7 @@ from sixfold.waits import Wait
 from sixfold.worker import dead_letters
 from sixfold_events import cloudevents
 
-MAPPED = "lambda."
+MAPPING_TOPIC_PREFIX = "lambda."
 """Prefix of the dead-letter topics of event source mappings, whose functions no app declares."""
 
 app = typer.Typer(
@@ -62,8 +62,8 @@ def show(
 
     Example:  sixfold dlq show pipeline.source 0
     """
-    found = base.run(_show(ctx, function, offset))
-    output.show(found, as_json=as_json, render=lambda: _details(found))
+    details = base.run(_show(ctx, function, offset))
+    output.show(details, as_json=as_json, render=lambda: _render_details(details))
 
 
 NumbersArgument = Annotated[
@@ -88,17 +88,19 @@ def redrive(
 
     Example:  sixfold dlq redrive pipeline.source --all --rate 20
     """
-    wanted = _wanted(function, numbers, everything=everything)
-    done = base.run(_redrive(ctx, function, wanted, rate=rate, redrives_max=redrives_max))
-    data = {"function": function, "redriven": done.sent, "looping": done.looping, "gone": done.gone}
-    text = f"dead letters sent back to {function}: {len(done.sent)}"
-    if done.looping:
-        shown = ", ".join(map(str, done.looping[:10]))
-        text += f"; {len(done.looping)} were skipped because they were redriven {redrives_max} times or more ({shown})"
-    if done.gone:
-        shown = ", ".join(map(str, done.gone[:10]))
+    offsets = _select_offsets(function, numbers, everything=everything)
+    result = base.run(_redrive(ctx, function, offsets, rate=rate, redrives_max=redrives_max))
+    data = {"function": function, "redriven": result.sent, "looping": result.looping, "gone": result.missing}
+    text = f"dead letters sent back to {function}: {len(result.sent)}"
+    if result.looping:
+        preview = ", ".join(map(str, result.looping[:10]))
         text += (
-            f"; {len(done.gone)} cannot be sent ({shown}): they were too large to store with their value, and "
+            f"; {len(result.looping)} were skipped because they were redriven {redrives_max} times or more ({preview})"
+        )
+    if result.missing:
+        preview = ", ".join(map(str, result.missing[:10]))
+        text += (
+            f"; {len(result.missing)} cannot be sent ({preview}): they were too large to store with their value, and "
             f"the original record no longer exists; discard them with `sixfold dlq drop {function}`"
         )
     output.show(data, as_json=as_json, render=lambda: escape(text))
@@ -116,89 +118,97 @@ def drop(
 
     Example:  sixfold dlq drop pipeline.source 3 4
     """
-    wanted = _wanted(function, numbers, everything=everything)
-    dropped = base.run(_drop(ctx, function, wanted))
+    offsets = _select_offsets(function, numbers, everything=everything)
+    dropped = base.run(_drop(ctx, function, offsets))
     data = {"function": function, "dropped": dropped}
     output.show(data, as_json=as_json, render=lambda: f"dead letters discarded: {len(dropped)}")
 
 
-def _wanted(function: str, numbers: list[int] | None, *, everything: bool) -> set[int] | None:
-    if everything == bool(numbers):
+def _select_offsets(function: str, offsets: list[int] | None, *, everything: bool) -> set[int] | None:
+    if everything == bool(offsets):
         raise UsageError(f"expected either numbers of dead letters or --all; `sixfold dlq list {function}` lists them")
-    return None if everything else set(numbers or ())
+    return None if everything else set(offsets or ())
 
 
 async def _redrive(
-    ctx: typer.Context, name: str, numbers: set[int] | None, *, rate: float, redrives_max: int
+    ctx: typer.Context, name: str, offsets: set[int] | None, *, rate: float, redrives_max: int
 ) -> dead_letters.RedriveResult:
-    async with contextlib.AsyncExitStack() as exits:
-        process = await exits.enter_async_context(base.process(ctx))
-        function = await _function(ctx, process.require_bus(), name)
-        if name not in base.known(ctx).functions and not function.dead_letter_topic.startswith(MAPPED):
+    async with contextlib.AsyncExitStack() as stack:
+        process = await stack.enter_async_context(base.process(ctx))
+        function = await _find_function(ctx, process.require_bus(), name)
+        if name not in base.get_catalog(ctx).functions and not function.dead_letter_topic.startswith(
+            MAPPING_TOPIC_PREFIX
+        ):
             raise UsageError(
                 f"the function {name} is unknown here, so its retry topic cannot be determined; name its app with --app"
             )
-        opened = dead_letters.DeadLetters(process.require_bus(), function, clock=process.clock)
-        letters = await exits.enter_async_context(opened)
-        await _check(letters, name, numbers)
+        dead_letter_queue = dead_letters.DeadLetters(process.require_bus(), function, clock=process.clock)
+        letters = await stack.enter_async_context(dead_letter_queue)
+        await _check_offsets(letters, name, offsets)
         with Wait(f"redriving to {name}") as wait:
             return await letters.redrive(
-                numbers,
+                offsets,
                 rate_per_s=rate,
                 redrives_max=redrives_max,
                 progress=lambda count: wait.count(count, unit="sent"),
             )
 
 
-async def _drop(ctx: typer.Context, name: str, numbers: set[int] | None) -> list[int]:
+async def _drop(ctx: typer.Context, name: str, offsets: set[int] | None) -> list[int]:
     async with base.process(ctx) as process:
-        function = await _function(ctx, process.require_bus(), name)
+        function = await _find_function(ctx, process.require_bus(), name)
         async with dead_letters.DeadLetters(process.require_bus(), function, clock=process.clock) as letters:
-            await _check(letters, name, numbers)
-            return await letters.drop(numbers)
+            await _check_offsets(letters, name, offsets)
+            return await letters.drop(offsets)
 
 
-async def _function(ctx: typer.Context, opened: bus.Bus, name: str) -> AnyFunction:
+async def _find_function(ctx: typer.Context, event_bus: bus.Bus, name: str) -> AnyFunction:
     """Returns the function `name`. Raises UnknownNameError.
 
     If it is neither installed nor in `--app`, returns a placeholder made from its dead-letter topic.
     """
-    known = base.known(ctx)
-    if name not in known.functions:
-        unlisted = await dead_letters.unknown_functions(opened, known.functions.values())
+    catalog = base.get_catalog(ctx)
+    if name not in catalog.functions:
+        unlisted = await dead_letters.unknown_functions(event_bus, catalog.functions.values())
         if name in unlisted:
             return unlisted[name]
-    return known.function(name)
+    return catalog.function(name)
 
 
-async def _check(letters: dead_letters.DeadLetters, name: str, numbers: set[int] | None) -> None:
-    """Raises UsageError unless each of `numbers` is the offset of an unhandled dead letter of the function `name`."""
-    if numbers:
-        missing = sorted(numbers - {each.number async for each in letters.letters()})
+async def _check_offsets(letters: dead_letters.DeadLetters, name: str, offsets: set[int] | None) -> None:
+    """Raises UsageError unless each of `offsets` is the offset of an unhandled dead letter of the function `name`."""
+    if offsets:
+        missing = sorted(offsets - {stored_letter.number async for stored_letter in letters.letters()})
         if missing:
             raise UsageError(f"{name} has no unhandled dead letter {missing[0]}; `sixfold dlq list {name}` lists them")
 
 
 async def _list(ctx: typer.Context, name: str | None, *, everything: bool, as_json: bool) -> None:
-    known = base.known(ctx)
+    catalog = base.get_catalog(ctx)
     async with base.process(ctx) as process:
-        opened = process.require_bus()
-        topics = await opened.topics()
+        event_bus = process.require_bus()
+        topics = await event_bus.topics()
         if name:
-            wanted = [await _function(ctx, opened, name)]
+            functions = [await _find_function(ctx, event_bus, name)]
         else:
-            unlisted = await dead_letters.unknown_functions(opened, known.functions.values())
-            wanted = [*known.functions.values(), *unlisted.values()]
-        with output.rows(as_json=as_json, render=_table) as rows:
-            for function in wanted:
+            unlisted = await dead_letters.unknown_functions(event_bus, catalog.functions.values())
+            functions = [*catalog.functions.values(), *unlisted.values()]
+        with output.open_row_printer(as_json=as_json, render=_render_table) as rows:
+            for function in functions:
                 if function.dead_letter_topic not in topics:
                     continue
-                async with dead_letters.DeadLetters(opened, function) as letters:
-                    async for each in letters.letters(handled=everything):
-                        rows.add(_row(each.number, each.letter, handled=letters.is_handled(each.number)))
+                async with dead_letters.DeadLetters(event_bus, function) as letters:
+                    async for stored_letter in letters.letters(handled=everything):
+                        rows.add(
+                            _build_row(
+                                stored_letter.number,
+                                stored_letter.letter,
+                                handled=letters.is_handled(stored_letter.number),
+                            )
+                        )
 
 
-def _row(offset: int, letter: dead_letters.DeadLetter, *, handled: bool) -> dict[str, Any]:
+def _build_row(offset: int, letter: dead_letters.DeadLetter, *, handled: bool) -> dict[str, Any]:
     return {
         "function": letter.function,
         "offset": offset,
@@ -211,11 +221,11 @@ def _row(offset: int, letter: dead_letters.DeadLetter, *, handled: bool) -> dict
         "error_type": letter.error_type,
         "error_message": letter.error_message,
         "missing": letter.missing,
-        "type": cloudevents.attributes_of(letter.headers).type,
+        "type": cloudevents.parse_attributes(letter.headers).type,
     }
 
 
-def _table(rows: list[dict[str, Any]]) -> Table | str:
+def _render_table(rows: list[dict[str, Any]]) -> Table | str:
     if not rows:
         return (
             "no dead letters; a record becomes one after its last attempt. `sixfold top` shows functions with retries"
@@ -223,32 +233,32 @@ def _table(rows: list[dict[str, Any]]) -> Table | str:
     table = Table("Function", "Number", "Source", "Type", "Attempts", "Error")
     for row in rows:
         table.add_row(
-            output.literal(row["function"]),
+            output.escape_markup(row["function"]),
             str(row["offset"]) + (" (handled)" if row["handled"] else ""),
-            output.literal(f"{row['topic']}:{row['partition']}:{row['original_offset']}")
+            output.escape_markup(f"{row['topic']}:{row['partition']}:{row['original_offset']}")
             + (" (value only there)" if row["missing"] else ""),
-            output.literal(row["type"]),
+            output.escape_markup(row["type"]),
             str(row["attempts"]) + (f" (redriven {row['redrives']}x)" if row["redrives"] else ""),
-            output.literal(f"{row['error_type'].removeprefix('builtins.')}: {row['error_message']}"),
+            output.escape_markup(f"{row['error_type'].removeprefix('builtins.')}: {row['error_message']}"),
         )
     return table
 
 
 async def _show(ctx: typer.Context, name: str, offset: int) -> dict[str, Any]:
     async with base.process(ctx) as process:
-        opened = process.require_bus()
-        function = await _function(ctx, opened, name)
+        event_bus = process.require_bus()
+        function = await _find_function(ctx, event_bus, name)
         record = None
-        if function.dead_letter_topic in await opened.topics():
-            record = await reader.record_at(opened, bus.TopicPartition(function.dead_letter_topic, 0), offset)
+        if function.dead_letter_topic in await event_bus.topics():
+            record = await reader.record_at(event_bus, bus.TopicPartition(function.dead_letter_topic, 0), offset)
         if record is None:
             raise UsageError(f"{name} has no dead letter {offset}; `sixfold dlq list {name}` lists them")
-        letter = dead_letters.read(record)
-        async with dead_letters.DeadLetters(opened, function) as letters:
-            row = _row(record.offset, letter, handled=letters.is_handled(record.offset))
-        found = await dead_letters.original_of(opened, letter) if letter.missing else None
-        if found is not None:
-            letter = dead_letters.whole(letter, found)
+        letter = dead_letters.parse_dead_letter(record)
+        async with dead_letters.DeadLetters(event_bus, function) as letters:
+            row = _build_row(record.offset, letter, handled=letters.is_handled(record.offset))
+        source_record = await dead_letters.read_original(event_bus, letter) if letter.missing else None
+        if source_record is not None:
+            letter = dead_letters.with_original_record(letter, source_record)
         original = bus.Record(
             topic=letter.topic,
             partition=letter.partition,
@@ -258,25 +268,25 @@ async def _show(ctx: typer.Context, name: str, offset: int) -> dict[str, Any]:
             value=letter.value,
             headers=letter.headers,
         )
-        await schema.prepare(process, original)
+        await schema.load_record_schema(process, original)
         return {
             **row,
             "gone": bool(letter.missing),
-            "event": output.as_json(original, process.registry),
+            "event": output.record_to_json(original, process.registry),
             "value_base64": base64.b64encode(letter.value or b"").decode(),
             "error_stack": letter.error_stack,
         }
 
 
-def _details(found: dict[str, Any]) -> str:
-    event = msgspec.json.format(msgspec.json.encode(found["event"]), indent=2).decode()
-    place = f"{found['topic']}:{found['partition']}:{found['original_offset']}"
-    where = "which no longer has it, so it cannot be redriven" if found["gone"] else "where it was read"
-    note = f"the value is only in {place} (it {found['missing']}), {where}\n" if found["missing"] else ""
-    handled = "it was redriven or discarded since\n" if found["handled"] else ""
-    text = "\n".join(map(output.literal, f"{note}{event}\n{found['error_stack']}".split("\n")))
+def _render_details(details: dict[str, Any]) -> str:
+    event = msgspec.json.format(msgspec.json.encode(details["event"]), indent=2).decode()
+    position = f"{details['topic']}:{details['partition']}:{details['original_offset']}"
+    availability = "which no longer has it, so it cannot be redriven" if details["gone"] else "where it was read"
+    note = f"the value is only in {position} (it {details['missing']}), {availability}\n" if details["missing"] else ""
+    handled = "it was redriven or discarded since\n" if details["handled"] else ""
+    text = "\n".join(map(output.escape_markup, f"{note}{event}\n{details['error_stack']}".split("\n")))
     return (
-        f"[bold]{output.literal(found['function'])}[/bold] could not handle {output.literal(place)} in {found['attempts']} attempts\n"
+        f"[bold]{output.escape_markup(details['function'])}[/bold] could not handle {output.escape_markup(position)} in {details['attempts']} attempts\n"
         f"{handled}"
         f"{text}"
     )

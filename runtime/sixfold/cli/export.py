@@ -24,7 +24,7 @@ from sixfold import bus, encryption
 from sixfold.cli import base, output, schema, topics
 from sixfold.devtools import asyncapi as asyncapi_document
 from sixfold.devtools import event_class
-from sixfold.devtools.kafka_acls import PRINCIPAL, commands, grants, strimzi
+from sixfold.devtools.kafka_acls import PRINCIPAL, required_grants, to_commands, to_strimzi
 from sixfold.errors import UsageError
 from sixfold.schema_registry import NotRegisteredError
 from sixfold.schema_registry.settings import RegistrySettings
@@ -48,7 +48,7 @@ def acl(
     template: Annotated[
         str, typer.Option("--principal-template", help="Principal of a function; {function} is its name.")
     ] = PRINCIPAL,
-    form: Annotated[Format, typer.Option("--format", help="Output format.")] = Format.COMMANDS,
+    output_format: Annotated[Format, typer.Option("--format", help="Output format.")] = Format.COMMANDS,
     config: Annotated[
         str, typer.Option("--command-config", help="For commands: file with the administrator's credentials.")
     ] = "",
@@ -59,21 +59,23 @@ def acl(
 
     Example:  sixfold kafka-acls pipeline.source --format json
     """
-    known = base.known(ctx)
-    chosen = [known.function(name) for name in functions or ()] or base.selected_functions(ctx)
+    catalog = base.get_catalog(ctx)
+    selected = [catalog.function(name) for name in functions or ()] or base.selected_functions(ctx)
     if not template.startswith("User:"):
         raise UsageError(f"--principal-template {template!r}: expected a text that starts with User:")
-    names = [spec.name for spec in known.topics]
+    names = [spec.name for spec in catalog.topics]
     keys = encryption.key_topics()
-    found = [grant for function in chosen for grant in grants(function, names, template=template, key_topics=keys)]
-    if as_json or form is Format.JSON:
-        output.line(found)
-    elif form is Format.STRIMZI:
-        sys.stdout.write(yaml.safe_dump_all(strimzi(found, cluster=cluster), sort_keys=False))
+    acl_grants = [
+        grant for function in selected for grant in required_grants(function, names, template=template, key_topics=keys)
+    ]
+    if as_json or output_format is Format.JSON:
+        output.print_json(acl_grants)
+    elif output_format is Format.STRIMZI:
+        sys.stdout.write(yaml.safe_dump_all(to_strimzi(acl_grants, cluster=cluster), sort_keys=False))
     else:
         bus_url = base.settings(ctx).bus_url
         bootstrap = bus_url.removeprefix("kafka://") if bus_url.startswith("kafka://") else "$KAFKA"
-        for command in commands(found, bootstrap=bootstrap, config=config):
+        for command in to_commands(acl_grants, bootstrap=bootstrap, config=config):
             sys.stdout.write(command + "\n")
 
 
@@ -93,22 +95,28 @@ def asyncapi(
 
     Example:  sixfold asyncapi --check asyncapi.yaml
     """
-    known = base.known(ctx)
+    catalog = base.get_catalog(ctx)
     functions = base.selected_functions(ctx)
     bus_url = base.settings(ctx).bus_url
-    made = asyncapi_document.document(
+    document = asyncapi_document.build_document(
         functions,
-        known.topics,
+        catalog.topics,
         title=title,
         version=version or importlib.metadata.version("sixfold"),
         brokers=bus_url.removeprefix("kafka://").split(",") if bus_url.startswith("kafka://") else (),
-        registry=schema.settings_of(os.environ, registry),
+        registry=schema.resolve_registry_settings(os.environ, registry),
     )
     if check is None:
-        sys.stdout.write(_text(made) if as_yaml else json.dumps(made, indent=2) + "\n")
+        sys.stdout.write(_to_yaml(document) if as_yaml else json.dumps(document, indent=2) + "\n")
         return
     difference = list(
-        difflib.unified_diff(_text(_kept(check)).splitlines(), _text(made).splitlines(), str(check), "now", lineterm="")
+        difflib.unified_diff(
+            _to_yaml(_read_document(check)).splitlines(),
+            _to_yaml(document).splitlines(),
+            str(check),
+            "now",
+            lineterm="",
+        )
     )
     for line in difference:
         sys.stdout.write(line + "\n")
@@ -136,7 +144,7 @@ def new(
     """
     if file is not None and file.exists():
         raise UsageError(f"{file} exists already; name a new file")
-    source = base.run(_source(ctx, topic, schema.settings_of(os.environ, registry)))
+    source = base.run(_generate_source(ctx, topic, schema.resolve_registry_settings(os.environ, registry)))
     if file is None:
         sys.stdout.write(source)
     else:
@@ -144,46 +152,46 @@ def new(
         output.console.print(f"wrote {escape(str(file))}; run it with `sixfold run {escape(str(file))}`")
 
 
-async def _source(ctx: typer.Context, topic: str, settings: RegistrySettings) -> str:
+async def _generate_source(ctx: typer.Context, topic: str, settings: RegistrySettings) -> str:
     if settings.urls:
         with contextlib.suppress(NotRegisteredError):
             async with schema.opened(ctx, settings) as client:
                 return event_class.from_avro((await client.version(f"{topic}-value")).schema, topic)
     samples: list[tuple[bytes | None, dict[str, Any]]] = []
     async with base.process(ctx) as process:
-        opened = process.require_bus()
+        event_bus = process.require_bus()
         advice = f"`new` writes a function for an existing topic; to create a project, use `sixfold init {topic}`"
-        partitions = await topics.partitions_of(opened, topic, advice=advice)
-        async for record in topics.read(opened, partitions, start=bus.EARLIEST, follow=False, count=SAMPLES_MAX):
+        partitions = await topics.list_partitions(event_bus, topic, advice=advice)
+        async for record in topics.read(event_bus, partitions, start=bus.EARLIEST, follow=False, count=SAMPLES_MAX):
             if record.value is None:
                 continue
-            await schema.prepare(process, record)
+            await schema.load_record_schema(process, record)
             with contextlib.suppress(DecodeError):
-                data = process.registry.data_of(record.value, record.headers)
+                data = process.registry.decode_any(record.value, record.headers)
                 if isinstance(data, dict):
                     samples.append((record.key, data))
-            if (found := process.registry.schema_in(record.value, record.headers)) is not None:
-                return event_class.from_avro(found, topic, event_class.key_field(samples))
+            if (avro_schema := process.registry.get_record_schema(record.value, record.headers)) is not None:
+                return event_class.from_avro(avro_schema, topic, event_class.find_key_field(samples))
     if not samples:
         raise UsageError(
             f"{topic} has no record with a JSON object or a known Avro schema; publish one, or name its schema registry "
             "with --registry"
         )
-    return event_class.from_json([data for _, data in samples], topic, event_class.key_field(samples))
+    return event_class.from_json([data for _, data in samples], topic, event_class.find_key_field(samples))
 
 
-def _text(document: Any) -> str:
-    return yaml.dump(document, Dumper=_Plain, sort_keys=False, allow_unicode=True, width=100)
+def _to_yaml(document: Any) -> str:
+    return yaml.dump(document, Dumper=_NoAliasDumper, sort_keys=False, allow_unicode=True, width=100)
 
 
-class _Plain(yaml.SafeDumper):
+class _NoAliasDumper(yaml.SafeDumper):
     """A YAML dumper that writes repeated values in full. Anchors and aliases would be harder to read."""
 
     def ignore_aliases(self, data: Any) -> bool:
         return True
 
 
-def _kept(path: Path) -> Any:
+def _read_document(path: Path) -> Any:
     try:
         return yaml.safe_load(path.read_text())  # JSON is valid YAML
     except OSError as error:

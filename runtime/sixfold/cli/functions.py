@@ -36,34 +36,34 @@ from sixfold_events.types.system import FunctionReport, ProcessMetricsReported
 if TYPE_CHECKING:
     import httpx
 
-    from sixfold.gateway.function_status import Functions, FunctionStatus
+    from sixfold.gateway.function_status import FunctionsResponse, FunctionStatus
 
 _COLOURS = {"ok": "green", "stalled": "red", "halted": "red", "gone": "red"}
 _BREAKERS = {"open": "red", "half-open": "yellow"}
 
 
-async def ask_gateway(client: httpx.AsyncClient) -> Functions:
+async def fetch_status(client: httpx.AsyncClient) -> FunctionsResponse:
     """Reads the status of all functions from the gateway.
 
     Raises SixfoldError, and errors of httpx if it does not respond.
     """
-    from sixfold.gateway.function_status import Functions
+    from sixfold.gateway.function_status import FunctionsResponse
 
-    answer = await client.get("/functions")
-    if answer.status_code != 200:
+    response = await client.get("/functions")
+    if response.status_code != 200:
         raise errors.SixfoldError(
-            f"the gateway answered /functions with {answer.status_code}, expected 200: {answer.text[:300]}"
+            f"the gateway responded to /functions with {response.status_code}, expected 200: {response.text[:300]}"
         )
-    found = msgspec.json.decode(answer.content, type=Functions)
-    return msgspec.structs.replace(found, functions=by_lag(found.functions))
+    snapshot = msgspec.json.decode(response.content, type=FunctionsResponse)
+    return msgspec.structs.replace(snapshot, functions=sort_by_lag(snapshot.functions))
 
 
-def by_lag(functions: Iterable[FunctionStatus]) -> list[FunctionStatus]:
+def sort_by_lag(functions: Iterable[FunctionStatus]) -> list[FunctionStatus]:
     """Sorts unhealthy functions first, then by lag, then by name."""
-    return sorted(functions, key=lambda each: (each.well, -(each.lag or 0), each.name))
+    return sorted(functions, key=lambda function: (function.is_healthy, -(function.lag or 0), function.name))
 
 
-def table_of(functions: Iterable[FunctionStatus]) -> Table:
+def render_table(functions: Iterable[FunctionStatus]) -> Table:
     """A table with one row per function. Narrow terminals get fewer columns."""
     table = Table()
     table.add_column("Function", no_wrap=True)
@@ -72,27 +72,27 @@ def table_of(functions: Iterable[FunctionStatus]) -> Table:
         table.add_column(name, justify="right", no_wrap=True)
     table.add_column("Breaker")
     table.add_column("Process")
-    for each in functions:
+    for function in functions:
         table.add_row(
-            escape(each.name),
-            _coloured(each.status, _COLOURS)
-            + (f" {escape(each.reason)}" if each.reason else "")
-            + (f", [yellow]{each.retrying:,} to retry[/yellow]" if each.retrying else ""),
-            f"{each.records_per_s:,.1f}" if each.records_per_s else "",
-            "?" if each.lag is None else f"{each.lag:,}",
-            "?" if each.age_s is None else seconds(each.age_s) if each.age_s else "",
-            seconds(each.p50_s),
-            seconds(each.p99_s),
-            _count(each.attempts),
-            _count(each.dead_letters),
-            _count(each.restarts),
-            _coloured(each.breaker, _BREAKERS),
-            escape(", ".join(each.processes)),
+            escape(function.name),
+            _colorize(function.status, _COLOURS)
+            + (f" {escape(function.reason)}" if function.reason else "")
+            + (f", [yellow]{function.retrying:,} to retry[/yellow]" if function.retrying else ""),
+            f"{function.records_per_s:,.1f}" if function.records_per_s else "",
+            "?" if function.lag is None else f"{function.lag:,}",
+            "?" if function.age_s is None else format_duration(function.age_s) if function.age_s else "",
+            format_duration(function.p50_s),
+            format_duration(function.p99_s),
+            _format_count(function.attempts),
+            _format_count(function.dead_letters),
+            _format_count(function.restarts),
+            _colorize(function.breaker, _BREAKERS),
+            escape(", ".join(function.processes)),
         )
     return output.fit(table, "Process", "Attempts", "p50", "p99", "Rate/s")
 
 
-def seconds(value: float | None) -> str:
+def format_duration(value: float | None) -> str:
     """A duration with a suitable unit: `1.2 ms`, `3.4 s`, `5 min`, `2 h`, `3 d`."""
     if value is None:
         return ""
@@ -104,16 +104,16 @@ def seconds(value: float | None) -> str:
     return f"{value:.1f} s"
 
 
-def _count(value: int) -> str:
+def _format_count(value: int) -> str:
     return f"{value:,}" if value else ""
 
 
-def _coloured(text: str, colours: dict[str, str]) -> str:
+def _colorize(text: str, colours: dict[str, str]) -> str:
     colour = colours.get(text)
     return f"[{colour}]{text}[/{colour}]" if colour else text
 
 
-class Running(msgspec.Struct, frozen=True):
+class RunningFunction(msgspec.Struct, frozen=True):
     """The status of a running function, with only the fields that `sixfold functions` shows.
 
     It is used instead of the complete `FunctionStatus`, which takes longer to import.
@@ -126,8 +126,8 @@ class Running(msgspec.Struct, frozen=True):
     """None if only its process reported it, not the gateway."""
 
 
-class _Answer(msgspec.Struct):
-    functions: list[Running]
+class _FunctionsResponse(msgspec.Struct):
+    functions: list[RunningFunction]
 
 
 def functions(
@@ -142,28 +142,36 @@ def functions(
 
     Example:  sixfold functions --json
     """
-    rows = sorted(base.functions(ctx), key=lambda each: not each.own)
+    rows = sorted(base.functions(ctx), key=lambda function: not function.is_user_function)
     system = base.running_system(ctx)
-    running = base.run(_on_bus(ctx)) if system is None else _running(system, base.settings(ctx).data_dir)
+    running = (
+        base.run(_read_status_from_bus(ctx))
+        if system is None
+        else _fetch_status_from_gateway(system, base.settings(ctx).data_dir)
+    )
     names = {row.name for row in rows}
-    others = [each for name, each in sorted(running.items()) if name not in names and each.status != "idle"]
-    own_rows = [row for row in rows if row.own]
+    others = [function for name, function in sorted(running.items()) if name not in names and function.status != "idle"]
+    own_rows = [row for row in rows if row.is_user_function]
     if not everything and (own_rows or others):
         rows = own_rows
-    told: list[dict[str, Any]] = [{"name": each.name, "own": True, "running": each} for each in others]
-    told += [{**msgspec.to_builtins(row), "running": running.get(row.name)} for row in rows]
+    entries: list[dict[str, Any]] = [{"name": function.name, "own": True, "running": function} for function in others]
+    entries += [{**msgspec.to_builtins(row), "running": running.get(row.name)} for row in rows]
     no_functions = "no function is running; to list those in your code, add --app FILE or set SIXFOLD_APP"
-    output.show(told, as_json=as_json, render=lambda: _declared(others, rows, running) if told else no_functions)
+    output.show(
+        entries,
+        as_json=as_json,
+        render=lambda: _render_declarations(others, rows, running) if entries else no_functions,
+    )
     if not as_json and len(rows) < len(names):
-        output.draw(f"--all also lists the {len(names) - len(rows)} functions of Sixfold's services")
+        output.print_view(f"--all also lists the {len(names) - len(rows)} functions of Sixfold's services")
 
 
-async def reported(process: Process) -> dict[str, FunctionReport]:
+async def read_latest_reports(process: Process) -> dict[str, FunctionReport]:
     """Returns the latest metrics report of each running function, by function name."""
-    opened, topic = process.require_bus(), ProcessMetricsReported.__event__.topic
-    if topic not in await opened.topics() or not (await opened.offsets(TopicPartition(topic, 0))).end:
+    bus, topic = process.require_bus(), ProcessMetricsReported.__event__.topic
+    if topic not in await bus.topics() or not (await bus.offsets(TopicPartition(topic, 0))).end:
         return {}
-    from sixfold.gateway.function_status import GONE_S
+    from sixfold.gateway.function_status import LOST_AFTER_S
 
     newest: dict[str, ProcessMetricsReported] = {}
 
@@ -172,35 +180,35 @@ async def reported(process: Process) -> dict[str, FunctionReport]:
         newest[event.process] = event
 
     registry = TypeRegistry([ProcessMetricsReported])  # takes long to import what it needs
-    view = reader.TopicView(opened, registry, process.clock, topic, add)
+    view = reader.TopicView(bus, registry, process.clock, topic, add)
     try:
         await view.catch_up()
     finally:
         await view.close()
-    since_ms = clocks.now_ms(process.clock) - GONE_S * 1000
-    living = [each for each in newest.values() if not each.stopped and each.reported_at_ms >= since_ms]
-    return {each.function: each for report in living for each in report.functions}
+    since_ms = clocks.now_ms(process.clock) - LOST_AFTER_S * 1000
+    live_reports = [report for report in newest.values() if not report.stopped and report.reported_at_ms >= since_ms]
+    return {function.function: function for report in live_reports for function in report.functions}
 
 
-async def _on_bus(ctx: typer.Context) -> dict[str, Running]:
+async def _read_status_from_bus(ctx: typer.Context) -> dict[str, RunningFunction]:
     """Returns each running function's status by name, as reported on the bus. Prints a warning if the bus fails."""
-    chosen = base.settings(ctx)
-    if chosen.bus_url == base.BUS_URL and not (chosen.data_dir / "bus").exists():
+    settings = base.settings(ctx)
+    if settings.bus_url == base.BUS_URL and not (settings.data_dir / "bus").exists():
         return {}
-    found = {}
+    statuses = {}
     try:
         async with base.process(ctx, events=()) as process:
-            for name, each in (await reported(process)).items():
+            for name, report in (await read_latest_reports(process)).items():
                 lag = None
                 with contextlib.suppress(errors.SixfoldError):
-                    lag = sum((await process.require_bus().lag(name, each.topics)).values())
-                found[name] = Running(name, "halted" if each.halted else "ok", lag)
+                    lag = sum((await process.require_bus().lag(name, report.topics)).values())
+                statuses[name] = RunningFunction(name, "halted" if report.halted else "ok", lag)
     except errors.SixfoldError as error:
         output.errors.print(f"running functions are not shown: {error}", markup=False, soft_wrap=True)
-    return found
+    return statuses
 
 
-def _running(system: system_file.System, data_dir: Path) -> dict[str, Running]:
+def _fetch_status_from_gateway(system: system_file.System, data_dir: Path) -> dict[str, RunningFunction]:
     """Asks the gateway for the status of each function, by name. Returns an empty dict if no gateway responds."""
     if not system.gateway_url:
         return {}
@@ -210,7 +218,7 @@ def _running(system: system_file.System, data_dir: Path) -> dict[str, Running]:
     from sixfold.files import credentials
 
     host = system.gateway_url.removeprefix("http://")
-    secret = credentials.token(data_dir / credentials.FOLDER / credentials.BOOTSTRAP)
+    secret = credentials.read_token(data_dir / credentials.DIRECTORY / credentials.BOOTSTRAP)
     headers = sigv4.signed_headers(
         credentials.BOOTSTRAP.removesuffix(".token"),
         secret,
@@ -223,15 +231,17 @@ def _running(system: system_file.System, data_dir: Path) -> dict[str, Running]:
     connection = http.client.HTTPConnection(host, timeout=5)
     try:
         connection.request("GET", "/functions", headers=headers)
-        answer = msgspec.json.decode(connection.getresponse().read(), type=_Answer)
+        response = msgspec.json.decode(connection.getresponse().read(), type=_FunctionsResponse)
     except (OSError, http.client.HTTPException, msgspec.DecodeError):
         return {}
     finally:
         connection.close()
-    return {each.name: each for each in answer.functions}
+    return {function.name: function for function in response.functions}
 
 
-def _declared(others: Iterable[Running], rows: Iterable[DeclaredFunction], running: Mapping[str, Running]) -> Table:
+def _render_declarations(
+    others: Iterable[RunningFunction], rows: Iterable[DeclaredFunction], running: Mapping[str, RunningFunction]
+) -> Table:
     """Builds the table that the command `sixfold functions` prints.
 
     It first lists `others`, the running functions whose declaration is unknown, and then `rows`, the declared
@@ -243,26 +253,26 @@ def _declared(others: Iterable[Running], rows: Iterable[DeclaredFunction], runni
         table.add_column("Status")
         table.add_column("Rate/s", justify="right")
         table.add_column("Lag", justify="right")
-    for each in others:
-        table.add_row(escape(each.name), "runs on this bus; --app shows its events", *_cells(each))
+    for function in others:
+        table.add_row(escape(function.name), "runs on this bus; --app shows its events", *_format_cells(function))
     for row in rows:
-        now = running.get(row.name)
+        status = running.get(row.name)
         lines = [escape(row.summary)] if row.summary else []
         lines.append(f"[cyan]← {escape(', '.join(row.on))}[/cyan]")
         if row.emits:
             lines.append(f"[green]→ {escape(', '.join(row.emits))}[/green]")
-        table.add_row(escape(row.name), "\n".join(lines), *(() if now is None else _cells(now)))
+        table.add_row(escape(row.name), "\n".join(lines), *(() if status is None else _format_cells(status)))
     return table
 
 
-def _cells(now: Running) -> tuple[str, str, str]:
-    rate = f"{now.records_per_s:,.1f}" if now.records_per_s else ""
-    return _coloured(now.status, _COLOURS), rate, "?" if now.lag is None else f"{now.lag:,}"
+def _format_cells(status: RunningFunction) -> tuple[str, str, str]:
+    rate = f"{status.records_per_s:,.1f}" if status.records_per_s else ""
+    return _colorize(status.status, _COLOURS), rate, "?" if status.lag is None else f"{status.lag:,}"
 
 
 # `sixfold top`: live status of the running functions, the busiest first.
 
-FOUND_S = 3.0
+DISCOVERY_TIMEOUT_S = 3.0
 """How long `top` waits for the report of a process if there is no gateway."""
 _HEAD_LINES = 6
 """Lines of the screen that are not rows of functions."""
@@ -287,102 +297,106 @@ def top(
 
 
 @contextlib.asynccontextmanager
-async def _source(ctx: typer.Context) -> AsyncIterator[Callable[[], Awaitable[Functions]]]:
+async def _source(ctx: typer.Context) -> AsyncIterator[Callable[[], Awaitable[FunctionsResponse]]]:
     """Yields a callable that fetches the status of all functions: from the gateway if one runs, else from the bus."""
-    recorded = system_file.read(base.settings(ctx).data_dir)
-    if recorded is not None and recorded.bus_url == base.settings(ctx).bus_url:
+    system = system_file.read(base.settings(ctx).data_dir)
+    if system is not None and system.bus_url == base.settings(ctx).bus_url:
         async with await base.gateway_client(ctx) as client:
-            yield functools.partial(ask_gateway, client)
+            yield functools.partial(fetch_status, client)
         return
-    from sixfold.gateway.function_status import FunctionMonitor, Functions
+    from sixfold.gateway.function_status import FunctionMonitor, FunctionsResponse
 
     async with base.process(ctx, [ProcessMetricsReported]) as process:
-        monitor = FunctionMonitor(process, base.known(ctx), fresh_s=0.0)
+        monitor = FunctionMonitor(process, base.get_catalog(ctx), cache_ttl_s=0.0)
         await monitor.start()
 
-        async def look() -> Functions:
-            found = [each for each in (await monitor.now())[0] if each.processes or each.status == "gone"]
-            return Functions(at_ms=clocks.now_ms(process.clock), functions=by_lag(found))
+        async def poll() -> FunctionsResponse:
+            statuses = [
+                function
+                for function in (await monitor.get_statuses())[0]
+                if function.processes or function.status == "gone"
+            ]
+            return FunctionsResponse(at_ms=clocks.now_ms(process.clock), functions=sort_by_lag(statuses))
 
         try:
-            deadline = process.clock.monotonic() + FOUND_S
-            while not (found := (await look()).functions) or any(each.lag is None for each in found):
+            deadline = process.clock.monotonic() + DISCOVERY_TIMEOUT_S
+            while not (statuses := (await poll()).functions) or any(function.lag is None for function in statuses):
                 if process.clock.monotonic() >= deadline:
                     break
                 await process.clock.sleep(0.1)
-            if not found:
+            if not statuses:
                 raise errors.UsageError(
                     f"no function runs on {process.bus_url} with data directory {process.data_dir}; start one with "
                     "`sixfold run` or `sixfold up`, or check --data-dir and --bus"
                 )
-            yield look
+            yield poll
         finally:
             await monitor.stop()
 
 
 async def _top(ctx: typer.Context, *, once: bool, interval_s: float, as_json: bool) -> None:
-    async with _source(ctx) as ask:
-        found = await ask()
+    async with _source(ctx) as fetch:
+        snapshot = await fetch()
         if once or as_json or not (output.console.is_terminal and sys.stdin.isatty()):
             while True:
                 if as_json:
-                    output.line(found)
+                    output.print_json(snapshot)
                 else:
-                    output.draw(table_of(found.functions))
+                    output.print_view(render_table(snapshot.functions))
                 if once:
                     return
                 await clocks.SystemClock().sleep(interval_s)
-                found = await ask()
-        await _live(ask, found, interval_s)
+                snapshot = await fetch()
+        await _show_live(fetch, snapshot, interval_s)
 
 
-async def _live(ask: Callable[[], Awaitable[Functions]], found: Functions, interval_s: float) -> None:
+async def _show_live(
+    fetch: Callable[[], Awaitable[FunctionsResponse]], snapshot: FunctionsResponse, interval_s: float
+) -> None:
     import httpx
     from rich.live import Live
 
-    ended = asyncio.Event()
-    with Wait(""), _keys(ended), Live(console=output.console, screen=True, auto_refresh=False) as live:
+    stop_event = asyncio.Event()
+    with Wait(""), _watch_keys(stop_event), Live(console=output.console, screen=True, auto_refresh=False) as live:
         note = ""
         while True:
-            live.update(_screen(found.functions, note), refresh=True)
+            live.update(_render_screen(snapshot.functions, note), refresh=True)
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(ended.wait(), interval_s)
-            if ended.is_set():
+                await asyncio.wait_for(stop_event.wait(), interval_s)
+            if stop_event.is_set():
                 return
             try:
-                found, note = await ask(), ""
+                snapshot, note = await fetch(), ""
             except (httpx.TransportError, errors.SixfoldError) as error:
                 note = f"no response: {str(error) or type(error).__name__}"  # the last status stays
 
 
-def _screen(functions: list[FunctionStatus], note: str) -> Group:
+def _render_screen(functions: list[FunctionStatus], note: str) -> Group:
     rows = max(1, output.console.size.height - _HEAD_LINES)
-    ill = sum(not each.well for each in functions)
-    head = (
-        f"{len(functions)} functions, {ill} unhealthy, {sum(each.lag or 0 for each in functions):,} unhandled records"
-    )
+    unhealthy_count = sum(not function.is_healthy for function in functions)
+    head = f"{len(functions)} functions, {unhealthy_count} unhealthy, {sum(function.lag or 0 for function in functions):,} unhandled records"
     more = f"; {len(functions) - rows} more below" if len(functions) > rows else ""
     foot = note or f"q ends{more}"
-    return Group(Text(head), table_of(functions[:rows]), Text(foot, style="red" if note else "dim"))
+    return Group(Text(head), render_table(functions[:rows]), Text(foot, style="red" if note else "dim"))
 
 
 @contextlib.contextmanager
-def _keys(ended: asyncio.Event) -> Iterator[None]:
-    """Watches the keyboard, and sets `ended` at `q`, Ctrl-C or the end of the input. Restores the terminal on exit."""
+def _watch_keys(stop_event: asyncio.Event) -> Iterator[None]:
+    """Watches the keyboard, and sets `stop_event` at `q`, Ctrl-C or the end of the input. Restores the terminal on exit."""
     loop, descriptor = asyncio.get_running_loop(), sys.stdin.fileno()
-    before = termios.tcgetattr(descriptor)
+    saved_attributes = termios.tcgetattr(descriptor)
 
-    def pressed() -> None:
+    def on_key_press() -> None:
         keys = os.read(descriptor, 64)
         if not keys or b"q" in keys.lower():
-            ended.set()
+            stop_event.set()
 
     tty.setcbreak(descriptor)
-    loop.add_reader(descriptor, pressed)
-    loop.add_signal_handler(signal.SIGINT, ended.set)
+    loop.add_reader(descriptor, on_key_press)
+    loop.add_signal_handler(signal.SIGINT, stop_event.set)
     try:
         yield
     finally:
         loop.remove_signal_handler(signal.SIGINT)
         loop.remove_reader(descriptor)
-        termios.tcsetattr(descriptor, termios.TCSADRAIN, before)
+        termios.tcsetattr(descriptor, termios.TCSADRAIN, saved_attributes)

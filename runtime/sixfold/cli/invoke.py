@@ -14,7 +14,7 @@ from rich.markup import escape
 from rich.text import Text
 
 from sixfold.aws_lambda import LambdaFunction
-from sixfold.aws_lambda.invoke import shown
+from sixfold.aws_lambda.invoke import invoke_for_cli
 from sixfold.cli import base, completion, output, topics
 from sixfold.devtools import invoke as local_invoke
 from sixfold.errors import UsageError
@@ -71,61 +71,61 @@ def invoke(
         )
     if position is None and count is not None:
         output.fail(UsageError("--count needs --from, because --data and --event give one event"))
-    logs.to_terminal(everything=False)  # shows what the handler logs
+    logs.to_terminal(include_stdlib=False)  # shows what the handler logs
     with Wait(f"waiting for {function} to return", is_endless=True):  # no spinner: the handler may start a debugger
         if position is not None:
-            found = base.run(_invoke_from(ctx, function, position, count or 1, emit=emit))
+            invocations = base.run(_invoke_from(ctx, function, position, count or 1, emit=emit))
         else:
-            found = [base.run(_invoke(ctx, function, data, event or "-", event_type, emit=emit))]
+            invocations = [base.run(_invoke(ctx, function, data, event or "-", event_type, emit=emit))]
     output.show(
-        found[0] if count is None else found,
+        invocations[0] if count is None else invocations,
         as_json=as_json,
-        render=lambda: Group(*(_rendered(each) for each in found)),
+        render=lambda: Group(*(_render(invocation) for invocation in invocations)),
     )
-    if any(outcome.error is not None for outcome in found):
+    if any(outcome.error is not None for outcome in invocations):
         raise typer.Exit(1)
 
 
 async def _invoke(
     ctx: typer.Context, name: str, text: str | None, file: str, event_type: str | None, *, emit: bool
 ) -> local_invoke.Invocation:
-    function = function_of(ctx, name)
+    function = resolve_function(ctx, name)
     data = _read(file) if text is None else text.encode(errors="surrogateescape")
     async with _process(ctx, emit=emit) as process:
         if emit:
-            await runner.create_topics(process.require_bus(), [function], base.known(ctx).topic_settings.values())
+            await runner.create_topics(process.require_bus(), [function], base.get_catalog(ctx).topic_settings.values())
         if isinstance(function, LambdaFunction):
-            return await shown(function, data, process)
+            return await invoke_for_cli(function, data, process)
         return await local_invoke.invoke(function, data, process=process, event_type=event_type, emit=emit)
 
 
 async def _invoke_from(
     ctx: typer.Context, name: str, position: str, count: int, *, emit: bool
 ) -> list[local_invoke.Invocation]:
-    function = function_of(ctx, name)
-    place = topics.position_of(position)
+    function = resolve_function(ctx, name)
+    start = topics.parse_position(position)
     async with base.process(ctx) as process:
         bus = process.require_bus()
-        records = await topics.following(bus, place, count)
+        records = await topics.read_from(bus, start, count)
         if emit:
-            await runner.create_topics(bus, [function], base.known(ctx).topic_settings.values())
+            await runner.create_topics(bus, [function], base.get_catalog(ctx).topic_settings.values())
         return await local_invoke.invoke_from(function, records, process=process, emit=emit)
 
 
-def function_of(ctx: typer.Context, name: str) -> AnyFunction:
+def resolve_function(ctx: typer.Context, name: str) -> AnyFunction:
     """Returns the function that `name` refers to. Raises UsageError.
 
     `name` is the name of an installed function, or a reference to user code such as `app.py` or `shop.app`.
     """
-    if not base.is_reference(name) and not base.is_module(name, base.known(ctx)):
-        return base.known(ctx).function(name)
-    found = base.functions_in(name)
-    if not found:
+    if not base.is_reference(name) and not base.is_module(name, base.get_catalog(ctx)):
+        return base.get_catalog(ctx).function(name)
+    functions = base.load_functions(name)
+    if not functions:
         raise base.AppReferenceError(f"{name}: contains no function; decorate one with @function(on=…)")
-    if len(found) > 1:
-        names = ", ".join(each.name for each in found)
+    if len(functions) > 1:
+        names = ", ".join(function.name for function in functions)
         raise UsageError(f"{name} contains several functions ({names}); select one with {name}:ATTRIBUTE")
-    return found[0]
+    return functions[0]
 
 
 @contextlib.asynccontextmanager
@@ -135,12 +135,12 @@ async def _process(ctx: typer.Context, *, emit: bool) -> AsyncIterator[Process]:
     The process gets no bus if `emit` is false and the embedded bus does not exist yet. So a dry run does not create the
     bus.
     """
-    chosen = base.settings(ctx)
-    if emit or chosen.bus_url != base.BUS_URL or (chosen.data_dir / "bus").exists():
+    settings = base.settings(ctx)
+    if emit or settings.bus_url != base.BUS_URL or (settings.data_dir / "bus").exists():
         async with base.process(ctx) as process:
             yield process
         return
-    process = Process(name="invoke", data_dir=chosen.data_dir, registry=base.known(ctx).events_only.registry)
+    process = Process(name="invoke", data_dir=settings.data_dir, registry=base.get_catalog(ctx).events_only.registry)
     try:
         yield process
     finally:
@@ -162,7 +162,7 @@ def _read(event: str) -> bytes:
     return data
 
 
-def _rendered(outcome: local_invoke.Invocation) -> Group:
+def _render(outcome: local_invoke.Invocation) -> Group:
     parts: list[Text | str] = []
     if outcome.position:
         parts.append(f"[bold cyan]{escape(outcome.position)}[/bold cyan]")
@@ -173,32 +173,32 @@ def _rendered(outcome: local_invoke.Invocation) -> Group:
     elif outcome.skipped:
         parts.append("a worker would skip it because of its type or the filter")
     else:
-        parts.append(f"[bold]result[/bold] {escape(_json(outcome.result))}")
+        parts.append(f"[bold]result[/bold] {escape(_to_json(outcome.result))}")
         word = "emitted" if outcome.emitted else "would emit"
         parts += [
-            f"[bold]{word}[/bold] {escape(made['type'])} to {escape(made['topic'])}: {escape(_json(made['data']))}"
-            for made in outcome.outputs
+            f"[bold]{word}[/bold] {escape(event['type'])} to {escape(event['topic'])}: {escape(_to_json(event['data']))}"
+            for event in outcome.outputs
         ]
-        if outcome.answer is not None:
+        if outcome.reply is not None:
             parts.append(
-                f"[bold]reply[/bold] {escape(outcome.answer['type'])}: {escape(_json(outcome.answer['data']))}"
+                f"[bold]reply[/bold] {escape(outcome.reply['type'])}: {escape(_to_json(outcome.reply['data']))}"
             )
         parts += [
-            f"[bold]row[/bold] {escape(table)} {escape(key)}: {escape(_json(value))}"
+            f"[bold]row[/bold] {escape(table)} {escape(key)}: {escape(_to_json(value))}"
             for table, rows in outcome.tables.items()
             for key, value in rows.items()
         ]
-        parts += [_timer(timer) for timer in outcome.timers]
+        parts += [_format_timer(timer) for timer in outcome.timers]
     parts.append(f"[dim]{escape(outcome.function)} took {outcome.duration_ms:.1f} ms[/dim]")
     return Group(*parts)
 
 
-def _timer(timer: dict[str, Any]) -> str:
+def _format_timer(timer: dict[str, Any]) -> str:
     name = escape(timer["name"] or "(without a name)")
     if timer["at"] is None:
         return f"[bold]timer[/bold] {name} cancelled"
-    return f"[bold]timer[/bold] {name} at {timer['at']}: {escape(timer['type'])} {escape(_json(timer['data']))}"
+    return f"[bold]timer[/bold] {name} at {timer['at']}: {escape(timer['type'])} {escape(_to_json(timer['data']))}"
 
 
-def _json(value: object) -> str:
+def _to_json(value: object) -> str:
     return msgspec.json.encode(value).decode()

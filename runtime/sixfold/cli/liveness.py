@@ -14,7 +14,7 @@ from pathlib import Path
 from sixfold import bus, errors, waits
 from sixfold import clock as clocks
 
-CHECK_S = 1.0
+CHECK_INTERVAL_S = 1.0
 """Interval between two checks. A command fails if two checks in a row find the process down."""
 
 
@@ -22,7 +22,7 @@ class ProcessDownError(errors.SixfoldError):
     """A command waited for a process that is stopped, crashes repeatedly, or has no running system."""
 
 
-class Monitor:
+class LivenessMonitor:
     """Checks the processes that the current waits need. Create it before this process opens the bus."""
 
     def __init__(self, data_dir: Path, bus_url: str, clock: clocks.Clock) -> None:
@@ -57,10 +57,10 @@ class Monitor:
         """Returns the error message for the first wait that cannot end."""
         suspects: list[waits.Wait] = []
         while True:
-            await self._clock.sleep(CHECK_S)
+            await self._clock.sleep(CHECK_INTERVAL_S)
             earlier_suspects, suspects = suspects, []
             for wait in waits.current():
-                problem = await self._problem(wait.needs) if wait.needs else ""
+                problem = await self._diagnose(wait.needs) if wait.needs else ""
                 if not problem:
                     continue
                 if not self._is_embedded:
@@ -69,7 +69,7 @@ class Monitor:
                     return ". ".join(filter(None, (f"{wait.activity}, but {problem}", wait.outcome)))
                 suspects.append(wait)
 
-    async def _problem(self, name: str) -> str:
+    async def _diagnose(self, name: str) -> str:
         """Returns why the process `name` cannot work; empty if it can, or if that is unknown."""
         from sixfold.supervisor import control  # most commands end before the first check
 

@@ -17,12 +17,12 @@ from sixfold import clock as clocks
 from sixfold.cli import base, output, topics
 from sixfold.errors import UsageError
 from sixfold.supervisor import control
-from sixfold.telemetry.logs import FOLDER, Follower, Keep, Line, last, paths
+from sixfold.telemetry.logs import DIRECTORY, LineFilter, LogFollower, LogLine, list_log_files, read_last_lines
 from sixfold.waits import Wait
 
-LOOK_S = 0.2
+POLL_INTERVAL_S = 0.2
 """Interval at which --follow checks the files."""
-_SHOWN_APART = ("timestamp", "process", "level", "event", "exception", "pid", "action")
+_SPECIAL_FIELDS = ("timestamp", "process", "level", "event", "exception", "pid", "action")
 """Fields with their own position in the output, or omitted. Other fields follow the message."""
 _AGO = re.compile(r"(\d+)([smhd])")
 _UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400}
@@ -58,28 +58,30 @@ def logs(
 
     Example:  sixfold logs --function deploy.start --follow
     """
-    folder = base.settings(ctx).data_dir / FOLDER
-    keep = _keep(level, function, _since(since, clocks.SystemClock()))
-    found = _chosen(names or (), folder)
+    directory = base.settings(ctx).data_dir / DIRECTORY
+    keep = _build_filter(level, function, _parse_since(since, clocks.SystemClock()))
+    log_paths = _select_logs(names or (), directory)
     # Open them before reading the last lines, so that no line is missed in between.
-    followers = {name: Follower(name, path) for name, path in found.items()} if follow else {}
-    lines = [line for name, path in found.items() for line in last(name, path, count, keep)] if count else []
+    followers = {name: LogFollower(name, path) for name, path in log_paths.items()} if follow else {}
+    lines = (
+        [line for name, path in log_paths.items() for line in read_last_lines(name, path, count, keep)] if count else []
+    )
     _print(sorted(lines, key=_time)[-count:], as_json=as_json)
     if follow:
         with Wait("waiting for new log lines; stop with Ctrl-C", is_endless=True):
-            base.run(_follow(followers, names or (), folder, keep, as_json=as_json))
+            base.run(_follow(followers, names or (), directory, keep, as_json=as_json))
 
 
-def _chosen(names: Sequence[str], folder: Path) -> dict[str, Path]:
+def _select_logs(names: Sequence[str], directory: Path) -> dict[str, Path]:
     """The log files of the named processes, by default of all. Raises UsageError for a name without a log."""
-    if not (known := paths(folder)):
+    if not (log_paths := list_log_files(directory)):
         raise UsageError(
-            f"there are no logs in {folder}; start the system with `sixfold up` or `sixfold run --detach`, or check --data-dir"
+            f"there are no logs in {directory}; start the system with `sixfold up` or `sixfold run --detach`, or check --data-dir"
         )
-    return {name: known[name] for name in control.matching(names, list(known))}
+    return {name: log_paths[name] for name in control.select_names(names, list(log_paths))}
 
 
-def _since(text: str, clock: clocks.Clock) -> str:
+def _parse_since(text: str, clock: clocks.Clock) -> str:
     """Converts --since to the time format of the logs, which sorts as text."""
     if not text:
         return ""
@@ -87,7 +89,7 @@ def _since(text: str, clock: clocks.Clock) -> str:
         if ago := _AGO.fullmatch(text):
             moment = datetime.datetime.fromtimestamp(clock.now() - int(ago[1]) * _UNITS_S[ago[2]], datetime.UTC)
         else:
-            moment = topics.moment_of(text)
+            moment = topics.parse_time(text)
         return moment.astimezone(datetime.UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
     except (ValueError, OverflowError):
         raise UsageError(
@@ -95,64 +97,64 @@ def _since(text: str, clock: clocks.Clock) -> str:
         ) from None
 
 
-def _keep(level: Level, function: str, since: str) -> Keep:
-    wanted = {*[each.value for each in Level][[*Level].index(level) :], "critical"}
-    every = level is Level.INFO and not function
+def _build_filter(level: Level, function: str, since: str) -> LineFilter:
+    levels = {*[member.value for member in Level][[*Level].index(level) :], "critical"}
+    is_unfiltered = level is Level.INFO and not function
 
-    def keep(line: Line) -> bool:
+    def keep(line: LogLine) -> bool:
         if line.at < since:
             return False
-        if line.fields is None or every:
-            return every
-        return line.fields.get("level") in wanted and function in ("", line.fields.get("function"))
+        if line.fields is None or is_unfiltered:
+            return is_unfiltered
+        return line.fields.get("level") in levels and function in ("", line.fields.get("function"))
 
     return keep
 
 
-def _time(line: Line) -> str:
+def _time(line: LogLine) -> str:
     return line.at
 
 
 async def _follow(
-    followers: dict[str, Follower],
+    followers: dict[str, LogFollower],
     names: Sequence[str],
-    folder: Path,
-    keep: Keep,
+    directory: Path,
+    keep: LineFilter,
     *,
     as_json: bool,
 ) -> None:
     clock = clocks.SystemClock()
     while True:
-        for name, path in _chosen(names, folder).items():
+        for name, path in _select_logs(names, directory).items():
             if name not in followers:
-                followers[name] = Follower(name, path, whole=True)
+                followers[name] = LogFollower(name, path, from_start=True)
         lines = [line for follower in followers.values() for line in follower.read() if keep(line)]
         _print(sorted(lines, key=_time), as_json=as_json)
-        await clock.sleep(LOOK_S)
+        await clock.sleep(POLL_INTERVAL_S)
 
 
-def _print(lines: list[Line], *, as_json: bool) -> None:
+def _print(lines: list[LogLine], *, as_json: bool) -> None:
     for line in lines:
         if as_json:
             sys.stdout.write(f"{line.text}\n")
         else:
-            output.console.print(_drawn(line), soft_wrap=True)
+            output.console.print(_format_line(line), soft_wrap=True)
     sys.stdout.flush()
 
 
-def _drawn(line: Line) -> Text:
+def _format_line(line: LogLine) -> Text:
     """Formats a log line for the terminal. Escapes control characters, because the text may come from outside."""
-    said: Mapping[str, object] = line.fields or {"event": line.text}
-    level = str(said.get("level", ""))
-    drawn = Text.assemble(
+    fields: Mapping[str, object] = line.fields or {"event": line.text}
+    level = str(fields.get("level", ""))
+    rendered = Text.assemble(
         (f"{line.at[:23]:23} ", "dim"),
         (f"{line.process} ", "cyan"),
         ("" if level in ("", "info") else f"{level} ", _COLOURS.get(level, "")),
     )
-    drawn.append(output.plain(str(said["event"])))
-    for name, value in said.items():
-        if name not in _SHOWN_APART:
-            drawn.append(output.plain(f" {name}={value}"), "dim")
-    for text in str(said.get("exception", "")).splitlines():
-        drawn.append(f"\n{output.plain(text)}")
-    return drawn
+    rendered.append(output.escape_control(str(fields["event"])))
+    for name, value in fields.items():
+        if name not in _SPECIAL_FIELDS:
+            rendered.append(output.escape_control(f" {name}={value}"), "dim")
+    for text in str(fields.get("exception", "")).splitlines():
+        rendered.append(f"\n{output.escape_control(text)}")
+    return rendered

@@ -25,7 +25,7 @@ from sixfold.cli import completion
 # A command group that imports each command only when it is called, so that `sixfold --help` is fast.
 
 
-class Verb(NamedTuple):
+class CommandEntry(NamedTuple):
     """An entry of the command line's menu: a command's import path and help summary. The command is imported later."""
 
     reference: str
@@ -37,55 +37,55 @@ class Verb(NamedTuple):
 
 
 class LazyGroup(typer.core.TyperGroup):
-    """A command group that imports a command only when it is called. A subclass lists them in the method `verbs`."""
+    """A command group that imports a command only when it is called. A subclass lists them in the method `get_entries`."""
 
-    _summarising = False
+    _is_summarizing = False
 
-    def verbs(self) -> dict[str, Verb]:
+    def get_entries(self) -> dict[str, CommandEntry]:
         """All commands by name, in the order of the help."""
         return {}
 
-    def verb(self, name: str) -> Verb | None:
+    def get_entry(self, name: str) -> CommandEntry | None:
         """The command `name`; None if there is none."""
-        return self.verbs().get(name)
+        return self.get_entries().get(name)
 
     def list_commands(self, ctx: Any) -> list[str]:
-        return list(self.verbs())
+        return list(self.get_entries())
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
-        verb = self.verb(cmd_name)
-        if verb is None:
+        entry = self.get_entry(cmd_name)
+        if entry is None:
             return None
-        if self._summarising or (ctx.resilient_parsing and not extras.is_installed(verb.extra)):
-            note = "" if extras.is_installed(verb.extra) else f" (needs the extra `{verb.extra}`)"
-            return typer.core.TyperCommand(name=cmd_name, help=verb.summary + note, rich_help_panel=verb.panel)
-        return _add_global_options(load(cmd_name, verb), self.params)
+        if self._is_summarizing or (ctx.resilient_parsing and not extras.is_installed(entry.extra)):
+            note = "" if extras.is_installed(entry.extra) else f" (needs the extra `{entry.extra}`)"
+            return typer.core.TyperCommand(name=cmd_name, help=entry.summary + note, rich_help_panel=entry.panel)
+        return _add_global_options(load(cmd_name, entry), self.params)
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
-        with self._summaries():
+        with self._summary_mode():
             super().format_help(ctx, formatter)
 
     def shell_complete(self, ctx: Any, incomplete: str) -> Any:
-        with self._summaries():
+        with self._summary_mode():
             return super().shell_complete(ctx, incomplete)
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        if (verb := self.verb(args[0])) is not None:
-            if ctx.resilient_parsing and not extras.is_installed(verb.extra):  # a completion must print no error
+        if (entry := self.get_entry(args[0])) is not None:
+            if ctx.resilient_parsing and not extras.is_installed(entry.extra):  # a completion must print no error
                 return args[0], self.get_command(ctx, args[0]), args[1:]
-            command = load(args[0], verb, args[1:], has_apps=bool(ctx.params.get("app")))
+            command = load(args[0], entry, args[1:], has_apps=bool(ctx.params.get("app")))
             return args[0], _add_global_options(command, self.params), args[1:]
-        names: dict[str, Any] = dict.fromkeys(self.verbs())  # the names are sufficient for "did you mean"
+        names: dict[str, Any] = dict.fromkeys(self.get_entries())  # the names are sufficient for "did you mean"
         self.commands = names
         return super().resolve_command(ctx, args)
 
     @contextmanager
-    def _summaries(self) -> Iterator[None]:
-        self._summarising = True
+    def _summary_mode(self) -> Iterator[None]:
+        self._is_summarizing = True
         try:
             yield
         finally:
-            self._summarising = False
+            self._is_summarizing = False
 
 
 _GLOBAL_OPTIONS = ("data_dir", "bus", "app")
@@ -138,103 +138,114 @@ def _import_structlog() -> None:
         del sys.modules[name]
 
 
-def load(name: str, verb: Verb, words: Sequence[str] = (), *, has_apps: bool = False) -> Any:
-    """Imports and builds the CLI command `name`. `verb` says where its code is.
+def load(name: str, entry: CommandEntry, args: Sequence[str] = (), *, has_apps: bool = False) -> Any:
+    """Imports and builds the CLI command `name`. `entry` says where its code is.
 
-    `words` holds the arguments that follow the command's name. If the first argument names a subcommand, only that
+    `args` holds the arguments that follow the command's name. If the first argument names a subcommand, only that
     subcommand is built. `has_apps` says whether the global option `--app` is set.
     """
-    extras.require(verb.extra, f"`sixfold {name}`")
-    has_apps = has_apps or any(word.partition("=")[0] == "--app" for word in words)
+    extras.require(entry.extra, f"`sixfold {name}`")
+    has_apps = has_apps or any(arg.partition("=")[0] == "--app" for arg in args)
     if name != "run" and not (name == "up" and has_apps):  # users' code may use all of structlog
         _import_structlog()
-    module_name, _, attribute = verb.reference.partition(":")
+    module_name, _, attribute = entry.reference.partition(":")
     value = getattr(importlib.import_module(module_name), attribute)
-    if name not in _SERVING and not gc.isenabled():
+    if name not in _LONG_RUNNING_COMMANDS and not gc.isenabled():
         gc.freeze()  # otherwise the next collections would look at everything that was imported
     gc.enable()  # `main` disabled it
     if isinstance(value, typer.Typer):
-        command: Any = typer.main.get_group(_narrowed(value, words[0] if words else ""))
+        command: Any = typer.main.get_group(_narrow_group(value, args[0] if args else ""))
         command.name = name
-        command.help = command.help or verb.summary
+        command.help = command.help or entry.summary
         return command
     app = typer.Typer(add_completion=False, rich_markup_mode="rich")
     # Pass unknown options on to the command: they belong to the services that it runs.
-    free = getattr(value, "passes_options_on", False)
-    settings = {"ignore_unknown_options": True, "allow_extra_args": True} if free else None
+    allows_unknown_options = getattr(value, "passes_options_on", False)
+    settings = {"ignore_unknown_options": True, "allow_extra_args": True} if allows_unknown_options else None
     app.command(name=name, context_settings=settings)(value)
     return typer.main.get_command(app)
 
 
-def _narrowed(group: typer.Typer, name: str) -> typer.Typer:
+def _narrow_group(group: typer.Typer, name: str) -> typer.Typer:
     """A copy of `group` with only its command `name`; `group` itself if it has no such command.
 
     Typer would evaluate the annotations of all commands, which takes about a millisecond for each.
     """
-    for each in group.registered_commands:
-        if each.callback and name == (each.name or typer.main.get_command_name(each.callback.__name__)):
+    for command in group.registered_commands:
+        if command.callback and name == (command.name or typer.main.get_command_name(command.callback.__name__)):
             narrowed = copy.copy(group)
-            narrowed.registered_commands, narrowed.registered_groups = [each], []
+            narrowed.registered_commands, narrowed.registered_groups = [command], []
             return narrowed
     return group
 
 
-_SERVING = ("up", "run")
+_LONG_RUNNING_COMMANDS = ("up", "run")
 """Commands that keep running. They freeze their objects themselves, after all imports."""
 _SYSTEM = "The system"
 _EVENTS = "Events and functions"
 _CAPABILITIES = "Capabilities"
 _FIRST_STEPS = "First steps"
 
-VERBS = {
-    "init": Verb("sixfold.cli.init:init", "Create a project with an application and its tests.", _FIRST_STEPS),
-    "help": Verb("sixfold.cli.about:show_help", "Show the help of a command.", _FIRST_STEPS),
-    "version": Verb("sixfold.cli.about:show_version", "Print the version.", _FIRST_STEPS),
-    "completion": Verb("sixfold.cli.completion:completion", "Print the completion script of a shell.", _FIRST_STEPS),
-    "up": Verb("sixfold.cli.system:up", "Start the whole system.", _SYSTEM, extra="gateway"),
-    "status": Verb("sixfold.cli.system:status", "Show the processes of the running system.", _SYSTEM),
-    "logs": Verb("sixfold.cli.logs:logs", "Show what processes and functions logged.", _SYSTEM),
-    "top": Verb("sixfold.cli.functions:top", "Watch functions: rate, lag, age, durations, failures.", _SYSTEM),
-    "dashboard": Verb("sixfold.dashboard.cli:dashboard", "Open the dashboard in your browser.", _SYSTEM),
-    "down": Verb("sixfold.cli.system:down", "Stop the running system.", _SYSTEM),
-    "start": Verb("sixfold.cli.system:start", "Start stopped processes of the running system.", _SYSTEM),
-    "stop": Verb("sixfold.cli.system:stop", "Stop some processes of the running system.", _SYSTEM),
-    "run": Verb("sixfold.cli.run:run", "Run functions or a service.", _SYSTEM),
-    "doctor": Verb("sixfold.cli.doctor:doctor", "Find faults of the set-up, and how to mend them.", _SYSTEM),
-    "upgrade": Verb("sixfold.cli.doctor:upgrade", "Check that this version can read the data.", _SYSTEM),
-    "new": Verb("sixfold.cli.export:new", "Write a function for an existing topic.", _EVENTS),
-    "publish": Verb("sixfold.cli.publish:publish", "Publish events.", _EVENTS),
-    "tail": Verb("sixfold.cli.topics:tail", "Print the events of a topic.", _EVENTS),
-    "invoke": Verb("sixfold.cli.invoke:invoke", "Call a function with an event, without side effects.", _EVENTS),
-    "record": Verb("sixfold.cli.replay:record", "Record a function's inputs and outputs to a file.", _EVENTS),
-    "replay": Verb("sixfold.cli.replay:replay", "Run a function on recorded inputs and compare.", _EVENTS),
-    "shadow": Verb("sixfold.cli.replay:shadow", "Compare a new version of a function on live traffic.", _EVENTS),
-    "functions": Verb("sixfold.cli.functions:functions", "List functions.", _EVENTS),
-    "topics": Verb("sixfold.cli.topics:app", "List, create, plan and apply topics.", _EVENTS),
-    "event": Verb("sixfold.cli.publish:app", "Event types and samples.", _EVENTS),
-    "schema": Verb("sixfold.cli.schema:app", "Check, freeze, compare and register schemas.", _EVENTS),
-    "kafka-acls": Verb("sixfold.cli.export:acl", "Print the minimal Kafka ACLs of functions.", _EVENTS),
-    "asyncapi": Verb("sixfold.cli.export:asyncapi", "Describe functions and topics as AsyncAPI.", _EVENTS),
-    "dlq": Verb("sixfold.cli.dead_letters:app", "List, show, redrive and discard dead letters.", _EVENTS),
+COMMANDS = {
+    "init": CommandEntry("sixfold.cli.init:init", "Create a project with an application and its tests.", _FIRST_STEPS),
+    "help": CommandEntry("sixfold.cli.about:show_help", "Show the help of a command.", _FIRST_STEPS),
+    "version": CommandEntry("sixfold.cli.about:show_version", "Print the version.", _FIRST_STEPS),
+    "completion": CommandEntry(
+        "sixfold.cli.completion:completion", "Print the completion script of a shell.", _FIRST_STEPS
+    ),
+    "up": CommandEntry("sixfold.cli.system:up", "Start the whole system.", _SYSTEM, extra="gateway"),
+    "status": CommandEntry("sixfold.cli.system:status", "Show the processes of the running system.", _SYSTEM),
+    "logs": CommandEntry("sixfold.cli.logs:logs", "Show what processes and functions logged.", _SYSTEM),
+    "top": CommandEntry("sixfold.cli.functions:top", "Watch functions: rate, lag, age, durations, failures.", _SYSTEM),
+    "dashboard": CommandEntry("sixfold.dashboard.cli:dashboard", "Open the dashboard in your browser.", _SYSTEM),
+    "down": CommandEntry("sixfold.cli.system:down", "Stop the running system.", _SYSTEM),
+    "start": CommandEntry("sixfold.cli.system:start", "Start stopped processes of the running system.", _SYSTEM),
+    "stop": CommandEntry("sixfold.cli.system:stop", "Stop some processes of the running system.", _SYSTEM),
+    "run": CommandEntry("sixfold.cli.run:run", "Run functions or a service.", _SYSTEM),
+    "doctor": CommandEntry("sixfold.cli.doctor:doctor", "Find faults of the set-up, and how to fix them.", _SYSTEM),
+    "upgrade": CommandEntry("sixfold.cli.doctor:upgrade", "Check that this version can read the data.", _SYSTEM),
+    "new": CommandEntry("sixfold.cli.export:new", "Write a function for an existing topic.", _EVENTS),
+    "publish": CommandEntry("sixfold.cli.publish:publish", "Publish events.", _EVENTS),
+    "tail": CommandEntry("sixfold.cli.topics:tail", "Print the events of a topic.", _EVENTS),
+    "invoke": CommandEntry(
+        "sixfold.cli.invoke:invoke", "Call a function with an event, without side effects.", _EVENTS
+    ),
+    "record": CommandEntry("sixfold.cli.replay:record", "Record a function's inputs and outputs to a file.", _EVENTS),
+    "replay": CommandEntry("sixfold.cli.replay:replay", "Run a function on recorded inputs and compare.", _EVENTS),
+    "shadow": CommandEntry(
+        "sixfold.cli.replay:shadow", "Compare a new version of a function on live traffic.", _EVENTS
+    ),
+    "functions": CommandEntry("sixfold.cli.functions:functions", "List functions.", _EVENTS),
+    "topics": CommandEntry("sixfold.cli.topics:app", "List, create, plan and apply topics.", _EVENTS),
+    "event": CommandEntry("sixfold.cli.publish:app", "Event types and samples.", _EVENTS),
+    "schema": CommandEntry("sixfold.cli.schema:app", "Check, freeze, compare and register schemas.", _EVENTS),
+    "kafka-acls": CommandEntry("sixfold.cli.export:acl", "Print the minimal Kafka ACLs of functions.", _EVENTS),
+    "asyncapi": CommandEntry("sixfold.cli.export:asyncapi", "Describe functions and topics as AsyncAPI.", _EVENTS),
+    "dlq": CommandEntry("sixfold.cli.dead_letters:app", "List, show, redrive and discard dead letters.", _EVENTS),
 }
 
 
 class Root(LazyGroup):
     """The top-level group of `sixfold`: the built-in commands, and the command groups of the capabilities."""
 
-    def verbs(self) -> dict[str, Verb]:
+    def get_entries(self) -> dict[str, CommandEntry]:
         from sixfold import capability
 
-        found = dict(VERBS)
-        for each in capability.discover():
-            if each.commands and each.name not in found:
-                found[each.name] = Verb(each.commands, each.summary, _CAPABILITIES, each.extra)
-            for name, (reference, summary) in each.verbs.items():
-                found.setdefault(name, Verb(reference, summary, _CAPABILITIES, each.extra))
-        return found
+        entries = dict(COMMANDS)
+        for installed_capability in capability.discover():
+            if installed_capability.commands and installed_capability.name not in entries:
+                entries[installed_capability.name] = CommandEntry(
+                    installed_capability.commands,
+                    installed_capability.summary,
+                    _CAPABILITIES,
+                    installed_capability.extra,
+                )
+            for name, (reference, summary) in installed_capability.command_groups.items():
+                entries.setdefault(name, CommandEntry(reference, summary, _CAPABILITIES, installed_capability.extra))
+        return entries
 
-    def verb(self, name: str) -> Verb | None:
-        return VERBS.get(name) or super().verb(name)  # without a look at the capabilities, if possible
+    def get_entry(self, name: str) -> CommandEntry | None:
+        return COMMANDS.get(name) or super().get_entry(name)  # without a look at the capabilities, if possible
 
 
 app = typer.Typer(
@@ -250,8 +261,8 @@ app = typer.Typer(
 completion.register_shells()
 
 
-def _version(ctx: typer.Context, asked: bool) -> None:
-    if asked and not ctx.resilient_parsing:
+def _on_version_option(ctx: typer.Context, is_requested: bool) -> None:
+    if is_requested and not ctx.resilient_parsing:
         from sixfold.cli import about  # slow
 
         about.show_version()
@@ -282,7 +293,7 @@ def root(
         ),
     ] = None,
     version: Annotated[
-        bool, typer.Option("--version", callback=_version, is_eager=True, help="Print the version and exit.")
+        bool, typer.Option("--version", callback=_on_version_option, is_eager=True, help="Print the version and exit.")
     ] = False,
 ) -> None:
     """An event-driven function framework on Kafka, and a small cloud built on it."""
@@ -301,31 +312,31 @@ def main(arguments: list[str] | None = None) -> Any:
         gc.freeze()
 
 
-def run_planned(words: list[str]) -> None:
-    """Runs a child process of the supervisor, from the arguments `words` that `supervisor/plan.py` wrote.
+def run_planned(args: list[str]) -> None:
+    """Runs a child process of the supervisor, from the arguments `args` that `supervisor/plan.py` wrote.
 
     An error is printed and becomes the exit code, as for any other command.
     """
     from sixfold.cli import run
 
-    def planned() -> None:
+    def run_child() -> None:
         try:
-            run.run_planned(words)
-        except typer.Exit as ended:
-            sys.exit(ended.exit_code)
+            run.run_planned(args)
+        except typer.Exit as exit_request:
+            sys.exit(exit_request.exit_code)
 
-    _run(words, planned)
+    _run(args, run_child)
 
 
-def _run(words: list[str], call: Callable[[], Any]) -> Any:
+def _run(args: list[str], call: Callable[[], Any]) -> Any:
     buffer_streams()
     try:
-        return _answered(words, call)
+        return _call_and_report_errors(args, call)
     finally:
         flush_streams()
 
 
-def _answered(words: list[str], call: Callable[[], Any]) -> Any:
+def _call_and_report_errors(args: list[str], call: Callable[[], Any]) -> Any:
     try:
         try:
             return call()
@@ -338,32 +349,32 @@ def _answered(words: list[str], call: Callable[[], Any]) -> Any:
     except Exception as error:
         from sixfold.cli import output
 
-        expected = output.as_failure(error)
-        refused = output.cause(error)
-        if expected is None and isinstance(refused, OSError) and refused.strerror:
-            path = f"{refused.filename}: " if refused.filename else ""
-            expected = errors.SixfoldError(f"{path}{refused.strerror}")
-        if expected is not None:
-            output.say(expected)
-            sys.exit(output.exit_code(expected))
+        failure = output.as_failure(error)
+        root_cause = output.unwrap_group(error)
+        if failure is None and isinstance(root_cause, OSError) and root_cause.strerror:
+            path = f"{root_cause.filename}: " if root_cause.filename else ""
+            failure = errors.SixfoldError(f"{path}{root_cause.strerror}")
+        if failure is not None:
+            output.print_error(failure)
+            sys.exit(output.exit_code(failure))
         output.errors.print(f"error: {type(error).__name__}: {error}", markup=False, highlight=False, soft_wrap=True)
-        where = _write_traceback(error, words)
-        output.errors.print(f"Internal error. {where}.", markup=False, highlight=False, soft_wrap=True)
+        traceback_note = _write_traceback(error, args)
+        output.errors.print(f"Internal error. {traceback_note}.", markup=False, highlight=False, soft_wrap=True)
         sys.exit(1)
 
 
-def _write_traceback(error: Exception, words: list[str]) -> str:
+def _write_traceback(error: Exception, args: list[str]) -> str:
     """Appends the traceback to a log file in the data directory. Returns a message that says where the traceback is.
 
-    `words` is the list of command-line arguments, which may name the data directory.
+    `args` is the list of command-line arguments, which may name the data directory.
     """
     from sixfold.cli import base
 
     text = "".join(traceback.format_exception(error))
-    folder = Path(_find_data_dir(words) or base.DATA_DIR) / "logs"
+    directory = Path(_find_data_dir(args) or base.DATA_DIR) / "logs"
     with contextlib.suppress(OSError):
-        folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-        path = folder / "command-line.log"
+        directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+        path = directory / "command-line.log"
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
         with os.fdopen(descriptor, "w") as file:
             file.write(f"{text}\n")
@@ -372,18 +383,17 @@ def _write_traceback(error: Exception, words: list[str]) -> str:
     return "The traceback is printed above"
 
 
-def _find_data_dir(words: list[str]) -> str | None:
+def _find_data_dir(args: list[str]) -> str | None:
     """Returns the data directory that the arguments or the environment name. Loads no command, as that may fail."""
     group = typer.main.get_command(app)
     context = group.make_context(
-        "sixfold", list(words), resilient_parsing=True, allow_interspersed_args=True, ignore_unknown_options=True
+        "sixfold", list(args), resilient_parsing=True, allow_interspersed_args=True, ignore_unknown_options=True
     )
     data_dir: str | None = context.params["data_dir"]
     return data_dir
 
 
 # Standard output and error.
-#
 # With PYTHONUNBUFFERED (usual in containers) or `python -u`, Python passes each text to one `write` system call. This
 # call may write only a part, for example to a pipe with a slow reader, or when a signal arrives. Python then drops the
 # rest without an error. A buffer in between writes until everything is out.

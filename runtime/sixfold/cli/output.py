@@ -28,95 +28,98 @@ from sixfold_events.type_registry import TypeRegistry
 # Formats a record: as a CloudEvent with its event, JSON, Avro or text, otherwise raw. Never raises.
 
 
-def as_json(record: bus.Record, registry: TypeRegistry) -> dict[str, Any]:
+def record_to_json(record: bus.Record, registry: TypeRegistry) -> dict[str, Any]:
     """Returns `record` as a CloudEvent in JSON format, with the extensions topic, partition and offset.
 
     If the record's value cannot be decoded, the result has the raw value in the field `data_base64` and the reason in
     the extension `decodeerror`. Source: CloudEvents JSON Format 1.0.2.
     """
-    attributes = cloudevents.attributes_of(record.headers, record.timestamp_ms, record.value)
-    item: dict[str, Any] = {
+    attributes = cloudevents.parse_attributes(record.headers, record.timestamp_ms, record.value)
+    cloud_event: dict[str, Any] = {
         "specversion": "1.0",
         "id": attributes.id or f"{record.topic}-{record.partition}-{record.offset}",
         "type": attributes.type or "unknown",
         "source": attributes.source or "unknown",
-        "time": _time(record.timestamp_ms),
+        "time": _format_time(record.timestamp_ms),
         "topic": record.topic,
         "partition": record.partition,
         "offset": record.offset,
     }
     if record.key is not None:
-        item["partitionkey"] = _text(record.key)
+        cloud_event["partitionkey"] = _decode_text(record.key)
     for name, value in (
         ("correlationid", attributes.correlation_id),
         ("causationid", attributes.causation_id),
         ("traceparent", attributes.traceparent),
     ):
         if value:
-            item[name] = value
+            cloud_event[name] = value
     if record.value is None:
-        item["tombstone"] = True
-        return item
+        cloud_event["tombstone"] = True
+        return cloud_event
     try:
-        data = registry.data_of(record.value, record.headers, record.topic)
-        item["data"] = msgspec.to_builtins(data)
-        item["datacontenttype"] = "text/plain" if isinstance(data, str) else "application/json"
+        data = registry.decode_any(record.value, record.headers, record.topic)
+        cloud_event["data"] = msgspec.to_builtins(data)
+        cloud_event["datacontenttype"] = "text/plain" if isinstance(data, str) else "application/json"
     except DecodeError as error:
-        item["data_base64"] = base64.b64encode(record.value).decode()
-        item["datacontenttype"] = "application/octet-stream"
-        item["decodeerror"] = str(error)
-    return item
+        cloud_event["data_base64"] = base64.b64encode(record.value).decode()
+        cloud_event["datacontenttype"] = "application/octet-stream"
+        cloud_event["decodeerror"] = str(error)
+    return cloud_event
 
 
-def as_text(record: bus.Record, registry: TypeRegistry) -> Text:
+def record_to_text(record: bus.Record, registry: TypeRegistry) -> Text:
     """Formats a record as one line: time, position, key, type, data. Control characters are escaped."""
-    item = as_json(record, registry)
+    cloud_event = record_to_json(record, registry)
     line = Text(overflow="ignore", no_wrap=True)
-    line.append(f"{item['time']} ", style="dim")
+    line.append(f"{cloud_event['time']} ", style="dim")
     line.append(f"{record.topic}:{record.partition}:{record.offset} ", style="cyan")
     if record.key is not None:
-        line.append(f"{plain(_text(record.key))} ", style="magenta")
-    line.append(f"{plain(item['type'])} ", style="bold")
-    if "data" in item:
-        line.append(plain(msgspec.json.encode(item["data"]).decode()))
-    elif "tombstone" in item:
+        line.append(f"{escape_control(_decode_text(record.key))} ", style="magenta")
+    line.append(f"{escape_control(cloud_event['type'])} ", style="bold")
+    if "data" in cloud_event:
+        line.append(escape_control(msgspec.json.encode(cloud_event["data"]).decode()))
+    elif "tombstone" in cloud_event:
         line.append("(tombstone)", style="yellow")
     else:
-        line.append(f"(cannot decode: {plain(item['decodeerror'])}) {(record.value or b'').hex()}", style="yellow")
+        line.append(
+            f"(cannot decode: {escape_control(cloud_event['decodeerror'])}) {(record.value or b'').hex()}",
+            style="yellow",
+        )
     return line
 
 
-def _time(time_ms: int) -> str:
+def _format_time(time_ms: int) -> str:
     try:
         return cloudevents.rfc3339(time_ms).decode()
     except (ValueError, OverflowError, OSError):  # after the year 9999: its producer counts in smaller units
         return str(time_ms)
 
 
-def _text(data: bytes) -> str:
+def _decode_text(data: bytes) -> str:
     return data.decode(errors="backslashreplace")
 
 
-def plain(text: str) -> str:
+def escape_control(text: str) -> str:
     """Escapes control characters, which a terminal would interpret."""
     return "".join(char if char.isprintable() else json.dumps(char)[1:-1] for char in text)
 
 
-def literal(text: str) -> str:
+def escape_markup(text: str) -> str:
     """Escapes brackets and control characters, so that Rich prints `text` literally and not as markup.
 
     Use it for text that other users wrote.
     """
-    return escape(plain(text))
+    return escape(escape_control(text))
 
 
-WIDE = 240
+PIPE_WIDTH = 240
 """Width of output that does not go to a terminal."""
 
 
 class _Console(Console):
     def on_broken_pipe(self) -> None:
-        leave_quietly()
+        exit_on_broken_pipe()
 
 
 console = _Console(emoji=False)  # others' text may contain `:key:`
@@ -127,7 +130,7 @@ errors = _Console(stderr=True, emoji=False)
 JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON for machines instead of a table.")]
 
 
-def errors_redirected() -> None:
+def reset_error_console() -> None:
     """Sets up the console for errors again. Call this after standard error was redirected to a file.
 
     The library Rich decides whether to use colours only when a console is set up.
@@ -135,7 +138,7 @@ def errors_redirected() -> None:
     Console.__init__(errors, stderr=True, emoji=False)
 
 
-def leave_quietly() -> NoReturn:
+def exit_on_broken_pipe() -> NoReturn:
     """Exits without a message, with the exit code for SIGPIPE.
 
     Call it when the program that reads the output has closed the pipe, as `head` does.
@@ -151,7 +154,7 @@ def as_failure(error: BaseException) -> SixfoldError | None:
     An exception group with one exception is unwrapped. A connection error of httpx becomes "the gateway does not
     respond".
     """
-    error = cause(error)
+    error = unwrap_group(error)
     if isinstance(error, SixfoldError):
         return error
     if isinstance(error, EventDataError):
@@ -165,7 +168,7 @@ def as_failure(error: BaseException) -> SixfoldError | None:
     return None
 
 
-def cause(error: BaseException) -> BaseException:
+def unwrap_group(error: BaseException) -> BaseException:
     """Unwraps an exception group that contains exactly one exception. Returns any other error unchanged."""
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
@@ -174,11 +177,11 @@ def cause(error: BaseException) -> BaseException:
 
 def fail(error: SixfoldError) -> NoReturn:
     """Prints `error` and exits with its exit code."""
-    say(error)
+    print_error(error)
     raise typer.Exit(exit_code(error))
 
 
-def say(error: SixfoldError) -> None:
+def print_error(error: SixfoldError) -> None:
     """Prints `error` to standard error."""
     errors.print(f"[bold red]error:[/bold red] {escape(str(error))}", highlight=False, soft_wrap=True)
 
@@ -191,12 +194,12 @@ def exit_code(error: SixfoldError) -> int:
 def show(data: Any, *, as_json: bool, render: Callable[[], RenderableType]) -> None:
     """Prints `data` as JSON (any type that msgspec encodes; bytes as base64), or the result of `render`."""
     if as_json:
-        line(data)
+        print_json(data)
     else:
-        draw(render())
+        print_view(render())
 
 
-def draw(rendered: RenderableType) -> None:
+def print_view(rendered: RenderableType) -> None:
     """Prints a table or text to standard output. Nothing is truncated, and a string is not wrapped."""
     _widen()
     for part in rendered.renderables if isinstance(rendered, Group) else (rendered,):
@@ -208,32 +211,32 @@ def draw(rendered: RenderableType) -> None:
 
 def _widen() -> None:
     if not console.is_terminal and "COLUMNS" not in os.environ:
-        console.width = WIDE  # files and pipes have no width
+        console.width = PIPE_WIDTH  # files and pipes have no width
 
 
-def fit(table: Table, *spare: str) -> Table:
+def fit(table: Table, *optional_headers: str) -> Table:
     """Returns a copy of `table` with columns removed until it fits the terminal.
 
-    Empty columns go first, then those whose headers are in `spare`. Without this, Rich would shrink all columns until
+    Empty columns go first, then those whose headers are in `optional_headers`. Without this, Rich would shrink all columns until
     names are unreadable.
     """
     _widen()
-    kept = list(table.columns)
-    empty = [column for column in kept if not any(column.cells)]
-    for column in (*empty, *(column for name in spare for column in kept if column.header == name)):
-        if column in kept and sum(map(_room, kept)) + 1 > console.width:
-            kept = [each for each in kept if each is not column]
-    fitted = Table(*(column.copy() for column in kept))
-    for row in zip(*(column.cells for column in kept), strict=True):
+    columns = list(table.columns)
+    empty = [column for column in columns if not any(column.cells)]
+    for column in (*empty, *(column for name in optional_headers for column in columns if column.header == name)):
+        if column in columns and sum(map(_measure_min_width, columns)) + 1 > console.width:
+            columns = [other for other in columns if other is not column]
+    fitted = Table(*(column.copy() for column in columns))
+    for row in zip(*(column.cells for column in columns), strict=True):
         fitted.add_row(*row)
     return fitted
 
 
-def _room(column: Column) -> int:
+def _measure_min_width(column: Column) -> int:
     """Returns the minimum width of a table column, including its border. Words stay whole unless they are too long."""
     texts = [Text.from_markup(str(cell)).plain for cell in (column.header, *column.cells)]
     parts = [part for text in texts for part in (text.splitlines() if column.no_wrap else text.split())]
-    return 3 + min(max(map(cell_len, parts), default=0), column.min_width or WIDE)
+    return 3 + min(max(map(cell_len, parts), default=0), column.min_width or PIPE_WIDTH)
 
 
 def merge_rows(table: Table) -> Table:
@@ -258,14 +261,13 @@ def merge_rows(table: Table) -> Table:
     return merged
 
 
-def line(data: Any) -> None:
+def print_json(data: Any) -> None:
     """Prints `data` as one line of JSON, without wrapping and colours."""
     sys.stdout.write(msgspec.json.encode(data).decode() + "\n")
     sys.stdout.flush()
 
 
 # Long lists, printed while they are read: as one JSON array, or as several tables.
-#
 # Nothing is printed before the first row, so an earlier failure leaves standard output empty. A later failure closes
 # the array, which then contains all rows so far.
 
@@ -273,7 +275,7 @@ ROWS_MAX = 200
 """Maximum number of rows per table."""
 
 
-class Rows(Protocol):
+class RowPrinter(Protocol):
     """Prints a long list row by row, as JSON or as tables. Use it as a context manager."""
 
     def add(self, row: Any) -> None: ...
@@ -285,24 +287,24 @@ class Rows(Protocol):
     ) -> None: ...
 
 
-def rows(*, as_json: bool, render: Callable[[list[Any]], RenderableType]) -> Rows:
+def open_row_printer(*, as_json: bool, render: Callable[[list[Any]], RenderableType]) -> RowPrinter:
     """Returns a printer for a long list: it prints one JSON array if `as_json` is set, else tables.
 
     `render` makes a table from some rows. If the list is empty, it is called once without rows.
     """
-    return JsonArray() if as_json else Tables(render)
+    return JsonArrayPrinter() if as_json else TablePrinter(render)
 
 
-class JsonArray:
+class JsonArrayPrinter:
     """Prints one JSON array on one line, item by item."""
 
     def __init__(self) -> None:
-        self._begun = False
+        self._is_started = False
 
     def add(self, row: Any) -> None:
         """Prints `row`, of any type that msgspec encodes."""
-        sys.stdout.write(f"{',' if self._begun else '['}{msgspec.json.encode(row).decode()}")
-        self._begun = True
+        sys.stdout.write(f"{',' if self._is_started else '['}{msgspec.json.encode(row).decode()}")
+        self._is_started = True
 
     def __enter__(self) -> Self:
         return self
@@ -310,24 +312,24 @@ class JsonArray:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if isinstance(error, BrokenPipeError) or (error is not None and not self._begun):
+        if isinstance(error, BrokenPipeError) or (error is not None and not self._is_started):
             return
-        sys.stdout.write("]\n" if self._begun else "[]\n")
+        sys.stdout.write("]\n" if self._is_started else "[]\n")
         sys.stdout.flush()
 
 
-class Tables:
+class TablePrinter:
     """Prints a long list while it is read, as a series of tables with up to `ROWS_MAX` rows each."""
 
     def __init__(self, render: Callable[[list[Any]], RenderableType]) -> None:
         self._render = render
-        self._held: list[Any] = []
-        self._printed = False
+        self._pending_rows: list[Any] = []
+        self._has_printed = False
 
     def add(self, row: Any) -> None:
         """Adds a row. When `ROWS_MAX` rows are collected, prints them as one table."""
-        self._held.append(row)
-        if len(self._held) == ROWS_MAX:
+        self._pending_rows.append(row)
+        if len(self._pending_rows) == ROWS_MAX:
             self._print()
 
     def __enter__(self) -> Self:
@@ -336,9 +338,9 @@ class Tables:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if self._held or (error is None and not self._printed):
+        if self._pending_rows or (error is None and not self._has_printed):
             self._print()
 
     def _print(self) -> None:
-        draw(self._render(self._held))
-        self._held, self._printed = [], True
+        print_view(self._render(self._pending_rows))
+        self._pending_rows, self._has_printed = [], True

@@ -29,7 +29,7 @@ _ERASE_LINE = "\r\x1b[2K"
 _UNDECLARED = "the command is still running"
 
 
-class Reporter:
+class ProgressReporter:
     """Decides when to show the current waits, and writes them to `stream`. Any thread may call its methods."""
 
     def __init__(self, stream: IO[str], clock: clocks.Clock) -> None:
@@ -87,15 +87,15 @@ class Reporter:
         """Returns the text to show, which may be empty, and the wait if it is an endless one."""
         if any(not wait.activity for wait in self._first_seen_s):
             return "", None
-        lasting = [wait for wait, seen_s in self._first_seen_s.items() if now_s - seen_s >= BRIEF_S]
-        finite = [wait for wait in lasting if not wait.is_endless]
+        long_waits = [wait for wait, seen_s in self._first_seen_s.items() if now_s - seen_s >= BRIEF_S]
+        finite = [wait for wait in long_waits if not wait.is_endless]
         if finite:
             oldest_and_newest = dict.fromkeys((finite[0], finite[-1]))
-            return output.plain("; ".join(wait.describe() for wait in oldest_and_newest)), None
+            return output.escape_control("; ".join(wait.describe() for wait in oldest_and_newest)), None
         endless = next((wait for wait in self._first_seen_s if wait.is_endless), None)
         if endless is None:
             return _UNDECLARED, None
-        return ("" if endless is self._announced else output.plain(endless.describe())), endless
+        return ("" if endless is self._announced else output.escape_control(endless.describe())), endless
 
     def _spin(self, text: str, elapsed_s: float) -> None:
         frame = _FRAMES[int(elapsed_s / _TICK_S) % len(_FRAMES)]
@@ -121,9 +121,9 @@ def _shorten(line: str, width: int) -> str:
 
 
 class _ReportedStream:
-    """Standard output or error, with each write passed through a `Reporter`."""
+    """Standard output or error, with each write passed through a `ProgressReporter`."""
 
-    def __init__(self, stream: IO[Any], reporter: Reporter) -> None:
+    def __init__(self, stream: IO[Any], reporter: ProgressReporter) -> None:
         self._stream = stream
         self._reporter = reporter
         self._is_terminal = stream.isatty()
@@ -145,11 +145,11 @@ def reporting() -> Iterator[None]:
     if sys.stdout is None or sys.stderr is None or isinstance(sys.stderr, _ReportedStream):
         yield
         return
-    reporter = Reporter(sys.stderr, clocks.SystemClock())
-    ended = threading.Event()
+    reporter = ProgressReporter(sys.stderr, clocks.SystemClock())
+    stop_event = threading.Event()
 
     def report() -> None:
-        while not ended.wait(_TICK_S):
+        while not stop_event.wait(_TICK_S):
             reporter.tick()
 
     thread = threading.Thread(target=report, name="progress", daemon=True)
@@ -161,6 +161,6 @@ def reporting() -> Iterator[None]:
         try:
             yield
         finally:
-            ended.set()
+            stop_event.set()
             thread.join()
             reporter.erase()

@@ -36,7 +36,7 @@ from sixfold_events import Event, Tombstone, avro, cloudevents, json_format
 
 # Sample events: stored ones for the types that functions consume, generated ones for all others.
 
-_PLAIN: dict[Any, Any] = {
+_SCALAR_SAMPLES: dict[Any, Any] = {
     int: 1,
     float: 1.5,
     bool: True,
@@ -49,16 +49,16 @@ _PLAIN: dict[Any, Any] = {
 }
 
 
-def sample(cls: type[Event]) -> dict[str, Any]:
+def build_sample(cls: type[Event]) -> dict[str, Any]:
     """Returns a valid event of type `cls` as JSON values."""
     path = capability.SAMPLES / f"{cls.__event__.type}.json"
     if path.is_file():
-        kept: dict[str, Any] = json.loads(path.read_text())
-        return kept
-    return _struct(cls, ())
+        stored_sample: dict[str, Any] = json.loads(path.read_text())
+        return stored_sample
+    return _sample_struct(cls, ())
 
 
-def _struct(cls: type[Any], outer: tuple[type[Any], ...]) -> dict[str, Any]:
+def _sample_struct(cls: type[Any], outer: tuple[type[Any], ...]) -> dict[str, Any]:
     hints = typing.get_type_hints(cls)
     data: dict[str, Any] = {}
     for field in msgspec.structs.fields(cls):
@@ -67,11 +67,11 @@ def _struct(cls: type[Any], outer: tuple[type[Any], ...]) -> dict[str, Any]:
         elif field.default_factory is not msgspec.NODEFAULT:
             data[field.encode_name] = msgspec.to_builtins(field.default_factory())
         else:
-            data[field.encode_name] = _value(hints[field.name], field.name, (*outer, cls))
+            data[field.encode_name] = _sample_value(hints[field.name], field.name, (*outer, cls))
     return data
 
 
-def _value(hint: Any, name: str, outer: tuple[type[Any], ...]) -> Any:
+def _sample_value(hint: Any, name: str, outer: tuple[type[Any], ...]) -> Any:
     """Returns a sample JSON value of the type `hint`, for the field `name`.
 
     `outer` lists the struct types that enclose the field. A list or map of such a type stays empty, to end the
@@ -80,19 +80,19 @@ def _value(hint: Any, name: str, outer: tuple[type[Any], ...]) -> Any:
     origin, arguments = typing.get_origin(hint), typing.get_args(hint)
     if hint is str:
         return f"a {name}"
-    if hint in _PLAIN:
-        return _PLAIN[hint]
+    if hint in _SCALAR_SAMPLES:
+        return _SCALAR_SAMPLES[hint]
     if origin in (typing.Union, UnionType):
         return None
     if origin in (list, tuple):
-        return [] if arguments[0] in outer else [_value(arguments[0], name, outer)]
+        return [] if arguments[0] in outer else [_sample_value(arguments[0], name, outer)]
     if origin is dict:
-        return {} if arguments[1] in outer else {"name": _value(arguments[1], name, outer)}
+        return {} if arguments[1] in outer else {"name": _sample_value(arguments[1], name, outer)}
     if origin is typing.Literal:
         return arguments[0]
     if isinstance(hint, type) and issubclass(hint, enum.Enum):
         return next(iter(hint)).value
-    return _struct(hint, outer)
+    return _sample_struct(hint, outer)
 
 
 CHECKED_BYTES_MAX = 64 * 1024 * 1024
@@ -101,11 +101,11 @@ size."""
 CHECKED_EVENTS_MAX = 50_000
 """The same limit as a number of events. A small event takes about a kilobyte of memory until it is published."""
 LINE_BYTES_MAX = 16 * 1024 * 1024
-BATCH = 500
-SHOWN_MAX = 20
+BATCH_SIZE = 500
+PRINTED_EVENTS_MAX = 20
 SOURCE = "/cli"
 
-Piece = list[tuple[int, bus.NewRecord]]
+RecordChunk = list[tuple[int, bus.NewRecord]]
 """Checked records that are not published yet, with their line numbers."""
 
 
@@ -163,21 +163,21 @@ def publish(
         raise UsageError("--key works only with --topic or --delete; an event's key is one of its fields")
     if file is not None and count != 1:
         raise UsageError("--count works only with --data; with --file, repeat the lines")
-    headers = _headers(header or ())
+    headers = _parse_headers(header or ())
     if topic is not None:
         base.run(_publish_raw(ctx, topic, None if delete else (data, file), key, count, headers, as_json=as_json))
     else:
         assert event_type is not None
         base.run(
-            _publish(ctx, event_type, data, file, count, headers, deleted=key if delete else None, as_json=as_json)
+            _publish(ctx, event_type, data, file, count, headers, deleted_key=key if delete else None, as_json=as_json)
         )
 
 
-def _headers(given: Sequence[str]) -> dict[str, str]:
-    headers = dict(each.partition("=")[::2] for each in given)
-    for each in given:
-        if "=" not in each:
-            raise UsageError(f"--header {each!r}: expected NAME=VALUE, for example tenant=acme")
+def _parse_headers(options: Sequence[str]) -> dict[str, str]:
+    headers = dict(option.partition("=")[::2] for option in options)
+    for option in options:
+        if "=" not in option:
+            raise UsageError(f"--header {option!r}: expected NAME=VALUE, for example tenant=acme")
     return headers
 
 
@@ -200,22 +200,24 @@ async def _publish_raw(
     def record(value: bytes | None) -> bus.NewRecord:
         return bus.NewRecord(topic=topic, value=value, key=None if key is None else key.encode(), headers=encoded)
 
-    async def pieces(file: str) -> AsyncIterator[Piece]:
-        lines = ((number, line.rstrip(b"\r\n")) for number, line in _lines(file))
-        while piece := [(number, record(line)) for number, line in itertools.islice(lines, CHECKED_EVENTS_MAX)]:
-            yield piece
+    async def read_chunks(file: str) -> AsyncIterator[RecordChunk]:
+        lines = ((line_number, line.rstrip(b"\r\n")) for line_number, line in _read_lines(file))
+        while chunk := [
+            (line_number, record(line)) for line_number, line in itertools.islice(lines, CHECKED_EVENTS_MAX)
+        ]:
+            yield chunk
 
     data, file = source or (None, None)
     if file is not None:
-        found = pieces(file)
+        chunks = read_chunks(file)
     else:
-        found = _repeated(record(None if data is None else data.encode(errors="surrogateescape")), count)
+        chunks = _repeat(record(None if data is None else data.encode(errors="surrogateescape")), count)
     async with base.process(ctx) as process:
         topics = await process.require_bus().topics()
         if topic not in topics:
-            raise capability.unknown("topic", topic, topics, f"`sixfold topics create {topic}` creates it")
-        with _Published(as_json=as_json) as published:
-            await _store(process, [await anext(found, [])], found, published)
+            raise capability.unknown_name_error("topic", topic, topics, f"`sixfold topics create {topic}` creates it")
+        with _PublishTracker(as_json=as_json) as tracker:
+            await _store(process, [await anext(chunks, [])], chunks, tracker)
 
 
 async def _publish(
@@ -226,39 +228,39 @@ async def _publish(
     count: int,
     headers: publisher.Headers,
     *,
-    deleted: str | None,
+    deleted_key: str | None,
     as_json: bool,
 ) -> None:
-    known = base.known(ctx)
-    cls = known.event(event_type)
-    spec = known.topic(cls.__event__.topic)
-    async with contextlib.AsyncExitStack() as exits:
-        frame = await schema.frame_of(ctx, cls)
-        encoder = _Encoder(cls, spec, frame, headers)
-        if encryption.sealed_types([cls]):
-            encoder.process = await exits.enter_async_context(base.process(ctx))
-        pieces: AsyncIterator[Piece]
-        if deleted is not None:
-            pieces = _repeated(encoder.encoded(Tombstone(cls, deleted)), 1)
+    catalog = base.get_catalog(ctx)
+    cls = catalog.event(event_type)
+    spec = catalog.topic(cls.__event__.topic)
+    async with contextlib.AsyncExitStack() as stack:
+        schema_prefix = await schema.resolve_schema_prefix(ctx, cls)
+        encoder = _Encoder(cls, spec, schema_prefix, headers)
+        if encryption.has_encrypted_fields([cls]):
+            encoder.process = await stack.enter_async_context(base.process(ctx))
+        chunks: AsyncIterator[RecordChunk]
+        if deleted_key is not None:
+            chunks = _repeat(encoder.encode(Tombstone(cls, deleted_key)), 1)
         elif data is not None:
-            record = await encoder.record(data.encode(errors="surrogateescape"), "--data")
-            pieces = _repeated(record, count)
+            record = await encoder.encode_line(data.encode(errors="surrogateescape"), "--data")
+            chunks = _repeat(record, count)
         else:
             assert file is not None
-            pieces = encoder.pieces(file)
+            chunks = encoder.read_chunks(file)
         # All events, unless the input is very long. They are checked before the bus is opened, unless fields must be
         # encrypted.
-        ahead: list[Piece] = [await anext(pieces, [])]
+        ahead: list[RecordChunk] = [await anext(chunks, [])]
         process = encoder.process
         if process is None:
-            process = await exits.enter_async_context(base.process(ctx))
+            process = await stack.enter_async_context(base.process(ctx))
         if spec is not None and spec.name not in await process.require_bus().topics():
             await process.require_bus().create_topics([spec])
-        if frame is not None:
-            process.registry.use_frame(cls, frame)
-        await resolver.frame_of(process, cls)  # makes the schema known to readers
-        with _Published(as_json=as_json) as published:
-            await _store(process, ahead, pieces, published)
+        if schema_prefix is not None:
+            process.registry.set_schema_prefix(cls, schema_prefix)
+        await resolver.get_schema_prefix(process, cls)  # makes the schema known to readers
+        with _PublishTracker(as_json=as_json) as tracker:
+            await _store(process, ahead, chunks, tracker)
 
 
 class _Encoder:
@@ -268,80 +270,80 @@ class _Encoder:
         self,
         cls: type[Event],
         spec: bus.TopicSpec | None,
-        frame: avro.SchemaIdPrefix | None,
+        schema_prefix: avro.SchemaIdPrefix | None,
         headers: publisher.Headers,
     ) -> None:
         self._cls = cls
         self._headers = headers
         self._spec = spec
-        self._frame = frame
+        self._schema_prefix = schema_prefix
         self._clock = clocks.SystemClock()
         self.process: Process | None = None
         """The process that encrypts fields; None if the type has no encrypted fields."""
 
-    async def record(self, line: bytes, where: str) -> bus.NewRecord:
-        """Encodes one line of JSON as a record. Raises InputError, whose message starts with `where`."""
+    async def encode_line(self, line: bytes, location: str) -> bus.NewRecord:
+        """Encodes one line of JSON as a record. Raises InputError, whose message starts with `location`."""
         try:
             event = json_format.decode(self._cls, line)
-            return self.encoded(event if self.process is None else await encryption.encrypt(self.process, event))
+            return self.encode(event if self.process is None else await encryption.encrypt(self.process, event))
         except json_format.EventDataError as error:
             hint = "; write each event on one line" if line.strip() == b"{" else ""
-            raise InputError(f"{where}: {error}{hint}") from error
+            raise InputError(f"{location}: {error}{hint}") from error
 
-    def encoded(self, event: Event | Tombstone) -> bus.NewRecord:
+    def encode(self, event: Event | Tombstone) -> bus.NewRecord:
         """Encodes an event as a record with a new id."""
         attributes = cloudevents.Attributes(
             id=uuid.uuid4().hex, type=self._cls.__event__.type, source=SOURCE, time_ms=clocks.now_ms(self._clock)
         )
-        return publisher.encode(event, attributes, self._spec, self._frame, self._headers)
+        return publisher.encode(event, attributes, self._spec, self._schema_prefix, self._headers)
 
-    async def pieces(self, file: str) -> AsyncIterator[Piece]:
+    async def read_chunks(self, file: str) -> AsyncIterator[RecordChunk]:
         """Yields the lines of `file` as (line number, record), in lists of limited size. Raises InputError."""
         name = "standard input" if file == "-" else file
-        piece: Piece = []
+        chunk: RecordChunk = []
         size = 0
-        for number, line in _lines(file):
+        for line_number, line in _read_lines(file):
             if len(line) > LINE_BYTES_MAX:
                 raise InputError(
-                    f"{name} line {number}: longer than {LINE_BYTES_MAX:,} bytes; write one event per line"
+                    f"{name} line {line_number}: longer than {LINE_BYTES_MAX:,} bytes; write one event per line"
                 )
             if not line.strip():
                 continue
-            piece.append((number, await self.record(line, f"{name} line {number}")))
+            chunk.append((line_number, await self.encode_line(line, f"{name} line {line_number}")))
             size += len(line)
-            if size >= CHECKED_BYTES_MAX or len(piece) >= CHECKED_EVENTS_MAX:
-                yield piece
-                piece, size = [], 0
-        if piece:
-            yield piece
+            if size >= CHECKED_BYTES_MAX or len(chunk) >= CHECKED_EVENTS_MAX:
+                yield chunk
+                chunk, size = [], 0
+        if chunk:
+            yield chunk
 
 
-def _lines(file: str) -> Iterator[tuple[int, bytes]]:
+def _read_lines(file: str) -> Iterator[tuple[int, bytes]]:
     """Yields the lines of `file` with their numbers. A line longer than `LINE_BYTES_MAX` comes in several parts."""
     try:
-        with base.standard_input() if file == "-" else Path(file).open("rb") as opened:
-            yield from enumerate(iter(functools.partial(opened.readline, LINE_BYTES_MAX + 1), b""), 1)
+        with base.standard_input() if file == "-" else Path(file).open("rb") as stream:
+            yield from enumerate(iter(functools.partial(stream.readline, LINE_BYTES_MAX + 1), b""), 1)
     except OSError as error:
         raise UsageError(f"cannot read {file}: {error.strerror}") from error
 
 
-async def _repeated(record: bus.NewRecord, count: int) -> AsyncIterator[Piece]:
+async def _repeat(record: bus.NewRecord, count: int) -> AsyncIterator[RecordChunk]:
     """Yields `count` records with the content of `record`, each with its own event id."""
     step = min(CHECKED_EVENTS_MAX, 10_000)
     for start in range(0, count, step):
         numbers = range(start, min(count, start + step))
-        yield [(number + 1, record if number == 0 else _again(record)) for number in numbers]
+        yield [(index + 1, record if index == 0 else _copy_with_new_id(record)) for index in numbers]
 
 
-def _again(record: bus.NewRecord) -> bus.NewRecord:
-    fresh = uuid.uuid4().hex.encode()
-    headers = [(name, fresh if name in ("ce_id", "ce_correlationid") else value) for name, value in record.headers]
+def _copy_with_new_id(record: bus.NewRecord) -> bus.NewRecord:
+    event_id = uuid.uuid4().hex.encode()
+    headers = [(name, event_id if name in ("ce_id", "ce_correlationid") else value) for name, value in record.headers]
     return bus.NewRecord(
         topic=record.topic, value=record.value, key=record.key, headers=headers, timestamp_ms=record.timestamp_ms
     )
 
 
-class _Published:
+class _PublishTracker:
     """Prints the partition and offset of each published event.
 
     For many events it prints only a summary, unless `as_json` is set.
@@ -352,15 +354,15 @@ class _Published:
         self.last_line = 0
         self._first: list[dict[str, Any]] = []
         self._partitions: set[tuple[str, int]] = set()
-        self._rows = output.JsonArray() if as_json else None
+        self._rows = output.JsonArrayPrinter() if as_json else None
 
-    def add(self, batch: Piece, positions: Sequence[bus.Position]) -> None:
+    def add(self, batch: RecordChunk, positions: Sequence[bus.Position]) -> None:
         """Reports that the records of `batch` are stored at `positions`."""
         for (_, record), position in zip(batch, positions, strict=True):
-            row = {**position._asdict(), "id": cloudevents.attributes_of(record.headers).id}
+            row = {**position._asdict(), "id": cloudevents.parse_attributes(record.headers).id}
             if self._rows is not None:
                 self._rows.add(row)
-            elif len(self._first) < SHOWN_MAX:
+            elif len(self._first) < PRINTED_EVENTS_MAX:
                 self._first.append(row)
             self._partitions.add((position.topic, position.partition))
         self.count += len(batch)
@@ -375,16 +377,16 @@ class _Published:
         if self._rows is not None:
             self._rows.__exit__(kind, error, trace)
         elif error is None:
-            output.draw(self._rendered())
+            output.print_view(self._render())
 
-    def so_far(self) -> str:
+    def describe_progress(self) -> str:
         """Returns a text for error messages that says which input lines were already published."""
         if not self.count:
             return "nothing was published"
         return f"lines up to {self.last_line} were published ({self.count:,} events)"
 
-    def _rendered(self) -> Table | str:
-        if self.count > SHOWN_MAX:
+    def _render(self) -> Table | str:
+        if self.count > PRINTED_EVENTS_MAX:
             topic = escape(self._first[0]["topic"])
             return f"published {self.count:,} events to {len(self._partitions)} partitions of {topic}"
         if not self.count:
@@ -395,35 +397,37 @@ class _Published:
         return table
 
 
-async def _store(process: Process, ahead: list[Piece], pieces: AsyncIterator[Piece], published: _Published) -> None:
-    """Publishes all input records, part by part, and notes the stored records in the tracker `published`.
+async def _store(
+    process: Process, ahead: list[RecordChunk], chunks: AsyncIterator[RecordChunk], tracker: _PublishTracker
+) -> None:
+    """Publishes all input records, part by part, and notes the stored records in the tracker `tracker`.
 
-    `ahead` holds the first part, and `pieces` yields the rest. An error's message says which input lines were stored.
+    `ahead` holds the first part, and `chunks` yields the rest. An error's message says which input lines were stored.
     """
-    opened = process.require_bus()
+    event_bus = process.require_bus()
     total = len(ahead[0])
-    with Wait(f"publishing to {opened.url}", lambda: f"{published.count:,} of {total:,} events are stored"):
-        while piece := ahead.pop():
-            for start in range(0, len(piece), BATCH):
-                batch = piece[start : start + BATCH]
+    with Wait(f"publishing to {event_bus.url}", lambda: f"{tracker.count:,} of {total:,} events are stored"):
+        while chunk := ahead.pop():
+            for start in range(0, len(chunk), BATCH_SIZE):
+                batch = chunk[start : start + BATCH_SIZE]
                 try:
-                    positions = await opened.publish([record for _, record in batch])
+                    positions = await event_bus.publish([record for _, record in batch])
                 except bus.BusError as error:
-                    raise PublishError(_account(published, batch, error)) from error
-                published.add(batch, positions)
-            piece.clear()  # before the next part is read, so that only one is in memory
+                    raise PublishError(_describe_failure(tracker, batch, error)) from error
+                tracker.add(batch, positions)
+            chunk.clear()  # before the next part is read, so that only one is in memory
             try:
-                ahead.append(await anext(pieces, []))
+                ahead.append(await anext(chunks, []))
             except InputError as error:
-                raise InputError(f"{error}; {published.so_far()}, the rest was not") from error
+                raise InputError(f"{error}; {tracker.describe_progress()}, the rest was not") from error
             total += len(ahead[0])
 
 
-def _account(published: _Published, batch: Piece, error: bus.BusError) -> str:
+def _describe_failure(tracker: _PublishTracker, batch: RecordChunk, error: bus.BusError) -> str:
     lines = f"{batch[0][0]} to {batch[-1][0]}"
-    nothing = isinstance(error, bus.RecordTooLargeError | bus.UnknownTopicError | bus.DiskFullError)
-    fate = f"lines {lines} were not" if nothing else f"lines {lines} may be stored"
-    return f"{error}; {published.so_far()}, {fate}, later ones were not"
+    is_nothing_stored = isinstance(error, bus.RecordTooLargeError | bus.UnknownTopicError | bus.DiskFullError)
+    outcome = f"lines {lines} were not" if is_nothing_stored else f"lines {lines} may be stored"
+    return f"{error}; {tracker.describe_progress()}, {outcome}, later ones were not"
 
 
 # `sixfold event`: lists event types and prints samples.
@@ -442,10 +446,15 @@ def types(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
 
     Example:  sixfold event types --json
     """
-    known = base.known(ctx)
-    own = {cls for each in known.user_functions for cls in (*each.on, *each.emits, *each.replies)}
-    rows = [_row(cls) for _, cls in sorted(known.events.items(), key=lambda item: (item[1] not in own, item[0]))]
-    output.show(rows, as_json=as_json, render=lambda: _table(rows))
+    catalog = base.get_catalog(ctx)
+    own_classes = {
+        cls for function in catalog.user_functions for cls in (*function.on, *function.emits, *function.replies)
+    }
+    rows = [
+        _build_row(cls)
+        for _, cls in sorted(catalog.events.items(), key=lambda item: (item[1] not in own_classes, item[0]))
+    ]
+    output.show(rows, as_json=as_json, render=lambda: _render_table(rows))
 
 
 @app.command("sample")
@@ -461,21 +470,21 @@ def show_sample(
 
     Example:  sixfold event sample git.pushed > event.json
     """
-    cls = base.run(_event(ctx, event_type))
-    data = sample(cls)
+    cls = base.run(_find_event_class(ctx, event_type))
+    data = build_sample(cls)
     json_format.convert(cls, data)
     if as_json or not output.console.is_terminal:
-        output.line(data)
+        output.print_json(data)
     else:
         text = msgspec.json.format(msgspec.json.encode(data), indent=2).decode()
         output.console.print(Syntax(text, "json", background_color="default"))
 
 
-async def _event(ctx: typer.Context, event_type: str) -> type[Event]:
-    return base.known(ctx).event(event_type)
+async def _find_event_class(ctx: typer.Context, event_type: str) -> type[Event]:
+    return base.get_catalog(ctx).event(event_type)
 
 
-def _row(cls: type[Event]) -> dict[str, Any]:
+def _build_row(cls: type[Event]) -> dict[str, Any]:
     declaration = cls.__event__
     return {
         "type": declaration.type,
@@ -487,7 +496,7 @@ def _row(cls: type[Event]) -> dict[str, Any]:
     }
 
 
-def _table(rows: list[dict[str, Any]]) -> Table:
+def _render_table(rows: list[dict[str, Any]]) -> Table:
     table = Table("Type", "Topic", "Key", "Fields")
     for row in rows:
         table.add_row(escape(row["type"]), escape(row["topic"]), row["key"] or "", escape(", ".join(row["fields"])))

@@ -22,7 +22,7 @@ from sixfold.cli import base, completion, invoke, output, topics
 from sixfold.devtools import recording
 from sixfold.devtools import replay as local_replay
 from sixfold.devtools.replay import Difference
-from sixfold.devtools.shadow import Report, Shadow, suffix
+from sixfold.devtools.shadow import Report, Shadow, default_run_id
 from sixfold.errors import UsageError
 from sixfold.function import AnyFunction
 from sixfold.process import Process
@@ -30,7 +30,7 @@ from sixfold.waits import Wait
 
 # `sixfold record`: writes a function's inputs and outputs, or the records of a topic, to a file.
 
-COUNT = 10_000
+DEFAULT_RECORD_COUNT = 10_000
 
 
 def record(
@@ -53,7 +53,7 @@ def record(
     ] = "earliest",
     count: Annotated[
         int, typer.Option("--count", min=1, max=recording.RECORDS_MAX, help="Maximum number of records.")
-    ] = COUNT,
+    ] = DEFAULT_RECORD_COUNT,
     as_json: output.JsonOption = False,
 ) -> None:
     """Write a function's inputs, outputs and table rows to a file for `sixfold replay`.
@@ -66,64 +66,64 @@ def record(
         output.fail(UsageError("nothing to record; name either a function or --topic TOPIC"))
     if out.exists():  # fail before the work, not after it
         output.fail(recording.CaptureError(f"{out} already exists and is never overwritten; choose another name"))
-    function = invoke.function_of(ctx, name) if name is not None else None
+    function = invoke.resolve_function(ctx, name) if name is not None else None
     with Wait(f"recording {topic or name}"):
-        capture, size = base.run(_record(ctx, function, topic or "", start, count, out))
+        recorded, size = base.run(_record(ctx, function, topic or "", start, count, out))
     summary = {
         "file": str(out),
         "bytes": size,
-        "function": capture.head.function,
-        "records": len(capture.records),
-        "outputs": len(capture.outputs),
-        "parked": len(capture.letters),
-        "rows": len(capture.rows),
-        "schemas": len(capture.schemas),
+        "function": recorded.head.function,
+        "records": len(recorded.records),
+        "outputs": len(recorded.outputs),
+        "dead_letters": len(recorded.letters),
+        "rows": len(recorded.rows),
+        "schemas": len(recorded.schemas),
     }
-    told = (
-        f"{len(capture.records):,} records, {len(capture.outputs):,} outputs, {len(capture.rows):,} rows: "
+    message = (
+        f"{len(recorded.records):,} records, {len(recorded.outputs):,} outputs, {len(recorded.rows):,} rows: "
         f"{out}, {size:,} bytes"
     )
-    output.show(summary, as_json=as_json, render=lambda: told)
+    output.show(summary, as_json=as_json, render=lambda: message)
 
 
 async def _record(
     ctx: typer.Context, function: AnyFunction | None, topic: str, start: str, count: int, out: Path
 ) -> tuple[recording.Recording, int]:
     async with base.process(ctx) as process:
-        opened = process.require_bus()
+        event_bus = process.require_bus()
         if function is not None:
-            partitions = await recording.sources_of(opened, function)
+            partitions = await recording.list_source_partitions(event_bus, function)
         else:
-            partitions = await topics.partitions_of(opened, topic)
+            partitions = await topics.list_partitions(event_bus, topic)
         if not partitions:
             raise UsageError("nothing to record: none of the function's topics exists yet")
-        starts = await _starts(opened, partitions, start, function)
-        capture = await recording.capture(process, function, starts, count=count)
-        return capture, recording.write(capture, out)
+        starts = await _resolve_start_offsets(event_bus, partitions, start, function)
+        recorded = await recording.capture(process, function, starts, count=count)
+        return recorded, recording.write(recorded, out)
 
 
-async def _starts(
-    opened: bus.Bus, partitions: list[bus.TopicPartition], text: str, function: AnyFunction | None
+async def _resolve_start_offsets(
+    event_bus: bus.Bus, partitions: list[bus.TopicPartition], text: str, function: AnyFunction | None
 ) -> dict[bus.TopicPartition, int]:
-    ranges = {tp: await opened.offsets(tp) for tp in partitions}
+    ranges = {tp: await event_bus.offsets(tp) for tp in partitions}
     if text == "committed":
         if function is None:
             raise UsageError("--from committed needs a function; for a topic, use earliest or a time")
-        committed = await opened.committed(function.name)
-        return {tp: max(each.start, committed.get(tp, 0)) for tp, each in ranges.items()}
+        committed = await event_bus.committed(function.name)
+        return {tp: max(offsets.start, committed.get(tp, 0)) for tp, offsets in ranges.items()}
     if re.fullmatch(r"(?!\d{4}-\d\d-\d\dT\d\d:)[^:]*:[^:]*:\d+", text):  # a position, and not a time
-        position = topics.position_of(text)
+        position = topics.parse_position(text)
         tp = bus.TopicPartition(position.topic, position.partition)
         if tp not in ranges:
             raise UsageError(f"--from {text}: not a partition of the recorded topics; see `sixfold topics`")
         return {tp: max(ranges[tp].start, min(position.offset, ranges[tp].end))}
-    start = topics.start_of(text)
+    start = topics.parse_start(text)
     if start.at == "timestamp":
-        return {tp: await opened.offset_at(tp, start.timestamp_ms) for tp in partitions}
-    return {tp: each.start if start == bus.EARLIEST else each.end for tp, each in ranges.items()}
+        return {tp: await event_bus.offset_at(tp, start.timestamp_ms) for tp in partitions}
+    return {tp: offsets.start if start == bus.EARLIEST else offsets.end for tp, offsets in ranges.items()}
 
 
-SHOWN_MAX = 50
+PRINTED_DIFFERENCES_MAX = 50
 """Maximum number of printed differences; --json prints all."""
 
 
@@ -155,43 +155,45 @@ def replay(
     if update and expect is None:
         output.fail(UsageError("--update needs --expect, the file to write"))
     with Wait("replaying the recorded events", is_endless=True):  # no spinner: the handler may start a debugger
-        found, report = base.run(_replay(ctx, file, name, expect, update=update))
-    output.show(report, as_json=as_json, render=lambda: Group(_summary(report), *drawn(found)))
-    if found:
+        differences, report = base.run(_replay(ctx, file, name, expect, update=update))
+    output.show(
+        report, as_json=as_json, render=lambda: Group(_format_summary(report), *format_differences(differences))
+    )
+    if differences:
         raise typer.Exit(1)
 
 
 async def _replay(
     ctx: typer.Context, file: Path, name: str, expect: Path | None, *, update: bool
 ) -> tuple[list[local_replay.Difference], dict[str, Any]]:
-    function = invoke.function_of(ctx, name)
-    capture = recording.read(file)
-    registry = capability.installed([function, *base.known(ctx).user_functions]).registry
-    async with contextlib.AsyncExitStack() as exits:
+    function = invoke.resolve_function(ctx, name)
+    recorded = recording.read(file)
+    registry = capability.load_catalog([function, *base.get_catalog(ctx).user_functions]).registry
+    async with contextlib.AsyncExitStack() as stack:
         keys = None
-        if encryption.sealed_types(function.on):
-            keys = await encryption.open_keys(await exits.enter_async_context(base.process(ctx)))
-        done = await local_replay.replay(capture, function, registry, keys=keys)
-    compared = len(done.outcomes)
-    found: list[local_replay.Difference] = []
+        if encryption.has_encrypted_fields(function.on):
+            keys = await encryption.open_keys(await stack.enter_async_context(base.process(ctx)))
+        result = await local_replay.replay(recorded, function, registry, keys=keys)
+    compared = len(result.outcomes)
+    differences: list[local_replay.Difference] = []
     if update and expect is not None:
-        local_replay.write(expect, local_replay.expectation(function.name, done))
+        local_replay.write(expect, local_replay.to_expectation(function.name, result))
     elif expect is not None:
-        found = local_replay.with_expected(local_replay.read(expect), done)
+        differences = local_replay.compare_with_expected(local_replay.read(expect), result)
     else:
-        found, compared = local_replay.with_recorded(capture, done, registry)
+        differences, compared = local_replay.compare_with_recorded(recorded, result, registry)
     report = {
         "function": function.name,
-        "records": len(done.outcomes),
+        "records": len(result.outcomes),
         "compared": compared,
         "updated": str(expect) if update else None,
-        "notes": done.notes,
-        "differences": found,
+        "notes": result.notes,
+        "differences": differences,
     }
-    return found, report
+    return differences, report
 
 
-def _summary(report: dict[str, Any]) -> Text:
+def _format_summary(report: dict[str, Any]) -> Text:
     text = Text()
     for note in report["notes"]:
         text.append(f"note: {note}\n", style="yellow")
@@ -202,19 +204,19 @@ def _summary(report: dict[str, Any]) -> Text:
     return text.append(f"{count:,} differences" if count else "no difference", style="bold red" if count else "green")
 
 
-def drawn(found: Sequence[local_replay.Difference]) -> list[Text]:
-    """Formats the first `SHOWN_MAX` differences of a replay for the terminal, and says how many more there are."""
-    lines = [one(each) for each in found[:SHOWN_MAX]]
-    if len(found) > SHOWN_MAX:
-        lines.append(Text(f"… and {len(found) - SHOWN_MAX:,} more; --json prints all"))
+def format_differences(differences: Sequence[local_replay.Difference]) -> list[Text]:
+    """Formats the first `PRINTED_DIFFERENCES_MAX` differences of a replay for the terminal, and says how many more there are."""
+    lines = [format_difference(difference) for difference in differences[:PRINTED_DIFFERENCES_MAX]]
+    if len(differences) > PRINTED_DIFFERENCES_MAX:
+        lines.append(Text(f"… and {len(differences) - PRINTED_DIFFERENCES_MAX:,} more; --json prints all"))
     return lines
 
 
-def one(difference: local_replay.Difference) -> Text:
+def format_difference(difference: local_replay.Difference) -> Text:
     """Formats one difference that a replay found: its position, then the expected (-) and the actual (+) items."""
     text = Text(f"{difference.where or 'at the end'}", style="bold cyan")
     text.append(f" {difference.what}", style="bold")
-    for sign, items, style in (("-", difference.expected, "red"), ("+", difference.found, "green")):
+    for sign, items, style in (("-", difference.expected, "red"), ("+", difference.actual, "green")):
         for item in items:
             text.append(f"\n  {sign} {msgspec.json.encode(item).decode()}", style=style)
     return text
@@ -243,17 +245,17 @@ def shadow(
 
     Example:  sixfold shadow examples/01-minimal/orders.py:accept --against accept --count 1000
     """
-    if not base.is_reference(new) and not base.is_module(new, base.known(ctx)):
+    if not base.is_reference(new) and not base.is_module(new, base.get_catalog(ctx)):
         output.fail(UsageError(f"{new} is not a new version; expected FILE.py:FUNCTION or MODULE:FUNCTION"))
     if identifier is not None and not IDENTIFIER.fullmatch(identifier):
         output.fail(UsageError(f"--id {identifier!r}: expected up to 64 letters, digits, - and _"))
-    version = invoke.function_of(ctx, new)
+    version = invoke.resolve_function(ctx, new)
     report = base.run(_shadow(ctx, version, against, count, seconds, identifier, as_json=as_json))
-    told = {name: getattr(report, name) for name in ("handled", "compared", "skipped", "differing", "waiting")}
+    counts = {name: getattr(report, name) for name in ("handled", "compared", "skipped", "differing", "waiting")}
     output.show(
-        {"function": against, **told, "differences": report.differences},
+        {"function": against, **counts, "differences": report.differences},
         as_json=as_json,
-        render=lambda: _shadow_summary(told),
+        render=lambda: _shadow_summary(counts),
     )
     if report.differing:
         raise typer.Exit(1)
@@ -269,48 +271,50 @@ async def _shadow(
     *,
     as_json: bool,
 ) -> Report:
-    known = base.known(ctx)
+    catalog = base.get_catalog(ctx)
     # If the running function is unknown here, use the declaration of its new version, with the other name.
-    running = known.functions.get(against) or dataclasses.replace(new, name=against)
-    registry = capability.installed([running, new, *known.user_functions]).registry
+    running = catalog.functions.get(against) or dataclasses.replace(new, name=against)
+    registry = capability.load_catalog([running, new, *catalog.user_functions]).registry
     stopping = asyncio.Event()
     loop = asyncio.get_running_loop()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stopping.set)
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signal_number, stopping.set)
     if seconds is not None:
         loop.call_later(seconds, stopping.set)
-    async with base.process(ctx) as opened:
-        if against not in known.functions and not await opened.require_bus().committed(against):
-            raise capability.unknown(
-                "function", against, known.functions, "start it first (`sixfold functions --all` lists all)"
+    async with base.process(ctx) as cli_process:
+        if against not in catalog.functions and not await cli_process.require_bus().committed(against):
+            raise capability.unknown_name_error(
+                "function", against, catalog.functions, "start it first (`sixfold functions --all` lists all)"
             )
-        process = Process(name="shadow", data_dir=opened.data_dir, registry=registry, bus=opened.bus)
-        name = identifier or suffix(clocks.SystemClock())
-        each = Shadow(
+        process = Process(name="shadow", data_dir=cli_process.data_dir, registry=registry, bus=cli_process.bus)
+        name = identifier or default_run_id(clocks.SystemClock())
+        shadow_run = Shadow(
             new,
             running,
             process,
             identifier=name,
-            begins=lambda: output.errors.print(f"shadow: {each.group} is comparing", highlight=False, soft_wrap=True),
-            differs=lambda found: None if as_json else _tell(found),
+            on_start=lambda: output.errors.print(
+                f"shadow: {shadow_run.group} is comparing", highlight=False, soft_wrap=True
+            ),
+            on_difference=lambda difference: None if as_json else _print_difference(difference),
         )
         try:
             with Wait(f"waiting for events that {against} handles; stop with Ctrl-C", is_endless=True):
-                return await each.run(stopping, count=count)
+                return await shadow_run.run(stopping, count=count)
         finally:
             await process.resources.close()
 
 
-def _tell(difference: Difference) -> None:
-    output.draw(one(difference))
+def _print_difference(difference: Difference) -> None:
+    output.print_view(format_difference(difference))
 
 
-def _shadow_summary(told: dict[str, Any]) -> Text:
-    text = Text(f"{told['compared']:,} records compared: ")
-    if told["differing"]:
-        text.append(f"{told['differing']:,} differ", style="bold red")
+def _shadow_summary(counts: dict[str, Any]) -> Text:
+    text = Text(f"{counts['compared']:,} records compared: ")
+    if counts["differing"]:
+        text.append(f"{counts['differing']:,} differ", style="bold red")
     else:
         text.append("no difference", style="green")
-    if told["waiting"]:
-        text.append(f"; {told['waiting']:,} more were not handled by the running version yet")
+    if counts["waiting"]:
+        text.append(f"; {counts['waiting']:,} more were not handled by the running version yet")
     return text

@@ -31,40 +31,39 @@ from sixfold.telemetry import logs
 from sixfold.waits import Wait
 
 # `sixfold run --reload`: runs the functions in a child process and restarts it when a source file changes.
-#
 # The library watchfiles reports changes. While a changed file does not compile, the running version continues. If the
 # start fails, the next change restarts it.
 
-SETTLE_S = 0.1
+DEBOUNCE_S = 0.1
 """A change is complete after this time without another one: editors truncate a file first and then fill it."""
 IGNORED = frozenset({"node_modules", "__pycache__", "site-packages"})
 
 
-def roots_of(names: Iterable[str]) -> list[Path]:
+def find_watch_roots(names: Iterable[str]) -> list[Path]:
     """Returns the directories that `--reload` watches: those of the files and modules in `names`.
 
     Raises UsageError for the name of an installed function, or if no directory is found.
     """
-    found: dict[Path, None] = {}
+    roots: dict[Path, None] = {}
     for name in names:
         if not base.is_reference(name) and not base.is_module(name):
             raise UsageError(
                 f"--reload watches your own code, but {name} is installed; name FILE.py or MODULE:ATTRIBUTE"
             )
-        place = name.partition(":")[0]
-        if place.endswith(".py"):
-            found[Path(place).absolute().parent] = None
+        module_path = name.partition(":")[0]
+        if module_path.endswith(".py"):
+            roots[Path(module_path).absolute().parent] = None
             continue
         base.add_path(Path.cwd())
         with contextlib.suppress(ImportError, ValueError):
-            spec = importlib.util.find_spec(place.partition(".")[0])
+            spec = importlib.util.find_spec(module_path.partition(".")[0])
             if spec is not None and spec.origin is not None:
-                found[Path(spec.origin).parent] = None
+                roots[Path(spec.origin).parent] = None
             elif spec is not None:  # a package without `__init__.py`
-                found |= dict.fromkeys(map(Path, spec.submodule_search_locations or ()))
-    if not found:
+                roots |= dict.fromkeys(map(Path, spec.submodule_search_locations or ()))
+    if not roots:
         raise UsageError("nothing to watch for --reload; name FILE.py or MODULE:ATTRIBUTE")
-    return list(found)
+    return list(roots)
 
 
 def is_source(path: Path, roots: Iterable[Path]) -> bool:
@@ -74,29 +73,29 @@ def is_source(path: Path, roots: Iterable[Path]) -> bool:
     """
     for root in roots:
         if path.suffix == ".py" and path.is_relative_to(root):
-            folders = path.relative_to(root).parts[:-1]
-            if any(name.startswith(".") or name in IGNORED for name in folders):
+            directories = path.relative_to(root).parts[:-1]
+            if any(name.startswith(".") or name in IGNORED for name in directories):
                 return False
             return not any(
-                (root.joinpath(*folders[:depth]) / "pyvenv.cfg").exists() for depth in range(len(folders) + 1)
+                (root.joinpath(*directories[:depth]) / "pyvenv.cfg").exists() for depth in range(len(directories) + 1)
             )
     return False
 
 
-async def changes(roots: Sequence[Path], stopping: asyncio.Event) -> AsyncIterator[list[Path]]:
+async def watch_changes(roots: Sequence[Path], stopping: asyncio.Event) -> AsyncIterator[list[Path]]:
     """Yields sets of source files that were changed, created or deleted together, until `stopping` is set."""
     import watchfiles
 
-    async for found in watchfiles.awatch(
+    async for file_changes in watchfiles.awatch(
         *roots,
         watch_filter=lambda _, path: is_source(Path(path), roots),
-        step=int(SETTLE_S * 1000),
+        step=int(DEBOUNCE_S * 1000),
         stop_event=stopping,
     ):
-        yield sorted({Path(path) for _, path in found})
+        yield sorted({Path(path) for _, path in file_changes})
 
 
-def broken(paths: Iterable[Path]) -> str:
+def find_compile_error(paths: Iterable[Path]) -> str:
     """Compiles the Python files in `paths`. Returns an error message for the first that fails; empty if none does."""
     for path in paths:
         try:
@@ -117,28 +116,28 @@ async def run_reloading(command: Sequence[str], roots: Sequence[Path]) -> int:
     extras.require("reload", "--reload")
     stopping = asyncio.Event()
     loop = asyncio.get_running_loop()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stopping.set)
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signal_number, stopping.set)
     try:
         async with contextlib.AsyncExitStack() as stack:
             child = await _start(command, stack)
-            async for changed in changes(roots, stopping):
-                if wrong := await asyncio.to_thread(broken, changed):
-                    runs = child.returncode is None
-                    _say_reload(
-                        f"{wrong}; {'the running version continues until' if runs else 'waiting for'} the next change"
+            async for changed in watch_changes(roots, stopping):
+                if compile_error := await asyncio.to_thread(find_compile_error, changed):
+                    is_running = child.returncode is None
+                    _print_reload_message(
+                        f"{compile_error}; {'the running version continues until' if is_running else 'waiting for'} the next change"
                     )
                     continue
                 others = f" and {len(changed) - 1} more" if len(changed) > 1 else ""
-                _say_reload(f"{changed[0]}{others} changed; restarting")
+                _print_reload_message(f"{changed[0]}{others} changed; restarting")
                 await stack.aclose()
                 child = await _start(command, stack)
         code = child.returncode
         assert code is not None
         return 0 if code == -signal.SIGTERM else code  # it was still starting when it was stopped
     finally:
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.remove_signal_handler(number)
+        for signal_number in (signal.SIGTERM, signal.SIGINT):
+            loop.remove_signal_handler(signal_number)
 
 
 async def _start(command: Sequence[str], stack: contextlib.AsyncExitStack) -> Process:
@@ -160,10 +159,10 @@ async def _start(command: Sequence[str], stack: contextlib.AsyncExitStack) -> Pr
 
 
 async def _report_end(child: Process) -> None:
-    _say_reload(f"the functions ended with exit code {await child.wait()}; waiting for a change")
+    _print_reload_message(f"the functions ended with exit code {await child.wait()}; waiting for a change")
 
 
-def _say_reload(text: str) -> None:
+def _print_reload_message(text: str) -> None:
     output.errors.print(f"reload: {text}", markup=False, highlight=False, soft_wrap=True)
 
 
@@ -174,15 +173,15 @@ def _detach(data_dir: Path) -> Callable[[], None]:
     the child ends before it is ready, the parent exits with the child's exit code. If the parent is interrupted, it
     stops the child.
     """
-    reading, writing = os.pipe()
+    read_fd, write_fd = os.pipe()
     if child := os.fork():
-        os.close(writing)
-        for number in (signal.SIGTERM, signal.SIGHUP):
-            signal.signal(number, lambda number, _: sys.exit(128 + number))
-        reason = f"your code is being imported, or see the logs in {data_dir / logs.FOLDER}"
+        os.close(write_fd)
+        for signal_number in (signal.SIGTERM, signal.SIGHUP):
+            signal.signal(signal_number, lambda signal_number, _: sys.exit(128 + signal_number))
+        reason = f"your code is being imported, or see the logs in {data_dir / logs.DIRECTORY}"
         try:
             with progress.reporting(), Wait("waiting for the functions to start", reason):
-                is_ready = os.read(reading, 1)
+                is_ready = os.read(read_fd, 1)
         except BaseException:  # the child has its own session, and no command could find it yet
             os.kill(child, signal.SIGTERM)
             raise
@@ -191,17 +190,17 @@ def _detach(data_dir: Path) -> Callable[[], None]:
         code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
         raise typer.Exit(code if code >= 0 else 128 - code)
     os.setsid()
-    os.close(reading)
+    os.close(read_fd)
 
-    def ready() -> None:
+    def on_ready() -> None:
         output.errors.print("the functions run in the background; stop them with `sixfold down`", soft_wrap=True)
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
         name = function_processes.DETACHED
-        logs.to_file(data_dir / logs.FOLDER / f"{name}.log", redirect=True, process=name)
-        os.write(writing, b"1")  # fails if the foreground process was stopped: then the functions end too
-        os.close(writing)
+        logs.to_file(data_dir / logs.DIRECTORY / f"{name}.log", redirect=True, process=name)
+        os.write(write_fd, b"1")  # fails if the foreground process was stopped: then the functions end too
+        os.close(write_fd)
 
-    return ready
+    return on_ready
 
 
 def run(
@@ -245,7 +244,7 @@ def run(
         ),
     ] = None,
     only: base.OnlyOption = None,
-    reload: Annotated[bool, typer.Option("--reload", help="Start anew when a source file of yours changes.")] = False,
+    reload: Annotated[bool, typer.Option("--reload", help="Restart when a source file of yours changes.")] = False,
     detach: Annotated[
         bool,
         typer.Option(
@@ -262,51 +261,53 @@ def run(
 
     Example:  sixfold run --lambda path/to/app.py:handler --topic orders --batch-size 100
 
-    Example:  sixfold run volume.storage --copy a1
+    Example:  sixfold run volume.storage --node a1
     """
     if reloader := os.environ.pop(entrypoint.RELOADER_VARIABLE, None):
         platform.end_with_parent(int(reloader), signal.SIGTERM)
-    wanted, options = split_options(names or [])
-    _require_extras(wanted, every=every)
+    requested_names, options = split_options(names or [])
+    _require_extras(requested_names, run_all=every)
     if detach and (reload or handler):
-        raise _usage("--detach cannot be combined with --reload or --lambda")
+        raise _usage_error("--detach cannot be combined with --reload or --lambda")
     if handler and (workers or member_prefix):
-        raise _usage(
+        raise _usage_error(
             "--lambda runs one process; omit --workers and --member-prefix, and start the command several times"
         )
-    runs_apps = not (wanted or every or handler)
+    runs_apps = not (requested_names or every or handler)
     if runs_apps:
-        wanted = list(base.settings(ctx).apps)
+        requested_names = list(base.settings(ctx).apps)
     detached = _detach(base.settings(ctx).data_dir) if detach else None  # before the user's code may start threads
     if reload:
-        roots = roots_of([*wanted, *([handler] if handler else [])])
-        words = [word for word in sys.argv[1:] if word != "--reload"]
-        raise typer.Exit(base.serve(run_reloading([sys.executable, "-m", "sixfold", *words], roots)))
-    chosen = base.settings(ctx)
-    known = base.known(ctx)
-    bus_url = chosen.bus_url
-    found = [] if runs_apps else [name for name in wanted if name in _services(known)]
-    if found:
-        if len(wanted) > 1 or every or workers or member_prefix or detach:
-            raise _usage(f"{found[0]} is a service and must run alone; start the others separately")
-        service = _service(found[0], options, known, chosen, bus_url)
-        _claim(chosen.data_dir, bus_url)
+        roots = find_watch_roots([*requested_names, *([handler] if handler else [])])
+        args = [arg for arg in sys.argv[1:] if arg != "--reload"]
+        raise typer.Exit(base.serve(run_reloading([sys.executable, "-m", "sixfold", *args], roots)))
+    cli_settings = base.settings(ctx)
+    catalog = base.get_catalog(ctx)
+    bus_url = cli_settings.bus_url
+    service_names = [] if runs_apps else [name for name in requested_names if name in _get_services(catalog)]
+    if service_names:
+        if len(requested_names) > 1 or every or workers or member_prefix or detach:
+            raise _usage_error(f"{service_names[0]} is a service and must run alone; start the others separately")
+        service = _build_service_entrypoint(service_names[0], options, catalog, cli_settings, bus_url)
+        _claim_data_dir(cli_settings.data_dir, bus_url)
         base.serve(entrypoint.run_process(service))
         return
     without = options.pop(plan.WITHOUT, "") if every else ""
     if options:
-        raise _usage(f"unknown option --{next(iter(options))}; only services have their own options")
-    references = [name for name in wanted if runs_apps or base.is_reference(name) or base.is_module(name, known)]
+        raise _usage_error(f"unknown option --{next(iter(options))}; only services have their own options")
+    references = [
+        name for name in requested_names if runs_apps or base.is_reference(name) or base.is_module(name, catalog)
+    ]
     functions: tuple[AnyFunction, ...] = ()
-    if wanted or every or handler is None:
-        functions = _functions(wanted, known, every=every, without=without, references=references)
+    if requested_names or every or handler is None:
+        functions = _select_functions(requested_names, catalog, run_all=every, without=without, references=references)
     if handler is not None:
         if not topic:
-            raise _usage("--lambda needs --topic, the topic to consume")
+            raise _usage_error("--lambda needs --topic, the topic to consume")
         from sixfold.aws_lambda import handler as lambda_handler
 
-        made = lambda_handler.lambda_function(
-            base.handler_reference(handler),
+        handler_function = lambda_handler.lambda_function(
+            base.resolve_handler(handler),
             topics=topic,
             name=name,
             batch=dataclasses.replace(lambda_handler.BATCH, size=batch_size, window_s=batch_window),
@@ -314,20 +315,20 @@ def run(
             timeout_s=timeout,
             report_failures=report_failures,
         )
-        functions = (*functions, made)
-    _claim(chosen.data_dir, bus_url)
+        functions = (*functions, handler_function)
+    _claim_data_dir(cli_settings.data_dir, bus_url)
     supervised = entrypoint.VARIABLE in os.environ
-    apart = plan.apart(each for each in functions if not _is_installed(each))
-    if not supervised and handler is None and (apart or workers or member_prefix or detach):
-        apps = tuple(dict.fromkeys([*chosen.apps, *references]))
-        settings = plan.Settings(data_dir=chosen.data_dir, bus_url=bus_url, apps=apps, only=chosen.only)
+    separate_functions = plan.consuming_functions(function for function in functions if not _is_installed(function))
+    if not supervised and handler is None and (separate_functions or workers or member_prefix or detach):
+        apps = tuple(dict.fromkeys([*cli_settings.apps, *references]))
+        settings = plan.Settings(data_dir=cli_settings.data_dir, bus_url=bus_url, apps=apps, only=cli_settings.only)
         commands = {plan.FUNCTIONS: plan.run_command(settings, "--all")} if every else {}
-        names = apart if every else plan.apart(functions)
+        names = separate_functions if every else plan.consuming_functions(functions)
         commands |= {name: plan.run_command(settings, name) for name in names}
         code = base.serve(
             function_processes.run_processes(
                 commands,
-                data_dir=chosen.data_dir,
+                data_dir=cli_settings.data_dir,
                 bus_url=bus_url,
                 workers=workers,
                 member_prefix=member_prefix,
@@ -335,16 +336,16 @@ def run(
             )
         )
         raise typer.Exit(code)
-    base.serve(entrypoint.run_process(_worker(functions, chosen, bus_url, every=every)))
+    base.serve(entrypoint.run_process(_build_worker_entrypoint(functions, cli_settings, bus_url, run_all=every)))
 
 
 run.passes_options_on = True  # type: ignore[attr-defined]
 
 
-def _require_extras(names: Sequence[str], *, every: bool) -> None:
+def _require_extras(names: Sequence[str], *, run_all: bool) -> None:
     """Raises MissingExtraError if `names` has one of Sixfold's services or functions whose extra is not installed."""
-    if every or plan.GATEWAY.name in names:
-        extras.require("gateway", "--all" if every else "the gateway")
+    if run_all or plan.GATEWAY.name in names:
+        extras.require("gateway", "--all" if run_all else "the gateway")
     for provider in capability.discover():
         for name in names:
             is_provided = name.startswith(f"{provider.name}.") or any(
@@ -358,7 +359,7 @@ def _require_extras(names: Sequence[str], *, every: bool) -> None:
                 extras.require(provider.extra, name)
 
 
-def _claim(data_dir: Path, bus_url: str) -> None:
+def _claim_data_dir(data_dir: Path, bus_url: str) -> None:
     """Checks that this version of Sixfold can read `data_dir`, and writes its format versions to `formats.json`.
 
     Does nothing under a supervisor, or if that file is up to date. Raises FormatError.
@@ -368,151 +369,164 @@ def _claim(data_dir: Path, bus_url: str) -> None:
         formats.record(data_dir)
 
 
-def run_planned(words: Sequence[str]) -> None:
-    """Runs a child process of the supervisor, from the arguments `words` that `supervisor/plan.py` wrote.
+def run_planned(args: Sequence[str]) -> None:
+    """Runs a child process of the supervisor, from the arguments `args` that `supervisor/plan.py` wrote.
 
     Has the same effect as `run`, but does not use typer. Parsing with typer would cost each forked process 4 MB of
     memory that it otherwise shares.
     """
-    output.errors_redirected()
-    command = plan.read_command(words)
+    output.reset_error_console()
+    command = plan.parse_command(args)
     bus_url = command.bus_url or base.BUS_URL
-    chosen = base.Settings(command.data_dir, bus_url, command.apps, command.only)
-    known, every = base.catalog(chosen), command.name == plan.ALL
-    if command.name in _services(known):
-        hosted = _service(command.name, command.options, known, chosen, bus_url)
+    cli_settings = base.Settings(command.data_dir, bus_url, command.apps, command.only)
+    catalog, run_all = base.load_catalog(cli_settings), command.name == plan.ALL
+    if command.name in _get_services(catalog):
+        entry_point = _build_service_entrypoint(command.name, command.options, catalog, cli_settings, bus_url)
     else:
         without = command.options.get(plan.WITHOUT, "")
-        functions = _functions([] if every else [command.name], known, every=every, without=without)
-        hosted = _worker(functions, chosen, bus_url, every=every)
-    base.serve(entrypoint.run_process(hosted))
+        functions = _select_functions([] if run_all else [command.name], catalog, run_all=run_all, without=without)
+        entry_point = _build_worker_entrypoint(functions, cli_settings, bus_url, run_all=run_all)
+    base.serve(entrypoint.run_process(entry_point))
 
 
-def _services(known: capability.Catalog) -> dict[str, Service]:
-    return {**known.services, plan.GATEWAY.name: plan.GATEWAY}
+def _get_services(catalog: capability.Catalog) -> dict[str, Service]:
+    return {**catalog.services, plan.GATEWAY.name: plan.GATEWAY}
 
 
-def split_options(words: Sequence[str]) -> tuple[list[str], dict[str, str]]:
-    """Splits `words` into names and `--option value` or `--option=value` pairs.
+def split_options(args: Sequence[str]) -> tuple[list[str], dict[str, str]]:
+    """Splits `args` into names and `--option value` or `--option=value` pairs.
 
     Raises UsageError for a missing value.
     """
     names: list[str] = []
     options: dict[str, str] = {}
-    rest = list(words)
+    rest = list(args)
     while rest:
-        word = rest.pop(0)
-        if not word.startswith("-"):
-            names.append(word)
+        arg = rest.pop(0)
+        if not arg.startswith("-"):
+            names.append(arg)
             continue
-        name, equals, value = word.lstrip("-").partition("=")
+        name, equals, value = arg.lstrip("-").partition("=")
         if not equals:
             if not rest or rest[0].startswith("--"):
-                raise _usage(f"option {word} needs a value")
+                raise _usage_error(f"option {arg} needs a value")
             value = rest.pop(0)
         options[name] = value
     return names, options
 
 
-def _usage(message: str) -> UsageError:
+def _usage_error(message: str) -> UsageError:
     return UsageError(f"{message}; see `sixfold run --help`")
 
 
-def _service(
-    name: str, options: Mapping[str, str], known: capability.Catalog, chosen: base.Settings, bus_url: str
+def _build_service_entrypoint(
+    name: str, options: Mapping[str, str], catalog: capability.Catalog, cli_settings: base.Settings, bus_url: str
 ) -> entrypoint.Entrypoint:
-    service = _services(known)[name]
-    takes = (*service.options, *service.settings)
-    unknown = [name for name in options if name not in takes]
+    service = _get_services(catalog)[name]
+    accepted_options = (*service.options, *service.settings)
+    unknown = [name for name in options if name not in accepted_options]
     if unknown:
-        known_options = ", ".join(f"--{name}" for name in takes) or "no options"
-        raise _usage(f"{service.name} has no option --{unknown[0]}; it takes {known_options}")
+        known_options = ", ".join(f"--{name}" for name in accepted_options) or "no options"
+        raise _usage_error(f"{service.name} has no option --{unknown[0]}; it takes {known_options}")
     run_service = capability.resolve(service.run)
     if service is plan.GATEWAY:
-        run_service = functools.partial(run_service, known=known)
+        run_service = functools.partial(run_service, catalog=catalog)
     return entrypoint.Entrypoint(
         name=plan.instance_name(service, options),
-        data_dir=chosen.data_dir,
-        registry=known.events_only.registry,
+        data_dir=cli_settings.data_dir,
+        registry=catalog.events_only.registry,
         run=run_service,
         bus_url=bus_url if service.bus else None,
         options=options,
-        topics=known.topics_to_make,
+        topics=catalog.topics_to_create,
     )
 
 
-def _functions(
-    wanted: Sequence[str], known: capability.Catalog, *, every: bool, without: str = "", references: Sequence[str] = ()
+def _select_functions(
+    requested_names: Sequence[str],
+    catalog: capability.Catalog,
+    *,
+    run_all: bool,
+    without: str = "",
+    references: Sequence[str] = (),
 ) -> tuple[AnyFunction, ...]:
-    """Returns the functions to run. `references` lists the names in `wanted` that name user code, not a function."""
-    if every:
-        if wanted:
-            raise _usage("--all runs all functions; omit the names")
-        return tuple(each for name, each in known.functions.items() if name not in without.split(","))
-    if not wanted:
-        raise _usage("nothing to run; name functions (`sixfold functions` lists them), a service, or your own file")
-    found: dict[str, AnyFunction] = {}
-    for name in wanted:
-        chosen = base.functions_in(name) if name in references else (_named(name, known),)
-        for function in chosen:
-            if found.setdefault(function.name, function) is not function:
-                raise _usage(f"two functions are named {function.name!r}; rename one with name=")
-    return tuple(found.values())
+    """Returns the functions to run. `references` lists the names in `requested_names` that name user code, not a function."""
+    if run_all:
+        if requested_names:
+            raise _usage_error("--all runs all functions; omit the names")
+        return tuple(function for name, function in catalog.functions.items() if name not in without.split(","))
+    if not requested_names:
+        raise _usage_error(
+            "nothing to run; name functions (`sixfold functions` lists them), a service, or your own file"
+        )
+    functions_by_name: dict[str, AnyFunction] = {}
+    for name in requested_names:
+        candidates = base.load_functions(name) if name in references else (_get_function(name, catalog),)
+        for function in candidates:
+            if functions_by_name.setdefault(function.name, function) is not function:
+                raise _usage_error(f"two functions are named {function.name!r}; rename one with name=")
+    return tuple(functions_by_name.values())
 
 
-def _named(name: str, known: capability.Catalog) -> AnyFunction:
-    if name in known.functions:
-        return known.functions[name]
-    raise capability.unknown(
+def _get_function(name: str, catalog: capability.Catalog) -> AnyFunction:
+    if name in catalog.functions:
+        return catalog.functions[name]
+    raise capability.unknown_name_error(
         "function or service",
         name,
-        [*known.functions, *_services(known)],
+        [*catalog.functions, *_get_services(catalog)],
         "`sixfold functions --all` lists functions; name your own by their file or module, or add --app",
     )
 
 
-def _worker(
-    functions: tuple[AnyFunction, ...], chosen: base.Settings, bus_url: str, *, every: bool
+def _build_worker_entrypoint(
+    functions: tuple[AnyFunction, ...], cli_settings: base.Settings, bus_url: str, *, run_all: bool
 ) -> entrypoint.Entrypoint:
-    theirs = capability.installed([each for each in functions if not _is_installed(each)], only=chosen.only)
+    user_catalog = capability.load_catalog(
+        [function for function in functions if not _is_installed(function)], only=cli_settings.only
+    )
     return entrypoint.Entrypoint(
-        name=plan.FUNCTIONS if every else "run." + _joined(functions),
-        data_dir=chosen.data_dir,
-        registry=theirs.registry,
-        run=functools.partial(_work, functions, theirs, every=every),
+        name=plan.FUNCTIONS if run_all else "run." + _join_names(functions),
+        data_dir=cli_settings.data_dir,
+        registry=user_catalog.registry,
+        run=functools.partial(_run_worker, functions, user_catalog, run_all=run_all),
         bus_url=bus_url,
-        alone=False,
-        runs_handlers=not every and not all(map(_is_installed, functions)),
+        is_singleton=False,
+        runs_handlers=not run_all and not all(map(_is_installed, functions)),
     )
 
 
-def _joined(functions: Sequence[AnyFunction]) -> str:
+def _join_names(functions: Sequence[AnyFunction]) -> str:
     return "+".join(function.name for function in functions)[:64]
 
 
 def _is_installed(function: AnyFunction) -> bool:
-    return capability.installed().functions.get(function.name) is function
+    return capability.load_catalog().functions.get(function.name) is function
 
 
-async def _work(
-    functions: tuple[AnyFunction, ...], theirs: capability.Catalog, process: HostProcess, *, every: bool
+async def _run_worker(
+    functions: tuple[AnyFunction, ...], user_catalog: capability.Catalog, process: HostProcess, *, run_all: bool
 ) -> None:
     from sixfold.aws_lambda import LambdaFunction, invoke
     from sixfold.aws_lambda.execution_environment import open_environments
     from sixfold.worker import runner
 
-    invocable = {each.name: each for each in functions if isinstance(each, LambdaFunction)}
-    if every:
-        functions = (*functions, invoke.invoker(functions))
+    invocable = {function.name: function for function in functions if isinstance(function, LambdaFunction)}
+    if run_all:
+        functions = (*functions, invoke.build_invoker(functions))
     # The others are only invoked, or run in their own processes.
-    apart = plan.apart(theirs.user_functions) if every else ()
-    functions = tuple(each for each in functions if each.name in plan.apart(functions) and each.name not in apart)
+    separate_functions = plan.consuming_functions(user_catalog.user_functions) if run_all else ()
+    functions = tuple(
+        function
+        for function in functions
+        if function.name in plan.consuming_functions(functions) and function.name not in separate_functions
+    )
     # with an explicit selection, an import error ends the command; otherwise, imports are done before the first event
-    if not every:
+    if not run_all:
         environments = await process.resources.get(open_environments)
-        for each in functions:
-            if isinstance(each, LambdaFunction):
-                await environments.prepare(each.configuration)
+        for function in functions:
+            if isinstance(function, LambdaFunction):
+                await environments.prepare(function.configuration)
     try:
         async with asyncio.TaskGroup() as group:
             group.create_task(
@@ -520,13 +534,13 @@ async def _work(
                     process,
                     functions,
                     stopping=process.stopping,
-                    topics=theirs.topic_settings.values(),
+                    topics=user_catalog.topic_settings.values(),
                     ready=process.ready,
                 )
             )
-            if every:
+            if run_all:
                 from sixfold.aws_lambda.event_source_mappings import EventSourceMappingRunner
 
                 group.create_task(EventSourceMappingRunner(process, invocable).run(process.stopping))
-    except ExceptionGroup as several:
-        raise several.exceptions[0] from several
+    except ExceptionGroup as error_group:
+        raise error_group.exceptions[0] from error_group

@@ -18,20 +18,20 @@ from sixfold.cli import base, output
 from sixfold.errors import UsageError
 from sixfold.process import Process
 from sixfold.schema_registry import registration, resolver
-from sixfold.schema_registry.registration import Step
-from sixfold.schema_registry.settings import RegistrySettings, Strategy, from_environment, subject_of, with_url
+from sixfold.schema_registry.registration import RegistrationStep
+from sixfold.schema_registry.settings import RegistrySettings, SubjectStrategy, from_environment, subject_name, with_url
 from sixfold_events import DecodeError, Event, EventDefinitionError, avro, canonical, compatibility
 from sixfold_events.compatibility import Level
 
 if TYPE_CHECKING:
     from sixfold.schema_registry.client import RegistryClient
 
-# Shared by the schema commands: selected classes and folder, and the registry's client.
+# Shared by the schema commands: selected classes and directory, and the registry's client.
 
-FolderOption = Annotated[
+DirectoryOption = Annotated[
     Path | None,
     typer.Option(
-        "--folder", help="Folder of the frozen schemas.", show_default="schemas/ beside your app, or Sixfold's"
+        "--directory", help="Directory of the frozen schemas.", show_default="schemas/ beside your app, or Sixfold's"
     ),
 ]
 RegistryOption = Annotated[
@@ -44,32 +44,32 @@ RegistryOption = Annotated[
 ]
 
 
-def subject(ctx: typer.Context, folder: Path | None) -> tuple[Path, list[type[Event]]]:
-    """Returns the folder with the saved ("frozen") schemas, and the event classes whose schemas belong there.
+def select_classes(ctx: typer.Context, directory: Path | None) -> tuple[Path, list[type[Event]]]:
+    """Returns the directory with the saved ("frozen") schemas, and the event classes whose schemas belong there.
 
     These are the classes of `--app`, or all classes if that option is not set. A class that writes JSON has an Avro
     schema too, which describes its fields. A class is omitted with a warning if Avro has no type for a field.
     """
     base.selected_functions(ctx)  # without the services, Sixfold's own frozen schemas have no classes
-    known = base.known(ctx)
-    classes = [cls for cls in known.events.values() if _is_described(cls)]
-    if known.user_functions:
-        installed = set(capability.installed().events.values())
+    catalog = base.get_catalog(ctx)
+    classes = [cls for cls in catalog.events.values() if _is_described(cls)]
+    if catalog.user_functions:
+        installed = set(capability.load_catalog().events.values())
         classes = [cls for cls in classes if cls not in installed]
-    return folder or _default_directory(ctx), classes
+    return directory or _default_directory(ctx), classes
 
 
 def _default_directory(ctx: typer.Context) -> Path:
     """Returns `schemas` beside the first app, or the directory of Sixfold's own schemas if there is no app."""
-    if not base.known(ctx).user_functions:
+    if not base.get_catalog(ctx).user_functions:
         return capability.SCHEMAS
-    place = base.settings(ctx).apps[0].partition(":")[0]
-    return (Path(place).absolute().parent if place.endswith(".py") else Path.cwd()) / "schemas"
+    module_path = base.settings(ctx).apps[0].partition(":")[0]
+    return (Path(module_path).absolute().parent if module_path.endswith(".py") else Path.cwd()) / "schemas"
 
 
 def _is_described(cls: type[Event]) -> bool:
     try:
-        avro.schema_of(cls)
+        avro.build_schema(cls)
     except EventDefinitionError as error:
         if cls.__event__.format == "avro":
             raise
@@ -78,10 +78,10 @@ def _is_described(cls: type[Event]) -> bool:
     return True
 
 
-def settings_of(environ: Mapping[str, str], url: str | None) -> RegistrySettings:
+def resolve_registry_settings(environ: Mapping[str, str], url: str | None) -> RegistrySettings:
     """Registry settings from the environment, with `url` if it is given."""
-    found = from_environment(environ)
-    return with_url(found, url) if url else found
+    settings = from_environment(environ)
+    return with_url(settings, url) if url else settings
 
 
 @contextlib.asynccontextmanager
@@ -93,24 +93,28 @@ async def opened(ctx: typer.Context, settings: RegistrySettings) -> AsyncIterato
         yield client
 
 
-async def frame_of(ctx: typer.Context, cls: type[Event]) -> avro.SchemaIdPrefix | None:
+async def resolve_schema_prefix(ctx: typer.Context, cls: type[Event]) -> avro.SchemaIdPrefix | None:
     """Returns the schema id prefix for records of `cls`, with the id that the schema registry gave its schema.
 
     Returns None if no registry is configured.
     """
-    process = Process(name="cli", data_dir=base.settings(ctx).data_dir, registry=base.known(ctx).events_only.registry)
+    process = Process(
+        name="cli", data_dir=base.settings(ctx).data_dir, registry=base.get_catalog(ctx).events_only.registry
+    )
     try:
-        return await resolver.frame_of(process, cls)
+        return await resolver.get_schema_prefix(process, cls)
     finally:
         await process.resources.close()
 
 
-async def prepare(process: Process, record: bus.Record) -> None:
+async def load_record_schema(process: Process, record: bus.Record) -> None:
     """Loads the schema that is needed to show `record`. If this fails, the record is shown raw."""
     if record.value is not None:
         value, headers = record.value, record.headers
         with contextlib.suppress(DecodeError, errors.TemporaryError):
-            await resolver.decoded(process, lambda: process.registry.data_of(value, headers, record.topic))
+            await resolver.decode_with_lookup(
+                process, lambda: process.registry.decode_any(value, headers, record.topic)
+            )
 
 
 # `sixfold schema diff`: changes between two schemas, and the compatibility that they break.
@@ -121,7 +125,7 @@ Reference = Annotated[
 ]
 
 
-class _Named(NamedTuple):
+class _NamedSchema(NamedTuple):
     """An Avro schema to compare, with its name in the output and its event class, if that is known."""
 
     name: str
@@ -145,7 +149,7 @@ def diff(
             "--level", help="Required compatibility.", show_default="that of the type, else FULL", case_sensitive=False
         ),
     ] = None,
-    folder: FolderOption = None,
+    directory: DirectoryOption = None,
     registry: RegistryOption = None,
     as_json: output.JsonOption = False,
 ) -> None:
@@ -153,78 +157,80 @@ def diff(
 
     Example:  sixfold schema diff order.placed@1 order.placed
     """
-    before, after = base.run(_both(ctx, old, new, folder, registry))
-    found = compatibility.changes(before.schema, after.schema)
+    before, after = base.run(_resolve_pair(ctx, old, new, directory, registry))
+    changes = compatibility.diff(before.schema, after.schema)
     json_data = after.cls is not None and after.cls.__event__.format != "avro"
     breaks = {
-        "BACKWARD": compatibility.unreadable(after.schema, before.schema, as_json=json_data),
-        "FORWARD": compatibility.unreadable(before.schema, after.schema, as_json=json_data),
+        "BACKWARD": compatibility.explain_incompatibilities(after.schema, before.schema, as_json=json_data),
+        "FORWARD": compatibility.explain_incompatibilities(before.schema, after.schema, as_json=json_data),
     }
-    wanted = level or Level(after.cls.__event__.compatibility if after.cls else "FULL")
-    violated = compatibility.violations(wanted, after.schema, [(1, before.schema)], as_json=json_data)
+    required_level = level or Level(after.cls.__event__.compatibility if after.cls else "FULL")
+    violated = compatibility.find_violations(required_level, after.schema, [(1, before.schema)], as_json=json_data)
     data = {
         "old": before.name,
         "new": after.name,
-        "changes": [each._asdict() for each in found],
+        "changes": [change._asdict() for change in changes],
         "breaks": breaks,
-        "level": wanted.value,
+        "level": required_level.value,
         "compatible": not violated,
     }
-    output.show(data, as_json=as_json, render=lambda: _rendered(data))
+    output.show(data, as_json=as_json, render=lambda: _render_diff(data))
     if violated:
         raise typer.Exit(1)
 
 
-async def _both(
-    ctx: typer.Context, old: str, new: str | None, folder: Path | None, registry: str | None
-) -> tuple[_Named, _Named]:
-    known = base.known(ctx)
-    where = folder or _default_directory(ctx)
+async def _resolve_pair(
+    ctx: typer.Context, old: str, new: str | None, directory: Path | None, registry: str | None
+) -> tuple[_NamedSchema, _NamedSchema]:
+    catalog = base.get_catalog(ctx)
+    schemas_dir = directory or _default_directory(ctx)
     if new is None:
         name, at, _ = old.partition("@")
-        cls = known.event(name)
-        return _local(known, old, where) if at else _before(cls, where), _Named(name, avro.schema_of(cls), cls)
-    named = []
+        cls = catalog.event(name)
+        return _load_local(catalog, old, schemas_dir) if at else _load_previous(cls, schemas_dir), _NamedSchema(
+            name, avro.build_schema(cls), cls
+        )
+    schemas = []
     for reference in (old, new):
         if reference.startswith(_REGISTRY):
-            named.append(await _registered(ctx, reference, registry))
+            schemas.append(await _fetch_registered(ctx, reference, registry))
         else:
-            named.append(_local(known, reference, where))
-    return named[0], named[1]
+            schemas.append(_load_local(catalog, reference, schemas_dir))
+    return schemas[0], schemas[1]
 
 
-def _before(cls: type[Event], folder: Path) -> _Named:
+def _load_previous(cls: type[Event], directory: Path) -> _NamedSchema:
     """Returns the saved schema to compare the event class `cls` with. `sixfold schema freeze` saves such schemas.
 
-    Takes the newest version in `folder` that is older than the class's version. If there is none, takes the newest.
+    Takes the newest version in `directory` that is older than the class's version. If there is none, takes the newest.
     """
     declared = cls.__event__
-    versions = sorted(int(path.stem[1:]) for path in (folder / declared.type).glob("v*.avsc"))
+    versions = sorted(int(path.stem[1:]) for path in (directory / declared.type).glob("v*.avsc"))
     if not versions:
-        raise UsageError(f"{declared.type} is not frozen in {folder}; run `sixfold schema freeze` first")
+        raise UsageError(f"{declared.type} is not frozen in {directory}; run `sixfold schema freeze` first")
     older = [version for version in versions if version < declared.version] or versions
-    return _frozen(cls, older[-1], folder)
+    return _load_frozen(cls, older[-1], directory)
 
 
-def _frozen(cls: type[Event], version: int, folder: Path) -> _Named:
-    path = folder / cls.__event__.type / f"v{version}.avsc"
-    return _Named(f"{cls.__event__.type}@{version}", _file(path), cls)
+def _load_frozen(cls: type[Event], version: int, directory: Path) -> _NamedSchema:
+    path = directory / cls.__event__.type / f"v{version}.avsc"
+    return _NamedSchema(f"{cls.__event__.type}@{version}", _read_schema_file(path), cls)
 
 
-def _local(known: capability.Catalog, reference: str, folder: Path) -> _Named:
+def _load_local(catalog: capability.Catalog, reference: str, directory: Path) -> _NamedSchema:
     path = Path(reference)
     if path.suffix == ".avsc" or path.is_file():
-        return _Named(reference, _file(path))
+        return _NamedSchema(reference, _read_schema_file(path))
     name, at, version = reference.partition("@")
-    cls = known.event(name)
+    cls = catalog.event(name)
     if not at:
-        return _Named(name, avro.schema_of(cls), cls)
+        return _NamedSchema(name, avro.build_schema(cls), cls)
     if not version.isdecimal():
         raise UsageError(f"{reference}: expected TYPE@VERSION with a number, for example {name}@1")
-    return _frozen(cls, int(version), folder)
+    return _load_frozen(cls, int(version), directory)
 
 
-def _file(path: Path) -> Any:
+def _read_schema_file(path: Path) -> Any:
     try:
         return canonical.parse(path.read_text())
     except OSError as error:
@@ -233,23 +239,23 @@ def _file(path: Path) -> Any:
         raise UsageError(f"{path}: {error}") from error
 
 
-async def _registered(ctx: typer.Context, reference: str, registry: str | None) -> _Named:
+async def _fetch_registered(ctx: typer.Context, reference: str, registry: str | None) -> _NamedSchema:
     subject, _, version = reference.removeprefix(_REGISTRY).rpartition("@")
     if not subject or not version.isdecimal():
         subject, version = reference.removeprefix(_REGISTRY), ""
-    settings = settings_of(os.environ, registry)
+    settings = resolve_registry_settings(os.environ, registry)
     async with opened(ctx, settings) as client:
-        found = await client.version(subject, int(version) if version else None)
-    return _Named(f"{_REGISTRY}{subject}@{found.version}", found.schema)
+        registered = await client.version(subject, int(version) if version else None)
+    return _NamedSchema(f"{_REGISTRY}{subject}@{registered.version}", registered.schema)
 
 
-def _rendered(data: dict[str, Any]) -> RenderableType:
+def _render_diff(data: dict[str, Any]) -> RenderableType:
     parts: list[RenderableType] = [f"[bold]{escape(data['old'])}[/bold] → [bold]{escape(data['new'])}[/bold]"]
     table = Table("Field", "Change", "Before", "After")
     for column in table.columns:
         column.overflow = "fold"
-    for each in data["changes"]:
-        table.add_row(*(escape(str(each[name])) for name in ("place", "what", "before", "after")))
+    for change in data["changes"]:
+        table.add_row(*(escape(str(change[name])) for name in ("place", "what", "before", "after")))
     parts.append(table if data["changes"] else "the schemas are identical")
     for direction, reads in (("BACKWARD", "new readers, old data"), ("FORWARD", "old readers, new data")):
         reasons = data["breaks"][direction]
@@ -274,10 +280,10 @@ def register(
     ] = None,
     apply: Annotated[bool, typer.Option("--apply", help="Execute the plan; without it, the plan is printed.")] = False,
     strategy: Annotated[
-        Strategy | None,
+        SubjectStrategy | None,
         typer.Option("--subjects", help="Naming strategy for subjects.", show_default="SIXFOLD_REGISTRY_SUBJECTS"),
     ] = None,
-    folder: FolderOption = None,
+    directory: DirectoryOption = None,
     registry: RegistryOption = None,
     as_json: output.JsonOption = False,
 ) -> None:
@@ -285,8 +291,8 @@ def register(
 
     Example:  sixfold schema register --registry http://127.0.0.1:8081
     """
-    settings = settings_of(os.environ, registry)
-    steps = base.run(_register(ctx, types or [], settings, strategy or settings.subjects, folder, apply=apply))
+    settings = resolve_registry_settings(os.environ, registry)
+    steps = base.run(_register(ctx, types or [], settings, strategy or settings.subjects, directory, apply=apply))
     output.show(steps, as_json=as_json, render=lambda: _registration_table(steps, apply=apply))
     if any(step.action == "incompatible" for step in steps):
         raise typer.Exit(1)
@@ -296,45 +302,45 @@ async def _register(
     ctx: typer.Context,
     types: list[str],
     settings: RegistrySettings,
-    strategy: Strategy,
-    folder: Path | None,
+    strategy: SubjectStrategy,
+    directory: Path | None,
     *,
     apply: bool,
-) -> list[Step]:
-    where, classes = subject(ctx, folder)
+) -> list[RegistrationStep]:
+    schemas_dir, classes = select_classes(ctx, directory)
     classes = [cls for cls in classes if cls.__event__.format == "avro"]  # the schema of JSON is no Avro schema
-    known = {cls.__event__.type: cls for cls in classes}
+    classes_by_type = {cls.__event__.type: cls for cls in classes}
     for name in types:
-        if name not in known:
-            raise capability.unknown(
-                "event type", name, known, base.known(ctx).advise_app("`sixfold event types` lists all")
+        if name not in classes_by_type:
+            raise capability.unknown_name_error(
+                "event type", name, classes_by_type, base.get_catalog(ctx).advise_app("`sixfold event types` lists all")
             )
-    schemas = registration.frozen(where, [known[name] for name in types] if types else classes)
+    schemas = registration.read_frozen(schemas_dir, [classes_by_type[name] for name in types] if types else classes)
     if not schemas:
         raise errors.UsageError("no frozen schemas to register; run `sixfold schema freeze` first")
     async with opened(ctx, settings) as client:
-        subjects = [subject_of(strategy, each.topic, each.schema) for each in schemas]
-        steps = registration.plan(schemas, strategy, await registration.remote(client, subjects))
+        subjects = [subject_name(strategy, frozen_schema.topic, frozen_schema.schema) for frozen_schema in schemas]
+        steps = registration.plan(schemas, strategy, await registration.fetch_subjects(client, subjects))
         if not apply or any(step.action == "incompatible" for step in steps):
             return steps
         return await registration.apply(client, steps, schemas)
 
 
-def _registration_table(steps: list[Step], *, apply: bool) -> RenderableType:
+def _registration_table(steps: list[RegistrationStep], *, apply: bool) -> RenderableType:
     table = Table("Event type", "Version", "Subject", "Id", "")
     table.columns[0].overflow = table.columns[2].overflow = "fold"
     for step in steps:
-        done = "registered" if apply and step.id is not None and step.action == "register" else step.action
+        label = "registered" if apply and step.id is not None and step.action == "register" else step.action
         colour = _COLOURS[step.action]
         identifier = str(step.id) if step.id is not None else ""
         row = (escape(step.type), str(step.version), escape(step.subject), identifier)
-        table.add_row(*row, f"[{colour}]{done}[/{colour}]")
+        table.add_row(*row, f"[{colour}]{label}[/{colour}]")
     reasons = [f"[red]{escape(step.subject)}[/red] {escape(reason)}" for step in steps for reason in step.reasons]
-    todo = sum(step.action == "register" for step in steps)
+    pending_count = sum(step.action == "register" for step in steps)
     if reasons:
         return Group(table, *reasons, "nothing was registered")
-    if not apply and todo:
-        return Group(table, f"{todo} to register; use --apply to do it")
+    if not apply and pending_count:
+        return Group(table, f"{pending_count} to register; use --apply to do it")
     return table
 
 
@@ -348,7 +354,7 @@ app = typer.Typer(
 @app.command()
 def check(
     ctx: typer.Context,
-    folder: FolderOption = None,
+    directory: DirectoryOption = None,
     as_json: output.JsonOption = False,
 ) -> None:
     """Check that all event types are frozen, unchanged and compatible with all versions.
@@ -357,9 +363,9 @@ def check(
 
     Example:  sixfold schema check
     """
-    where, classes = subject(ctx, folder)
-    problems = compatibility.check(where, classes)
-    rows = [{"type": each.event_type, "path": str(each.path), "message": each.message} for each in problems]
+    schemas_dir, classes = select_classes(ctx, directory)
+    problems = compatibility.check(schemas_dir, classes)
+    rows = [{"type": problem.event_type, "path": str(problem.path), "message": problem.message} for problem in problems]
     output.show(
         rows,
         as_json=as_json,
@@ -377,15 +383,15 @@ def check(
 @app.command()
 def freeze(
     ctx: typer.Context,
-    folder: FolderOption = None,
+    directory: DirectoryOption = None,
     as_json: output.JsonOption = False,
 ) -> None:
     """Write the schemas of all versions that are not frozen yet. Existing files are not changed.
 
     Example:  sixfold schema freeze
     """
-    where, classes = subject(ctx, folder)
-    written = [str(path) for path in compatibility.freeze(where, classes)]
+    schemas_dir, classes = select_classes(ctx, directory)
+    written = [str(path) for path in compatibility.freeze(schemas_dir, classes)]
     output.show(
         written, as_json=as_json, render=lambda: escape("\n".join(written)) or "nothing new: every version is frozen"
     )

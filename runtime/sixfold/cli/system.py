@@ -52,19 +52,21 @@ def status(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
     Example:  sixfold status --json
     """
     detached = function_processes.read_detached_status(base.settings(ctx).data_dir)
-    found, functions = base.run(_status(ctx, detached))
+    system_status, functions = base.run(_status(ctx, detached))
     if as_json:
-        output.line({**msgspec.structs.asdict(found), "functions": functions})
+        output.print_json({**msgspec.structs.asdict(system_status), "functions": functions})
         return
-    output.draw(table_of(found))
-    if detached is not None and found.pid == detached.pid:
-        output.draw("started by `sixfold run --detach`; `sixfold top` shows rates and lags, `sixfold down` stops them")
+    output.print_view(render_table(system_status))
+    if detached is not None and system_status.pid == detached.pid:
+        output.print_view(
+            "started by `sixfold run --detach`; `sixfold top` shows rates and lags, `sixfold down` stops them"
+        )
     elif functions is None:
-        output.draw("function status unavailable: gateway not responding")
-    elif shown := [each for each in functions if each.status != "idle"]:
+        output.print_view("function status unavailable: gateway not responding")
+    elif active_functions := [function for function in functions if function.status != "idle"]:
         from sixfold.cli import functions as function_commands
 
-        output.draw(function_commands.table_of(shown))
+        output.print_view(function_commands.render_table(active_functions))
 
 
 async def _status(
@@ -75,22 +77,24 @@ async def _status(
     The first value includes the processes of `detached`. The second is None if no gateway responds.
     """
     try:
-        found = await control.ask(base.settings(ctx).data_dir, "status", timeout_s=10.0)
+        system_status = await control.send_request(base.settings(ctx).data_dir, "status", timeout_s=10.0)
     except control.NoSystemError:
         if detached is None:
             raise
         return detached, None
     if detached is not None:
-        found = msgspec.structs.replace(found, processes=(*found.processes, *detached.processes))
+        system_status = msgspec.structs.replace(
+            system_status, processes=(*system_status.processes, *detached.processes)
+        )
     from sixfold.cli import functions
 
     try:
         async with asyncio.timeout(_GATEWAY_WAIT_S), await base.gateway_client(ctx) as client:
-            return found, (await functions.ask_gateway(client)).functions
+            return system_status, (await functions.fetch_status(client)).functions
     except Exception as error:
         if output.as_failure(error) is None and not isinstance(error, TimeoutError):
             raise
-        return found, None
+        return system_status, None
 
 
 def start(ctx: typer.Context, names: Names, as_json: output.JsonOption = False) -> None:
@@ -98,7 +102,7 @@ def start(ctx: typer.Context, names: Names, as_json: output.JsonOption = False) 
 
     Example:  sixfold start volume.storage.a
     """
-    _ask(ctx, "start", names, as_json=as_json)
+    _send_request(ctx, "start", names, as_json=as_json)
 
 
 def stop(ctx: typer.Context, names: Names, as_json: output.JsonOption = False) -> None:
@@ -106,7 +110,7 @@ def stop(ctx: typer.Context, names: Names, as_json: output.JsonOption = False) -
 
     Example:  sixfold stop volume.storage.a
     """
-    _ask(ctx, "stop", names, as_json=as_json)
+    _send_request(ctx, "stop", names, as_json=as_json)
 
 
 def down(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
@@ -122,18 +126,18 @@ async def _down(ctx: typer.Context) -> None:
     data_dir = base.settings(ctx).data_dir
     functions_ran = await function_processes.stop_detached(data_dir)
     try:
-        asked = await control.ask(data_dir, "down", timeout_s=10.0)
+        system_status = await control.send_request(data_dir, "down", timeout_s=10.0)
     except control.NoSystemError:
         if functions_ran:
             return
         raise
-    with Wait(f"stopping {len(asked.processes)} processes", lambda: _pending(data_dir)):
+    with Wait(f"stopping {len(system_status.processes)} processes", lambda: _describe_pending(data_dir)):
         # The supervisor holds this lock until it exits.
-        async with entrypoint.locked(data_dir, supervisor.NAME, clocks.SystemClock(), wait_s=_DOWN_WAIT_S):
+        async with entrypoint.hold_process_lock(data_dir, supervisor.NAME, clocks.SystemClock(), wait_s=_DOWN_WAIT_S):
             pass
 
 
-def _pending(data_dir: Path) -> str:
+def _describe_pending(data_dir: Path) -> str:
     """Asks the supervisor which processes it waits for; empty if it does not respond. It blocks for up to a second."""
     try:
         return asyncio.run(control.status(data_dir)).describe_pending()
@@ -141,25 +145,25 @@ def _pending(data_dir: Path) -> str:
         return ""
 
 
-def _ask(ctx: typer.Context, action: control.Action, names: list[str], *, as_json: bool) -> None:
+def _send_request(ctx: typer.Context, action: control.Action, names: list[str], *, as_json: bool) -> None:
     data_dir = base.settings(ctx).data_dir
-    if system_file.running(data_dir) is None and function_processes.read_detached_status(data_dir) is not None:
+    if system_file.read_if_running(data_dir) is None and function_processes.read_detached_status(data_dir) is not None:
         raise UsageError(
             f"`sixfold {action}` controls the processes of `sixfold up`, but those on {data_dir} belong to `sixfold run "
             "--detach`; repeat that command to restart them, or stop them with `sixfold down`"
         )
     states = base.run(control.request(data_dir, action, names))
-    output.show(states, as_json=as_json, render=lambda: _states(states))
+    output.show(states, as_json=as_json, render=lambda: _render_states(states))
 
 
-def _states(states: dict[str, str]) -> Table:
+def _render_states(states: dict[str, str]) -> Table:
     table = Table("Process", "State")
     for name, state in states.items():
-        table.add_row(escape(name), _coloured(state))
+        table.add_row(escape(name), _colorize(state))
     return table
 
 
-def table_of(status: SystemStatus) -> Table:
+def render_table(status: SystemStatus) -> Table:
     """A table of the processes with states, pids and restarts."""
     now_ms = clocks.now_ms(clocks.SystemClock())
     table = Table("Process", "State", "Pid", "For", "Restarts", "Last end")
@@ -167,7 +171,7 @@ def table_of(status: SystemStatus) -> Table:
         since = f"{max(0, now_ms - process.started_at_ms) // 1000} s" if process.pid and process.started_at_ms else ""
         table.add_row(
             escape(process.name),
-            _coloured(process.state),
+            _colorize(process.state),
             str(process.pid or ""),
             since,
             str(process.restarts or ""),
@@ -176,7 +180,7 @@ def table_of(status: SystemStatus) -> Table:
     return table
 
 
-def _coloured(state: str) -> str:
+def _colorize(state: str) -> str:
     colour = _COLOURS.get(state)
     return f"[{colour}]{state}[/{colour}]" if colour else state
 
@@ -184,11 +188,11 @@ def _coloured(state: str) -> str:
 # Progress of the start: a live table on a terminal, otherwise one line per change.
 
 
-class Starting:
+class StartupProgress:
     """Shows the progress of `sixfold up` on a console.
 
-    Calls the constructor's callback `started` when all processes are ready or have failed. Implements
-    `supervisor.Watch`. Use it as a context manager. With `is_detached`, the parent process shows the waits.
+    Calls the constructor's callback `on_started` when all processes are ready or have failed. Implements
+    `supervisor.SupervisorListener`. Use it as a context manager. With `is_detached`, the parent process shows the waits.
     """
 
     def __init__(self, console: Console, *, started: Callable[[SystemStatus], None], is_detached: bool = False) -> None:
@@ -196,7 +200,7 @@ class Starting:
         self._started = started
         self._live: Live | None = None
         self._states: dict[str, str] = {}
-        self._up = False
+        self._is_up = False
         self._is_detached = is_detached
         self._wait = Wait("starting the system")
         self._reporting = contextlib.ExitStack()
@@ -213,34 +217,34 @@ class Starting:
     def __exit__(self, *_: object) -> None:
         self._end_live()
 
-    def changed(self, status: SystemStatus) -> None:
+    def on_change(self, status: SystemStatus) -> None:
         """Called when a process has changed its state."""
         self._wait.update(status.describe_pending())
         if self._live is not None:
             ready = sum(process.state == "running" for process in status.processes)
             spinner = Spinner("dots", f"{ready} of {len(status.processes)} processes ready")
-            self._live.update(Group(table_of(status), spinner))
+            self._live.update(Group(render_table(status), spinner))
         for process in status.processes:
             if self._states.get(process.name) != process.state:
                 self._states[process.name] = process.state
-                if self._live is None and (process.state != "stopped" or self._up):
-                    self._say(process.name, process.state, process.reason if process.state == "waiting" else "")
+                if self._live is None and (process.state != "stopped" or self._is_up):
+                    self._print_state(process.name, process.state, process.reason if process.state == "waiting" else "")
 
-    def started(self, status: SystemStatus) -> None:
+    def on_started(self, status: SystemStatus) -> None:
         """Called when all processes are ready or have failed."""
         self._end_live()
-        self._up = True
+        self._is_up = True
         self._started(status)
         if not self._is_detached:
             self._console.print("the system runs until Ctrl-C or `sixfold down`", highlight=False)
 
-    def stopping(self) -> None:
+    def on_stopping(self) -> None:
         """Called when the system is asked to stop."""
         self._end_live()
-        self._up = True
+        self._is_up = True
         self._console.print("stopping; press Ctrl-C again to stop at once")
 
-    def _say(self, name: str, state: str, reason: str) -> None:
+    def _print_state(self, name: str, state: str, reason: str) -> None:
         tail = f": {escape(reason)}" if reason else ""
         self._console.print(f"{escape(name)} {state}{tail}", highlight=False, soft_wrap=True)
 
@@ -286,16 +290,16 @@ def up(
 
     Example:  sixfold up --bus kafka://127.0.0.1:9092 --port 6480
     """
-    chosen = base.settings(ctx)
+    cli_settings = base.settings(ctx)
     settings = plan.Settings(
-        data_dir=chosen.data_dir,
-        bus_url=chosen.bus_url,
+        data_dir=cli_settings.data_dir,
+        bus_url=cli_settings.bus_url,
         host=host,
         port=port,
         gateways=gateways,
         without=tuple(without or ()),
-        only=chosen.only,
-        apps=tuple(_absolute(app) for app in chosen.apps),
+        only=cli_settings.only,
+        apps=tuple(_to_absolute(app) for app in cli_settings.apps),
     )
     if dashboard and plan.GATEWAY.name in settings.without:
         raise UsageError("--dashboard needs the gateway; omit --without gateway")
@@ -304,74 +308,80 @@ def up(
         settings = plan.outside_home(settings, capability.discover())
     server = None
     if not dry_run:
-        formats.require_readable(settings.data_dir, settings.bus_url, capability.installed(only=settings.only))
+        formats.require_readable(settings.data_dir, settings.bus_url, capability.load_catalog(only=settings.only))
         settings.data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
         if detach:
             _detach(settings, as_json=as_json, dashboard=dashboard)
         zones.prepare()
-        server = supervisor.fork_server(settings)  # before a user's apps are imported
+        server = supervisor.start_fork_server(settings)  # before a user's apps are imported
     with contextlib.redirect_stdout(sys.stderr):  # what an app prints at its import must not mix with our JSON
-        known = base.catalog(dataclasses.replace(chosen, only=settings.only))
-    if known.user_functions:
-        _ = known.registry  # refuses their event classes here, and not in each process
+        catalog = base.load_catalog(dataclasses.replace(cli_settings, only=settings.only))
+    if catalog.user_functions:
+        _ = catalog.registry  # rejects their event classes here, and not in each process
     if dry_run:
-        specs = plan.plan(known.capabilities, settings, own_functions=plan.apart(known.user_functions))
-        output.show(specs, as_json=as_json, render=lambda: _planned(specs))
+        specs = plan.plan(
+            catalog.capabilities, settings, own_functions=plan.consuming_functions(catalog.user_functions)
+        )
+        output.show(specs, as_json=as_json, render=lambda: _render_plan(specs))
         return
     if not detach:
         _print_warnings(settings)
-    base.serve(_up(settings, known, server, as_json=as_json or detach, is_detached=detach, dashboard=dashboard))
+    base.serve(_up(settings, catalog, server, as_json=as_json or detach, is_detached=detach, dashboard=dashboard))
 
 
 def _print_warnings(settings: plan.Settings) -> None:
     if not extras.is_installed("services"):
         hint = f"Only the gateway and your functions start. To add the services: {extras.install_command('services')}"
         output.errors.print(hint, markup=False, soft_wrap=True, highlight=False)
-    capabilities = capability.installed(only=settings.only).capabilities
+    capabilities = capability.load_catalog(only=settings.only).capabilities
     if warning := capability.platform_warning(capabilities):
         output.errors.print(f"[yellow]Not available[/yellow]: {escape(warning)}", soft_wrap=True, highlight=False)
-        capabilities = tuple(each for each in capabilities if not each.needs_linux)
-    for each in capabilities:
-        if each.unprotected and (told := capability.resolve(each.unprotected)()):
-            output.errors.print(f"[yellow]Not protected[/yellow]: {escape(told)}", soft_wrap=True, highlight=False)
+        capabilities = tuple(
+            installed_capability for installed_capability in capabilities if not installed_capability.needs_linux
+        )
+    for installed_capability in capabilities:
+        if installed_capability.security_warning and (
+            message := capability.resolve(installed_capability.security_warning)()
+        ):
+            output.errors.print(f"[yellow]Not protected[/yellow]: {escape(message)}", soft_wrap=True, highlight=False)
 
 
 async def _up(
     settings: plan.Settings,
-    known: capability.Catalog,
+    catalog: capability.Catalog,
     server: spawn.ForkServer | None,
     *,
     as_json: bool,
     is_detached: bool,
     dashboard: bool,
 ) -> None:
-    logs.to_file(settings.data_dir / logs.FOLDER / f"{supervisor.NAME}.log", process=supervisor.NAME)
+    logs.to_file(settings.data_dir / logs.DIRECTORY / f"{supervisor.NAME}.log", process=supervisor.NAME)
 
     def on_started(status: SystemStatus) -> None:
-        _started(status, settings, as_json=as_json)
+        _print_started(status, settings, as_json=as_json)
         if dashboard and not is_detached:  # in a thread, because some browsers return only when they are closed
             threading.Thread(target=_open_dashboard, args=(settings.data_dir, as_json), daemon=True).start()
 
-    with Starting(output.errors, started=on_started, is_detached=is_detached) as watch:
-        running = supervisor.Supervisor(settings, known, watch=watch, first=server)
+    with StartupProgress(output.errors, started=on_started, is_detached=is_detached) as watch:
+        system_supervisor = supervisor.Supervisor(settings, catalog, status_listener=watch, first=server)
         loop = asyncio.get_running_loop()
 
-        def asked() -> None:
-            if running.stopping.is_set():
-                running.kill()
+        def on_stop_signal() -> None:
+            if system_supervisor.stopping.is_set():
+                system_supervisor.kill()
                 output.errors.print("stopping at once")
-            running.stopping.set()
+            system_supervisor.stopping.set()
 
-        for number in (signal.SIGINT, signal.SIGTERM):
-            loop.add_signal_handler(number, asked)
-        await running.run()
+        for signal_number in (signal.SIGINT, signal.SIGTERM):
+            loop.add_signal_handler(signal_number, on_stop_signal)
+        await system_supervisor.run()
 
 
-def _started(status: SystemStatus, settings: plan.Settings, *, as_json: bool) -> None:
+def _print_started(status: SystemStatus, settings: plan.Settings, *, as_json: bool) -> None:
     if as_json:
-        output.line(status)
+        output.print_json(status)
     else:
-        summarise(status, settings)
+        print_summary(status, settings)
 
 
 def _open_dashboard(data_dir: Path, as_json: bool) -> None:
@@ -383,22 +393,22 @@ def _open_dashboard(data_dir: Path, as_json: bool) -> None:
     subprocess.run(command, stdin=subprocess.DEVNULL, check=False)
 
 
-def summarise(status: SystemStatus, settings: plan.Settings) -> None:
+def print_summary(status: SystemStatus, settings: plan.Settings) -> None:
     """Prints the running processes, the gateway's address and the next steps."""
-    late = [process for process in status.processes if process.state != "running"]
+    not_running = [process for process in status.processes if process.state != "running"]
     data_dir = Path(status.data_dir)
     table = Table.grid(padding=(0, 2))
     table.add_row("App", escape(", ".join(settings.apps)) or "none; for your own functions, give --app or SIXFOLD_APP")
     table.add_row("Gateway", status.gateway_url)
     table.add_row("Bus", escape(status.bus_url))
     table.add_row("Data", escape(str(data_dir)))
-    table.add_row("Credential", escape(str(data_dir / credentials.FOLDER / credentials.BOOTSTRAP)))
-    table.add_row("Logs", escape(str(data_dir / logs.FOLDER)))
+    table.add_row("Credential", escape(str(data_dir / credentials.DIRECTORY / credentials.BOOTSTRAP)))
+    table.add_row("Logs", escape(str(data_dir / logs.DIRECTORY)))
     table.add_row("Next", "sixfold status · sixfold functions · sixfold logs · sixfold down")
-    ready = len(status.processes) - len(late)
+    ready = len(status.processes) - len(not_running)
     output.console.print(f"[bold green]Sixfold is up[/bold green]: {ready} of {len(status.processes)} processes ready.")
     output.console.print(table)
-    for process in late:
+    for process in not_running:
         output.errors.print(
             f"[yellow]{escape(process.name)} is {process.state}[/yellow]: "
             f"{escape(process.reason or 'it is not ready yet')}; see {escape(process.log)}",
@@ -407,17 +417,17 @@ def summarise(status: SystemStatus, settings: plan.Settings) -> None:
         )
 
 
-def _planned(specs: tuple[plan.ProcessSpec, ...]) -> Table:
+def _render_plan(specs: tuple[plan.ProcessSpec, ...]) -> Table:
     table = Table("Process", "Stage", "Command")
     for spec in specs:
         table.add_row(spec.name, str(spec.stage), escape(" ".join(spec.command)))
     return table
 
 
-def _absolute(app: str) -> str:
+def _to_absolute(app: str) -> str:
     """Makes the path of a file absolute. The name of a module is not changed."""
-    place, colon, attribute = app.partition(":")
-    return f"{Path(place).absolute()}{colon}{attribute}" if place.endswith(".py") else app
+    module_path, colon, attribute = app.partition(":")
+    return f"{Path(module_path).absolute()}{colon}{attribute}" if module_path.endswith(".py") else app
 
 
 def _detach(settings: plan.Settings, *, as_json: bool, dashboard: bool) -> None:
@@ -426,30 +436,32 @@ def _detach(settings: plan.Settings, *, as_json: bool, dashboard: bool) -> None:
     The child must print the system's status as one line of JSON. The parent waits for that line, shows it, and exits.
     If the child ends before it prints the line, the parent shows the child's error.
     """
-    log = settings.data_dir / logs.FOLDER / "up.log"
+    log = settings.data_dir / logs.DIRECTORY / "up.log"
     log.parent.mkdir(exist_ok=True, mode=0o700)
     log_descriptor = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     os.write(log_descriptor, _HEAD)  # if the disk is full, the system's output could not be written either
-    reading, writing = os.pipe()
+    read_fd, write_fd = os.pipe()
     if not (child := os.fork()):
         os.setsid()
-        os.dup2(writing, 1)
+        os.dup2(write_fd, 1)
         os.dup2(log_descriptor, _STDERR)
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-        # Whoever started this command may wait until its pipes are closed.
+        # The caller of this command may wait until its pipes are closed.
         for descriptor in platform.open_descriptors():
             if descriptor > _STDERR:
                 with contextlib.suppress(OSError):  # it is not open
                     os.close(descriptor)
         # It is None if the caller had closed its own.
         sys.stderr = sys.stderr or os.fdopen(_STDERR, "w", buffering=1, closefd=False)
-        output.errors_redirected()
+        output.reset_error_console()
         return
-    os.close(writing)
+    os.close(write_fd)
     os.close(log_descriptor)
     _print_warnings(settings)
-    wait = Wait("starting the system", lambda: _pending(settings.data_dir) or "loading the code and opening the bus")
-    with os.fdopen(reading, "rb") as pipe, progress.reporting(), wait:
+    wait = Wait(
+        "starting the system", lambda: _describe_pending(settings.data_dir) or "loading the code and opening the bus"
+    )
+    with os.fdopen(read_fd, "rb") as pipe, progress.reporting(), wait:
         line = pipe.readline()
     if not line:
         code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
@@ -458,9 +470,9 @@ def _detach(settings: plan.Settings, *, as_json: bool, dashboard: bool) -> None:
         output.errors.print(text, markup=False, highlight=False, soft_wrap=True)
         raise typer.Exit(code if code > 0 else 1)
     status = msgspec.json.decode(line, type=SystemStatus)
-    output.show(status, as_json=as_json, render=lambda: table_of(status))
+    output.show(status, as_json=as_json, render=lambda: render_table(status))
     if not as_json:
-        summarise(status, settings)
+        print_summary(status, settings)
     if dashboard:
         _open_dashboard(settings.data_dir, as_json)
     raise typer.Exit

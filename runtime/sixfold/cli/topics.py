@@ -21,8 +21,8 @@ from sixfold import topics as required
 from sixfold.bus import reader
 from sixfold.cli import base, completion, functions, output
 from sixfold.errors import SixfoldError, UsageError
-from sixfold.function import DERIVED
-from sixfold.topics import Plan, Step
+from sixfold.function import INTERNAL_TOPIC_SUFFIXES
+from sixfold.topics import TopicPlan, TopicStep
 from sixfold.waits import Wait
 
 # Reads a topic from a start to its current end, or continuously.
@@ -30,14 +30,14 @@ from sixfold.waits import Wait
 _EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 
 
-def start_of(text: str) -> bus.Start:
+def parse_start(text: str) -> bus.Start:
     """Parses `earliest`, `latest` or a time (RFC 3339, or Unix milliseconds). Raises UsageError."""
     if text == "earliest":
         return bus.EARLIEST
     if text == "latest":
         return bus.LATEST
     try:
-        return bus.Start("timestamp", (moment_of(text) - _EPOCH) // datetime.timedelta(milliseconds=1))
+        return bus.Start("timestamp", (parse_time(text) - _EPOCH) // datetime.timedelta(milliseconds=1))
     except (ValueError, OverflowError):
         raise UsageError(
             f"--from {text!r}: expected earliest, latest, a time, for example 2014-11-12T17:00:00Z, or Unix "
@@ -45,7 +45,7 @@ def start_of(text: str) -> bus.Start:
         ) from None
 
 
-def moment_of(text: str) -> datetime.datetime:
+def parse_time(text: str) -> datetime.datetime:
     """Parses a time in RFC 3339 format (without a zone, local time) or Unix milliseconds.
 
     Raises ValueError or OverflowError.
@@ -56,18 +56,18 @@ def moment_of(text: str) -> datetime.datetime:
     return moment if moment.tzinfo else moment.astimezone()
 
 
-async def partitions_of(
-    opened: bus.Bus, topic: str, *, advice: str = "`sixfold topics` lists all"
+async def list_partitions(
+    event_bus: bus.Bus, topic: str, *, advice: str = "`sixfold topics` lists all"
 ) -> list[bus.TopicPartition]:
     """The partitions of `topic`. Raises UnknownNameError with similar names and `advice` if it does not exist."""
-    topics = await opened.topics()
+    topics = await event_bus.topics()
     if topic not in topics:
-        raise capability.unknown("topic", topic, topics, advice)
-    return [bus.TopicPartition(topic, number) for number in range(topics[topic].partitions)]
+        raise capability.unknown_name_error("topic", topic, topics, advice)
+    return [bus.TopicPartition(topic, index) for index in range(topics[topic].partitions)]
 
 
 async def read(
-    opened: bus.Bus,
+    event_bus: bus.Bus,
     partitions: Sequence[bus.TopicPartition],
     *,
     start: bus.Start,
@@ -81,9 +81,9 @@ async def read(
     """
     if not follow and start == bus.LATEST:
         return
-    until = {} if follow else await reader.end_offsets(opened, partitions)
-    given = 0
-    async with opened.assign(partitions, start=start) as consumer:
+    until = {} if follow else await reader.end_offsets(event_bus, partitions)
+    yielded_count = 0
+    async with event_bus.assign(partitions, start=start) as consumer:
         batches = reader.follow(consumer) if follow else reader.read_to_end(consumer, until)
         async with contextlib.aclosing(batches):
             async for records in batches:
@@ -91,12 +91,12 @@ async def read(
                     if not follow and record.offset >= until[bus.TopicPartition(record.topic, record.partition)]:
                         break
                     yield record
-                    given += 1
-                    if count is not None and given >= count:
+                    yielded_count += 1
+                    if count is not None and yielded_count >= count:
                         return
 
 
-def position_of(text: str) -> bus.Position:
+def parse_position(text: str) -> bus.Position:
     """Parses `TOPIC:PARTITION:OFFSET`. Raises UsageError."""
     topic, _, rest = text.partition(":")
     partition, _, offset = rest.partition(":")
@@ -108,35 +108,35 @@ def position_of(text: str) -> bus.Position:
     return bus.Position(topic, int(partition), int(offset))
 
 
-async def following(opened: bus.Bus, position: bus.Position, count: int) -> list[bus.Record]:
+async def read_from(event_bus: bus.Bus, position: bus.Position, count: int) -> list[bus.Record]:
     """The record at `position` and the following ones in its partition, at most `count`.
 
     Raises UsageError if the partition or the record does not exist.
     """
     partition = bus.TopicPartition(position.topic, position.partition)
-    known = await partitions_of(opened, position.topic)
-    if partition not in known:
+    partitions = await list_partitions(event_bus, position.topic)
+    if partition not in partitions:
         raise UsageError(
             f"--from: partition {position.partition} does not exist; {position.topic} has partitions 0 to "
-            f"{len(known) - 1}"
+            f"{len(partitions) - 1}"
         )
-    if await reader.record_at(opened, partition, position.offset) is None:
-        start, end = await opened.offsets(partition)
-        has = f"offsets {start} to {end - 1}, some of which may have no record" if end > start else "none"
+    if await reader.record_at(event_bus, partition, position.offset) is None:
+        start, end = await event_bus.offsets(partition)
+        available = f"offsets {start} to {end - 1}, some of which may have no record" if end > start else "none"
         raise UsageError(
-            f"there is no record at {position.topic}:{position.partition}:{position.offset}; the partition has {has}"
+            f"there is no record at {position.topic}:{position.partition}:{position.offset}; the partition has {available}"
         )
-    found: list[bus.Record] = []
-    async with opened.assign([partition]) as consumer:
+    collected: list[bus.Record] = []
+    async with event_bus.assign([partition]) as consumer:
         await consumer.seek(partition, position.offset)
-        end = (await opened.offsets(partition)).end
+        end = (await event_bus.offsets(partition)).end
         batches = reader.read_to_end(consumer, {partition: end}, records_max=min(count, 500))
         async with contextlib.aclosing(batches):
             async for records in batches:
-                found += [record for record in records if record.offset >= position.offset]
-                if len(found) >= count:
+                collected += [record for record in records if record.offset >= position.offset]
+                if len(collected) >= count:
                     break
-    return found[:count]
+    return collected[:count]
 
 
 app = typer.Typer(
@@ -152,7 +152,7 @@ AllOption = Annotated[
     bool, typer.Option("--all", help="With --app, include the topics of the whole system, as `sixfold up` needs them.")
 ]
 _COLOURS = {"create": "green", "change": "yellow", "grow": "yellow", "conflict": "red"}
-_TOPICS_AT_ONCE = 32
+_CONCURRENT_TOPICS_MAX = 32
 """Topics whose offsets are read together. On the embedded bus, their lags then share one list of all topics."""
 
 
@@ -176,42 +176,44 @@ def list_topics(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
 
 
 def _list(ctx: typer.Context, *, as_json: bool) -> None:
-    rows = base.run(_topics(ctx))
-    output.show(rows, as_json=as_json, render=lambda: _table(rows))
+    rows = base.run(_describe_topics(ctx))
+    output.show(rows, as_json=as_json, render=lambda: _render_table(rows))
 
 
-async def _topics(ctx: typer.Context) -> list[dict[str, Any]]:
-    consumed: dict[str, Sequence[str]] = {each.name: each.topics for each in base.functions(ctx)}
+async def _describe_topics(ctx: typer.Context) -> list[dict[str, Any]]:
+    consumed: dict[str, Sequence[str]] = {function.name: function.topics for function in base.functions(ctx)}
     async with base.process(ctx, events=()) as process:
-        opened = process.require_bus()
-        for name, report in (await functions.reported(process)).items():
+        event_bus = process.require_bus()
+        for name, report in (await functions.read_latest_reports(process)).items():
             consumed.setdefault(name, report.topics)
-        topics = await opened.topics()
+        topics = await event_bus.topics()
         waiting = collections.Counter[str]()
-        for partition, records in (await opened.in_transaction(list(topics))).items():
+        for partition, records in (await event_bus.in_transaction(list(topics))).items():
             waiting[partition.topic] += records
         names, rows = sorted(topics), []
-        for at in range(0, len(names), _TOPICS_AT_ONCE):
-            some = names[at : at + _TOPICS_AT_ONCE]
-            rows += await asyncio.gather(*(_topic(opened, topics[name], consumed, waiting[name]) for name in some))
+        for batch_start in range(0, len(names), _CONCURRENT_TOPICS_MAX):
+            batch = names[batch_start : batch_start + _CONCURRENT_TOPICS_MAX]
+            rows += await asyncio.gather(
+                *(_describe_topic(event_bus, topics[name], consumed, waiting[name]) for name in batch)
+            )
         return rows
 
 
-async def _topic(
-    opened: bus.Bus, spec: bus.TopicSpec, consumed: Mapping[str, Sequence[str]], waiting: int
+async def _describe_topic(
+    event_bus: bus.Bus, spec: bus.TopicSpec, consumed: Mapping[str, Sequence[str]], waiting: int
 ) -> dict[str, Any]:
-    offsets = [await opened.offsets(bus.TopicPartition(spec.name, number)) for number in range(spec.partitions)]
+    offsets = [await event_bus.offsets(bus.TopicPartition(spec.name, index)) for index in range(spec.partitions)]
     lag: dict[str, int] = {}
     for name, topics in consumed.items():
         if spec.name in topics:
             try:
-                lag[name] = sum((await opened.lag(name, [spec.name])).values())
+                lag[name] = sum((await event_bus.lag(name, [spec.name])).values())
             except SixfoldError:
                 continue
     return {
         "name": spec.name,
         "partitions": spec.partitions,
-        "records": sum(each.end - each.start for each in offsets),
+        "records": sum(offset_range.end - offset_range.start for offset_range in offsets),
         "in_transaction": waiting,
         "cleanup": spec.cleanup.value,
         "retention_ms": spec.retention_ms,
@@ -219,7 +221,7 @@ async def _topic(
     }
 
 
-def _table(rows: list[dict[str, Any]]) -> Table:
+def _render_table(rows: list[dict[str, Any]]) -> Table:
     table = Table("Topic", "Partitions", "Records", "Cleanup", "Lag of its functions")
     table.columns[0].no_wrap = True
     table.columns[0].min_width = max((len(row["name"]) for row in rows), default=0)
@@ -280,8 +282,10 @@ def plan(
 
     Example:  sixfold topics plan
     """
-    found = base.run(_planned(ctx, allow_partitions=allow_partitions, everything=everything, do=False))
-    _show(found, as_json=as_json, done=False)
+    topic_plan = base.run(
+        _plan_and_apply(ctx, allow_partitions=allow_partitions, everything=everything, should_apply=False)
+    )
+    _show(topic_plan, as_json=as_json, is_applied=False)
 
 
 @app.command("apply")
@@ -295,88 +299,94 @@ def apply(
 
     Example:  sixfold topics apply
     """
-    found = base.run(_planned(ctx, allow_partitions=allow_partitions, everything=everything, do=True))
-    _show(found, as_json=as_json, done=True)
+    topic_plan = base.run(
+        _plan_and_apply(ctx, allow_partitions=allow_partitions, everything=everything, should_apply=True)
+    )
+    _show(topic_plan, as_json=as_json, is_applied=True)
 
 
-async def _planned(ctx: typer.Context, *, allow_partitions: bool, everything: bool, do: bool) -> Plan:
+async def _plan_and_apply(
+    ctx: typer.Context, *, allow_partitions: bool, everything: bool, should_apply: bool
+) -> TopicPlan:
     async with base.process(ctx) as process:
         bus = process.require_bus()
-        known = base.known(ctx)
+        catalog = base.get_catalog(ctx)
         existing = await bus.topics()
-        declared = {spec.name: spec for spec in known.topics_on(existing)}
-        own = () if everything else known.user_functions
-        wanted = required.required_topics(own, known.topic_settings, existing) if own else declared
-        found = required.plan(
-            wanted.values(), existing, allow_partitions=allow_partitions, functions=known.functions.values()
+        declared = {spec.name: spec for spec in catalog.topics_on(existing)}
+        user_functions = () if everything else catalog.user_functions
+        required_specs = (
+            required.required_topics(user_functions, catalog.topic_settings, existing) if user_functions else declared
+        )
+        topic_plan = required.plan(
+            required_specs.values(), existing, allow_partitions=allow_partitions, functions=catalog.functions.values()
         )
         # Exclude retry topics and changelogs of functions, which are created when needed, so that nobody deletes them.
-        owned = tuple(f"{name}." for name in known.functions)
+        owned = tuple(f"{name}." for name in catalog.functions)
         unknown = tuple(
-            each
-            for each in found.unknown
-            if each not in declared and not (each.startswith(owned) and each.endswith(DERIVED))
+            topic
+            for topic in topic_plan.unknown
+            if topic not in declared and not (topic.startswith(owned) and topic.endswith(INTERNAL_TOPIC_SUFFIXES))
         )
-        found = msgspec.structs.replace(found, unknown=unknown)
-        if do:
-            await required.apply(bus, found.todo)
-        return found
+        topic_plan = msgspec.structs.replace(topic_plan, unknown=unknown)
+        if should_apply:
+            await required.apply(bus, topic_plan.todo)
+        return topic_plan
 
 
-def _show(found: Plan, *, as_json: bool, done: bool) -> None:
-    output.show(_as_json(found), as_json=as_json, render=lambda: _rendered(found, done=done))
-    if found.conflicts:
+def _show(topic_plan: TopicPlan, *, as_json: bool, is_applied: bool) -> None:
+    output.show(_as_json(topic_plan), as_json=as_json, render=lambda: _render_plan(topic_plan, is_applied=is_applied))
+    if topic_plan.conflicts:
         raise typer.Exit(1)
 
 
-def _as_json(found: Plan) -> dict[str, Any]:
+def _as_json(topic_plan: TopicPlan) -> dict[str, Any]:
     return {
-        "steps": [{"topic": step.topic, "action": step.action, **_details(step)} for step in found.steps],
-        "unknown": found.unknown,
-        "unchanged": found.unchanged,
+        "steps": [{"topic": step.topic, "action": step.action, **_details(step)} for step in topic_plan.steps],
+        "unknown": topic_plan.unknown,
+        "unchanged": topic_plan.unchanged,
     }
 
 
-def _details(step: Step) -> dict[str, Any]:
+def _details(step: TopicStep) -> dict[str, Any]:
     if step.action == "create":
         return {"spec": step.spec}
     changes = {name: {"before": before, "after": after} for name, (before, after) in step.changes.items()}
-    return {"changes": changes, **({"why": step.why} if step.why else {})}
+    return {"changes": changes, **({"reason": step.reason} if step.reason else {})}
 
 
-def _rendered(found: Plan, *, done: bool) -> RenderableType:
+def _render_plan(topic_plan: TopicPlan, *, is_applied: bool) -> RenderableType:
     parts: list[RenderableType] = []
-    if found.steps:
+    if topic_plan.steps:
         table = Table("Topic", "Action", "What")
         table.columns[0].overflow = table.columns[2].overflow = "fold"
-        for step in found.steps:
+        for step in topic_plan.steps:
             colour = _COLOURS[step.action]
-            table.add_row(escape(step.topic), f"[{colour}]{step.action}[/{colour}]", escape(_words(step)))
+            table.add_row(escape(step.topic), f"[{colour}]{step.action}[/{colour}]", escape(_describe_step(step)))
         parts.append(table)
-    parts.append(f"{found.unchanged} topics match their declarations")
-    if found.unknown:
-        parts.append(f"not declared, not changed: {escape(', '.join(found.unknown))}")
-    grown = [step.topic for step in found.steps if step.action == "grow"]
-    if done and grown:
+    parts.append(f"{topic_plan.unchanged} topics match their declarations")
+    if topic_plan.unknown:
+        parts.append(f"not declared, not changed: {escape(', '.join(topic_plan.unknown))}")
+    grown = [step.topic for step in topic_plan.steps if step.action == "grow"]
+    if is_applied and grown:
         parts.append(
             f"[yellow]restart the publishers to {escape(', '.join(grown))}, which do not know the new "
             "partitions[/yellow]"
         )
-    if not done and found.todo:
-        parts.append(f"{len(found.todo)} changes; apply them with `sixfold topics apply`")
+    if not is_applied and topic_plan.todo:
+        parts.append(f"{len(topic_plan.todo)} changes; apply them with `sixfold topics apply`")
     return Group(*parts)
 
 
-def _words(step: Step) -> str:
+def _describe_step(step: TopicStep) -> str:
     spec = step.spec
     if step.action == "create":
-        kept = "forever" if spec.retention_ms is None else f"{spec.retention_ms} ms"
-        return f"{spec.partitions} partitions, {spec.cleanup.value}, kept {kept}"
+        retention = "forever" if spec.retention_ms is None else f"{spec.retention_ms} ms"
+        return f"{spec.partitions} partitions, {spec.cleanup.value}, kept {retention}"
     changes = ", ".join(
         f"{name} {'none' if before is None else before} → {'none' if after is None else after}"
         for name, (before, after) in step.changes.items()
     )
-    return f"{changes}: {step.why}" if step.why else changes
+    return f"{changes}: {step.reason}" if step.reason else changes
 
 
 # `sixfold tail`: prints the decoded events of a topic.
@@ -416,43 +426,43 @@ def tail(
 async def _tail(ctx: typer.Context, topic: str, start: str, count: int | None, *, follow: bool, as_json: bool) -> None:
     from sixfold.cli import schema
 
-    begin = start_of(start)
+    start_position = parse_start(start)
     async with base.process(ctx) as process:
-        opened = process.require_bus()
-        existing = await opened.topics()
+        event_bus = process.require_bus()
+        existing = await event_bus.topics()
         if topic not in existing:
-            topic = _resolve_topic(base.known(ctx), topic, existing)
+            topic = _resolve_topic(base.get_catalog(ctx), topic, existing)
         if topic not in existing:
             if not follow:
                 raise UsageError(
                     f"the topic {topic!r} is declared, but does not exist yet; wait for it with --follow, or create it "
                     "with `sixfold run` or `sixfold topics apply`"
                 )
-            await _wait_for_topic(opened, topic, process.clock)
-            if begin == bus.LATEST:
-                begin = bus.EARLIEST  # all of its records are newer than this command
-        partitions = await partitions_of(opened, topic)
-        async for record in read(opened, partitions, start=begin, follow=follow, count=count):
-            await schema.prepare(process, record)
+            await _wait_for_topic(event_bus, topic, process.clock)
+            if start_position == bus.LATEST:
+                start_position = bus.EARLIEST  # all of its records are newer than this command
+        partitions = await list_partitions(event_bus, topic)
+        async for record in read(event_bus, partitions, start=start_position, follow=follow, count=count):
+            await schema.load_record_schema(process, record)
             if as_json:
-                output.line(output.as_json(record, process.registry))
+                output.print_json(output.record_to_json(record, process.registry))
             else:
-                output.console.print(output.as_text(record, process.registry), soft_wrap=True)
+                output.console.print(output.record_to_text(record, process.registry), soft_wrap=True)
 
 
-def _resolve_topic(known: capability.Catalog, name: str, existing: Mapping[str, bus.TopicSpec]) -> str:
+def _resolve_topic(catalog: capability.Catalog, name: str, existing: Mapping[str, bus.TopicSpec]) -> str:
     """Returns the topic of the event type `name`, or `name` if it is a declared topic. Raises UnknownNameError."""
-    if name in known.events:
-        return known.events[name].__event__.topic
-    if known.topic(name) is not None:
+    if name in catalog.events:
+        return catalog.events[name].__event__.topic
+    if catalog.topic(name) is not None:
         return name
-    own_topics = required.required_topics(known.user_functions, known.topic_settings, existing)
-    advice = known.advise_app("`sixfold topics` lists all")
-    raise capability.unknown("topic", name, {*existing, *own_topics}, advice)
+    own_topics = required.required_topics(catalog.user_functions, catalog.topic_settings, existing)
+    advice = catalog.advise_app("`sixfold topics` lists all")
+    raise capability.unknown_name_error("topic", name, {*existing, *own_topics}, advice)
 
 
-async def _wait_for_topic(opened: bus.Bus, topic: str, clock: clocks.Clock) -> None:
+async def _wait_for_topic(event_bus: bus.Bus, topic: str, clock: clocks.Clock) -> None:
     message = f"waiting for the topic {topic}, which does not exist yet; `sixfold run` creates it"
     output.errors.print(message, markup=False, highlight=False, soft_wrap=True)
-    while topic not in await opened.topics():
+    while topic not in await event_bus.topics():
         await clock.sleep(_TOPIC_POLL_S)

@@ -65,7 +65,7 @@ class Action(_Tagged):
     id: str
     label: str
     confirm: str = ""
-    ask: str = ""
+    prompt: str = ""
     tone: Tone = ""
 
 
@@ -114,7 +114,7 @@ class Tiles(_Tagged):
     tiles: Sequence[Tile]
 
 
-class Facts(_Tagged):
+class DescriptionList(_Tagged):
     """A list of names and their values on a page. Entries with an empty value are not shown."""
 
     title: str
@@ -173,8 +173,8 @@ class Stages(_Tagged):
     stages: Sequence[Stage]
 
 
-class Copy(msgspec.Struct):
-    """One copy of a replicated log in a `Quorum` chart: its zone, status and log sequence number (LSN)."""
+class QuorumNode(msgspec.Struct):
+    """One node of a replicated log in a `Quorum` chart: its zone, status and log sequence number (LSN)."""
 
     name: str
     zone: str
@@ -183,13 +183,13 @@ class Copy(msgspec.Struct):
 
 
 class Quorum(_Tagged):
-    """A bar chart of a replicated log, with one bar for each copy, grouped by zone.
+    """A bar chart of a replicated log, with one bar for each node, grouped by zone.
 
     A line marks the log sequence number (LSN) up to which the log is durable.
     """
 
     title: str
-    copies: Sequence[Copy]
+    nodes: Sequence[QuorumNode]
     durable_lsn: int
     caption: str
 
@@ -220,7 +220,7 @@ class Chart(_Tagged):
     values: Sequence[float]
 
 
-Block: TypeAlias = Tiles | Facts | Table | Text | Note | Stages | Quorum | Graph | Chart
+Block: TypeAlias = Tiles | DescriptionList | Table | Text | Note | Stages | Quorum | Graph | Chart
 
 
 def text(title: str, content: str | bytes, style: Literal["code", "log", "diff"]) -> Text:
@@ -228,10 +228,10 @@ def text(title: str, content: str | bytes, style: Literal["code", "log", "diff"]
 
     If the content is longer, the style "log" keeps its end, and the other styles keep its beginning.
     """
-    found = content[-TEXT_CHARS_MAX:] if style == "log" else content[:TEXT_CHARS_MAX]
-    if len(found) < len(content):
+    excerpt = content[-TEXT_CHARS_MAX:] if style == "log" else content[:TEXT_CHARS_MAX]
+    if len(excerpt) < len(content):
         title += f" (only its {'end' if style == 'log' else 'beginning'})"
-    return Text(title, found if isinstance(found, str) else found.decode(errors="replace"), style)
+    return Text(title, excerpt if isinstance(excerpt, str) else excerpt.decode(errors="replace"), style)
 
 
 class Page(msgspec.Struct, omit_defaults=True):

@@ -26,7 +26,7 @@ def dashboard(
         typer.Option(help="URL of the gateway, for example https://build-server.", show_default="that of the system"),
     ] = None,
     as_operator: Annotated[
-        bool, typer.Option("--operator", help="Use the data folder's credential, even if AWS_ACCESS_KEY_ID is set.")
+        bool, typer.Option("--operator", help="Use the data directory's credential, even if AWS_ACCESS_KEY_ID is set.")
     ] = False,
     print_only: Annotated[bool, typer.Option("--print", help="Print the link, and open no browser.")] = False,
     as_json: output.JsonOption = False,
@@ -40,7 +40,7 @@ def dashboard(
     """
     data_dir = base.settings(ctx).data_dir
     if url is None:
-        system = system_file.running(data_dir)
+        system = system_file.read_if_running(data_dir)
         if system is None or not system.gateway_url:
             extras.require("gateway", "the dashboard")
             raise UsageError(f"no gateway runs on {data_dir}; start it with `sixfold up`, or name one with --url")
@@ -52,17 +52,17 @@ def dashboard(
         secret, session_token = os.environ.get("AWS_SECRET_ACCESS_KEY", ""), os.environ.get("AWS_SESSION_TOKEN", "")
         if not secret:
             raise UsageError("found AWS_ACCESS_KEY_ID without AWS_SECRET_ACCESS_KEY; set both, or use --operator")
-        who = f"the owner of the access key {access_key}"
+        identity = f"the owner of the access key {access_key}"
     else:
-        secret, session_token = credentials.token(data_dir / credentials.FOLDER / credentials.BOOTSTRAP), ""
-        access_key, who = credentials.BOOTSTRAP.removesuffix(".token"), "the operator"
+        secret, session_token = credentials.read_token(data_dir / credentials.DIRECTORY / credentials.BOOTSTRAP), ""
+        access_key, identity = credentials.BOOTSTRAP.removesuffix(".token"), "the operator"
     now_s, lifetime_s = int(clocks.SystemClock().now()), tokens.LIFETIME_S["ticket"]
     claims = tokens.Claims(
         purpose="ticket", id=secrets.token_hex(16), signed_s=now_s, access_key=access_key, session_token=session_token
     )
     # A browser sends the part after `#` to no server, so no proxy logs it.
     link = f"{url.rstrip('/')}/dashboard/#ticket={tokens.sign(claims, secret)}"
-    text = f"Open this link within {lifetime_s // 60} minutes. It signs you in once, as {who}:\n{link}"
+    text = f"Open this link within {lifetime_s // 60} minutes. It signs you in once, as {identity}:\n{link}"
     output.show({"url": link, "expires_at_s": now_s + lifetime_s}, as_json=as_json, render=lambda: escape(text))
     if not print_only and not as_json:
         _open(link)
@@ -77,8 +77,8 @@ def _open(link: str) -> None:
 
     if not (platform.has_desktop() or os.environ.get("BROWSER")):
         return  # a browser in the terminal runs no scripts
-    folder = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache").absolute() / "sixfold" / "dashboard"
-    private_files.make_folder(folder)
+    directory = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache").absolute() / "sixfold" / "dashboard"
+    private_files.make_directory(directory)
     page = f'<!doctype html><title>Sixfold</title><meta http-equiv="refresh" content="0;url={link}">\n'
-    private_files.replace(folder / "open.html", page.encode())
-    webbrowser.open((folder / "open.html").as_uri())
+    private_files.replace(directory / "open.html", page.encode())
+    webbrowser.open((directory / "open.html").as_uri())

@@ -22,7 +22,7 @@ from sixfold.gateway.dashboard_routes import DashboardContext
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import Tags
 
-Run = Callable[[str], Awaitable[object]]
+ActionCallback = Callable[[str], Awaitable[object]]
 """Carries out an action. It gets the text that the person typed, and may return a sentence for them."""
 
 
@@ -40,7 +40,7 @@ class Panel:
     show: Callable[[View], Awaitable[Page]]
     permission: str | None = None
     """The IAM action that puts the panel into a caller's menu. `show` must then check all that it reveals, with
-    `View.call` or `View.may`. None: the panel is for the operator only."""
+    `View.call` or `View.is_allowed`. None: the panel is for the operator only."""
     resource: str = "*"
     """The resource of `permission`."""
     notices: Callable[[View], Awaitable[Sequence[Sequence[Cell]]]] | None = None
@@ -55,34 +55,36 @@ class View:
         self.process = context.gateway.process
         self.principal = request.scope["principal"]
         self.query = query
-        self.offered: dict[str, Run] = {}
+        self.offered: dict[str, ActionCallback] = {}
         """The actions on the page, by id. No others can be carried out."""
         self._request = request
         self._verdicts: dict[str, bool] = {}
-        """The cached results of `may`. Rows often repeat a check, and each denial reads from the bus."""
+        """The cached results of `is_allowed`. Rows often repeat a check, and each denial reads from the bus."""
 
     @property
     def is_operator(self) -> bool:
         """Whether the caller is the operator: a user of the bootstrap credential, or of a session created from it."""
         return bool(self.principal.kind == "operator")
 
-    def action(self, label: str, run: Run, *, about: str, confirm: str = "", ask: str = "", tone: Tone = "") -> Action:
+    def action(
+        self, label: str, run: ActionCallback, *, about: str, confirm: str = "", prompt: str = "", tone: Tone = ""
+    ) -> Action:
         """Returns a button with the text `label`. A click on it calls `run`.
 
-        `confirm` is the question of a confirmation dialog, and `ask` labels a text field in that dialog. `about`
+        `confirm` is the question of a confirmation dialog, and `prompt` labels a text field in that dialog. `about`
         identifies exactly what the user sees and decides on, such as a commit. After a click, the page is built again.
         `run` is called only if the new page still has a button with the same `label` and `about`.
         """
         action_id = hashlib.sha256(f"{label}\0{about}".encode()).hexdigest()[:24]
         self.offered[action_id] = run
-        return Action(action_id, label, confirm, ask, tone)
+        return Action(action_id, label, confirm, prompt, tone)
 
-    async def call(self, name: str, operation: str, /, *, region: str = account.REGION, **given: Any) -> Any:
+    async def call(self, name: str, operation: str, /, *, region: str = account.REGION, **parameters: Any) -> Any:
         """Calls an operation of the AWS service `name`, with parameters and a result as in boto3. Raises AwsError."""
-        found = next(each for each in self.context.gateway.aws if each.name == name)
-        if not found.validates:
-            validation.check(service.service(name).operation_model(operation).input_shape, given)
-        return await found.handlers[operation](self.described(name, operation, region, **given))
+        aws_service = next(candidate for candidate in self.context.gateway.aws if candidate.name == name)
+        if not aws_service.validates:
+            validation.check(service.load_model(name).operation_model(operation).input_shape, parameters)
+        return await aws_service.handlers[operation](self.build_call(name, operation, region, **parameters))
 
     async def get(self, path: str) -> bytes:
         """Returns the body of a GET route of the gateway. Raises Problem."""
@@ -96,8 +98,8 @@ class View:
                 raise Problem(message["status"], f"GET {path[:200]} failed")
             parts.append(message.get("body", b""))
 
-        kept = ("type", "scheme", "client", "server", "principal", "app")
-        scope = {name: self._request.scope[name] for name in kept}
+        scope_keys = ("type", "scheme", "client", "server", "principal", "app")
+        scope = {name: self._request.scope[name] for name in scope_keys}
         # From version 2.4 on, a streaming response does not read `receive` until the client disconnects.
         scope |= {"asgi": {"spec_version": "2.4"}, "method": "GET", "path": path, "query_string": b"", "headers": []}
         await self._request.app.router({**scope, "aws_region": account.REGION}, receive, send)
@@ -113,9 +115,9 @@ class View:
             raise AwsError("AccessDenied", "without the capability iam, only the operator has permissions")
         name, _, operation = action.partition(":")
         for check in self.context.gateway.permissions:
-            await check(self.described(name, operation), resource, tags, context or {})
+            await check(self.build_call(name, operation), resource, tags, context or {})
 
-    async def may(
+    async def is_allowed(
         self, action: str, resource: str = "*", tags: Tags = (), context: Mapping[str, tuple[str, ...]] | None = None
     ) -> bool:
         """Returns whether the caller's policies allow `action` on a resource with `tags`.
@@ -132,10 +134,14 @@ class View:
 
     async def is_offered(self, panel: Panel) -> bool:
         """Returns whether a panel is in the caller's menu."""
-        return self.is_operator or (panel.permission is not None and await self.may(panel.permission, panel.resource))
+        return self.is_operator or (
+            panel.permission is not None and await self.is_allowed(panel.permission, panel.resource)
+        )
 
-    def described(self, name: str, operation: str, region: str = account.REGION, /, **given: Any) -> Call:
+    def build_call(self, name: str, operation: str, region: str = account.REGION, /, **parameters: Any) -> Call:
         """Builds an AWS API call for the signed-in user, but does not execute it. `name` is the AWS service."""
-        client, by_tls = self._request.client, endpoint.is_by_tls(self._request.scope)
+        client, is_tls = self._request.client, endpoint.is_tls(self._request.scope)
         address = client.host if client else ""
-        return Call(str(uuid.uuid4()), name, operation, given, self.principal, address, "dashboard", region, by_tls)
+        return Call(
+            str(uuid.uuid4()), name, operation, parameters, self.principal, address, "dashboard", region, is_tls
+        )

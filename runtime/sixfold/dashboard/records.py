@@ -12,7 +12,7 @@ import msgspec
 
 from sixfold import errors
 from sixfold.bus import reader
-from sixfold.bus.base import BusRefusedError, Offsets, Record, TopicPartition, TopicSpec, UnknownTopicError
+from sixfold.bus.base import BusRejectedError, Offsets, Record, TopicPartition, TopicSpec, UnknownTopicError
 from sixfold.cli import output
 from sixfold.dashboard.blocks import Chart, Code, Table, Time
 from sixfold.files.lock import FileLock
@@ -32,39 +32,45 @@ LETTERS_MAX = 200
 CHART_POINTS, CHART_STEP_S = 30, 30
 _COUNT_AGE_S = 30.0
 _OFFSETS_MAX = 20_000
-_NOBODY = "sixfold-dashboard"
+_PROBE_GROUP = "sixfold-dashboard"
 """A consumer group that never commits. Its lag is the size of each partition, which one request returns."""
 
 
-def partitions_of(specs: Mapping[str, TopicSpec], names: Sequence[str]) -> list[TopicPartition]:
+def list_partitions(specs: Mapping[str, TopicSpec], names: Sequence[str]) -> list[TopicPartition]:
     """Returns the partitions of those topics in `names` that exist."""
-    found = [
-        TopicPartition(name, number) for name in names if name in specs for number in range(specs[name].partitions)
+    partitions = [
+        TopicPartition(name, index) for name in names if name in specs for index in range(specs[name].partitions)
     ]
-    return found[:PARTITIONS_MAX]
+    return partitions[:PARTITIONS_MAX]
 
 
-async def sizes(process: Process, topics: Mapping[str, TopicSpec]) -> dict[str, int]:
+async def read_sizes(process: Process, topics: Mapping[str, TopicSpec]) -> dict[str, int]:
     """Returns the number of records in each topic."""
-    bus, found = process.require_bus(), dict.fromkeys(topics, 0)
+    bus, topic_sizes = process.require_bus(), dict.fromkeys(topics, 0)
     try:
-        counted = await bus.lag(_NOBODY, list(topics))
-    except (BusRefusedError, UnknownTopicError):  # Kafka's ACLs do not know this group, or a topic was just deleted
-        partitions = [
-            TopicPartition(name, number) for name, spec in topics.items() for number in range(spec.partitions)
-        ]
+        partition_sizes = await bus.lag(_PROBE_GROUP, list(topics))
+    except (BusRejectedError, UnknownTopicError):  # Kafka's ACLs do not know this group, or a topic was just deleted
+        partitions = [TopicPartition(name, index) for name, spec in topics.items() for index in range(spec.partitions)]
         offsets = await asyncio.gather(*map(bus.offsets, partitions), return_exceptions=True)
-        counted = {tp: x.end - x.start for tp, x in zip(partitions, offsets, strict=True) if isinstance(x, Offsets)}
-    for partition, records in counted.items():
-        found[partition.topic] += records
-    return found
+        partition_sizes = {
+            tp: offset_range.end - offset_range.start
+            for tp, offset_range in zip(partitions, offsets, strict=True)
+            if isinstance(offset_range, Offsets)
+        }
+    for partition, records in partition_sizes.items():
+        topic_sizes[partition.topic] += records
+    return topic_sizes
 
 
-async def newest(process: Process, partitions: Sequence[TopicPartition], count: int = RECORDS_MAX) -> list[Record]:
+async def read_newest(process: Process, partitions: Sequence[TopicPartition], count: int = RECORDS_MAX) -> list[Record]:
     """Returns about the last `count` records, newest first. With many partitions, it reads a few of each."""
-    bus, found = process.require_bus(), list[Record]()
+    bus, records = process.require_bus(), list[Record]()
     offsets = dict(zip(partitions, await asyncio.gather(*map(bus.offsets, partitions)), strict=True))
-    ends = {partition: each.end for partition, each in offsets.items() if each.end > each.start}
+    ends = {
+        partition: offset_range.end
+        for partition, offset_range in offsets.items()
+        if offset_range.end > offset_range.start
+    }
     if not ends:
         return []
     share = max(2, min(count, 2 * count // len(ends)))
@@ -73,37 +79,39 @@ async def newest(process: Process, partitions: Sequence[TopicPartition], count: 
             await consumer.seek(partition, max(offsets[partition].start, end - share))
         async for batch in reader.read_to_end(consumer, ends, records_max=2 * count):
             partition = TopicPartition(batch[0].topic, batch[0].partition)
-            found += [each for each in batch if each.offset < ends[partition]]
+            records += [record for record in batch if record.offset < ends[partition]]
             if batch[-1].offset + 1 >= ends[partition]:
                 consumer.pause([partition])  # a busy partition must not delay the others
-    return sorted(found, key=lambda each: (-each.timestamp_ms, -each.offset))[:count]
+    return sorted(records, key=lambda record: (-record.timestamp_ms, -record.offset))[:count]
 
 
-async def described(process: Process, record: Record) -> dict[str, Any]:
+async def record_to_json(process: Process, record: Record) -> dict[str, Any]:
     """Returns a record as `sixfold tail --json` prints it. Encrypted fields stay encrypted."""
     if (value := record.value) is not None:
         with contextlib.suppress(DecodeError, errors.TemporaryError):
-            await resolver.decoded(process, lambda: process.registry.data_of(value, record.headers, record.topic))
-    return output.as_json(record, process.registry)
+            await resolver.decode_with_lookup(
+                process, lambda: process.registry.decode_any(value, record.headers, record.topic)
+            )
+    return output.record_to_json(record, process.registry)
 
 
-def code(value: object) -> Code:
+def format_code(value: object) -> Code:
     """Formats `value` as JSON for a page of the dashboard. Truncates it after `VALUE_CHARS_MAX` characters."""
     text = msgspec.json.format(msgspec.json.encode(value, enc_hook=repr), indent=0).decode()
     return Code(text if len(text) <= VALUE_CHARS_MAX else f"{text[:VALUE_CHARS_MAX]}…")
 
 
-def data_of(event: Mapping[str, Any]) -> Code:
+def format_data(event: Mapping[str, Any]) -> Code:
     """Formats the data of a CloudEvent for a page. Without data, shows the decoding error or "tombstone"."""
     if "data" in event:
-        return code(event["data"])
+        return format_code(event["data"])
     return Code(f"cannot decode: {event['decodeerror']}" if "decodeerror" in event else "tombstone")
 
 
-def row_of(value: bytes) -> Code:
+def format_row(value: bytes) -> Code:
     """Formats the MessagePack value of a table row as JSON for a page, or as hex digits if that fails."""
     try:
-        return code(msgspec.msgpack.decode(value))
+        return format_code(msgspec.msgpack.decode(value))
     except (msgspec.DecodeError, TypeError, RecursionError):  # JSON has fewer types of keys than MessagePack
         return Code(value[: VALUE_CHARS_MAX // 2].hex())
 
@@ -111,10 +119,10 @@ def row_of(value: bytes) -> Code:
 async def events_table(process: Process, partitions: Sequence[TopicPartition]) -> Table:
     """Returns a dashboard table with the newest events in `partitions`."""
     rows = []
-    for record in await newest(process, partitions):
-        event = await described(process, record)
+    for record in await read_newest(process, partitions):
+        event = await record_to_json(process, record)
         key, position = event.get("partitionkey", "")[:200], f"{record.partition}:{record.offset}"
-        rows.append((Time(record.timestamp_ms), event["type"][:200], key, data_of(event), position))
+        rows.append((Time(record.timestamp_ms), event["type"][:200], key, format_data(event), position))
     return Table("Last events", ("Time", "Type", "Key", "Data", "Offset"), rows, "No events yet.")
 
 
@@ -139,14 +147,16 @@ class RateHistory:
         offsets = {} if len(self._offsets) > _OFFSETS_MAX else self._offsets
         self._offsets, totals = offsets, []
         for at_s in times_s:
-            missing = [each for each in partitions if (each, at_s) not in offsets]
-            found = await asyncio.gather(*(bus.offset_at(each, at_s * 1000) for each in missing))
-            offsets.update({(each, at_s): offset for each, offset in zip(missing, found, strict=True)})
-            totals.append(sum(offsets[each, at_s] for each in partitions))
+            missing = [partition for partition in partitions if (partition, at_s) not in offsets]
+            fetched_offsets = await asyncio.gather(*(bus.offset_at(partition, at_s * 1000) for partition in missing))
+            offsets.update(
+                {(partition, at_s): offset for partition, offset in zip(missing, fetched_offsets, strict=True)}
+            )
+            totals.append(sum(offsets[partition, at_s] for partition in partitions))
         rates = [max(0, after - before) / CHART_STEP_S for before, after in itertools.pairwise(totals)]
         end = sum((await reader.end_offsets(bus, partitions)).values())
         rates.append(max(0, end - totals[-1]) / (now_s - last_s))
-        return Chart("Events per second", [*times_s[1:], int(now_s)], [round(each, 2) for each in rates])
+        return Chart("Events per second", [*times_s[1:], int(now_s)], [round(rate, 2) for rate in rates])
 
 
 class DeadLetterStore:
@@ -154,27 +164,27 @@ class DeadLetterStore:
 
     def __init__(self, process: Process) -> None:
         self._process = process
-        self._lock = FileLock(process.data_dir / control.FOLDER / "dashboard.lock")
+        self._lock = FileLock(process.data_dir / control.DIRECTORY / "dashboard.lock")
         self._counts: dict[str, tuple[int, float, int]] = {}
         """By function: its topic's size at the last count, the time of that count, and the number of dead letters."""
 
     @contextlib.asynccontextmanager
-    async def opened(self, function: AnyFunction) -> AsyncIterator[dead_letters.DeadLetters]:
+    async def open(self, function: AnyFunction) -> AsyncIterator[dead_letters.DeadLetters]:
         """Opens the dead letters of `function` under a lock, so that two clicks cannot redrive a dead letter twice."""
         bus, clock = self._process.require_bus(), self._process.clock
         self._counts.pop(function.name, None)
-        async with self._lock.held(clock), dead_letters.DeadLetters(bus, function, clock=clock) as letters:
+        async with self._lock.hold(clock), dead_letters.DeadLetters(bus, function, clock=clock) as letters:
             yield letters
 
-    async def waiting(self, function: AnyFunction) -> list[dead_letters.ListedDeadLetter]:
+    async def pending(self, function: AnyFunction) -> list[dead_letters.ListedDeadLetter]:
         """Returns the oldest dead letters that were not handled."""
-        found = []
-        async with self.opened(function) as letters:
-            async for each in letters.letters():
-                found.append(each)
-                if len(found) == LETTERS_MAX:
+        pending_letters = []
+        async with self.open(function) as letters:
+            async for listed in letters.letters():
+                pending_letters.append(listed)
+                if len(pending_letters) == LETTERS_MAX:
                     break
-        return found
+        return pending_letters
 
     async def count(self, function: AnyFunction, size: int) -> int:
         """Returns the number of unhandled dead letters of `function`, at most `LETTERS_MAX`. The result is cached.
@@ -182,7 +192,7 @@ class DeadLetterStore:
         `size` is the number of records in the function's dead-letter topic.
         """
         name, now_s = function.name, self._process.clock.monotonic()
-        known = self._counts.get(name)
-        if size and (known is None or known[0] != size or now_s - known[1] > _COUNT_AGE_S):
-            known = self._counts[name] = (size, now_s, len(await self.waiting(function)))
-        return known[2] if size and known else 0
+        cached = self._counts.get(name)
+        if size and (cached is None or cached[0] != size or now_s - cached[1] > _COUNT_AGE_S):
+            cached = self._counts[name] = (size, now_s, len(await self.pending(function)))
+        return cached[2] if size and cached else 0

@@ -39,9 +39,9 @@ STREAMS_MAX, STREAMS_OF_CALLER_MAX = 64, 8
 """Maximum number of live pages in one gateway process: in total, and for one caller. Only visible tabs count."""
 BUILDS_OF_CALLER_MAX = 4
 """Maximum number of pages that are built for one caller at a time. Further pages wait. The operator has no limit."""
-SPENT_OF_CALLER_MAX = 1000
+REVOKED_PER_CALLER_MAX = 1000
 """Maximum number of one caller's used tickets that have not expired. The same limit applies to closed sessions."""
-PAGE_S = 30.0
+PAGE_TIMEOUT_S = 30.0
 """Timeout for building a page."""
 PEOPLE = ("operator", "user", "role", "federated")
 POLICY = (
@@ -89,27 +89,29 @@ class Dashboard:
         self._files = {
             path.relative_to(_STATIC).as_posix(): path for path in _STATIC.rglob("*") if path.suffix in _MEDIA_TYPES
         }
-        self._spent = self._process.data_dir / control.FOLDER / "dashboard"
-        """A folder with a file for each used ticket and closed session. All gateways of a machine share it."""
+        self._revoked_dir = self._process.data_dir / control.DIRECTORY / "dashboard"
+        """A directory with a file for each used ticket and closed session. All gateways of a machine share it."""
         self._streams: list[str] = []
         self._builds = weakref.WeakValueDictionary[str, asyncio.Semaphore]()
 
     @functools.cached_property
     def _panels(self) -> dict[str, Panel]:
-        named = (name for each in self._context.known.capabilities for name in each.panels)
-        found: list[Panel] = [*panels.PANELS, *map(capability.resolve, named)]
-        found.insert(0, panels.overview(tuple(found)))
-        groups = list(dict.fromkeys((*_GROUPS, *(each.group for each in found))))
-        found.sort(key=lambda each: (groups.index(each.group), each.order))
-        return {each.name: each for each in found}
+        references = (
+            name for installed_capability in self._context.catalog.capabilities for name in installed_capability.panels
+        )
+        all_panels: list[Panel] = [*panels.PANELS, *map(capability.resolve, references)]
+        all_panels.insert(0, panels.overview(tuple(all_panels)))
+        groups = list(dict.fromkeys((*_GROUPS, *(panel.group for panel in all_panels))))
+        all_panels.sort(key=lambda panel: (groups.index(panel.group), panel.order))
+        return {panel.name: panel for panel in all_panels}
 
-    async def answer(self, request: Request) -> Response:
+    async def handle(self, request: Request) -> Response:
         """Answers a request for `/dashboard/<path>`."""
         try:
-            with _translated():
+            with _translate_errors():
                 response = await self._route(request)
         except Problem as problem:
-            response = problems.response(problem)
+            response = problems.to_response(problem)
         response.headers.update(_HEADERS)
         response.headers.setdefault("Cache-Control", "no-store")
         return response
@@ -119,14 +121,14 @@ class Dashboard:
             case "POST", ["api", "session"]:
                 return await self._sign_in(request)
             case "DELETE", ["api", "session"]:
-                self._spend(request, (await self._authenticate(request, "session"))[0])
+                self._revoke(request, (await self._authenticate(request, "session"))[0])
                 return Response(status_code=204)
             case "GET", ["api", "pages", name]:
                 return await self._watch(request, name)
             case "POST", ["api", "pages", name]:
                 return await self._act(request, name)
             case "GET" | "HEAD", _ if path := self._files.get(request.path_params["path"] or "index.html"):
-                return _file(request, path)
+                return _serve_file(request, path)
         raise Problem(404, "the dashboard has nothing at this address; open /dashboard/")
 
     # Sessions.
@@ -136,47 +138,52 @@ class Dashboard:
 
         Returns the token's claims, and the secret with which the token was signed.
         """
-        token = auth.shown(request.headers.get("authorization", ""))[1]
-        claims, known = tokens.parse(token), None
+        token = auth.parse_basic_auth(request.headers.get("authorization", ""))[1]
+        claims, credential = tokens.parse(token), None
         if claims is not None and claims.purpose == purpose and claims.is_current(self._process.clock.now()):
             try:
-                known = await self._context.signer(claims.access_key, claims.session_token or None)
+                credential = await self._context.signer(claims.access_key, claims.session_token or None)
             except sigv4.SignatureError as error:
                 if error.status >= 500:
                     raise Problem(503, str(error)) from None
-        if claims is None or known is None or not tokens.is_signed(token, known[0]) or known[1].kind not in PEOPLE:
+        if (
+            claims is None
+            or credential is None
+            or not tokens.is_signed(token, credential[0])
+            or credential[1].kind not in PEOPLE
+        ):
             advice = "sign in again. If AWS_ACCESS_KEY_ID is for another system, use `sixfold dashboard --operator`"
             raise Problem(401, f"the {purpose} has expired, or its access key is not valid here; {advice}")
-        if (self._spent / f"{_prefix(known[1], purpose)}{claims.id}").exists():
+        if (self._revoked_dir / f"{_prefix(credential[1], purpose)}{claims.id}").exists():
             raise Problem(401, f"the {purpose} was used up; sign in again")
-        request.scope["principal"] = known[1]
-        return claims, known[0]
+        request.scope["principal"] = credential[1]
+        return claims, credential[0]
 
     async def _sign_in(self, request: Request) -> Response:
         ticket, secret = await self._authenticate(request, "ticket")
-        if not self._spend(request, ticket):
+        if not self._revoke(request, ticket):
             raise Problem(401, "the ticket was used up; sign in again")
-        for told in self._context.gateway.on_signed:
-            await told(request.scope["principal"], "dashboard", account.REGION)
+        for callback in self._context.gateway.on_signed:
+            await callback(request.scope["principal"], "dashboard", account.REGION)
         now_s = int(self._process.clock.now())
         session = msgspec.structs.replace(ticket, purpose="session", id=secrets.token_hex(16), signed_s=now_s)
-        return _json({"token": tokens.sign(session, secret)})
+        return _json_response({"token": tokens.sign(session, secret)})
 
-    def _spend(self, request: Request, claims: tokens.Claims) -> bool:
+    def _revoke(self, request: Request, claims: tokens.Claims) -> bool:
         """Revokes a token. Returns False if it was already revoked."""
-        private_files.make_folder(self._spent)
+        private_files.make_directory(self._revoked_dir)
         prefix, count = _prefix(request.scope["principal"], claims.purpose), 0
         expired_s = self._process.clock.now() - tokens.LIFETIME_S[claims.purpose] - tokens.AHEAD_S
-        for path in self._spent.glob(f"{prefix}*"):
+        for path in self._revoked_dir.glob(f"{prefix}*"):
             with contextlib.suppress(FileNotFoundError):
                 if path.stat().st_mtime < expired_s:
                     path.unlink()
                 else:
                     count += 1
-        if count >= SPENT_OF_CALLER_MAX:  # each owner of an access key can sign any number of tokens
+        if count >= REVOKED_PER_CALLER_MAX:  # each owner of an access key can sign any number of tokens
             raise Problem(429, f"you have used up {count} {claims.purpose}s, which is the limit; try again later")
         try:
-            (self._spent / f"{prefix}{claims.id}").touch(0o600, exist_ok=False)
+            (self._revoked_dir / f"{prefix}{claims.id}").touch(0o600, exist_ok=False)
         except FileExistsError:
             return False
         return True
@@ -193,18 +200,18 @@ class Dashboard:
         if panel is None:
             raise Problem(404, f"there is no panel {name[:64]!r}; choose one from the menu")
         if panel.permission is None and name != panels.OVERVIEW and not view.is_operator:
-            raise Problem(403, f"{panel.title} is for the operator, and you are {_who(view)}")
-        turn = self._builds.setdefault(_caller(view.principal), asyncio.Semaphore(BUILDS_OF_CALLER_MAX))
-        async with asyncio.timeout(PAGE_S), contextlib.nullcontext() if view.is_operator else turn:
+            raise Problem(403, f"{panel.title} is for the operator, and you are {_describe_caller(view)}")
+        build_slots = self._builds.setdefault(_caller(view.principal), asyncio.Semaphore(BUILDS_OF_CALLER_MAX))
+        async with asyncio.timeout(PAGE_TIMEOUT_S), contextlib.nullcontext() if view.is_operator else build_slots:
             return view, await panel.show(view)
 
     async def _watch(self, request: Request, name: str) -> Response:
         view, page = await self._build(request, name)
         offered = [
-            each for each in self._panels.values() if each.name == panels.OVERVIEW or await view.is_offered(each)
+            panel for panel in self._panels.values() if panel.name == panels.OVERVIEW or await view.is_offered(panel)
         ]
-        menu = [{"panel": each.name, "text": each.title, "group": each.group} for each in offered]
-        first = b"data: %b\n\n" % msgspec.json.encode({"user": _who(view), "menu": menu})
+        menu = [{"panel": panel.name, "text": panel.title, "group": panel.group} for panel in offered]
+        first = b"data: %b\n\n" % msgspec.json.encode({"user": _describe_caller(view), "menu": menu})
         caller = _caller(view.principal)
 
         async def events() -> AsyncIterator[bytes]:
@@ -212,7 +219,7 @@ class Dashboard:
             is_full = len(self._streams) >= STREAMS_MAX or self._streams.count(caller) >= STREAMS_OF_CALLER_MAX
             self._streams.append(caller)
             try:
-                async for event in self._changes(request, name, _still(page) if is_full else page):
+                async for event in self._changes(request, name, _without_refresh(page) if is_full else page):
                     yield event
             finally:
                 self._streams.remove(caller)
@@ -228,12 +235,14 @@ class Dashboard:
         sent: list[bytes] = []
         sent_head = b""
         while True:
-            blocks = [msgspec.json.encode(each) for each in page.blocks]
+            blocks = [msgspec.json.encode(block) for block in page.blocks]
             head = msgspec.json.encode(msgspec.structs.replace(page, blocks=()))
             if (head, blocks) == (sent_head, sent):
                 yield b":\n\n"  # proxies close silent connections
             else:
-                changed = (b"null" if sent[at : at + 1] == [each] else each for at, each in enumerate(blocks))
+                changed = (
+                    b"null" if sent[index : index + 1] == [block] else block for index, block in enumerate(blocks)
+                )
                 yield b'data: {"page":%b,"blocks":[%b]}\n\n' % (head, b",".join(changed))
                 sent_head, sent = head, blocks
             if page.refresh_s is None:
@@ -256,14 +265,14 @@ class Dashboard:
         if click.action not in view.offered:
             raise Problem(409, "nothing was done, because the page no longer offers this; look at its new state")
         result = await view.offered[click.action](click.text)
-        return _json({"message": result if isinstance(result, str) else ""})
+        return _json_response({"message": result if isinstance(result, str) else ""})
 
 
-def _still(page: Page) -> Page:
+def _without_refresh(page: Page) -> Page:
     return msgspec.structs.replace(page, refresh_s=None)
 
 
-def _who(view: View) -> str:
+def _describe_caller(view: View) -> str:
     return "operator" if view.is_operator else f"{view.principal.kind} {view.principal.name}"
 
 
@@ -281,7 +290,7 @@ def _prefix(principal: Principal, purpose: tokens.Purpose) -> str:
 
 
 @contextlib.contextmanager
-def _translated() -> Iterator[None]:
+def _translate_errors() -> Iterator[None]:
     """A context manager that converts AwsError, SixfoldError and TimeoutError to an HTTP error (`Problem`)."""
     try:
         yield
@@ -290,19 +299,19 @@ def _translated() -> Iterator[None]:
         status = next((status for part, status in statuses.items() if part in error.code), 409)
         raise Problem(status, error.message or error.code) from None
     except (errors.SixfoldError, TimeoutError) as error:
-        known = problems.of(error)
-        raise (Problem(409, str(error)) if known.status == 500 else known) from None
+        problem = problems.from_exception(error)
+        raise (Problem(409, str(error)) if problem.status == 500 else problem) from None
 
 
-def _file(request: Request, path: Path) -> Response:
-    found = _read(path)
-    headers = {"ETag": found.etag, "Cache-Control": "no-cache", "Vary": "Accept-Encoding"}
-    if request.headers.get("if-none-match") == found.etag:
+def _serve_file(request: Request, path: Path) -> Response:
+    static_file = _read(path)
+    headers = {"ETag": static_file.etag, "Cache-Control": "no-cache", "Vary": "Accept-Encoding"}
+    if request.headers.get("if-none-match") == static_file.etag:
         return Response(status_code=304, headers=headers)
     if "gzip" in request.headers.get("accept-encoding", ""):
-        return Response(found.compressed, 200, {**headers, "Content-Encoding": "gzip"}, _MEDIA_TYPES[path.suffix])
-    return Response(found.content, 200, headers, _MEDIA_TYPES[path.suffix])
+        return Response(static_file.compressed, 200, {**headers, "Content-Encoding": "gzip"}, _MEDIA_TYPES[path.suffix])
+    return Response(static_file.content, 200, headers, _MEDIA_TYPES[path.suffix])
 
 
-def _json(content: object) -> Response:
+def _json_response(content: object) -> Response:
     return Response(msgspec.json.encode(content), media_type="application/json")

@@ -14,7 +14,7 @@ import msgspec
 from sixfold.bus.base import TopicSpec
 from sixfold.bus.kafka import topic_config
 from sixfold.function import AnyFunction
-from sixfold.schema_registry.settings import Identifier, RegistrySettings, Strategy
+from sixfold.schema_registry.settings import Identifier, RegistrySettings, SubjectStrategy
 from sixfold_events import Event, avro, cloudevents
 
 VERSION = "3.0.0"
@@ -23,16 +23,16 @@ AVRO_FORMAT = "application/vnd.apache.avro;version=1.9.0"
 CONTENT_TYPE = cloudevents.CONTENT_TYPES["avro"].decode()
 _HEADERS = "CloudEvent"
 _STRATEGIES = {
-    Strategy.TOPIC: "TopicNameStrategy",
-    Strategy.RECORD: "RecordNameStrategy",
-    Strategy.TOPIC_RECORD: "TopicRecordNameStrategy",
+    SubjectStrategy.TOPIC: "TopicNameStrategy",
+    SubjectStrategy.RECORD: "RecordNameStrategy",
+    SubjectStrategy.TOPIC_RECORD: "TopicRecordNameStrategy",
 }
 _NOT_IN_KEYS = re.compile(r"[^\w.\-]")
 
 Document = dict[str, Any]
 
 
-def document(
+def build_document(
     functions: Sequence[AnyFunction],
     topics: Iterable[TopicSpec],
     *,
@@ -46,36 +46,39 @@ def document(
     `topics` has the settings of their topics. Each of `brokers` is a Kafka address, `HOST:PORT`.
     """
     registry = registry or RegistrySettings()
-    specs_ = {spec.name: spec for spec in topics}
-    flows = [(function, *flow) for function in functions for flow in _flows(function, specs_)]
+    specs = {spec.name: spec for spec in topics}
+    flows = [(function, *flow) for function in functions for flow in _list_flows(function, specs)]
     channels: dict[str, dict[type[Event], None]] = {}
     for _, _, topic, types in flows:
         channels.setdefault(topic, {}).update(dict.fromkeys(types))
     classes = sorted({cls for types in channels.values() for cls in types}, key=lambda cls: cls.__event__.type)
     as_json = [cls for cls in classes if cls.__event__.format != "avro"]
     _, json_schemas = msgspec.json.schema_components(as_json, ref_template="#/components/schemas/{name}")
-    found: Document = {
+    asyncapi: Document = {
         "asyncapi": VERSION,
         "info": {"title": title, "version": version},
         "defaultContentType": CONTENT_TYPE,
         "channels": {
-            _key(name): _channel(specs_.get(name, TopicSpec(name=name)), channels[name]) for name in sorted(channels)
+            _to_key(name): _build_channel(specs.get(name, TopicSpec(name=name)), channels[name])
+            for name in sorted(channels)
         },
         "operations": {
-            f"{_key(function.name)}.{action}.{_key(topic)}": _operation(function, action, topic, types)
+            f"{_to_key(function.name)}.{action}.{_to_key(topic)}": _build_operation(function, action, topic, types)
             for function, action, topic, types in flows
         },
         "components": {
-            "messages": {_key(cls.__event__.type): _message(cls, registry) for cls in classes},
-            "schemas": {_HEADERS: _headers(registry), **json_schemas},
+            "messages": {_to_key(cls.__event__.type): _build_message(cls, registry) for cls in classes},
+            "schemas": {_HEADERS: _build_headers(registry), **json_schemas},
         },
     }
     if brokers:
-        found["servers"] = {f"broker-{number}": _server(host, registry) for number, host in enumerate(brokers, 1)}
-    return found
+        asyncapi["servers"] = {
+            f"broker-{number}": _build_server(host, registry) for number, host in enumerate(brokers, 1)
+        }
+    return asyncapi
 
 
-def _key(name: str) -> str:
+def _to_key(name: str) -> str:
     """Converts `name` to a map key. AsyncAPI allows letters, digits, dots, dashes and underscores."""
     return _NOT_IN_KEYS.sub("_", name)
 
@@ -84,7 +87,7 @@ def _reference(*parts: str) -> dict[str, str]:
     return {"$ref": "#/" + "/".join(part.replace("~", "~0").replace("/", "~1") for part in parts)}
 
 
-def _server(host: str, registry: RegistrySettings) -> Document:
+def _build_server(host: str, registry: RegistrySettings) -> Document:
     server: Document = {"host": host, "protocol": "kafka"}
     if registry.urls:
         server["bindings"] = {
@@ -97,7 +100,7 @@ def _server(host: str, registry: RegistrySettings) -> Document:
     return server
 
 
-def _channel(spec: TopicSpec, classes: Iterable[type[Event]]) -> Document:
+def _build_channel(spec: TopicSpec, classes: Iterable[type[Event]]) -> Document:
     binding: Document = {
         "topic": spec.name,
         "partitions": spec.partitions,
@@ -111,7 +114,7 @@ def _channel(spec: TopicSpec, classes: Iterable[type[Event]]) -> Document:
     }
     if spec.replication is not None:
         binding["replicas"] = spec.replication
-    types = sorted(_key(cls.__event__.type) for cls in classes)
+    types = sorted(_to_key(cls.__event__.type) for cls in classes)
     return {
         "address": spec.name,
         "messages": {name: _reference("components", "messages", name) for name in types},
@@ -119,14 +122,14 @@ def _channel(spec: TopicSpec, classes: Iterable[type[Event]]) -> Document:
     }
 
 
-def _flows(function: AnyFunction, names: Collection[str]) -> Iterable[tuple[str, str, list[type[Event]]]]:
+def _list_flows(function: AnyFunction, names: Collection[str]) -> Iterable[tuple[str, str, list[type[Event]]]]:
     """Yields what a function receives and sends: (action, topic, event types).
 
     `names` are the existing topics, for the function's topic patterns. The list of types is empty if the function
     handles undecoded records.
     """
     if function.topic_patterns:
-        for topic in (each for each in function.sources_among(names) if each != function.retry_topic):
+        for topic in (source for source in function.sources_among(names) if source != function.retry_topic):
             yield "receive", topic, list(function.on)
     for action, classes in (("receive", () if function.topic_patterns else function.on), ("send", function.emits)):
         for topic in dict.fromkeys(cls.__event__.topic for cls in classes):
@@ -135,14 +138,14 @@ def _flows(function: AnyFunction, names: Collection[str]) -> Iterable[tuple[str,
         yield "receive", topic, []
 
 
-def _operation(function: AnyFunction, action: str, topic: str, classes: Iterable[type[Event]]) -> Document:
-    channel = "channels", _key(topic)
+def _build_operation(function: AnyFunction, action: str, topic: str, classes: Iterable[type[Event]]) -> Document:
+    channel = "channels", _to_key(topic)
     operation: Document = {
         "action": action,
         "channel": _reference(*channel),
     }
     if classes:  # without this field, it refers to all messages of the channel
-        operation["messages"] = [_reference(*channel, "messages", _key(cls.__event__.type)) for cls in classes]
+        operation["messages"] = [_reference(*channel, "messages", _to_key(cls.__event__.type)) for cls in classes]
     if function.summary:
         operation["summary"] = function.summary
     if action == "receive":
@@ -151,27 +154,27 @@ def _operation(function: AnyFunction, action: str, topic: str, classes: Iterable
     return operation
 
 
-def _message(cls: type[Event], registry: RegistrySettings) -> Document:
-    declared = cls.__event__
+def _build_message(cls: type[Event], registry: RegistrySettings) -> Document:
+    spec = cls.__event__
     binding: Document = {"bindingVersion": BINDING_VERSION}
-    if declared.format == "avro":
+    if spec.format == "avro":
         binding |= _schema_binding(registry)
-    if declared.key is not None:
-        binding["key"] = {"type": "string", "description": f"The field `{declared.key}` as text."}
+    if spec.key is not None:
+        binding["key"] = {"type": "string", "description": f"The field `{spec.key}` as text."}
     message: Document = {
-        "name": declared.type,
+        "name": spec.type,
         "title": cls.__name__,
-        "contentType": cloudevents.CONTENT_TYPES[declared.format].decode(),
+        "contentType": cloudevents.CONTENT_TYPES[spec.format].decode(),
         "headers": {
             "allOf": [
                 _reference("components", "schemas", _HEADERS),
-                {"type": "object", "properties": {"ce_type": {"type": "string", "const": declared.type}}},
+                {"type": "object", "properties": {"ce_type": {"type": "string", "const": spec.type}}},
             ]
         },
-        "payload": _payload(cls),
+        "payload": _build_payload(cls),
         "bindings": {"kafka": binding},
     }
-    if doc := avro.summary_of(cls):
+    if doc := avro.get_summary(cls):
         message["summary"] = doc
     return message
 
@@ -188,9 +191,9 @@ def _schema_binding(registry: RegistrySettings) -> Document:
     return binding
 
 
-def _payload(cls: type[Event]) -> Document:
+def _build_payload(cls: type[Event]) -> Document:
     if cls.__event__.format == "avro":
-        return {"schemaFormat": AVRO_FORMAT, "schema": avro.schema_of(cls)}
+        return {"schemaFormat": AVRO_FORMAT, "schema": avro.build_schema(cls)}
     data = _reference("components", "schemas", cls.__name__)
     if cls.__event__.format != "cloudevents":
         return data
@@ -199,7 +202,7 @@ def _payload(cls: type[Event]) -> Document:
     return {"type": "object", "properties": {**attributes, "data": data}, "required": [*attributes, "data"]}
 
 
-def _headers(registry: RegistrySettings) -> Document:
+def _build_headers(registry: RegistrySettings) -> Document:
     """Schema of the headers that every event has."""
     text = {"type": "string"}
     properties: Document = {
@@ -210,7 +213,7 @@ def _headers(registry: RegistrySettings) -> Document:
         "ce_time": {**text, "format": "date-time"},
         "content-type": {
             "type": "string",
-            "enum": sorted({each.decode() for each in cloudevents.CONTENT_TYPES.values()}),
+            "enum": sorted({content_type.decode() for content_type in cloudevents.CONTENT_TYPES.values()}),
         },
         "ce_correlationid": {**text, "description": "Id of the first event in the chain."},
         "ce_causationid": {**text, "description": "Id of the event whose handling emitted this one."},

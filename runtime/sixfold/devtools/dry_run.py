@@ -1,7 +1,7 @@
 """Calls a function as a worker does, but without publishing, storing or committing. Returns the results.
 
 Used by the commands `sixfold invoke`, `replay` and `shadow`. A call sees the table rows of earlier calls if their
-results were passed to the method `DryRun.keep`. External side effects of a handler (files, calls to other systems) do
+results were passed to the method `DryRun.commit`. External side effects of a handler (files, calls to other systems) do
 happen, and failed attempts are not retried.
 """
 
@@ -25,12 +25,12 @@ from sixfold.function import AnyFunction
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.state import timers
-from sixfold.state.deduplication import digest_of
+from sixfold.state.deduplication import compute_digest
 from sixfold.state.table import TableReader
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker import processor, retry
 from sixfold.worker.decoder import EventDecoder, RawDecoder
-from sixfold.worker.executor import in_thread
+from sixfold.worker.executor import call_in_thread
 from sixfold.worker.partition import Partition
 from sixfold_events import Event, Tombstone, cloudevents
 
@@ -41,7 +41,7 @@ THREADS_MAX = 64
 
 
 @functools.cache
-def _threads() -> futures.ThreadPoolExecutor:
+def _get_thread_pool() -> futures.ThreadPoolExecutor:
     """Returns the pool for sync handlers. In the event loop's own pool, hung handlers would block the whole gateway."""
     return futures.ThreadPoolExecutor(THREADS_MAX, thread_name_prefix="dry-run")
 
@@ -59,7 +59,7 @@ class DryRunResult:
     rows: State = field(default_factory=dict)
     """Table writes, and rows for `timers`."""
     timers: dict[str, Scheduled] = field(default_factory=dict)
-    answer: Event | None = None
+    reply: Event | None = None
     result: Any = None
     error: BaseException | None = None
     skipped: bool = False
@@ -68,18 +68,18 @@ class DryRunResult:
 
     @property
     def verdict(self) -> str:
-        """What a worker would do next: `ack` (commit), `retry`, `park` (dead-letter topic) or `halt` (stop the
+        """What a worker would do next: `ack` (commit), `retry`, `dead_letter` or `halt` (stop the
         function)."""
-        return "ack" if self.error is None else retry.rule_of(self.error).value
+        return "ack" if self.error is None else retry.get_rule(self.error).value
 
 
-class Rows:
+class OverlayTables:
     """The tables of a function in dry runs. Writes stay in memory, and reads see them on top of the stored rows."""
 
     get_row_nowait = None
 
-    def __init__(self, below: TableReader | None = None) -> None:
-        self._below = below
+    def __init__(self, base: TableReader | None = None) -> None:
+        self._base = base
         self.written: dict[tuple[str, int], dict[bytes, bytes | None]] = {}
 
     async def get_row(self, table: str, partition: int, key: bytes) -> bytes | None:
@@ -87,19 +87,19 @@ class Rows:
         written = self.written.get((table, partition), {})
         if key in written:
             return written[key]
-        return None if self._below is None else await self._below.get_row(table, partition, key)
+        return None if self._base is None else await self._base.get_row(table, partition, key)
 
     async def scan_rows(self, table: str, partition: int) -> list[tuple[bytes, bytes]]:
         """All rows of a table's partition, sorted by key."""
-        stored = [] if self._below is None else await self._below.scan_rows(table, partition)
-        found: dict[bytes, bytes | None] = dict(stored)
-        found.update(self.written.get((table, partition), {}))
-        return [(key, value) for key, value in sorted(found.items()) if value is not None]
+        stored = [] if self._base is None else await self._base.scan_rows(table, partition)
+        rows: dict[bytes, bytes | None] = dict(stored)
+        rows.update(self.written.get((table, partition), {}))
+        return [(key, value) for key, value in sorted(rows.items()) if value is not None]
 
-    def wrote(self, state: State) -> None:
+    def apply_writes(self, state: State) -> None:
         """Adds the rows that a handler wrote."""
-        for place, rows in state.items():
-            self.written.setdefault(place, {}).update(rows)
+        for partition_key, rows in state.items():
+            self.written.setdefault(partition_key, {}).update(rows)
 
 
 class DryRun:
@@ -108,10 +108,10 @@ class DryRun:
     def __init__(self, function: AnyFunction, process: Process, reader: TableReader | None = None) -> None:
         """Prepares a dry run of `function`. `reader` has the tables' initial rows; without it, they are empty."""
         self.function = function
-        self.rows = Rows(reader)
+        self.rows = OverlayTables(reader)
         self._process = process
-        self._intake = RawDecoder(function) if function.raw_topics else EventDecoder(function, process.registry)
-        self._seen: set[int | None] = set()
+        self._decoder = RawDecoder(function) if function.raw_topics else EventDecoder(function, process.registry)
+        self._handled_digests: set[int | None] = set()
 
     async def call(self, records: Sequence[Record], *, events: Sequence[Any] | None = None) -> list[DryRunResult]:
         """Calls the function with `records`, and returns one result for each. A batch function is called only once.
@@ -119,133 +119,145 @@ class DryRun:
         If the records are already decoded, pass them as `events`. In that case, the function's filters are not applied.
         """
         if self.function.batch is not None:
-            return await self._batch(records, events)
-        made = []
+            return await self._call_batch(records, events)
+        results = []
         for index, record in enumerate(records):
-            made.append(await self._single(record, None if events is None else events[index]))
-        return made
+            results.append(await self._call_single(record, None if events is None else events[index]))
+        return results
 
-    def keep(self, made: Iterable[DryRunResult]) -> None:
-        """Treats the successful handler results in the list `made` as committed, in memory only.
+    def commit(self, results: Iterable[DryRunResult]) -> None:
+        """Treats the successful `results` as committed, in memory only.
 
         Later handler calls see the table writes of these results. A function with "effectively-once" delivery skips the
         handled events if they come again.
         """
-        for each in made:
-            if each.error is None:
-                self.rows.wrote(each.rows)
+        for result in results:
+            if result.error is None:
+                self.rows.apply_writes(result.rows)
                 if self.function.delivery == "effectively-once":
-                    self._seen.add(digest_of(each.record))
+                    self._handled_digests.add(compute_digest(result.record))
 
-    async def _single(self, record: Record, event: Any) -> DryRunResult:
-        returned = retry.read(record) if record.topic == self.function.retry_topic else retry.RetriedRecord(record, 1)
-        ctx = Context(self.function, returned.record, self._process, self.rows, returned.attempt)
+    async def _call_single(self, record: Record, event: Any) -> DryRunResult:
+        retried = (
+            retry.parse_retry_record(record)
+            if record.topic == self.function.retry_topic
+            else retry.RetriedRecord(record, 1)
+        )
+        ctx = Context(self.function, retried.record, self._process, self.rows, retried.attempt)
         result: Any = None
         error: BaseException | None = None
-        begun = self._now()
+        started_s = self._now()
         try:
             if event is None:
-                event = await self._event(returned.record)
+                event = await self._decode(retried.record)
             if event is None:
-                return DryRunResult(record=returned.record, event_id=ctx.event_id, skipped=True)
-            result = await self._called(event, ctx)
+                return DryRunResult(record=retried.record, event_id=ctx.event_id, skipped=True)
+            result = await self._call_handler(event, ctx)
             if self.function.replies and isinstance(result, Event):
                 ctx.reply(result)
-            await self._seal(ctx)
-            return self._made(ctx, result, self._now() - begun)
+            await self._encrypt_outputs(ctx)
+            return self._build_result(ctx, result, self._now() - started_s)
         except Exception as raised:
             error = raised
-        return DryRunResult(record=returned.record, event_id=ctx.event_id, error=error, duration_s=self._now() - begun)
+        return DryRunResult(
+            record=retried.record, event_id=ctx.event_id, error=error, duration_s=self._now() - started_s
+        )
 
-    async def _batch(self, records: Sequence[Record], events: Sequence[Any] | None) -> list[DryRunResult]:
-        made: dict[int, DryRunResult] = {}
-        taken: list[tuple[int, Record, Any]] = []
+    async def _call_batch(self, records: Sequence[Record], events: Sequence[Any] | None) -> list[DryRunResult]:
+        results: dict[int, DryRunResult] = {}
+        deliverable: list[tuple[int, Record, Any]] = []
         attempts: list[int] = []
         for index, record in enumerate(records):
-            returned = (
-                retry.read(record) if record.topic == self.function.retry_topic else retry.RetriedRecord(record, 1)
+            retried = (
+                retry.parse_retry_record(record)
+                if record.topic == self.function.retry_topic
+                else retry.RetriedRecord(record, 1)
             )
-            original = returned.record
+            original = retried.record
             event_id = Context(self.function, original, self._process, self.rows).event_id
             try:
-                event = events[index] if events is not None else await self._event(original)
+                event = events[index] if events is not None else await self._decode(original)
             except Exception as error:
-                made[index] = DryRunResult(record=original, event_id=event_id, error=error)
+                results[index] = DryRunResult(record=original, event_id=event_id, error=error)
                 continue
             if event is None:
-                made[index] = DryRunResult(record=original, event_id=event_id, skipped=True)
+                results[index] = DryRunResult(record=original, event_id=event_id, skipped=True)
             else:
-                taken.append((index, original, event))
-                attempts.append(returned.attempt)
-        if taken:
-            made.update(await self._batched(taken, attempts))
-        return [made[index] for index in sorted(made)]
+                deliverable.append((index, original, event))
+                attempts.append(retried.attempt)
+        if deliverable:
+            results.update(await self._run_batch(deliverable, attempts))
+        return [results[index] for index in sorted(results)]
 
-    async def _batched(
-        self, taken: Sequence[tuple[int, Record, Any]], attempts: Sequence[int]
+    async def _run_batch(
+        self, deliverable: Sequence[tuple[int, Record, Any]], attempts: Sequence[int]
     ) -> dict[int, DryRunResult]:
-        places = {(record.topic, record.partition) for _, record, _ in taken}
-        partitions = {place: Partition(TopicPartition(*place), self.rows) for place in places}
-        items = [(record, partitions[record.topic, record.partition]) for _, record, _ in taken]
+        partition_keys = {(record.topic, record.partition) for _, record, _ in deliverable}
+        partitions = {
+            partition_key: Partition(TopicPartition(*partition_key), self.rows) for partition_key in partition_keys
+        }
+        items = [(record, partitions[record.topic, record.partition]) for _, record, _ in deliverable]
         ctx = BatchContext(self.function, items, self._process, attempts)
         result: Any = None
         error: BaseException | None = None
-        begun = self._now()
+        started_s = self._now()
         try:
             if self.function.prepare is not None:  # the start of a Lambda handler does not count toward its timeout
                 await self.function.prepare(ctx)
-            result = await self._called([event for _, _, event in taken], ctx)
+            result = await self._call_handler([event for _, _, event in deliverable], ctx)
         except Exception as raised:
             error = raised
-        lasted_s = self._now() - begun
-        made = {}
-        for place, (index, _, _) in enumerate(taken):
-            failed = error or ctx.failures.get(place)
-            if failed is None:
+        duration_s = self._now() - started_s
+        results = {}
+        for position, (index, _, _) in enumerate(deliverable):
+            failure = error or ctx.failures.get(position)
+            if failure is None:
                 try:
-                    await self._seal(ctx[place])
-                    made[index] = self._made(ctx[place], result, lasted_s)
+                    await self._encrypt_outputs(ctx[position])
+                    results[index] = self._build_result(ctx[position], result, duration_s)
                     continue
                 except Exception as raised:
-                    failed = raised
-            one = ctx[place]
-            made[index] = DryRunResult(record=one.record, event_id=one.event_id, error=failed, duration_s=lasted_s)
-        return made
+                    failure = raised
+            record_context = ctx[position]
+            results[index] = DryRunResult(
+                record=record_context.record, event_id=record_context.event_id, error=failure, duration_s=duration_s
+            )
+        return results
 
-    async def _event(self, record: Record) -> Any:
+    async def _decode(self, record: Record) -> Any:
         """Decodes `record`; None if it must be skipped. Raises DecodeError."""
         if self.function.delivery == "effectively-once":
-            digest = digest_of(record)
-            if digest is not None and digest in self._seen:
+            digest = compute_digest(record)
+            if digest is not None and digest in self._handled_digests:
                 return None
-        event = await resolver.decoded(self._process, functools.partial(self._intake.event, record))
+        event = await resolver.decode_with_lookup(self._process, functools.partial(self._decoder.decode, record))
         if isinstance(event, SkipReason):
             return None
         return await encryption.decrypt(self._process, self.function, event) if isinstance(event, Event) else event
 
-    async def _called(self, event: Any, ctx: Context | BatchContext) -> Any:
+    async def _call_handler(self, event: Any, ctx: Context | BatchContext) -> Any:
         handler, limit_s = self.function.handler, self.function.timeout_s
         limit = asyncio.timeout(limit_s)
         try:
             async with limit:
                 if inspect.iscoroutinefunction(handler):
                     return await handler(event, ctx)
-                call = functools.partial(contextvars.copy_context().run, in_thread, handler, event, ctx)
-                result = await asyncio.get_running_loop().run_in_executor(_threads(), call)
+                call = functools.partial(contextvars.copy_context().run, call_in_thread, handler, event, ctx)
+                result = await asyncio.get_running_loop().run_in_executor(_get_thread_pool(), call)
                 return await result if inspect.isawaitable(result) else result
         except SystemExit as error:
-            raise retry.exited(error) from error
+            raise retry.error_from_exit(error) from error
         except TimeoutError as error:
             if limit.expired():
                 raise retry.AttemptTimeoutError(f"took longer than timeout_s={limit_s:g}") from error
             raise
 
-    async def _seal(self, ctx: Context) -> None:
+    async def _encrypt_outputs(self, ctx: Context) -> None:
         """Encrypts the secret fields of the handler's outputs, so that a dry run does not show their values."""
-        if encryption.is_sealing(self.function):
+        if encryption.emits_encrypted_fields(self.function):
             await processor.encrypt_outputs(ctx)
 
-    def _made(self, ctx: Context, result: Any, duration_s: float) -> DryRunResult:
+    def _build_result(self, ctx: Context, result: Any, duration_s: float) -> DryRunResult:
         emitted, rows = ctx.emitted, ctx.writes()
         return DryRunResult(
             record=ctx.record,
@@ -254,7 +266,7 @@ class DryRun:
             outputs=ctx.outputs()[: len(emitted)],  # a reply comes last
             rows=rows,
             timers=dict(ctx.timers),
-            answer=ctx.answered,
+            reply=ctx.reply_event,
             result=result,
             duration_s=duration_s,
         )
@@ -276,29 +288,29 @@ class Outcome(msgspec.Struct, kw_only=True):
     """Written rows by table and key; null for deleted ones."""
     timers: list[dict[str, Any]] = []
     """`name`, `at`, `type`, `topic` and `data`; `at` is null for cancelled timers."""
-    answer: dict[str, Any] | None = None
+    reply: dict[str, Any] | None = None
     error: str | None = None
     """Type and message of the handler's exception."""
     skipped: bool = False
 
 
-def of(made: DryRunResult, outputs: Sequence[NewRecord] | None = None) -> Outcome:
-    """Converts `made`, the result of a dry run, to JSON values.
+def to_outcome(result: DryRunResult, outputs: Sequence[NewRecord] | None = None) -> Outcome:
+    """Converts `result`, the result of a dry run, to JSON values.
 
     If `outputs` is given, these records are used instead of the dry run's own output records.
     """
-    records = made.outputs if outputs is None else outputs
+    records = result.outputs if outputs is None else outputs
     return Outcome(
-        outputs=[_cloudevent(event, record) for event, record in zip(made.emitted, records, strict=True)],
-        tables=_tables(made.rows),
-        timers=[_timer(name, entry) for name, entry in made.timers.items()],
-        answer=None if made.answer is None else _told(made.answer),
-        error=None if made.error is None else f"{type(made.error).__name__}: {errors.message_of(made.error)}",
-        skipped=made.skipped,
+        outputs=[_to_cloudevent(event, record) for event, record in zip(result.emitted, records, strict=True)],
+        tables=_tables_to_json(result.rows),
+        timers=[_timer_to_json(name, entry) for name, entry in result.timers.items()],
+        reply=None if result.reply is None else _event_to_json(result.reply),
+        error=None if result.error is None else f"{type(result.error).__name__}: {errors.get_message(result.error)}",
+        skipped=result.skipped,
     )
 
 
-def plain(value: Any) -> Any:
+def to_json(value: Any) -> Any:
     """Converts `value` to JSON types, or to its `repr` if that is impossible. A tombstone becomes None."""
     if isinstance(value, Tombstone):
         return None
@@ -308,36 +320,36 @@ def plain(value: Any) -> Any:
         return repr(value)
 
 
-def row(value: bytes | None) -> Any:
+def decode_row(value: bytes | None) -> Any:
     """Decodes the MessagePack value of a table row to JSON types. None, a deleted row, stays None."""
-    return None if value is None else plain(msgspec.msgpack.decode(value))
+    return None if value is None else to_json(msgspec.msgpack.decode(value))
 
 
-def _tables(state: State) -> dict[str, dict[str, Any]]:
+def _tables_to_json(state: State) -> dict[str, dict[str, Any]]:
     tables: dict[str, dict[str, Any]] = {}
     for (table, _), rows in state.items():
         if table != timers.TABLE:
-            tables.setdefault(table, {}).update({key.decode(): row(value) for key, value in rows.items()})
+            tables.setdefault(table, {}).update({key.decode(): decode_row(value) for key, value in rows.items()})
     return tables
 
 
-def _timer(key: str, entry: Scheduled) -> dict[str, Any]:
-    name = key.removeprefix(timers.NAMED) if key.startswith(timers.NAMED) else None
+def _timer_to_json(key: str, entry: Scheduled) -> dict[str, Any]:
+    name = key.removeprefix(timers.NAMED_PREFIX) if key.startswith(timers.NAMED_PREFIX) else None
     if entry is None:
         return {"name": name, "at": None}
     due_ms, event = entry
-    return {"name": name, "at": cloudevents.rfc3339(due_ms).decode(), **_told(event)}
+    return {"name": name, "at": cloudevents.rfc3339(due_ms).decode(), **_event_to_json(event)}
 
 
-def _told(event: Event) -> dict[str, Any]:
-    return {"type": event.__event__.type, "topic": event.__event__.topic, "data": plain(event)}
+def _event_to_json(event: Event) -> dict[str, Any]:
+    return {"type": event.__event__.type, "topic": event.__event__.topic, "data": to_json(event)}
 
 
-def _cloudevent(event: Event | Tombstone, record: NewRecord) -> dict[str, Any]:
+def _to_cloudevent(event: Event | Tombstone, record: NewRecord) -> dict[str, Any]:
     headers = {
         name.removeprefix("ce_"): (value or b"").decode(errors="backslashreplace")
         for name, value in record.headers
         if name != "content-type"
     }
     key = {} if record.key is None else {"partitionkey": record.key.decode(errors="replace")}
-    return {**headers, **key, "datacontenttype": "application/json", "topic": record.topic, "data": plain(event)}
+    return {**headers, **key, "datacontenttype": "application/json", "topic": record.topic, "data": to_json(event)}

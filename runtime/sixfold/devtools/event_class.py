@@ -13,8 +13,8 @@ from sixfold_events.event import type_name
 
 _NO_NAME = re.compile(r"\W+")
 _NO_KEY = re.compile(r'["\\\x00-\x1f]')
-"""msgspec refuses a field whose name has one of these characters. The class omits such a key."""
-_WORDS = re.compile(r"[A-Z]+(?=[A-Z][a-z])|[A-Z]?[a-z0-9]+|[A-Z]+|\d+")
+"""msgspec rejects a field whose name has one of these characters. The class omits such a key."""
+_WORD_PATTERN = re.compile(r"[A-Z]+(?=[A-Z][a-z])|[A-Z]?[a-z0-9]+|[A-Z]+|\d+")
 _PRIMITIVES = {
     "string": "str",
     "int": "int",
@@ -47,14 +47,14 @@ def from_avro(schema: Mapping[str, Any], topic: str, key: str = "") -> str:
 
     Returns the source code. `key` is the name of the field with the record's key, if there is one.
     """
-    return _Module(topic, "avro", key).source(schema)
+    return _ModuleGenerator(topic, "avro", key).generate(schema)
 
 
-def key_field(samples: Sequence[tuple[bytes | None, Mapping[str, Any]]]) -> str:
+def find_key_field(samples: Sequence[tuple[bytes | None, Mapping[str, Any]]]) -> str:
     """Returns the name of the field that equals the record's key in all samples, or an empty string."""
-    found = [{name for name, value in data.items() if str(value).encode() == key} for key, data in samples if key]
-    both = set.intersection(*found) if found else set()
-    return next((name for name in samples[0][1] if name in both), "") if both else ""
+    candidates = [{name for name, value in data.items() if str(value).encode() == key} for key, data in samples if key]
+    common = set.intersection(*candidates) if candidates else set()
+    return next((name for name in samples[0][1] if name in common), "") if common else ""
 
 
 def from_json(samples: Sequence[Mapping[str, Any]], topic: str, key: str = "") -> str:
@@ -65,30 +65,30 @@ def from_json(samples: Sequence[Mapping[str, Any]], topic: str, key: str = "") -
     """
     if not samples:
         raise ValueError("expected at least one sample")
-    name = "".join(word.capitalize() for word in _WORDS.findall(topic)) or "Record"
-    return _Module(topic, "json", key).source(_record_of(samples, name))
+    name = "".join(word.capitalize() for word in _WORD_PATTERN.findall(topic)) or "Record"
+    return _ModuleGenerator(topic, "json", key).generate(_infer_record(samples, name))
 
 
 # JSON samples are described by an Avro schema, so that one part writes the source of both.
 
 
-def _record_of(samples: Sequence[Mapping[str, Any]], name: str) -> dict[str, Any]:
+def _infer_record(samples: Sequence[Mapping[str, Any]], name: str) -> dict[str, Any]:
     fields = []
-    for field in dict.fromkeys(each for sample in samples for each in sample if not _NO_KEY.search(each)):
+    for field in dict.fromkeys(key for sample in samples for key in sample if not _NO_KEY.search(key)):
         values = [sample.get(field) for sample in samples]
-        inner = "".join(word.capitalize() for word in _WORDS.findall(field)) or "Item"
-        found = _type_of([value for value in values if value is not None], f"{name}{inner}")
-        fields.append({"name": field, "type": ["null", found] if None in values else found})
+        inner = "".join(word.capitalize() for word in _WORD_PATTERN.findall(field)) or "Item"
+        field_type = _infer_type([value for value in values if value is not None], f"{name}{inner}")
+        fields.append({"name": field, "type": ["null", field_type] if None in values else field_type})
     return {"type": "record", "name": name, "fields": fields}
 
 
-def _type_of(values: Sequence[Any], name: str) -> Any:
+def _infer_type(values: Sequence[Any], name: str) -> Any:
     """Infers an Avro type that can hold all JSON `values`. A record type gets the name `name`."""
     kinds = {type(value) for value in values}
     if kinds == {dict}:
-        return _record_of(values, name)
+        return _infer_record(values, name)
     if kinds == {list}:
-        return {"type": "array", "items": _type_of([each for value in values for each in value], name)}
+        return {"type": "array", "items": _infer_type([element for value in values for element in value], name)}
     if kinds == {str}:
         return {"type": "long", "logicalType": "timestamp-micros"} if all(map(_is_time, values)) else "string"
     if kinds and kinds <= {int, float}:
@@ -103,50 +103,50 @@ def _is_time(text: str) -> bool:
         return False
 
 
-class _Module:
+class _ModuleGenerator:
     """Generates a Python module from an Avro schema: the event class, its nested classes, and a sample function."""
 
-    def __init__(self, topic: str, written: str, key: str) -> None:
+    def __init__(self, topic: str, event_format: str, key: str) -> None:
         self._topic = topic
         self._key = key
-        self._format = written
+        self._format = event_format
         self._classes: dict[str, str] = {}
         """Source by class name, inner classes first."""
-        self._named: dict[str, str] = {}
+        self._named_types: dict[str, str] = {}
         """Annotations of named Avro types, which a schema defines once and then refers to."""
         self._imports: set[str] = set()
 
-    def source(self, schema: Mapping[str, Any]) -> str:
+    def generate(self, schema: Mapping[str, Any]) -> str:
         name = self._record(schema, outermost=True)
         code = "\n".join(self._classes.values()) + _FUNCTION.format(
             name=name, function=f"handle_{_field_name(self._topic)}"
         )
-        typing = [each for each in ("Annotated", "Any", "Literal") if re.search(rf"\b{each}\b", code)]
-        modules = [each for each in ("datetime", "uuid") if f"{each}." in code]
-        imports = [f"import {each}" for each in modules]
+        typing = [symbol for symbol in ("Annotated", "Any", "Literal") if re.search(rf"\b{symbol}\b", code)]
+        modules = [module for module in ("datetime", "uuid") if f"{module}." in code]
+        imports = [f"import {module}" for module in modules]
         imports += ["from decimal import Decimal"] if "Decimal" in code else []
         imports += [f"from typing import {', '.join(typing)}"] if typing else []
         imports += ["", "import msgspec"] if "msgspec." in code else []
-        ours = ["Context", "Event", *(["Field"] if "Field(" in code else []), "function"]
-        lines = [*imports, *([""] if imports else []), f"from sixfold import {', '.join(ours)}"]
+        sixfold_names = ["Context", "Event", *(["Field"] if "Field(" in code else []), "function"]
+        lines = [*imports, *([""] if imports else []), f"from sixfold import {', '.join(sixfold_names)}"]
         return "\n".join(lines) + "\n\n" + code
 
     def _record(self, schema: Mapping[str, Any], *, outermost: bool = False) -> str:
         name = _class_name(schema["name"])
-        self._named[_short(schema["name"])] = name
+        self._named_types[_short_name(schema["name"])] = name
         fields = schema["fields"]
         python: dict[str, str] = {}
         for field in fields:
-            chosen = _field_name(field["name"])
-            while chosen in python.values():
-                chosen = f"{chosen}_{len(python)}"
-            python[field["name"]] = chosen
-        rename = "camel" if all(_camel(python[each]) == each for each in python) else ""
-        rename = "" if all(python[each] == each for each in python) else rename
+            python_name = _field_name(field["name"])
+            while python_name in python.values():
+                python_name = f"{python_name}_{len(python)}"
+            python[field["name"]] = python_name
+        rename = "camel" if all(_camel(python[avro_name]) == avro_name for avro_name in python) else ""
+        rename = "" if all(python[avro_name] == avro_name for avro_name in python) else rename
         lines = []
         for field in fields:
             changed = python[field["name"]] != field["name"] and not rename
-            lines.append(self._field(field, python[field["name"]], f"name={_quoted(field['name'])}" if changed else ""))
+            lines.append(self._field(field, python[field["name"]], f"name={_quote(field['name'])}" if changed else ""))
         options = [f'rename="{rename}"'] if rename else []
         if outermost:
             base = "Event"
@@ -181,10 +181,10 @@ class _Module:
     def _hint(self, schema: Any) -> str:
         """Returns the Python type annotation for the Avro type `schema`, as source text."""
         if isinstance(schema, list):
-            others = [self._hint(each) for each in schema if each != "null"]
+            others = [self._hint(branch) for branch in schema if branch != "null"]
             return " | ".join([*others, "None"] if "null" in schema and others != ["Any"] else others) or "None"
         if isinstance(schema, str):
-            return _PRIMITIVES.get(schema) or self._named.get(_short(schema), "Any")
+            return _PRIMITIVES.get(schema) or self._named_types.get(_short_name(schema), "Any")
         kind, logical = schema["type"], schema.get("logicalType")
         if kind in ("record", "error"):
             return self._record(schema)
@@ -197,33 +197,39 @@ class _Module:
             return f"Annotated[Decimal, Field(precision={precision}, scale={scale})]"
         if kind in ("enum", "fixed"):
             symbols = ", ".join(map(json.dumps, schema.get("symbols", ())))
-            options = f"name={_quoted(_short(schema['name']))}" + (
+            options = f"name={_quote(_short_name(schema['name']))}" + (
                 f", size={int(schema['size'])}" if kind == "fixed" else ""
             )
-            plain = "bytes" if kind == "fixed" else f"Literal[{symbols}]"
-            self._named[_short(schema["name"])] = hint = f"Annotated[{plain}, Field({options})]"
+            base_type = "bytes" if kind == "fixed" else f"Literal[{symbols}]"
+            self._named_types[_short_name(schema["name"])] = hint = f"Annotated[{base_type}, Field({options})]"
             return hint
         return _LOGICAL.get(logical or "") or self._hint(kind)
 
 
-def _quoted(text: str) -> str:
-    """Returns `text` as a string literal. Names come from records and schemas that anybody may have written."""
+def _quote(text: str) -> str:
+    """Returns `text` as a string literal. Names come from records and schemas that are untrusted."""
     return json.dumps(text, ensure_ascii=False)
 
 
-def _short(name: str) -> str:
+def _short_name(name: str) -> str:
     return name.rpartition(".")[2]
 
 
 def _class_name(name: str) -> str:
-    found = _NO_NAME.sub("", _short(name))
-    return found if found.isidentifier() else f"Record{found}"
+    class_name = _NO_NAME.sub("", _short_name(name))
+    return class_name if class_name.isidentifier() else f"Record{class_name}"
 
 
 def _field_name(name: str) -> str:
     """The Python name of a field: `orderId` becomes `order_id`."""
-    found = "_".join(word.lower() for word in _WORDS.findall(name)) or "field"
-    return f"{found}_" if keyword.iskeyword(found) else f"n{found}" if found[0].isdigit() else found
+    field_name = "_".join(word.lower() for word in _WORD_PATTERN.findall(name)) or "field"
+    return (
+        f"{field_name}_"
+        if keyword.iskeyword(field_name)
+        else f"n{field_name}"
+        if field_name[0].isdigit()
+        else field_name
+    )
 
 
 def _camel(name: str) -> str:

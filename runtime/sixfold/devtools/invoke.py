@@ -51,11 +51,11 @@ class Invocation(msgspec.Struct, frozen=True, kw_only=True):
     """Written rows by table and key; null for deleted ones."""
     timers: list[dict[str, Any]] = []
     """Timers: `name` (or null), `at` and the event. `at` is null for cancelled timers."""
-    answer: dict[str, Any] | None = None
+    reply: dict[str, Any] | None = None
     """The reply to the caller, as `type` and `data`."""
     error: Failure | None = None
     verdict: str = "ack"
-    """What a worker would do next: `ack` (commit), `retry`, `park` (dead-letter topic) or `halt` (stop the
+    """What a worker would do next: `ack` (commit), `retry`, `dead_letter` or `halt` (stop the
     function)."""
     skipped: bool = False
     """Whether a worker would skip it, because of its type or the filter."""
@@ -83,21 +83,23 @@ async def invoke(
     if emit and process.bus is None:
         raise errors.UsageError("publishing the outputs needs a bus; omit --emit, or start one")
     for cls in function.emits if emit else ():
-        await resolver.frame_of(process, cls)
+        await resolver.get_schema_prefix(process, cls)
     parsed, attributes = read_event(function, event, process=process, event_type=event_type)
-    record = await _record(parsed, attributes, process)
-    async with rows_of(function, [record], process) as rows:
-        (made,) = await dry_run.DryRun(function, process, rows).call([record], events=[parsed])
-        if made.timers and not allows_timers:
+    record = await _to_record(parsed, attributes, process)
+    async with open_tables(function, [record], process) as rows:
+        (result,) = await dry_run.DryRun(function, process, rows).call([record], events=[parsed])
+        if result.timers and not allows_timers:
             error = errors.PermanentError(
                 f"{function.name} uses timers, which belong to partitions of its topics; publish its event instead"
             )
-            made = dry_run.DryRunResult(record=record, event_id=made.event_id, error=error, duration_s=made.duration_s)
+            result = dry_run.DryRunResult(
+                record=record, event_id=result.event_id, error=error, duration_s=result.duration_s
+            )
         # Without a position in the log, the ids of the outputs are derived from the event's id.
-        outputs = [_with_id(function, made.event_id, index, each) for index, each in enumerate(made.outputs)]
+        outputs = [_with_id(function, result.event_id, index, output) for index, output in enumerate(result.outputs)]
         if emit and outputs:
             await process.require_bus().publish(outputs)
-        return _invocation(function, made, outputs, emitted=emit and bool(outputs))
+        return _to_invocation(function, result, outputs, emitted=emit and bool(outputs))
 
 
 async def invoke_from(
@@ -111,26 +113,29 @@ async def invoke_from(
     """
     bus = process.require_bus()
     # A Lambda handler without a configuration has no topics, and accepts records of any topic.
-    anything = not function.topics and not function.topic_patterns
+    accepts_any_topic = not function.topics and not function.topic_patterns
     sources = function.sources_among(await bus.topics())
     for record in records:
-        if record.topic not in sources and not anything:
-            known = ", ".join(sources) or "none"
-            raise errors.UsageError(f"{function.name} does not consume topic {record.topic}; it consumes {known}")
+        if record.topic not in sources and not accepts_any_topic:
+            consumed = ", ".join(sources) or "none"
+            raise errors.UsageError(f"{function.name} does not consume topic {record.topic}; it consumes {consumed}")
     for cls in function.emits if emit else ():
-        await resolver.frame_of(process, cls)
-    async with rows_of(function, records, process) as rows:
-        rehearsal = dry_run.DryRun(function, process, rows)
+        await resolver.get_schema_prefix(process, cls)
+    async with open_tables(function, records, process) as rows:
+        dry_runner = dry_run.DryRun(function, process, rows)
         calls = [records] if function.batch is not None else [[record] for record in records]
-        told: list[Invocation] = []
+        invocations: list[Invocation] = []
         for call in calls:
-            made = await rehearsal.call(call, events=call if anything else None)
-            rehearsal.keep(made)
-            outputs = [output for each in made for output in each.outputs]
+            results = await dry_runner.call(call, events=call if accepts_any_topic else None)
+            dry_runner.commit(results)
+            outputs = [output for result in results for output in result.outputs]
             if emit and outputs:
                 await bus.publish(outputs)
-            told += [_invocation(function, each, each.outputs, emitted=emit and bool(each.outputs)) for each in made]
-        return told
+            invocations += [
+                _to_invocation(function, result, result.outputs, emitted=emit and bool(result.outputs))
+                for result in results
+            ]
+        return invocations
 
 
 def read_event(
@@ -147,14 +152,14 @@ def read_event(
     now_ms = clocks.now_ms(process.clock)
     if isinstance(event, Event):
         name = event.__event__.type
-        _class_of(function, name)
+        _select_class(function, name)
         return event, cloudevents.Attributes(id=uuid.uuid4().hex, type=name, source="/invoke", time_ms=now_ms)
     if isinstance(event, Mapping):
         raw: Any = event
     else:
         raw = json_format.parse(event)
     envelope = raw if isinstance(raw, Mapping) and "specversion" in raw else {}
-    cls = _class_of(function, str(envelope["type"]) if "type" in envelope else event_type)
+    cls = _select_class(function, str(envelope["type"]) if "type" in envelope else event_type)
     attributes = cloudevents.Attributes(
         id=str(envelope.get("id") or uuid.uuid4().hex),
         type=cls.__event__.type,
@@ -173,45 +178,45 @@ def read_event(
     return json_format.convert(cls, envelope.get("data") if envelope else raw), attributes
 
 
-def failure_of(error: BaseException) -> Failure:
+def to_failure(error: BaseException) -> Failure:
     """Converts an exception to AWS Lambda's format."""
     return Failure(
-        errorMessage=errors.message_of(error),
+        errorMessage=errors.get_message(error),
         errorType=type(error).__name__,
         stackTrace=[line for entry in traceback.format_tb(error.__traceback__) for line in entry.rstrip().split("\n")],
     )
 
 
-def _class_of(function: AnyFunction, event_type: str | None) -> type[Event]:
+def _select_class(function: AnyFunction, event_type: str | None) -> type[Event]:
     names = {cls.__event__.type: cls for cls in function.on}
     if event_type is None and len(names) == 1:
         return function.on[0]
     if event_type in names:
         return names[event_type]
-    known = ", ".join(names)
+    consumed = ", ".join(names)
     if event_type is None:
-        raise errors.UsageError(f"{function.name} consumes several event types; select one: {known}")
-    raise errors.UsageError(f"{function.name} does not consume {event_type}; it consumes {known}")
+        raise errors.UsageError(f"{function.name} consumes several event types; select one: {consumed}")
+    raise errors.UsageError(f"{function.name} does not consume {event_type}; it consumes {consumed}")
 
 
-def _invocation(
-    function: AnyFunction, made: dry_run.DryRunResult, outputs: Sequence[NewRecord], *, emitted: bool
+def _to_invocation(
+    function: AnyFunction, result: dry_run.DryRunResult, outputs: Sequence[NewRecord], *, emitted: bool
 ) -> Invocation:
-    shown = dry_run.of(made, outputs)
-    record = made.record
+    outcome = dry_run.to_outcome(result, outputs)
+    record = result.record
     return Invocation(
         function=function.name,
-        event_id=made.event_id,
+        event_id=result.event_id,
         position=f"{record.topic}:{record.partition}:{record.offset}" if record.offset >= 0 else "",
-        result=dry_run.plain(made.result),
-        outputs=shown.outputs,
-        tables=shown.tables,
-        timers=shown.timers,
-        answer=shown.answer,
-        error=None if made.error is None else failure_of(made.error),
-        verdict=made.verdict,
-        skipped=made.skipped,
-        duration_ms=made.duration_s * 1000,
+        result=dry_run.to_json(result.result),
+        outputs=outcome.outputs,
+        tables=outcome.tables,
+        timers=outcome.timers,
+        reply=outcome.reply,
+        error=None if result.error is None else to_failure(result.error),
+        verdict=result.verdict,
+        skipped=result.skipped,
+        duration_ms=result.duration_s * 1000,
         emitted=emitted,
     )
 
@@ -227,10 +232,10 @@ def encode_input(event: Event, attributes: cloudevents.Attributes) -> NewRecord:
 
     Encrypted fields are empty in the record, because the handler gets the event itself.
     """
-    return publisher.encode(encryption.blank(event), attributes, None)
+    return publisher.encode(encryption.redact(event), attributes, None)
 
 
-async def _record(event: Event, attributes: cloudevents.Attributes, process: Process) -> Record:
+async def _to_record(event: Event, attributes: cloudevents.Attributes, process: Process) -> Record:
     """Encodes `event` as if it had been read from its topic, in the partition of its key."""
     message = encode_input(event, attributes)
     partition = 0
@@ -241,7 +246,7 @@ async def _record(event: Event, attributes: cloudevents.Attributes, process: Pro
 
 
 @contextlib.asynccontextmanager
-async def rows_of(
+async def open_tables(
     function: AnyFunction, records: Sequence[Record], process: Process
 ) -> AsyncIterator[TableReader | None]:
     """Yields a reader for the stored tables of `function`, in the partitions of `records`.
@@ -251,9 +256,9 @@ async def rows_of(
     bus = process.bus
     topics = {} if bus is None or not function.tables else await bus.topics()
     partitions = dict.fromkeys(
-        TopicPartition(each.topic, each.partition)
-        for each in records
-        if each.topic in topics and each.partition < topics[each.topic].partitions
+        TopicPartition(record.topic, record.partition)
+        for record in records
+        if record.topic in topics and record.partition < topics[record.topic].partitions
     )
     if bus is None or not partitions:
         yield None

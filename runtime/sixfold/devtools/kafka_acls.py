@@ -18,7 +18,7 @@ import msgspec
 from sixfold import encryption
 from sixfold.bus.kafka.state import changelog
 from sixfold.function import NAMED_TIMERS_TABLE, SEEN_TABLE, AnyFunction
-from sixfold.schema_registry.announcements import users_types
+from sixfold.schema_registry.announcements import filter_user_types
 from sixfold.state import timers
 from sixfold.topics import REPLIES, REPORTS, SCHEMAS, TICKS
 
@@ -45,11 +45,11 @@ class Grant(msgspec.Struct, frozen=True, kw_only=True):
     pattern: Pattern = "literal"
     operations: tuple[str, ...]
     """Operations with the names of Kafka's tools."""
-    why: str
+    reason: str
     """The reason for the permission."""
 
 
-def grants(
+def required_grants(
     function: AnyFunction,
     topics: Iterable[str],
     *,
@@ -62,27 +62,29 @@ def grants(
     gives the principal, with `{function}` for the function's name. `key_topics` are the request topic and the reply
     topic for encryption keys.
     """
-    found: dict[tuple[Resource, str, Pattern], Grant] = {}
+    grants: dict[tuple[Resource, str, Pattern], Grant] = {}
     principal = template.replace("{function}", function.name)
 
-    def allow(resource: Resource, name: str, operations: Sequence[str], why: str, pattern: Pattern = "literal") -> None:
-        place = resource, name, pattern
-        before = found.get(place)
-        merged = dict.fromkeys((*(before.operations if before else ()), *operations))
-        reasons = f"{before.why}; {why}" if before and why not in before.why else why
-        found[place] = Grant(
+    def allow(
+        resource: Resource, name: str, operations: Sequence[str], reason: str, pattern: Pattern = "literal"
+    ) -> None:
+        resource_key = resource, name, pattern
+        existing = grants.get(resource_key)
+        merged = dict.fromkeys((*(existing.operations if existing else ()), *operations))
+        reasons = f"{existing.reason}; {reason}" if existing and reason not in existing.reason else reason
+        grants[resource_key] = Grant(
             function=function.name,
             principal=principal,
             resource=resource,
             name=name,
             pattern=pattern,
             operations=tuple(merged),
-            why=reasons,
+            reason=reasons,
         )
 
     for topic in function.topics:
         allow("topic", topic, _READ, "consumes")
-    for name, pattern in _matching(function.topic_patterns, topics):
+    for name, pattern in _to_acl_patterns(function.topic_patterns, topics):
         allow("topic", name, _READ, "consumes", pattern)
     for cls in function.reads:
         allow("topic", cls.__event__.topic, _READ, "reads")
@@ -93,47 +95,47 @@ def grants(
     retries = (*_READ, "Write") if function.uses_retry_topic else _READ
     allow("topic", function.retry_topic, retries, "retries" if function.uses_retry_topic else "redriven dead letters")
     allow("topic", function.dead_letter_topic, _WRITE, "dead letters")
-    tables = tables_of(function)
+    tables = list_tables(function)
     for table in tables:
-        allow("topic", changelog.topic_of(function.name, table), _OWN, f"table {table}")
+        allow("topic", changelog.topic_name(function.name, table), _OWN, f"table {table}")
     if tables or function.delivery == "exactly-once":
         prefix = TRANSACTIONS.replace("{group}", function.name)
         allow("transactional-id", prefix, ("Write", "Describe"), "transactions", "prefixed")
-    if key_topics is not None and encryption.sealed_types(
+    if key_topics is not None and encryption.has_encrypted_fields(
         (*function.on, *function.emits, *function.replies, *function.reads)
     ):
         allow("topic", key_topics[0], _WRITE, "requests keys for encrypted fields")
         allow("topic", key_topics[1], _READ, "receives keys for encrypted fields")
-    if users_types((*function.on, *function.reads)):
+    if filter_user_types((*function.on, *function.reads)):
         allow("topic", SCHEMAS.name, _READ, "reads schemas of consumed events")
-    if users_types((*function.emits, *function.replies)):
+    if filter_user_types((*function.emits, *function.replies)):
         allow("topic", SCHEMAS.name, _WRITE, "announces schemas of emitted events")
     allow("topic", REPORTS.name, _WRITE, "publishes metrics")
     allow("topic", REPLIES.name, _WRITE, "replies to requests")
     ticks = (*_READ, "Write") if function.every is not None else ("Describe",)
     allow("topic", TICKS.name, ticks, "schedule events" if function.every is not None else "checked at the start")
-    return list(found.values())
+    return list(grants.values())
 
 
-def tables_of(function: AnyFunction) -> tuple[str, ...]:
+def list_tables(function: AnyFunction) -> tuple[str, ...]:
     """All tables that the function may write, including internal ones."""
-    found = list(function.tables)
+    tables = list(function.tables)
     if function.emits or function.every is not None or function.uses_retry_topic:
-        found.append(timers.TABLE)
+        tables.append(timers.TABLE)
     if function.emits:
-        found.append(NAMED_TIMERS_TABLE)
+        tables.append(NAMED_TIMERS_TABLE)
     if function.delivery == "effectively-once":
-        found.append(SEEN_TABLE)
-    return tuple(found)
+        tables.append(SEEN_TABLE)
+    return tuple(tables)
 
 
-def _matching(patterns: Iterable[str], topics: Iterable[str]) -> Iterable[tuple[str, Pattern]]:
+def _to_acl_patterns(patterns: Iterable[str], topics: Iterable[str]) -> Iterable[tuple[str, Pattern]]:
     """Converts topic patterns to the (name, pattern type) pairs of Kafka ACLs.
 
     Kafka has only literal names, prefixes and `*`. Any other pattern is replaced by the `topics` that match it.
     """
 
-    known = sorted(topics)
+    topic_names = sorted(topics)
     for pattern in patterns:
         prefix = pattern.removesuffix("*")
         if not _GLOB.search(pattern):
@@ -143,22 +145,22 @@ def _matching(patterns: Iterable[str], topics: Iterable[str]) -> Iterable[tuple[
         elif pattern.endswith("*") and not _GLOB.search(prefix):
             yield prefix, "prefixed"
         else:
-            for name in fnmatch.filter(known, pattern):
+            for name in fnmatch.filter(topic_names, pattern):
                 yield name, "literal"
 
 
-def commands(found: Iterable[Grant], *, bootstrap: str, config: str = "") -> list[str]:
-    """Returns one `kafka-acls.sh` command line for each ACL in `found`."""
-    options = f"--bootstrap-server {_quoted(bootstrap)}" + (f" --command-config {_quoted(config)}" if config else "")
+def to_commands(grants: Iterable[Grant], *, bootstrap: str, config: str = "") -> list[str]:
+    """Returns one `kafka-acls.sh` command line for each ACL in `grants`."""
+    options = f"--bootstrap-server {_quote(bootstrap)}" + (f" --command-config {_quote(config)}" if config else "")
     return [
-        f"kafka-acls.sh {options} --add --allow-principal {_quoted(each.principal)}"
-        + "".join(f" --operation {operation}" for operation in each.operations)
-        + f" --{each.resource} {_quoted(each.name)} --resource-pattern-type {each.pattern}"
-        for each in dict.fromkeys(found)
+        f"kafka-acls.sh {options} --add --allow-principal {_quote(grant.principal)}"
+        + "".join(f" --operation {operation}" for operation in grant.operations)
+        + f" --{grant.resource} {_quote(grant.name)} --resource-pattern-type {grant.pattern}"
+        for grant in dict.fromkeys(grants)
     ]
 
 
-def _quoted(text: str) -> str:
+def _quote(text: str) -> str:
     """Quotes `text` for a shell. A variable such as `$KAFKA` gets double quotes, so that the shell expands it."""
 
     return f'"{text}"' if re.fullmatch(r"\$[A-Z_]+", text) else shlex.quote(text)
@@ -168,11 +170,11 @@ _STRIMZI = {"topic": "topic", "group": "group", "transactional-id": "transaction
 _NOT_IN_NAMES = re.compile(r"[^a-z0-9.-]+")
 
 
-def strimzi(found: Iterable[Grant], *, cluster: str) -> list[dict[str, Any]]:
-    """Converts the ACLs in `found` to KafkaUser resources for the Strimzi operator, one for each principal."""
+def to_strimzi(grants: Iterable[Grant], *, cluster: str) -> list[dict[str, Any]]:
+    """Converts the ACLs in `grants` to KafkaUser resources for the Strimzi operator, one for each principal."""
     users: dict[str, list[Grant]] = {}
-    for each in found:
-        users.setdefault(each.principal.removeprefix("User:"), []).append(each)
+    for grant in grants:
+        users.setdefault(grant.principal.removeprefix("User:"), []).append(grant)
     return [
         {
             "apiVersion": "kafka.strimzi.io/v1beta2",
@@ -188,17 +190,17 @@ def strimzi(found: Iterable[Grant], *, cluster: str) -> list[dict[str, Any]]:
                     "acls": [
                         {
                             "resource": {
-                                "type": _STRIMZI[each.resource],
-                                "name": each.name,
-                                "patternType": "prefix" if each.pattern == "prefixed" else "literal",
+                                "type": _STRIMZI[grant.resource],
+                                "name": grant.name,
+                                "patternType": "prefix" if grant.pattern == "prefixed" else "literal",
                             },
-                            "operations": list(each.operations),
+                            "operations": list(grant.operations),
                             "host": "*",
                         }
-                        for each in grants_
+                        for grant in user_grants
                     ],
                 },
             },
         }
-        for name, grants_ in users.items()
+        for name, user_grants in users.items()
     ]

@@ -31,9 +31,7 @@ from sixfold.worker import dead_letters
 from sixfold_events import DecodeError, avro, cloudevents
 
 # The file format of a capture: records of the log and, for a function, its outputs and table rows.
-#
 # The file is NDJSON with one object per line and its type in `kind`. Bytes are base64; header values may be null:
-#
 # =========  =========================================================================================================
 # `head`     `format` ("sixfold-capture"), `version` (1), `function` (null for plain topics), `captured_ms`, and
 #            `partitions`: of each its `topic`, `partition`, `log_start`, the captured range `first` to `end`, and
@@ -45,7 +43,6 @@ from sixfold_events import DecodeError, avro, cloudevents
 # `row`      `table`, `partition`, `key`, `value` (MessagePack) of what its tables held, its timers included
 # `end`      number of lines before this one; without it, the file is truncated
 # =========  =========================================================================================================
-#
 # Events may contain secrets, so only the owner can read the file. Existing files are never overwritten.
 
 FORMAT = "sixfold-capture"
@@ -59,7 +56,7 @@ class CaptureError(errors.UsageError):
     """A recording cannot be written or read, for example because its file is truncated or too large."""
 
 
-class Part(msgspec.Struct, frozen=True, kw_only=True):
+class PartitionRange(msgspec.Struct, frozen=True, kw_only=True):
     """The range of one partition that a recording contains.
 
     The range starts at offset `first` and ends before `end`. The function had handled the offsets below `committed`.
@@ -73,17 +70,17 @@ class Part(msgspec.Struct, frozen=True, kw_only=True):
     committed: int | None = None
 
 
-class Head(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="head"):
+class HeadLine(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="head"):
     """The first line of a recording's file: its format, and what was recorded when."""
 
     format: str = FORMAT
     version: int = VERSION
     function: str | None = None
     captured_ms: int
-    partitions: list[Part]
+    partitions: list[PartitionRange]
 
 
-class Schema(msgspec.Struct, frozen=True, tag_field="kind", tag="schema"):
+class SchemaLine(msgspec.Struct, frozen=True, tag_field="kind", tag="schema"):
     """A line of a recording's file: an Avro schema, with the id by which records refer to it."""
 
     id: int | str
@@ -95,7 +92,7 @@ class Schema(msgspec.Struct, frozen=True, tag_field="kind", tag="schema"):
         return self.id if isinstance(self.id, int) else uuid.UUID(self.id)
 
 
-class Record(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="record"):
+class RecordLine(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="record"):
     """A line of a recording's file: one input record, as it was read from the bus."""
 
     topic: str
@@ -106,18 +103,18 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="r
     value: bytes | None
     headers: list[base.Header]
 
-    def read(self) -> base.Record:
+    def to_record(self) -> base.Record:
         """Converts this line of a recording to a record of the bus."""
         return base.Record(
             self.topic, self.partition, self.offset, self.timestamp_ms, self.key, self.value, self.headers
         )
 
 
-class Output(Record, frozen=True, kw_only=True, tag_field="kind", tag="output"):
+class OutputLine(RecordLine, frozen=True, kw_only=True, tag_field="kind", tag="output"):
     """A line of a recording's file: a record that the recorded function emitted."""
 
 
-class Letter(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="letter"):
+class DeadLetterLine(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="letter"):
     """A line of a recording's file: the position and error of an input record that became a dead letter."""
 
     topic: str
@@ -126,7 +123,7 @@ class Letter(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="l
     error: str
 
 
-class Row(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="row"):
+class RowLine(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="row"):
     """A line of a recording's file: one stored row of a table of the recorded function."""
 
     table: str
@@ -135,7 +132,7 @@ class Row(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="row"
     value: bytes
 
 
-def state_of(rows: Iterable[Row]) -> State:
+def rows_to_state(rows: Iterable[RowLine]) -> State:
     """Groups recorded table rows as {(table, partition): {key: value}}."""
     state: dict[tuple[str, int], dict[bytes, bytes | None]] = {}
     for row in rows:
@@ -143,27 +140,27 @@ def state_of(rows: Iterable[Row]) -> State:
     return state
 
 
-class End(msgspec.Struct, frozen=True, tag_field="kind", tag="end"):
+class EndLine(msgspec.Struct, frozen=True, tag_field="kind", tag="end"):
     """The last line of a recording's file. It counts the lines before it, so that truncation is detected."""
 
     lines: int
 
 
-LineT = TypeVar("LineT", Record, Output)
-Line = Head | Schema | Record | Output | Letter | Row | End
+LineT = TypeVar("LineT", RecordLine, OutputLine)
+Line = HeadLine | SchemaLine | RecordLine | OutputLine | DeadLetterLine | RowLine | EndLine
 
 
 @dataclass(kw_only=True)
 class Recording:
     """What `sixfold record` saves for a replay: a function's input records, outputs, dead letters and table rows."""
 
-    head: Head
-    schemas: Sequence[Schema] = ()
-    records: Sequence[Record] = ()
+    head: HeadLine
+    schemas: Sequence[SchemaLine] = ()
+    records: Sequence[RecordLine] = ()
     """Sorted by time; the records of each partition are in order."""
-    outputs: Sequence[Output] = ()
-    letters: Sequence[Letter] = ()
-    rows: Sequence[Row] = field(default=())
+    outputs: Sequence[OutputLine] = ()
+    letters: Sequence[DeadLetterLine] = ()
+    rows: Sequence[RowLine] = field(default=())
 
     def lines(self) -> Iterator[Line]:
         """All lines of the file except the last one, which marks its end."""
@@ -175,8 +172,8 @@ class Recording:
         yield from self.rows
 
 
-def write(capture: Recording, path: Path) -> int:
-    """Writes the recording `capture` to a new file `path` with mode 0600. Returns the size in bytes.
+def write(recording: Recording, path: Path) -> int:
+    """Writes `recording` to a new file `path` with mode 0600. Returns the size in bytes.
 
     Raises CaptureError if the file exists, cannot be created, or would exceed `BYTES_MAX`. No partial file is left.
     """
@@ -189,13 +186,13 @@ def write(capture: Recording, path: Path) -> int:
         raise CaptureError(f"cannot write {path}: {error.strerror}") from error
     try:
         with os.fdopen(descriptor, "wb") as file:
-            for line in capture.lines():
+            for line in recording.lines():
                 size, count = size + file.write(encoder.encode(line) + b"\n"), count + 1
                 if size > BYTES_MAX:
                     raise CaptureError(
                         f"the capture exceeds {BYTES_MAX:,} bytes; record fewer records with --count, or later ones"
                     )
-            size += file.write(encoder.encode(End(count)) + b"\n")
+            size += file.write(encoder.encode(EndLine(count)) + b"\n")
     except BaseException as error:
         path.unlink(missing_ok=True)
         if isinstance(error, OSError):
@@ -213,36 +210,36 @@ def read(path: Path) -> Recording:
     except OSError as error:
         raise CaptureError(f"cannot read {path}: {error.strerror}") from error
     decoder: msgspec.json.Decoder[Line] = msgspec.json.Decoder(Line)
-    found: dict[type, list[Any]] = {}
+    lines_by_type: dict[type, list[Any]] = {}
     lines: list[Line] = []
     for number, line in enumerate(data.splitlines(), 1):
         try:
             lines.append(decoder.decode(line))
         except msgspec.MsgspecError as error:
             raise CaptureError(f"{path}, line {number}: not a line of a capture: {error}") from error
-        found.setdefault(type(lines[-1]), []).append(lines[-1])
+        lines_by_type.setdefault(type(lines[-1]), []).append(lines[-1])
     head = lines[0] if lines else None
-    if not isinstance(head, Head) or (head.format, head.version) != (FORMAT, VERSION):
+    if not isinstance(head, HeadLine) or (head.format, head.version) != (FORMAT, VERSION):
         raise CaptureError(f"{path} is not a capture of version {VERSION}; create one with `sixfold record`")
-    if lines[-1] != End(len(lines) - 1):
+    if lines[-1] != EndLine(len(lines) - 1):
         raise CaptureError(f"{path} is truncated after line {len(lines)}; record it again")
     return Recording(
         head=head,
-        schemas=found.get(Schema, ()),
-        records=found.get(Record, ()),
-        outputs=found.get(Output, ()),
-        letters=found.get(Letter, ()),
-        rows=found.get(Row, ()),
+        schemas=lines_by_type.get(SchemaLine, ()),
+        records=lines_by_type.get(RecordLine, ()),
+        outputs=lines_by_type.get(OutputLine, ()),
+        letters=lines_by_type.get(DeadLetterLine, ()),
+        rows=lines_by_type.get(RowLine, ()),
     )
 
 
-MOMENTS = 20
+SNAPSHOT_ATTEMPTS_MAX = 20
 """Maximum number of attempts to read rows and offsets of the same moment, while a worker commits new ones."""
 SKEW_MS = 60_000
 """Maximum difference between clocks of machines. The search for outputs starts this long before the first record."""
 
 
-class NoMomentError(CaptureError):
+class SnapshotError(CaptureError):
     """No consistent snapshot of a function's tables and offsets could be read, because it kept committing."""
 
 
@@ -256,71 +253,75 @@ async def capture(
     """Makes a recording of at most `count` records, from the offsets in `starts` to the ends of the partitions.
 
     If `function` is given, the recording also has that function's outputs, dead letters and table rows. Raises
-    CaptureError if the records are larger than `BYTES_MAX`, and NoMomentError if the function commits too often for a
+    CaptureError if the records are larger than `BYTES_MAX`, and SnapshotError if the function commits too often for a
     consistent snapshot of its tables. Also raises errors of the bus.
     """
     bus = process.require_bus()
     for cls in (*function.on, *function.emits) if function is not None else ():
         process.registry.add(cls)  # for a function from a file that is not in --app
-    found, size = [], 0
-    until = await reader.end_offsets(bus, starts)
-    async with contextlib.aclosing(_read(bus, starts, until)) as records:
+    inputs, size = [], 0
+    end_offsets = await reader.end_offsets(bus, starts)
+    async with contextlib.aclosing(_read(bus, starts, end_offsets)) as records:
         async for record in records:
-            if record.offset >= until[TopicPartition(record.topic, record.partition)]:
+            if record.offset >= end_offsets[TopicPartition(record.topic, record.partition)]:
                 continue
-            found.append(record)
+            inputs.append(record)
             size += len(record.value or b"") + len(record.key or b"")
             if size > BYTES_MAX:
                 raise CaptureError(f"the capture exceeds {BYTES_MAX:,} bytes; record fewer records with --count")
-            if len(found) >= count:
+            if len(inputs) >= count:
                 break
-    found = _by_time(found)
+    inputs = _merge_by_time(inputs)
     captured_ms = clocks.now_ms(process.clock)
     committed: Mapping[TopicPartition, int] = {}
-    rows: list[Row] = []
+    rows: list[RowLine] = []
     outputs: list[base.Record] = []
-    letters: list[Letter] = []
+    letters: list[DeadLetterLine] = []
     if function is not None:
-        committed, rows = await moment(bus, function, list(starts))
-        outputs = [each async for each in _outputs(bus, function, found)]
-        letters = [each async for each in _letters(bus, function, found)]
-    parts = [await _part(bus, tp, start, found, committed.get(tp)) for tp, start in sorted(starts.items())]
+        committed, rows = await consistent_snapshot(bus, function, list(starts))
+        outputs = [record async for record in _read_outputs(bus, function, inputs)]
+        letters = [letter async for letter in _read_dead_letters(bus, function, inputs)]
+    parts = [await _build_range(bus, tp, start, inputs, committed.get(tp)) for tp, start in sorted(starts.items())]
     return Recording(
-        head=Head(function=function.name if function is not None else None, captured_ms=captured_ms, partitions=parts),
-        schemas=await _schemas(process, [*found, *outputs]),
-        records=[_line(Record, each) for each in found],
-        outputs=[_line(Output, each) for each in outputs],
+        head=HeadLine(
+            function=function.name if function is not None else None, captured_ms=captured_ms, partitions=parts
+        ),
+        schemas=await _collect_schemas(process, [*inputs, *outputs]),
+        records=[_to_line(RecordLine, record) for record in inputs],
+        outputs=[_to_line(OutputLine, record) for record in outputs],
         letters=letters,
         rows=rows,
     )
 
 
-def _by_time(records: Iterable[base.Record]) -> list[base.Record]:
+def _merge_by_time(records: Iterable[base.Record]) -> list[base.Record]:
     """Merges the partitions by time. Each keeps its order, although producers may give a later record an earlier time."""
-    ordered = sorted(records, key=lambda each: (each.topic, each.partition, each.offset))
-    partitions = [list(same) for _, same in itertools.groupby(ordered, key=lambda each: (each.topic, each.partition))]
-    return list(heapq.merge(*partitions, key=lambda each: each.timestamp_ms))
+    ordered = sorted(records, key=lambda record: (record.topic, record.partition, record.offset))
+    partitions = [
+        list(group) for _, group in itertools.groupby(ordered, key=lambda record: (record.topic, record.partition))
+    ]
+    return list(heapq.merge(*partitions, key=lambda record: record.timestamp_ms))
 
 
-async def moment(
+async def consistent_snapshot(
     bus: Bus, function: AnyFunction, partitions: Sequence[TopicPartition]
-) -> tuple[dict[TopicPartition, int], list[Row]]:
+) -> tuple[dict[TopicPartition, int], list[RowLine]]:
     """Returns a consistent snapshot of the function's committed offsets and its table rows.
 
-    Reads again if the function commits meanwhile. Raises NoMomentError after 20 attempts (`MOMENTS`).
+    Reads again if the function commits meanwhile. Raises SnapshotError after 20 attempts (`SNAPSHOT_ATTEMPTS_MAX`).
     """
-    for _ in range(MOMENTS):
+    for _ in range(SNAPSHOT_ATTEMPTS_MAX):
         before = await bus.committed(function.name)
         rows = []
         async with bus.assign(partitions, group=function.name) as consumer:
             for number in dict.fromkeys(tp.partition for tp in partitions):
                 for table in (*function.tables, timers.TABLE):
                     stored = await consumer.scan_rows(table, number)
-                    rows += [Row(table=table, partition=number, key=k, value=v) for k, v in stored]
+                    rows += [RowLine(table=table, partition=number, key=k, value=v) for k, v in stored]
         if await bus.committed(function.name) == before:
             return before, rows
-    raise NoMomentError(
-        f"{function.name} made progress during all {MOMENTS} attempts to read its rows; stop it briefly, then try again"
+    raise SnapshotError(
+        f"{function.name} made progress during all {SNAPSHOT_ATTEMPTS_MAX} attempts to read its rows; stop it briefly, then try again"
     )
 
 
@@ -334,95 +335,104 @@ def is_output(record: base.Record, function: str) -> bool:
     return dict(record.headers).get("ce_source") == f"/functions/{function}".encode()
 
 
-def id_of(record: base.Record) -> str:
+def get_event_id(record: base.Record) -> str:
     """Returns the event id of `record`, or `TOPIC-PARTITION-OFFSET` if it has none."""
-    found = cloudevents.attributes_of(record.headers, record.timestamp_ms, record.value).id
-    return found or f"{record.topic}-{record.partition}-{record.offset}"
+    event_id = cloudevents.parse_attributes(record.headers, record.timestamp_ms, record.value).id
+    return event_id or f"{record.topic}-{record.partition}-{record.offset}"
 
 
-async def partitions_of(bus: Bus, topics: Iterable[str]) -> list[TopicPartition]:
+async def list_partitions(bus: Bus, topics: Iterable[str]) -> list[TopicPartition]:
     """Returns all partitions of `topics`. Topics that do not exist are skipped."""
-    known = await bus.topics()
+    topic_specs = await bus.topics()
     return [
-        TopicPartition(topic, number) for topic in topics if topic in known for number in range(known[topic].partitions)
+        TopicPartition(topic, number)
+        for topic in topics
+        if topic in topic_specs
+        for number in range(topic_specs[topic].partitions)
     ]
 
 
-async def sources_of(bus: Bus, function: AnyFunction) -> list[TopicPartition]:
+async def list_source_partitions(bus: Bus, function: AnyFunction) -> list[TopicPartition]:
     """The partitions that the function consumes, without its retry topic."""
     topics = [topic for topic in function.sources_among(await bus.topics()) if topic != function.retry_topic]
-    return await partitions_of(bus, topics)
+    return await list_partitions(bus, topics)
 
 
-async def _outputs(bus: Bus, function: AnyFunction, records: Sequence[base.Record]) -> AsyncIterator[base.Record]:
-    causes, known = {id_of(record).encode() for record in records}, set()
+async def _read_outputs(bus: Bus, function: AnyFunction, records: Sequence[base.Record]) -> AsyncIterator[base.Record]:
+    causes, output_ids = {get_event_id(record).encode() for record in records}, set()
     since_ms = min((record.timestamp_ms for record in records), default=0) - SKEW_MS
-    partitions = await partitions_of(bus, output_topics(function)) if records else []
+    partitions = await list_partitions(bus, output_topics(function)) if records else []
     starts = {tp: await bus.offset_at(tp, max(0, since_ms)) for tp in partitions}
     async for record in _read(bus, starts, await reader.end_offsets(bus, partitions)):
         headers = dict(record.headers)
         if not is_output(record, function.name) or headers.get("ce_causationid") not in causes:
             continue
-        if headers["ce_id"] not in known:  # a redelivery emits the same event again
-            known.add(headers["ce_id"])
+        if headers["ce_id"] not in output_ids:  # a redelivery emits the same event again
+            output_ids.add(headers["ce_id"])
             yield record
 
 
-async def _letters(bus: Bus, function: AnyFunction, records: Sequence[base.Record]) -> AsyncIterator[Letter]:
-    places = {(record.topic, record.partition, record.offset) for record in records}
-    partitions = await partitions_of(bus, [function.dead_letter_topic]) if records else []
+async def _read_dead_letters(
+    bus: Bus, function: AnyFunction, records: Sequence[base.Record]
+) -> AsyncIterator[DeadLetterLine]:
+    positions = {(record.topic, record.partition, record.offset) for record in records}
+    partitions = await list_partitions(bus, [function.dead_letter_topic]) if records else []
     starts = {tp: (await bus.offsets(tp)).start for tp in partitions}
     async for record in _read(bus, starts, await reader.end_offsets(bus, partitions)):
-        letter = dead_letters.read(record)
-        if letter.function == function.name and (letter.topic, letter.partition, letter.offset) in places:
+        letter = dead_letters.parse_dead_letter(record)
+        if letter.function == function.name and (letter.topic, letter.partition, letter.offset) in positions:
             error = f"{letter.error_type.rpartition('.')[2]}: {letter.error_message}"
-            yield Letter(topic=letter.topic, partition=letter.partition, offset=letter.offset, error=error)
+            yield DeadLetterLine(topic=letter.topic, partition=letter.partition, offset=letter.offset, error=error)
 
 
 async def _read(
-    bus: Bus, starts: Mapping[TopicPartition, int], until: Mapping[TopicPartition, int]
+    bus: Bus, starts: Mapping[TopicPartition, int], end_offsets: Mapping[TopicPartition, int]
 ) -> AsyncGenerator[base.Record, None]:
     if not starts:
         return
     async with bus.assign(list(starts)) as consumer:
         for partition, offset in starts.items():
             await consumer.seek(partition, offset)
-        async for records in reader.read_to_end(consumer, until):
+        async for records in reader.read_to_end(consumer, end_offsets):
             for record in records:
                 yield record
 
 
-async def _part(bus: Bus, tp: TopicPartition, start: int, found: Iterable[base.Record], committed: int | None) -> Part:
-    last = max((each.offset for each in found if (each.topic, each.partition) == tp), default=start - 1)
+async def _build_range(
+    bus: Bus, tp: TopicPartition, start: int, inputs: Iterable[base.Record], committed: int | None
+) -> PartitionRange:
+    last = max((record.offset for record in inputs if (record.topic, record.partition) == tp), default=start - 1)
     log_start = (await bus.offsets(tp)).start
-    return Part(
+    return PartitionRange(
         topic=tp.topic, partition=tp.partition, log_start=log_start, first=start, end=last + 1, committed=committed
     )
 
 
-async def _schemas(process: Process, records: Iterable[base.Record]) -> list[Schema]:
+async def _collect_schemas(process: Process, records: Iterable[base.Record]) -> list[SchemaLine]:
     """Returns the Avro schemas that `records` were written with. Schemas that cannot be found are omitted."""
-    found: dict[avro.Identifier, Schema] = {}
+    schemas: dict[avro.Identifier, SchemaLine] = {}
     for record in records:
         if record.value is None:
             continue
         try:
-            identifier, _ = avro.read(record.value, record.headers)
+            identifier, _ = avro.read_schema_id(record.value, record.headers)
         except DecodeError:
             continue  # not Avro, so no schema is needed
-        if identifier in found:
+        if identifier in schemas:
             continue
         try:
-            await resolver.decoded(process, functools.partial(process.registry.decode, record.value, record.headers))
+            await resolver.decode_with_lookup(
+                process, functools.partial(process.registry.decode, record.value, record.headers)
+            )
         except Exception:  # noqa: S112 (a broken record is captured as it is)
             continue
         schema = process.registry.schema(identifier)
         if schema is not None:
-            found[identifier] = Schema(identifier if isinstance(identifier, int) else str(identifier), schema)
-    return list(found.values())
+            schemas[identifier] = SchemaLine(identifier if isinstance(identifier, int) else str(identifier), schema)
+    return list(schemas.values())
 
 
-def _line(kind: type[LineT], record: base.Record) -> LineT:
+def _to_line(kind: type[LineT], record: base.Record) -> LineT:
     return kind(
         topic=record.topic,
         partition=record.partition,

@@ -60,7 +60,7 @@ class RecordClock:
         self._now_s = max(self._now_s, time_ms / 1000)
 
 
-class Reflect(enum.Enum):
+class SnapshotTiming(enum.Enum):
     """Says whether the table rows in a recording were saved before, after or while its records were handled."""
 
     BEFORE = "before"
@@ -100,52 +100,52 @@ async def replay(
     function consumes none of the records.
     """
     for schema in capture.schemas:
-        registry.learn(schema.identifier, schema.schema)
-    with tempfile.TemporaryDirectory(prefix="sixfold-replay-") as folder:
+        registry.add_schema(schema.identifier, schema.schema)
+    with tempfile.TemporaryDirectory(prefix="sixfold-replay-") as directory:
         clock = RecordClock()
-        process = Process(name="replay", data_dir=Path(folder), registry=registry, clock=clock)
+        process = Process(name="replay", data_dir=Path(directory), registry=registry, clock=clock)
         process.resources.provide(encryption.open_encryptor, encryption.RedactingEncryptor(keys or encryption.NoKeys()))
         try:
-            return await _Replaying(capture, function, process, clock).run()
+            return await _Replayer(capture, function, process, clock).run()
         finally:
             await process.resources.close()
 
 
-def reflected(capture: recording.Recording) -> dict[int, Reflect]:
+def snapshot_timing(capture: recording.Recording) -> dict[int, SnapshotTiming]:
     """Returns, for each partition of a recording, at which moment its table rows were saved.
 
     The moment is before, after or while the recorded events were handled. The result is by partition number, because
     partitions with the same number share their rows, even across topics.
     """
-    parts: dict[int, list[recording.Part]] = defaultdict(list)
+    parts: dict[int, list[recording.PartitionRange]] = defaultdict(list)
     for part in capture.head.partitions:
         parts[part.partition].append(part)
-    found = {}
-    for number, those in parts.items():
-        if all((part.committed or 0) <= part.first for part in those):
-            found[number] = Reflect.BEFORE
-        elif all(part.first == 0 and (part.committed or 0) == part.end for part in those):
-            found[number] = Reflect.AFTER
+    timings = {}
+    for number, ranges in parts.items():
+        if all((part.committed or 0) <= part.first for part in ranges):
+            timings[number] = SnapshotTiming.BEFORE
+        elif all(part.first == 0 and (part.committed or 0) == part.end for part in ranges):
+            timings[number] = SnapshotTiming.AFTER
         else:
-            found[number] = Reflect.SOME
-    return found
+            timings[number] = SnapshotTiming.SOME
+    return timings
 
 
-def essence(record: NewRecord | recording.Output, registry: TypeRegistry) -> dict[str, Any]:
+def comparable_fields(record: NewRecord | recording.OutputLine, registry: TypeRegistry) -> dict[str, Any]:
     """Returns the parts of an emitted record that a replay compares: topic, type, key and data.
 
     Data that cannot be decoded is returned as base64. Encrypted fields are emptied, because their ciphertexts differ.
     """
-    kind = cloudevents.attributes_of(record.headers).type
+    kind = cloudevents.parse_attributes(record.headers).type
     key = {} if record.key is None else {"partitionkey": record.key.decode(errors="replace")}
     try:
-        data = {"data": msgspec.to_builtins(encryption.blank(registry.decode(record.value, record.headers)))}
+        data = {"data": msgspec.to_builtins(encryption.redact(registry.decode(record.value, record.headers)))}
     except DecodeError:
         data = {"data_base64": msgspec.to_builtins(record.value)}
     return {"topic": record.topic, "type": kind, **key, **data}
 
 
-class _Replaying:
+class _Replayer:
     def __init__(
         self, capture: recording.Recording, function: AnyFunction, process: Process, clock: RecordClock
     ) -> None:
@@ -153,75 +153,81 @@ class _Replaying:
         self._function = function
         self._registry = process.registry
         self._clock = clock
-        self._rehearsal = dry_run.DryRun(function, process)
+        self._dry_run = dry_run.DryRun(function, process)
         self._timers: dict[tuple[int, bytes], timers.Timer] = {}
         self._heap: list[tuple[int, int, bytes]] = []
-        self._done = Replay()
+        self._result = Replay()
 
     async def run(self) -> Replay:
-        self._begin()
+        self._load_initial_state()
         for chunk in self._chunks():
             now_ms = chunk[-1].timestamp_ms
             self._fire(now_ms)
             self._clock.advance_to(now_ms)
-            for made in await self._rehearsal.call(chunk):
-                self._rehearsal.keep([made])
-                self._note(made)
+            for result in await self._dry_run.call(chunk):
+                self._dry_run.commit([result])
+                self._add_result(result)
         self._fire(self._capture.head.captured_ms)
-        for (table, number), rows in sorted(self._rehearsal.rows.written.items()):
-            kept = {key.decode(): dry_run.row(value) for key, value in sorted(rows.items()) if value is not None}
-            if kept and table != timers.TABLE:
-                self._done.rows[f"{table}/{number}"] = kept
-        self._done.timers = pending(self._timers.values(), self._registry)
-        return self._done
+        for (table, number), rows in sorted(self._dry_run.rows.written.items()):
+            live_rows = {
+                key.decode(): dry_run.decode_row(value) for key, value in sorted(rows.items()) if value is not None
+            }
+            if live_rows and table != timers.TABLE:
+                self._result.rows[f"{table}/{number}"] = live_rows
+        self._result.timers = timers_to_json(self._timers.values(), self._registry)
+        return self._result
 
-    def _begin(self) -> None:
-        reflect = reflected(self._capture)
-        rows = [row for row in self._capture.rows if reflect.get(row.partition) is not Reflect.AFTER]
-        state = recording.state_of(rows)
-        self._rehearsal.rows.wrote(state)
-        self._set(state)
+    def _load_initial_state(self) -> None:
+        timings = snapshot_timing(self._capture)
+        rows = [row for row in self._capture.rows if timings.get(row.partition) is not SnapshotTiming.AFTER]
+        state = recording.rows_to_state(rows)
+        self._dry_run.rows.apply_writes(state)
+        self._apply_timer_writes(state)
         if self._function.start != EARLIEST and any(part.first == 0 for part in self._capture.head.partitions):
-            self._done.notes.append(
+            self._result.notes.append(
                 f"{self._function.name} does not start with the earliest record, so the first captured "
                 "records may precede its start and differ for this reason; record from its start: --from "
                 "TOPIC:PARTITION:OFFSET"
             )
-        some = sorted(number for number, what in reflect.items() if what is Reflect.SOME)
-        if some and self._function.tables:
-            self._done.notes.append(
-                f"the captured rows of partition {', '.join(map(str, some))} already reflect some of the "
+        partial = sorted(number for number, timing in timings.items() if timing is SnapshotTiming.SOME)
+        if partial and self._function.tables:
+            self._result.notes.append(
+                f"the captured rows of partition {', '.join(map(str, partial))} already reflect some of the "
                 "captured records, so rows and outputs may differ; record from the start of the log, or from "
                 "the function's position"
             )
 
     def _chunks(self) -> Iterator[Sequence[Record]]:
-        topics = self._function.sources_among({each.topic for each in self._capture.records})
-        records = [each.read() for each in self._capture.records if each.topic in topics]
+        topics = self._function.sources_among({line.topic for line in self._capture.records})
+        records = [line.to_record() for line in self._capture.records if line.topic in topics]
         if self._capture.records and not records:
-            there = ", ".join(sorted({each.topic for each in self._capture.records}))
+            recorded_topics = ", ".join(sorted({line.topic for line in self._capture.records}))
             raise NothingToReplayError(
-                f"{self._function.name} consumes none of the captured topics ({there}), so there is nothing "
+                f"{self._function.name} consumes none of the captured topics ({recorded_topics}), so there is nothing "
                 "to compare; name the recorded function, or record this one"
             )
         size = 1 if self._function.batch is None else self._function.batch.size
-        gathered: dict[tuple[str, int], list[Record]] = defaultdict(list)
+        batches: dict[tuple[str, int], list[Record]] = defaultdict(list)
         for record in records:
-            batch = gathered[record.topic, record.partition]
+            batch = batches[record.topic, record.partition]
             batch.append(record)
             if len(batch) == size:
                 yield list(batch)
                 batch.clear()
-        yield from [batch for batch in gathered.values() if batch]
+        yield from [batch for batch in batches.values() if batch]
 
-    def _note(self, made: dry_run.DryRunResult) -> None:
-        record = made.record
-        self._done.outcomes[f"{record.topic}:{record.partition}:{record.offset}"] = _lean(dry_run.of(made))
-        self._done.outputs[made.event_id] += [essence(each, self._registry) for each in made.outputs]
-        if made.error is None:
-            self._set(made.rows)
+    def _add_result(self, result: dry_run.DryRunResult) -> None:
+        record = result.record
+        self._result.outcomes[f"{record.topic}:{record.partition}:{record.offset}"] = _strip_ids(
+            dry_run.to_outcome(result)
+        )
+        self._result.outputs[result.event_id] += [
+            comparable_fields(output, self._registry) for output in result.outputs
+        ]
+        if result.error is None:
+            self._apply_timer_writes(result.rows)
 
-    def _set(self, state: State) -> None:
+    def _apply_timer_writes(self, state: State) -> None:
         """Schedules the timers that are stored in `state`, and cancels the deleted ones."""
         for (table, number), rows in state.items():
             for key, value in rows.items() if table == timers.TABLE else ():
@@ -238,25 +244,28 @@ class _Replaying:
             if timer is None or timer.due_ms != due_ms:
                 continue  # the timer was replaced or cancelled
             del self._timers[number, key]
-            self._rehearsal.rows.wrote({(timers.TABLE, number): {key: None}})
+            self._dry_run.rows.apply_writes({(timers.TABLE, number): {key: None}})
             record = timer.record()
-            cause = cloudevents.attributes_of(record.headers).causation_id
-            self._done.outputs[cause].append(essence(record, self._registry))
+            cause = cloudevents.parse_attributes(record.headers).causation_id
+            self._result.outputs[cause].append(comparable_fields(record, self._registry))
 
 
-def pending(found: Iterable[timers.Timer], registry: TypeRegistry) -> list[dict[str, Any]]:
+def timers_to_json(pending: Iterable[timers.Timer], registry: TypeRegistry) -> list[dict[str, Any]]:
     """Converts timers that have not fired to JSON values, sorted by due time, so that a replay can compare them."""
-    told = [{"at": cloudevents.rfc3339(each.due_ms).decode(), **essence(each.record(), registry)} for each in found]
-    return sorted(told, key=lambda each: msgspec.json.encode(each, order="sorted"))
+    descriptions = [
+        {"at": cloudevents.rfc3339(timer.due_ms).decode(), **comparable_fields(timer.record(), registry)}
+        for timer in pending
+    ]
+    return sorted(descriptions, key=lambda description: msgspec.json.encode(description, order="sorted"))
 
 
-def _lean(outcome: dry_run.Outcome) -> dry_run.Outcome:
+def _strip_ids(outcome: dry_run.Outcome) -> dry_run.Outcome:
     """Returns a copy of a handler's `outcome` in which each emitted event has only its topic, type, key and data.
 
     Ids and times are removed, because they differ in each run.
     """
-    kept = ("topic", "type", "partitionkey", "data")
-    outputs = [{name: each[name] for name in kept if name in each} for each in outcome.outputs]
+    compared_fields = ("topic", "type", "partitionkey", "data")
+    outputs = [{name: output[name] for name in compared_fields if name in output} for output in outcome.outputs]
     return msgspec.structs.replace(outcome, outputs=outputs)
 
 
@@ -278,7 +287,7 @@ class Difference(msgspec.Struct, frozen=True, kw_only=True):
     """For example `outputs`, `error`, `rows totals/0`."""
     expected: list[Any]
     """Expected items that are missing or different."""
-    found: list[Any]
+    actual: list[Any]
 
 
 class Expectation(msgspec.Struct, frozen=True, kw_only=True):
@@ -294,7 +303,7 @@ class Expectation(msgspec.Struct, frozen=True, kw_only=True):
     """Timers that must not have fired at the end."""
 
 
-def expectation(function: str, replay: Replay) -> Expectation:
+def to_expectation(function: str, replay: Replay) -> Expectation:
     """Creates the expected results for later replays of `function` from the actual results of `replay`."""
     return Expectation(function=function, records=replay.outcomes, rows=replay.rows, timers=replay.timers)
 
@@ -308,33 +317,39 @@ def write(path: Path, expected: Expectation) -> None:
 def read(path: Path) -> Expectation:
     """Reads a file of expected results. Raises ExpectationError."""
     try:
-        found = msgspec.json.decode(path.read_bytes(), type=Expectation)
+        expectation = msgspec.json.decode(path.read_bytes(), type=Expectation)
     except OSError as error:
         raise ExpectationError(f"cannot read {path} ({error.strerror}); create it with --update") from error
     except msgspec.MsgspecError as error:
         raise ExpectationError(f"{path} has no valid expected results: {error}; replace it with --update") from error
-    if found.format != FORMAT:
-        raise ExpectationError(f"{path} has the format {found.format!r}, expected {FORMAT!r}; replace it with --update")
-    return found
+    if expectation.format != FORMAT:
+        raise ExpectationError(
+            f"{path} has the format {expectation.format!r}, expected {FORMAT!r}; replace it with --update"
+        )
+    return expectation
 
 
-def with_expected(expected: Expectation, replay: Replay) -> list[Difference]:
+def compare_with_expected(expected: Expectation, replay: Replay) -> list[Difference]:
     """Compares `replay` with expected results: each record's outcome, then the final rows and timers."""
-    found: list[Difference] = []
+    differences: list[Difference] = []
     # As in the file, where a tuple is a list and NaN is null.
-    actual = msgspec.json.decode(msgspec.json.encode(expectation(expected.function, replay)), type=Expectation)
-    for where in dict.fromkeys([*expected.records, *actual.records]):
-        old, new = expected.records.get(where), actual.records.get(where)
+    actual = msgspec.json.decode(msgspec.json.encode(to_expectation(expected.function, replay)), type=Expectation)
+    for position in dict.fromkeys([*expected.records, *actual.records]):
+        old, new = expected.records.get(position), actual.records.get(position)
         if old is None or new is None:
-            found.append(_difference(where, "record", [] if old is None else [old], [] if new is None else [new]))
+            differences.append(
+                _difference(position, "record", [] if old is None else [old], [] if new is None else [new])
+            )
             continue
         for name in dry_run.Outcome.__struct_fields__:
-            found += _compared(where, name, _list(getattr(old, name)), _list(getattr(new, name)))
-    found += _rows(expected.rows, actual.rows)
-    return found + _compared("", "timers", expected.timers, actual.timers)
+            differences += _compare_items(position, name, _as_list(getattr(old, name)), _as_list(getattr(new, name)))
+    differences += _compare_rows(expected.rows, actual.rows)
+    return differences + _compare_items("", "timers", expected.timers, actual.timers)
 
 
-def with_recorded(capture: recording.Recording, replay: Replay, registry: TypeRegistry) -> tuple[list[Difference], int]:
+def compare_with_recorded(
+    capture: recording.Recording, replay: Replay, registry: TypeRegistry
+) -> tuple[list[Difference], int]:
     """Compares `replay` with what the function did when `capture` was recorded.
 
     Returns the differences and the number of compared records. Records that the function had not handled yet are
@@ -348,42 +363,52 @@ def with_recorded(capture: recording.Recording, replay: Replay, registry: TypeRe
             "the capture is of topics and has no outputs; record a function by its name, or use --expect with a file"
         )
     committed = {(part.topic, part.partition): part.committed or 0 for part in capture.head.partitions}
-    parked = {f"{each.topic}:{each.partition}:{each.offset}": each.error for each in capture.letters}
+    dead_letter_errors = {
+        f"{letter.topic}:{letter.partition}:{letter.offset}": letter.error for letter in capture.letters
+    }
     outputs: dict[str, list[Any]] = {}
     for output in capture.outputs:
-        outputs.setdefault(cloudevents.attributes_of(output.headers).causation_id, []).append(essence(output, registry))
-    found: list[Difference] = []
+        outputs.setdefault(cloudevents.parse_attributes(output.headers).causation_id, []).append(
+            comparable_fields(output, registry)
+        )
+    differences: list[Difference] = []
     compared = 0
     for record in capture.records:
-        where = f"{record.topic}:{record.partition}:{record.offset}"
-        outcome = replay.outcomes.get(where)
+        position = f"{record.topic}:{record.partition}:{record.offset}"
+        outcome = replay.outcomes.get(position)
         if outcome is None or record.offset >= committed[record.topic, record.partition]:
             continue
         compared += 1
-        expected = [parked[where]] if where in parked else []
+        expected = [dead_letter_errors[position]] if position in dead_letter_errors else []
         # Compare only whether it failed, because error messages may contain times or addresses.
         if bool(expected) != (outcome.error is not None):
-            found.append(_difference(where, "error", expected, [] if outcome.error is None else [outcome.error]))
-        cause = recording.id_of(record.read())
-        found += _compared(where, "outputs", outputs.get(cause, []), replay.outputs.get(cause, []))
-    return [*found, *_end(capture, replay, registry)], compared
+            differences.append(
+                _difference(position, "error", expected, [] if outcome.error is None else [outcome.error])
+            )
+        cause = recording.get_event_id(record.to_record())
+        differences += _compare_items(position, "outputs", outputs.get(cause, []), replay.outputs.get(cause, []))
+    return [*differences, *_compare_final_state(capture, replay, registry)], compared
 
 
-def _end(capture: recording.Recording, replay: Replay, registry: TypeRegistry) -> list[Difference]:
-    reflect = reflected(capture)
-    after = {number for number, what in reflect.items() if what is Reflect.AFTER}
+def _compare_final_state(capture: recording.Recording, replay: Replay, registry: TypeRegistry) -> list[Difference]:
+    timings = snapshot_timing(capture)
+    after = {number for number, timing in timings.items() if timing is SnapshotTiming.AFTER}
     others = {part.partition for part in capture.head.partitions if part.end > part.first} - after
     rows: dict[str, dict[str, Any]] = {}
-    waiting = []
+    recorded_timers = []
     for row in capture.rows:
         if row.table == timers.TABLE:
-            waiting.append(timers.decode(row.value))
+            recorded_timers.append(timers.decode(row.value))
         elif row.partition in after:
-            rows.setdefault(f"{row.table}/{row.partition}", {})[row.key.decode()] = dry_run.row(row.value)
-    found = {name: each for name, each in replay.rows.items() if int(name.rpartition("/")[2]) in after}
-    differences = _rows(rows, found)
+            rows.setdefault(f"{row.table}/{row.partition}", {})[row.key.decode()] = dry_run.decode_row(row.value)
+    actual_rows = {
+        name: table_rows for name, table_rows in replay.rows.items() if int(name.rpartition("/")[2]) in after
+    }
+    differences = _compare_rows(rows, actual_rows)
     if after and not others:
-        differences += _compared("", "timers", pending(waiting, registry), replay.timers, _is_same_timer)
+        differences += _compare_items(
+            "", "timers", timers_to_json(recorded_timers, registry), replay.timers, _is_same_timer
+        )
     return differences
 
 
@@ -392,42 +417,42 @@ def _is_same_timer(recorded: dict[str, Any], replayed: dict[str, Any]) -> bool:
     return recorded["at"] >= replayed["at"] and {**recorded, "at": replayed["at"]} == replayed
 
 
-def _rows(expected: dict[str, dict[str, Any]], found: dict[str, dict[str, Any]]) -> list[Difference]:
+def _compare_rows(expected: dict[str, dict[str, Any]], actual: dict[str, dict[str, Any]]) -> list[Difference]:
     differences = []
-    for table in sorted({*expected, *found}):
-        old, new = expected.get(table, {}), found.get(table, {})
+    for table in sorted({*expected, *actual}):
+        old, new = expected.get(table, {}), actual.get(table, {})
         keys = [key for key in sorted({*old, *new}) if old.get(key, ...) != new.get(key, ...)]
         if keys:
-            before, after = [{key: each[key] for key in keys if key in each} for each in (old, new)]
-            differences.append(_difference("", f"rows {table}", _list(before), _list(after)))
+            before, after = [{key: rows[key] for key in keys if key in rows} for rows in (old, new)]
+            differences.append(_difference("", f"rows {table}", _as_list(before), _as_list(after)))
     return differences
 
 
-def _compared(
+def _compare_items(
     where: str,
     what: str,
     expected: Sequence[Any],
-    found: Sequence[Any],
+    actual: Sequence[Any],
     is_same: Callable[[Any, Any], bool] = operator.eq,
 ) -> list[Difference]:
-    """Returns the items that are only in `expected` or only in `found`, as one difference.
+    """Returns the items that are only in `expected` or only in `actual`, as one difference.
 
     Their order is ignored, because outputs go to several topics.
     """
-    left, extra = list(expected), []
-    for each in found:
-        if (index := next((index for index, old in enumerate(left) if is_same(old, each)), None)) is not None:
-            del left[index]
+    missing, extra = list(expected), []
+    for actual_item in actual:
+        if (index := next((index for index, old in enumerate(missing) if is_same(old, actual_item)), None)) is not None:
+            del missing[index]
         else:
-            extra.append(each)
-    return [_difference(where, what, left, extra)] if left or extra else []
+            extra.append(actual_item)
+    return [_difference(where, what, missing, extra)] if missing or extra else []
 
 
-def _difference(where: str, what: str, expected: Sequence[Any], found: Sequence[Any]) -> Difference:
-    return Difference(where=where, what=what, expected=list(expected), found=list(found))
+def _difference(where: str, what: str, expected: Sequence[Any], actual: Sequence[Any]) -> Difference:
+    return Difference(where=where, what=what, expected=list(expected), actual=list(actual))
 
 
-def _list(value: Any) -> list[Any]:
+def _as_list(value: Any) -> list[Any]:
     """Wraps `value` in a list, unless it is one. None, False and an empty dict give an empty list."""
     if isinstance(value, list):
         return value

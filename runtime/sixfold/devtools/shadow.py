@@ -24,7 +24,7 @@ import msgspec
 from sixfold import clock as clocks
 from sixfold.bus.base import Consumer, Position, Record, TopicPartition
 from sixfold.devtools import dry_run, recording
-from sixfold.devtools.replay import Difference, essence
+from sixfold.devtools.replay import Difference, comparable_fields
 from sixfold.function import AnyFunction
 from sixfold.process import Process
 from sixfold.state import timers
@@ -33,10 +33,10 @@ from sixfold_events import cloudevents
 
 GRACE_S = 3.0
 """How long the shadow waits for missing outputs. A transaction may become visible shortly after its commit."""
-FETCH_S = 0.2
+FETCH_WAIT_S = 0.2
 PENDING_MAX = 50_000
 """Maximum number of records that wait for the running version. The shadow pauses at this limit."""
-KEPT_MAX = 200_000
+STORED_OUTPUTS_MAX = 200_000
 """Maximum number of stored outputs of records that the shadow has not handled yet."""
 
 
@@ -56,11 +56,11 @@ class Report:
     differences: list[Difference] = field(default_factory=list)
 
 
-class _Pending:
-    __slots__ = ("made", "since_s")
+class _PendingRecord:
+    __slots__ = ("result", "since_s")
 
-    def __init__(self, made: dry_run.DryRunResult) -> None:
-        self.made = made
+    def __init__(self, result: dry_run.DryRunResult) -> None:
+        self.result = result
         self.since_s: float | None = None
         """When a difference was first found after the running version had handled the record."""
 
@@ -78,12 +78,12 @@ class Shadow:
         process: Process,
         *,
         identifier: str,
-        begins: Callable[[], None] = lambda: None,
-        differs: Callable[[Difference], None] = lambda difference: None,
+        on_start: Callable[[], None] = lambda: None,
+        on_difference: Callable[[Difference], None] = lambda difference: None,
     ) -> None:
         """Prepares the comparison of the `new` version of a function with the `running` one.
 
-        `begins` is called once when the comparison starts. `differs` is called for each difference.
+        `on_start` is called once when the comparison starts. `on_difference` is called for each difference.
         """
         self.group = f"{running.name}.shadow.{identifier}"
         """Its consumer group, for which no offset is ever committed."""
@@ -92,20 +92,20 @@ class Shadow:
         self._running = running
         self._process = process
         self._bus = process.require_bus()
-        self._begins = begins
-        self._differs = differs
-        self._pending: dict[Position, _Pending] = {}
+        self._on_start = on_start
+        self._on_difference = on_difference
+        self._pending: dict[Position, _PendingRecord] = {}
         self._emitted: dict[str, dict[str, Any]] = {}
         """Outputs of the running version, by the id of the event that caused them, then by their own id."""
-        self._kept = 0
-        self._parked: dict[Position, str] = {}
+        self._stored_outputs = 0
+        self._dead_letter_errors: dict[Position, str] = {}
 
     async def run(self, stopping: asyncio.Event, *, count: int | None = None) -> Report:
         """Runs until `stopping` is set, or `count` records were compared.
 
-        Raises NoMomentError and errors of the bus, and CaptureError if none of the running function's topics exists.
+        Raises SnapshotError and errors of the bus, and CaptureError if none of the running function's topics exists.
         """
-        results = await recording.partitions_of(
+        output_partitions = await recording.list_partitions(
             self._bus,
             dict.fromkeys(
                 (
@@ -116,70 +116,70 @@ class Shadow:
             ),
         )
         since_ms = max(0, clocks.now_ms(self._process.clock) - recording.SKEW_MS)
-        begins = {tp: await self._bus.offset_at(tp, since_ms) for tp in results}
-        sources = await recording.sources_of(self._bus, self._running)
+        start_offsets = {tp: await self._bus.offset_at(tp, since_ms) for tp in output_partitions}
+        sources = await recording.list_source_partitions(self._bus, self._running)
         if not sources:
             raise recording.CaptureError(
                 f"none of the topics that {self._running.name} consumes exists yet; start it first"
             )
-        committed, rows = await recording.moment(self._bus, self._running, sources)
-        rehearsal = dry_run.DryRun(self._new, self._process)
-        rehearsal.rows.wrote(recording.state_of(row for row in rows if row.table != timers.TABLE))
+        committed, rows = await recording.consistent_snapshot(self._bus, self._running, sources)
+        dry_runner = dry_run.DryRun(self._new, self._process)
+        dry_runner.rows.apply_writes(recording.rows_to_state(row for row in rows if row.table != timers.TABLE))
         async with (
             self._bus.assign(sources, group=self.group) as records,
-            self._bus.assign(results or sources) as outputs,
+            self._bus.assign(output_partitions or sources) as outputs,
         ):
             for tp in sources:
                 start = (await self._bus.offsets(tp)).start
                 await records.seek(tp, max(start, committed.get(tp, 0)))
-            for tp, offset in begins.items():
+            for tp, offset in start_offsets.items():
                 await outputs.seek(tp, offset)
-            self._begins()
-            while not stopping.is_set() and not self._is_enough(count):
+            self._on_start()
+            while not stopping.is_set() and not self._has_compared_enough(count):
                 if len(self._pending) < PENDING_MAX:
-                    await self._take(records, rehearsal)
+                    await self._handle_records(records, dry_runner)
                 else:
-                    await self._process.clock.sleep(FETCH_S)
+                    await self._process.clock.sleep(FETCH_WAIT_S)
                 handled = await self._bus.committed(self._running.name)
-                if results:
-                    await self._read(outputs, results)
+                if output_partitions:
+                    await self._read_outputs(outputs, output_partitions)
                 self._compare(handled, count)
         self.report.waiting = len(self._pending)
         return self.report
 
-    def _is_enough(self, count: int | None) -> bool:
+    def _has_compared_enough(self, count: int | None) -> bool:
         return count is not None and self.report.compared >= count
 
-    async def _take(self, consumer: Consumer, rehearsal: dry_run.DryRun) -> None:
+    async def _handle_records(self, consumer: Consumer, dry_runner: dry_run.DryRun) -> None:
         size = 1 if self._new.batch is None else self._new.batch.size
-        for records in (await consumer.fetch(records_max=500, wait_s=FETCH_S)).values():
+        for records in (await consumer.fetch(records_max=500, wait_s=FETCH_WAIT_S)).values():
             for start in range(0, len(records), size):
-                made = await rehearsal.call(records[start : start + size])
-                rehearsal.keep(made)
-                for each in made:
+                results = await dry_runner.call(records[start : start + size])
+                dry_runner.commit(results)
+                for result in results:
                     self.report.handled += 1
-                    record = each.record
-                    self._pending[Position(record.topic, record.partition, record.offset)] = _Pending(each)
+                    record = result.record
+                    self._pending[Position(record.topic, record.partition, record.offset)] = _PendingRecord(result)
 
-    async def _read(self, consumer: Consumer, partitions: Collection[TopicPartition]) -> None:
+    async def _read_outputs(self, consumer: Consumer, partitions: Collection[TopicPartition]) -> None:
         """Reads all new records of the output topics."""
         until = {tp: (await self._bus.offsets(tp)).end for tp in partitions}
         while any(consumer.position(tp) < end for tp, end in until.items()):
-            for records in (await consumer.fetch(records_max=500, wait_s=FETCH_S)).values():
+            for records in (await consumer.fetch(records_max=500, wait_s=FETCH_WAIT_S)).values():
                 for record in records:
-                    self._note(record)
+                    self._store_output(record)
 
-    def _note(self, record: Record) -> None:
+    def _store_output(self, record: Record) -> None:
         if record.topic == self._running.dead_letter_topic:
-            letter = dead_letters.read(record)
+            letter = dead_letters.parse_dead_letter(record)
             if letter.function == self._running.name:
-                place = Position(letter.topic, letter.partition, letter.offset)
-                self._parked[place] = f"{letter.error_type.rpartition('.')[2]}: {letter.error_message}"
+                position = Position(letter.topic, letter.partition, letter.offset)
+                self._dead_letter_errors[position] = f"{letter.error_type.rpartition('.')[2]}: {letter.error_message}"
             return
         if not recording.is_output(record, self._running.name):
             return
-        attributes = cloudevents.attributes_of(record.headers)
-        output = recording.Output(
+        attributes = cloudevents.parse_attributes(record.headers)
+        output = recording.OutputLine(
             topic=record.topic,
             partition=record.partition,
             offset=record.offset,
@@ -189,63 +189,65 @@ class Shadow:
             headers=list(record.headers),
         )
         emitted = self._emitted.setdefault(attributes.causation_id, {})
-        self._kept += attributes.id not in emitted
-        emitted[attributes.id] = essence(output, self._process.registry)
-        while self._kept > KEPT_MAX:  # of records long before the start of the shadow, oldest first
-            self._kept -= len(self._emitted.pop(next(iter(self._emitted))))
+        self._stored_outputs += attributes.id not in emitted
+        emitted[attributes.id] = comparable_fields(output, self._process.registry)
+        while self._stored_outputs > STORED_OUTPUTS_MAX:  # of records long before the start of the shadow, oldest first
+            self._stored_outputs -= len(self._emitted.pop(next(iter(self._emitted))))
 
     def _compare(self, handled: dict[TopicPartition, int], count: int | None) -> None:
         now_s = self._process.clock.monotonic()
-        for place, each in list(self._pending.items()):
-            if self._is_enough(count):
+        for position, pending in list(self._pending.items()):
+            if self._has_compared_enough(count):
                 return
-            if place.offset >= handled.get(TopicPartition(place.topic, place.partition), 0):
+            if position.offset >= handled.get(TopicPartition(position.topic, position.partition), 0):
                 continue
-            found = self._differences(place, each.made)
-            if found and each.since_s is None:
-                each.since_s = now_s
-            if found and each.since_s is not None and now_s - each.since_s < GRACE_S:
+            differences = self._find_differences(position, pending.result)
+            if differences and pending.since_s is None:
+                pending.since_s = now_s
+            if differences and pending.since_s is not None and now_s - pending.since_s < GRACE_S:
                 continue
-            del self._pending[place]
-            self._kept -= len(self._emitted.pop(each.made.event_id, ()))
-            self._parked.pop(place, None)
+            del self._pending[position]
+            self._stored_outputs -= len(self._emitted.pop(pending.result.event_id, ()))
+            self._dead_letter_errors.pop(position, None)
             self.report.compared += 1
-            self.report.skipped += each.made.skipped
-            self.report.differing += bool(found)
-            for difference in found:
+            self.report.skipped += pending.result.skipped
+            self.report.differing += bool(differences)
+            for difference in differences:
                 self.report.differences.append(difference)
-                self._differs(difference)
+                self._on_difference(difference)
 
-    def _differences(self, place: Position, made: dry_run.DryRunResult) -> list[Difference]:
-        where = f"{place.topic}:{place.partition}:{place.offset}"
-        found = []
-        parked = self._parked.get(place)
-        if (parked is None) != (made.error is None):
-            error = None if made.error is None else f"{type(made.error).__name__}: {made.error}"
-            found.append(Difference(where=where, what="error", expected=_some(parked), found=_some(error)))
-        missing = list(self._emitted.get(made.event_id, {}).values())
+    def _find_differences(self, position: Position, result: dry_run.DryRunResult) -> list[Difference]:
+        where = f"{position.topic}:{position.partition}:{position.offset}"
+        differences = []
+        dead_letter_error = self._dead_letter_errors.get(position)
+        if (dead_letter_error is None) != (result.error is None):
+            error = None if result.error is None else f"{type(result.error).__name__}: {result.error}"
+            differences.append(
+                Difference(where=where, what="error", expected=_as_list(dead_letter_error), actual=_as_list(error))
+            )
+        missing = list(self._emitted.get(result.event_id, {}).values())
         extra = []
-        for output in (essence(record, self._process.registry) for record in made.outputs):
+        for output in (comparable_fields(record, self._process.registry) for record in result.outputs):
             if output in missing:
                 missing.remove(output)
             else:
                 extra.append(output)
         # An event that a timer published counts as an output of this version if it would publish the same event.
-        fires = [_meaning(timer) for timer in dry_run.of(made).timers if timer["at"] is not None]
-        missing = [output for output in missing if _meaning(output) not in fires]
+        fires = [_comparison_key(timer) for timer in dry_run.to_outcome(result).timers if timer["at"] is not None]
+        missing = [output for output in missing if _comparison_key(output) not in fires]
         if missing or extra:
-            found.append(Difference(where=where, what="outputs", expected=missing, found=extra))
-        return found
+            differences.append(Difference(where=where, what="outputs", expected=missing, actual=extra))
+        return differences
 
 
-def _some(value: str | None) -> list[Any]:
+def _as_list(value: str | None) -> list[Any]:
     return [] if value is None else [value]
 
 
-def _meaning(output: dict[str, Any]) -> bytes:
+def _comparison_key(output: dict[str, Any]) -> bytes:
     return msgspec.json.encode([output.get(name) for name in ("topic", "type", "data")], order="sorted")
 
 
-def suffix(clock: clocks.Clock) -> str:
+def default_run_id(clock: clocks.Clock) -> str:
     """Returns the default id of a shadow run: the current Unix time in seconds, as hex digits."""
     return f"{int(clock.now()):x}"

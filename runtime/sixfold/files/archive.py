@@ -26,12 +26,12 @@ from typing import IO, BinaryIO, cast
 
 from sixfold import errors
 
-FOLDER_MAX = 200_000
-"""Maximum number of entries in one folder, also of those that are not packed, because all are sorted in memory."""
+DIRECTORY_MAX = 200_000
+"""Maximum number of entries in one directory, also of those that are not packed, because all are sorted in memory."""
 UNPACKED_BYTES_MAX = 4 << 30
 """Maximum total size of the unpacked files."""
 MEMBERS_MAX = 50_000
-"""Maximum number of files and folders in an artifact; tarfile keeps about 1 KB per member in memory."""
+"""Maximum number of files and directories in an artifact; tarfile keeps about 1 KB per member in memory."""
 DEPTH_MAX = 128
 """Maximum number of parts of a path in an artifact. Unpacking checks each part of each path."""
 _READ_BYTES_MAX = 4 << 20
@@ -55,26 +55,26 @@ class ArchiveError(errors.SixfoldError):
 
 
 class PackError(errors.UsageError):
-    """The files cannot be packed: too many or too large, a link that points outside of the folder, or a special
+    """The files cannot be packed: too many or too large, a link that points outside of the directory, or a special
     file."""
 
 
 def pack_files(
-    folder: Path,
+    directory: Path,
     target: Path,
     *,
     bytes_max: int,
     files_max: int,
-    chosen: Callable[[str], bool],
+    is_selected: Callable[[str], bool],
     check: Callable[[], None] = lambda: None,
 ) -> int:
-    """Packs files and links from `folder` into the archive `target`. Returns their number.
+    """Packs files and links from `directory` into the archive `target`. Returns their number.
 
-    `chosen` selects them by their path relative to `folder`. If it selects none, `target` is not written. `check` is
+    `is_selected` selects them by their path relative to `directory`. If it selects none, `target` is not written. `check` is
     called for each file and each part that is read, and can stop the packing by raising an error. Raises PackError.
     """
-    named = ((path, folder / path) for path in files_in(folder, chosen, check))
-    return pack_named(named, target, bytes_max=bytes_max, files_max=files_max, check=check)
+    files = ((path, directory / path) for path in iter_files(directory, is_selected, check))
+    return pack_named(files, target, bytes_max=bytes_max, files_max=files_max, check=check)
 
 
 def pack_named(
@@ -85,78 +85,82 @@ def pack_named(
     `files` are pairs of (name in the archive, path on disk). If a name is repeated, the last pair counts. Without
     files, `target` is not written. `check` is called before each read, and can stop the packing by raising an error.
     """
-    found: dict[str, Path] = {}
-    left = bytes_max
+    sources: dict[str, Path] = {}
+    remaining_bytes = bytes_max
     for name, source in files:
-        found[name] = source
-        left -= 0 if source.is_symlink() else source.stat().st_size
+        sources[name] = source
+        remaining_bytes -= 0 if source.is_symlink() else source.stat().st_size
         # Check before writing: a sparse file of a terabyte takes no space until it is packed.
-        if len(found) > files_max or left < 0:
-            raise _too_large(bytes_max, files_max)
-    if not found:
+        if len(sources) > files_max or remaining_bytes < 0:
+            raise _too_large_error(bytes_max, files_max)
+    if not sources:
         return 0
-    left = bytes_max
+    remaining_bytes = bytes_max
     with (
         target.open("wb") as file,
         gzip.GzipFile(filename="", mode="wb", compresslevel=6, fileobj=file, mtime=0) as packed,
         tarfile.open(fileobj=packed, mode="w|", format=tarfile.PAX_FORMAT) as archive,
     ):
-        for name, source in found.items():
-            size = _add(archive, source, name, left, check)
-            if size > left:
-                raise _too_large(bytes_max, files_max)  # the file has grown meanwhile
-            left -= size
-    return len(found)
+        for name, source in sources.items():
+            size = _add(archive, source, name, remaining_bytes, check)
+            if size > remaining_bytes:
+                raise _too_large_error(bytes_max, files_max)  # the file has grown meanwhile
+            remaining_bytes -= size
+    return len(sources)
 
 
-def _too_large(bytes_max: int, files_max: int) -> PackError:
+def _too_large_error(bytes_max: int, files_max: int) -> PackError:
     return PackError(f"more than {bytes_max} bytes or {files_max} files; pack fewer files")
 
 
-def files_in(top: Path, chosen: Callable[[str], bool], check: Callable[[], None], below: str = "") -> Iterator[str]:
-    """Yields the relative paths of the files and links in the folder `top` and its subfolders, sorted by name.
+def iter_files(
+    root: Path, is_selected: Callable[[str], bool], check: Callable[[], None], below: str = ""
+) -> Iterator[str]:
+    """Yields the relative paths of the files and links in the directory `root` and its subdirectories, sorted by name.
 
-    Skips `.git` folders, and files for which `chosen(path)` is false. Calls `check()` for each entry. `below` is the
-    subfolder to start in. Raises PackError.
+    Skips `.git` directories, and files for which `is_selected(path)` is false. Calls `check()` for each entry. `below` is the
+    subdirectory to start in. Raises PackError.
     """
-    entries = list(islice(os.scandir(top / below), FOLDER_MAX + 1))
-    if len(entries) > FOLDER_MAX:
-        raise PackError(f"{below or 'the folder'} contains more than {FOLDER_MAX} files; remove unnecessary ones")
+    entries = list(islice(os.scandir(root / below), DIRECTORY_MAX + 1))
+    if len(entries) > DIRECTORY_MAX:
+        raise PackError(f"{below or 'the directory'} contains more than {DIRECTORY_MAX} files; remove unnecessary ones")
     for entry in sorted(entries, key=lambda entry: entry.name):
         check()
         path = f"{below}/{entry.name}" if below else entry.name
         if entry.is_dir(follow_symlinks=False):
             if entry.name != ".git":
-                yield from files_in(top, chosen, check, path)
-        elif not chosen(path):
+                yield from iter_files(root, is_selected, check, path)
+        elif not is_selected(path):
             continue
         elif entry.is_symlink() or entry.is_file(follow_symlinks=False):
             yield path
         else:
-            raise PackError(f"cannot pack {path}: it is not a file, folder or link; remove it")
+            raise PackError(f"cannot pack {path}: it is not a file, directory or link; remove it")
 
 
-def _add(archive: tarfile.TarFile, source: Path, path: str, left: int, check: Callable[[], None]) -> int:
-    """Adds a file or link to `archive` and returns its size. A file of more than `left` bytes is not written."""
+def _add(archive: tarfile.TarFile, source: Path, path: str, remaining_bytes: int, check: Callable[[], None]) -> int:
+    """Adds a file or link to `archive` and returns its size. A file of more than `remaining_bytes` bytes is not written."""
     member = tarfile.TarInfo(path)
     if source.is_symlink():
-        aim = os.readlink(source)
-        inside = posixpath.normpath(posixpath.join(posixpath.dirname(path), aim))
-        if aim.startswith("/") or inside.partition("/")[0] == "..":
-            raise PackError(f"the link {path} points outside of the folder, to {aim}; link to packed files only")
-        member.type, member.linkname = tarfile.SYMTYPE, aim
+        link_target = os.readlink(source)
+        inside = posixpath.normpath(posixpath.join(posixpath.dirname(path), link_target))
+        if link_target.startswith("/") or inside.partition("/")[0] == "..":
+            raise PackError(
+                f"the link {path} points outside of the directory, to {link_target}; link to packed files only"
+            )
+        member.type, member.linkname = tarfile.SYMTYPE, link_target
         archive.addfile(member)
         return 0
     with source.open("rb") as file:
         status = os.fstat(file.fileno())
         member.size = status.st_size
         member.mode = 0o755 if status.st_mode & stat.S_IXUSR else 0o644
-        if member.size <= left:
-            archive.addfile(member, cast("BinaryIO", _Checked(file, check)))
+        if member.size <= remaining_bytes:
+            archive.addfile(member, cast("BinaryIO", _CheckedReader(file, check)))
     return member.size
 
 
-class _Checked:
+class _CheckedReader:
     """Wraps a file and calls a given callback before each read. The callback can raise an error to abort a copy."""
 
     def __init__(self, file: BinaryIO, check: Callable[[], None]) -> None:
@@ -180,23 +184,23 @@ def convert(source: Path, target: Path) -> None:
         target.open("wb") as file,
         gzip.GzipFile(filename="", mode="wb", compresslevel=6, fileobj=file, mtime=0) as packed,
         tarfile.open(fileobj=packed, mode="w|", format=tarfile.PAX_FORMAT) as archive,
-        members_of(source) as members,
+        open_members(source) as members,
     ):
         for member, name, open_content in members:
-            plain = tarfile.TarInfo(name)
-            plain.mode = 0o755 if member.isdir() or member.mode & 0o100 else 0o644
+            normalized = tarfile.TarInfo(name)
+            normalized.mode = 0o755 if member.isdir() or member.mode & 0o100 else 0o644
             if member.isreg():
-                plain.size = member.size
+                normalized.size = member.size
                 with open_content() as content:
-                    archive.addfile(plain, content)
+                    archive.addfile(normalized, content)
             else:
-                plain.type, plain.linkname = member.type, member.linkname
-                archive.addfile(plain)
+                normalized.type, normalized.linkname = member.type, member.linkname
+                archive.addfile(normalized)
 
 
 def convert_to_zip(source: Path, target: Path) -> None:
     """Converts the zip, tar or `.tar.gz` archive `source` into the zip archive `target`. Raises ArchiveError."""
-    with zipfile.ZipFile(target, "w") as archive, members_of(source) as members:
+    with zipfile.ZipFile(target, "w") as archive, open_members(source) as members:
         for member, name, open_content in members:
             entry = zipfile.ZipInfo(f"{name}/" if member.isdir() else name)
             kind = stat.S_IFDIR if member.isdir() else stat.S_IFLNK if member.issym() else stat.S_IFREG
@@ -210,7 +214,7 @@ def convert_to_zip(source: Path, target: Path) -> None:
 
 
 def unpack(path: Path, target: Path, prefix: str = "") -> None:
-    """Unpacks the archive at `path` into the new folder `target` and strips `prefix`.
+    """Unpacks the archive at `path` into the new directory `target` and strips `prefix`.
 
     `target` appears only after everything is unpacked. Raises ArchiveError.
     """
@@ -218,52 +222,52 @@ def unpack(path: Path, target: Path, prefix: str = "") -> None:
     shutil.rmtree(partial, ignore_errors=True)
     partial.mkdir(parents=True)
     links: list[Path] = []
-    with members_of(path) as members:
+    with open_members(path) as members:
         for member, full_name, open_content in members:
             if not full_name.startswith(prefix):
                 continue
-            place = partial / full_name.removeprefix(prefix)
-            if any((partial / parent).is_symlink() for parent in place.relative_to(partial).parents):
+            destination = partial / full_name.removeprefix(prefix)
+            if any((partial / parent).is_symlink() for parent in destination.relative_to(partial).parents):
                 raise ArchiveError(f"the path {full_name} goes through a link; put the file where the link points to")
-            _place(member, open_content, place)
+            _extract_member(member, open_content, destination)
             if member.issym():
-                links.append(place)
-    top = partial.resolve()
+                links.append(destination)
+    root = partial.resolve()
     for link in links:
-        if not _leads_into(top, link):
+        if not _points_into(root, link):
             raise ArchiveError(f"link {link.relative_to(partial)} -> {link.readlink()} points outside the artifact")
     if target.exists():
         shutil.rmtree(target)
     partial.rename(target)
 
 
-def _leads_into(top: Path, link: Path) -> bool:
-    """Whether the symbolic link `link` points into the folder `top`. False if it cannot be followed, as in a loop."""
+def _points_into(root: Path, link: Path) -> bool:
+    """Whether the symbolic link `link` points into the directory `root`. False if it cannot be followed, as in a loop."""
     try:
         try:
-            return link.resolve(strict=True).is_relative_to(top)
+            return link.resolve(strict=True).is_relative_to(root)
         except (FileNotFoundError, NotADirectoryError):
-            return link.resolve().is_relative_to(top)
+            return link.resolve().is_relative_to(root)
     except (OSError, RuntimeError):
         return False
 
 
-def _place(member: tarfile.TarInfo, open_content: _Opener, place: Path) -> None:
+def _extract_member(member: tarfile.TarInfo, open_content: _Opener, destination: Path) -> None:
     if member.isdir():
-        place.mkdir(parents=True, exist_ok=True)
+        destination.mkdir(parents=True, exist_ok=True)
         return
-    place.parent.mkdir(parents=True, exist_ok=True)
-    if place.is_symlink() or place.exists():
+    destination.parent.mkdir(parents=True, exist_ok=True)
+    if destination.is_symlink() or destination.exists():
         raise ArchiveError(f"{member.name} is in the artifact twice")
     if member.issym():
-        place.symlink_to(member.linkname)
+        destination.symlink_to(member.linkname)
         return
-    with open_content() as source, place.open("wb") as file:
+    with open_content() as source, destination.open("wb") as file:
         shutil.copyfileobj(source, file, 1 << 18)
         os.fchmod(file.fileno(), 0o755 if member.mode & 0o100 else 0o644)
 
 
-def members_of(path: Path) -> AbstractContextManager[Iterator[tuple[tarfile.TarInfo, str, _Opener]]]:
+def open_members(path: Path) -> AbstractContextManager[Iterator[tuple[tarfile.TarInfo, str, _Opener]]]:
     """Opens a zip, tar or `.tar.gz` archive, as a context manager that gives an iterator. Raises ArchiveError.
 
     Each item is (header of a member, its normalized path, a function that opens its content).
@@ -277,10 +281,10 @@ def _tar_members(path: Path) -> Iterator[Iterator[tuple[tarfile.TarInfo, str, _O
     """Opens a tar archive, compressed or not. Yields an iterator of (header, normalized path, content opener)."""
     with path.open("rb") as file:
         stream = gzip.GzipFile(fileobj=file) if file.peek(2).startswith(b"\x1f\x8b") else file
-        limited = _Limited(stream)
+        limited = _LimitedStream(stream)
         try:
             with stream, tarfile.open(fileobj=cast("BinaryIO", limited), mode="r:") as archive:
-                yield _checked(limited.members(archive))
+                yield _check_members(limited.members(archive))
         except (tarfile.TarError, gzip.BadGzipFile, zlib.error, EOFError) as error:
             raise ArchiveError(f"the artifact is not a valid archive: {error}") from error
 
@@ -290,14 +294,14 @@ def _zip_members(path: Path) -> Iterator[Iterator[tuple[tarfile.TarInfo, str, _O
     """Opens a zip archive. Yields an iterator of (header as TarInfo, normalized path, content opener)."""
     try:
         with _ZipInput(path) as file, zipfile.ZipFile(file) as archive:
-            yield _checked(
-                (_as_tar(archive, each), functools.partial(archive.open, each)) for each in archive.infolist()
+            yield _check_members(
+                (_to_tar_info(archive, entry), functools.partial(archive.open, entry)) for entry in archive.infolist()
             )
     except (zipfile.BadZipFile, zlib.error, EOFError, NotImplementedError, ValueError) as error:
         raise ArchiveError(f"the artifact is not a valid zip archive: {error}") from error
 
 
-def _as_tar(archive: zipfile.ZipFile, entry: zipfile.ZipInfo) -> tarfile.TarInfo:
+def _to_tar_info(archive: zipfile.ZipFile, entry: zipfile.ZipInfo) -> tarfile.TarInfo:
     # zipfile limits the memory of a read only for these two methods.
     if entry.flag_bits & 1 or entry.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED):
         raise ArchiveError(f"{entry.filename!r} in the artifact is encrypted, or not compressed by deflate")
@@ -311,7 +315,9 @@ def _as_tar(archive: zipfile.ZipFile, entry: zipfile.ZipInfo) -> tarfile.TarInfo
     return member
 
 
-def _checked(members: Iterator[tuple[tarfile.TarInfo, _Opener]]) -> Iterator[tuple[tarfile.TarInfo, str, _Opener]]:
+def _check_members(
+    members: Iterator[tuple[tarfile.TarInfo, _Opener]],
+) -> Iterator[tuple[tarfile.TarInfo, str, _Opener]]:
     total = metadata_bytes = 0
     for count, (member, open_content) in enumerate(members, start=1):
         if member.size < 0:
@@ -325,14 +331,14 @@ def _checked(members: Iterator[tuple[tarfile.TarInfo, _Opener]]) -> Iterator[tup
             raise ArchiveError(f"the artifact has more than {UNPACKED_BYTES_MAX} bytes or {MEMBERS_MAX} files")
         if member.issparse() or not (member.isreg() or member.isdir() or member.issym()):
             raise ArchiveError(
-                f"{member.name!r} in the artifact has an unsupported type; expected a file, a folder or a symbolic link"
+                f"{member.name!r} in the artifact has an unsupported type; expected a file, a directory or a symbolic link"
             )
-        parts = parts_of(member.name)
+        parts = split_path(member.name)
         if parts:
             yield member, "/".join(parts), open_content
 
 
-def parts_of(name: str) -> list[str]:
+def split_path(name: str) -> list[str]:
     """Splits a path in an archive. Raises ArchiveError if it leads out of the archive."""
     parts = [part for part in name.split("/") if part not in ("", ".")]
     if name.startswith("/") or ".." in parts or _CONTROL.search(name):
@@ -353,7 +359,7 @@ class _ZipInput(io.FileIO):
         return super().read(size)
 
 
-class _Limited:
+class _LimitedStream:
     """A decompressed stream that raises ArchiveError at the size limits, before memory or disk run out."""
 
     def __init__(self, stream: io.BufferedIOBase) -> None:
@@ -363,9 +369,9 @@ class _Limited:
 
     def members(self, archive: tarfile.TarFile) -> Iterator[tuple[tarfile.TarInfo, _Opener]]:
         """Yields the header and the content opener of each member of `archive`, which reads from this stream."""
-        for each in archive:
+        for member in archive:
             self._header_bytes = None
-            yield each, cast("_Opener", functools.partial(archive.extractfile, each))
+            yield member, cast("_Opener", functools.partial(archive.extractfile, member))
             self._header_bytes = 0
         self._header_bytes = None
 
@@ -374,7 +380,7 @@ class _Limited:
             self._header_bytes += size
         if size < 0 or (self._header_bytes or size) > _READ_BYTES_MAX:
             raise ArchiveError(f"a header in the artifact is larger than {_READ_BYTES_MAX} bytes")
-        return self._within(self._stream.read(size))
+        return self._check_limit(self._stream.read(size))
 
     def seek(self, position: int, whence: int = 0) -> int:
         if whence == 0 and position > UNPACKED_BYTES_MAX:
@@ -384,7 +390,7 @@ class _Limited:
     def tell(self) -> int:
         return self._stream.tell()
 
-    def _within(self, data: bytes) -> bytes:
+    def _check_limit(self, data: bytes) -> bytes:
         if self._stream.tell() > UNPACKED_BYTES_MAX + (MEMBERS_MAX << 10):
             raise ArchiveError(f"more than {UNPACKED_BYTES_MAX} bytes in the artifact")
         return data

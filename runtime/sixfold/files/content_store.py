@@ -1,6 +1,6 @@
 """Content-addressed object store: immutable bytes, identified by their SHA-256.
 
-`Objects` is the interface. `FolderObjects` implements it with files in `<data_dir>/artifacts`.
+`Objects` is the interface. `DirectoryObjects` implements it with files in `<data_dir>/artifacts`.
 """
 
 from __future__ import annotations
@@ -67,27 +67,27 @@ class Objects(Protocol):
     async def size(self, digest: str) -> int: ...
 
 
-class FolderObjects:
-    """Stores objects as files in one folder. Several processes may use it at once."""
+class DirectoryObjects:
+    """Stores objects as files in one directory. Several processes may use it at once."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
 
     async def put(self, source: Source, *, bytes_max: int | None = None) -> str:
         if isinstance(source, bytes | Path):
             return await asyncio.to_thread(self._put, source, bytes_max)
-        self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        partial = _Partial(self.folder, bytes_max)
+        self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        partial = _PartialFile(self.directory, bytes_max)
         try:
             async for chunk in source:
                 await asyncio.to_thread(partial.write, chunk)
-            return await asyncio.to_thread(partial.keep)
+            return await asyncio.to_thread(partial.commit)
         finally:
             partial.close()
 
     def _put(self, source: bytes | Path, bytes_max: int | None) -> str:
-        self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        partial = _Partial(self.folder, bytes_max)
+        self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        partial = _PartialFile(self.directory, bytes_max)
         try:
             if isinstance(source, bytes):
                 partial.write(source)
@@ -95,7 +95,7 @@ class FolderObjects:
                 with source.open("rb") as file:
                     while chunk := file.read(CHUNK_BYTES):
                         partial.write(chunk)
-            return partial.keep()
+            return partial.commit()
         finally:
             partial.close()
 
@@ -108,27 +108,27 @@ class FolderObjects:
     async def open(self, digest: str) -> AsyncIterator[bytes]:
         file = await asyncio.to_thread(self._open, digest)
         with file:
-            hasher, held = hashlib.sha256(), b""
+            hasher, previous_chunk = hashlib.sha256(), b""
             while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):
-                if held:
-                    yield held
+                if previous_chunk:
+                    yield previous_chunk
                 hasher.update(chunk)
-                held = chunk
+                previous_chunk = chunk
             self._check(digest, hasher.hexdigest())
-            if held:
-                yield held
+            if previous_chunk:
+                yield previous_chunk
 
     async def save(self, digest: str, target: Path) -> int:
         return await asyncio.to_thread(self._save, digest, target)
 
     def _save(self, digest: str, target: Path) -> int:
         with self._open(digest) as file:
-            partial = _Partial(target.parent, None)
+            partial = _PartialFile(target.parent, None)
             try:
                 while chunk := file.read(CHUNK_BYTES):
                     partial.write(chunk)
                 self._check(digest, partial.digest)
-                partial.keep_as(target)
+                partial.commit_as(target)
                 return partial.size_bytes
             finally:
                 partial.close()
@@ -144,29 +144,29 @@ class FolderObjects:
         # Digests come from events and requests. Only 64 hex digits may be used in a path.
         if not _DIGEST.fullmatch(digest):
             raise ObjectNotFoundError(f"invalid digest {digest[:80]!r}; expected 64 lower-case hex digits (SHA-256)")
-        return self.folder / digest
+        return self.directory / digest
 
     def _open(self, digest: str) -> BinaryIO:
         try:
             return self._path(digest).open("rb")
         except FileNotFoundError:
             raise ObjectNotFoundError(
-                f"object {digest} does not exist in {self.folder}; check that it was stored on this machine"
+                f"object {digest} does not exist in {self.directory}; check that it was stored on this machine"
             ) from None
 
-    def _check(self, digest: str, found: str) -> None:
-        if found != digest:
+    def _check(self, digest: str, actual_digest: str) -> None:
+        if actual_digest != digest:
             raise CorruptObjectError(
-                f"object {digest} in {self.folder} has the digest {found}, because its file was changed or "
+                f"object {digest} in {self.directory} has the digest {actual_digest}, because its file was changed or "
                 "damaged; delete the file and create the object again"
             )
 
 
-class _Partial:
+class _PartialFile:
     """A temporary file that gets its final name only after it was completed and fsynced."""
 
-    def __init__(self, folder: Path, bytes_max: int | None) -> None:
-        handle, name = tempfile.mkstemp(prefix=".partial-", dir=folder)
+    def __init__(self, directory: Path, bytes_max: int | None) -> None:
+        handle, name = tempfile.mkstemp(prefix=".partial-", dir=directory)
         self._file = os.fdopen(handle, "wb")
         self._path = Path(name)
         self._hasher = hashlib.sha256()
@@ -184,11 +184,11 @@ class _Partial:
         self._hasher.update(chunk)
         self._file.write(chunk)
 
-    def keep(self) -> str:
-        self.keep_as(self._path.parent / self.digest)
+    def commit(self) -> str:
+        self.commit_as(self._path.parent / self.digest)
         return self.digest
 
-    def keep_as(self, target: Path) -> None:
+    def commit_as(self, target: Path) -> None:
         self._file.flush()
         platform.sync_file(self._file.fileno())
         self._path.replace(target)

@@ -21,14 +21,14 @@ from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.files import private_files
 
-FOLDER = "credentials"
+DIRECTORY = "credentials"
 BOOTSTRAP = "bootstrap.token"
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 _KIND = re.compile(r"[a-z]{1,16}")
 _TOKEN_BYTES = 32
 _TOKEN_CHARS_MAX = 256
-# A folder's modification time has a low resolution. A read this soon after a change may miss the next change.
-_SETTLED_S = 1.0
+# A directory's modification time has a low resolution. A read this soon after a change may miss the next change.
+_MTIME_RESOLUTION_S = 1.0
 
 
 class CredentialError(errors.SixfoldError):
@@ -59,22 +59,22 @@ def create(data_dir: Path, *, kind: str, name: str, attributes: Mapping[str, str
     if not _NAME.fullmatch(name):
         raise CredentialError(f"credential name {name!r}: expected up to 64 letters, digits, '.', '_' and '-'")
     if attributes is None:
-        known = find(data_dir, kind=kind, name=name)
-        attributes = known.attributes if known else {}
+        existing = find(data_dir, kind=kind, name=name)
+        attributes = existing.attributes if existing else {}
     return _create(data_dir, f"{kind}-{name}", Principal(kind, name, attributes=attributes))
 
 
 def find(data_dir: Path, *, kind: str, name: str) -> Principal | None:
     """Returns the principal of the credential with this `kind` and `name`; None if there is no such credential."""
-    record = _read(data_dir / FOLDER / f"{kind}-{name}.json")
-    return _owner(record) if record else None
+    record = _read(data_dir / DIRECTORY / f"{kind}-{name}.json")
+    return _to_principal(record) if record else None
 
 
 def revoke(data_dir: Path, *, kind: str, name: str) -> None:
     """Deletes the credential of `name`, if there is one. The gateway no longer accepts it."""
     if _KIND.fullmatch(kind) and _NAME.fullmatch(name):
         for suffix in ("json", "token"):
-            (data_dir / FOLDER / f"{kind}-{name}.{suffix}").unlink(missing_ok=True)
+            (data_dir / DIRECTORY / f"{kind}-{name}.{suffix}").unlink(missing_ok=True)
 
 
 def bootstrap(data_dir: Path) -> Path:
@@ -82,7 +82,7 @@ def bootstrap(data_dir: Path) -> Path:
     return _create(data_dir, BOOTSTRAP.removesuffix(".token"), Principal("operator", "bootstrap"))
 
 
-def token(path: Path) -> str:
+def read_token(path: Path) -> str:
     """Reads the token in a credential file. Raises CredentialError if it is missing."""
     try:
         text = path.read_text().strip()
@@ -101,22 +101,22 @@ def signing_key(path: Path, *, kind: str, name: str) -> tuple[str, str]:
     The id is `KIND-NAME`. The secret is the token's SHA-256, because the gateway does not store the token itself.
     Raises CredentialError.
     """
-    return f"{kind}-{name}", _digest(token(path))
+    return f"{kind}-{name}", _digest(read_token(path))
 
 
 def _create(data_dir: Path, stem: str, principal: Principal) -> Path:
-    folder = data_dir / FOLDER
-    private_files.make_folder(folder)
-    path = folder / f"{stem}.token"
+    directory = data_dir / DIRECTORY
+    private_files.make_directory(directory)
+    path = directory / f"{stem}.token"
     if not path.exists():
         private_files.write_new(path, f"{secrets.token_urlsafe(_TOKEN_BYTES)}\n".encode())
     record = {
         "kind": principal.kind,
         "name": principal.name,
         "attributes": dict(principal.attributes),
-        "sha256": _digest(token(path)),
+        "sha256": _digest(read_token(path)),
     }
-    record_path = folder / f"{stem}.json"
+    record_path = directory / f"{stem}.json"
     if not record_path.exists() or _read(record_path) != record:
         private_files.replace(record_path, f"{json.dumps(record)}\n".encode())
     return path
@@ -137,7 +137,7 @@ def _read(path: Path) -> dict[str, Any] | None:
         return None
 
 
-def _owner(record: Mapping[str, Any]) -> Principal:
+def _to_principal(record: Mapping[str, Any]) -> Principal:
     return Principal(record["kind"], record["name"], attributes=record["attributes"])
 
 
@@ -145,11 +145,11 @@ class Verifier:
     """Finds the owner of a token. Notices credentials that are created or deleted later."""
 
     def __init__(self, data_dir: Path, clock: clocks.Clock | None = None) -> None:
-        self._folder = data_dir / FOLDER
+        self._directory = data_dir / DIRECTORY
         self._clock = clock or clocks.SystemClock()
         self._records: list[tuple[bytes, Principal]] = []
-        self._seen_ns = -1
-        self._settled = False
+        self._mtime_ns = -1
+        self._is_mtime_stable = False
 
     def principal(self, token: str) -> Principal | None:
         """Returns the owner of `token`, or None. Compares its hash with all stored hashes in constant time."""
@@ -157,11 +157,11 @@ class Verifier:
             return None
         self._refresh()
         offered = _digest(token).encode()
-        found: Principal | None = None
+        owner: Principal | None = None
         for digest, principal in self._records:
             if hmac.compare_digest(digest, offered):
-                found = principal
-        return found
+                owner = principal
+        return owner
 
     def signer(self, access_key: str) -> tuple[str, Principal] | None:
         """Returns the secret key and the owner of an AWS access key id; None if the id is unknown.
@@ -171,10 +171,12 @@ class Verifier:
         """
         if access_key != BOOTSTRAP.removesuffix(".token"):
             self._refresh()
-            others = [(digest, each) for digest, each in self._records if each.kind != "operator"]
-            return {f"{each.kind}-{each.name}": (digest.decode(), each) for digest, each in others}.get(access_key)
+            others = [(digest, principal) for digest, principal in self._records if principal.kind != "operator"]
+            return {
+                f"{principal.kind}-{principal.name}": (digest.decode(), principal) for digest, principal in others
+            }.get(access_key)
         try:
-            secret = token(self._folder / BOOTSTRAP)
+            secret = read_token(self._directory / BOOTSTRAP)
         except CredentialError:
             return None
         principal = self.principal(secret)
@@ -182,14 +184,17 @@ class Verifier:
 
     def _refresh(self) -> None:
         try:
-            changed_ns = self._folder.stat().st_mtime_ns
+            changed_ns = self._directory.stat().st_mtime_ns
         except OSError:
-            self._records, self._seen_ns = [], -1
+            self._records, self._mtime_ns = [], -1
             return
-        if changed_ns == self._seen_ns and self._settled:
+        if changed_ns == self._mtime_ns and self._is_mtime_stable:
             return
-        is_settled = self._clock.now() - changed_ns / 1e9 > _SETTLED_S
+        is_mtime_stable = self._clock.now() - changed_ns / 1e9 > _MTIME_RESOLUTION_S
         # Not `glob`: newer versions of Python hide its errors.
-        read = (_read(path) for path in sorted(self._folder.iterdir()) if path.suffix == ".json")
-        self._records = [(record["sha256"].encode(), _owner(record)) for record in read if record]
-        self._seen_ns, self._settled = changed_ns, is_settled  # not after an error, so that the next call reads again
+        records = (_read(path) for path in sorted(self._directory.iterdir()) if path.suffix == ".json")
+        self._records = [(record["sha256"].encode(), _to_principal(record)) for record in records if record]
+        self._mtime_ns, self._is_mtime_stable = (
+            changed_ns,
+            is_mtime_stable,
+        )  # not after an error, so that the next call reads again

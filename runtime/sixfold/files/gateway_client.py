@@ -34,10 +34,10 @@ class Signature(httpx.Auth):
     def auth_flow(self, request: httpx.Request) -> Generator[httpx.Request, httpx.Response, None]:
         """Adds the signature to a request."""
         path, _, query = request.url.raw_path.decode().partition("?")
-        described = sigv4.Request(request.method, path, query, [("host", request.headers["host"])])
+        signable = sigv4.Request(request.method, path, query, [("host", request.headers["host"])])
         request.headers.update(
             sigv4.signed_headers(
-                self._access_key, self._secret, described, request.content, SERVICE, REGION, self._clock.now()
+                self._access_key, self._secret, signable, request.content, SERVICE, REGION, self._clock.now()
             )
         )
         yield request
@@ -57,5 +57,5 @@ class OperatorSignature(Signature):
 
     def __init__(self, data_dir: Path, clock: clocks.Clock | None = None) -> None:
         """Reads the operator's credential, which signs requests. Raises CredentialError if it is missing."""
-        secret = credentials.token(data_dir / credentials.FOLDER / credentials.BOOTSTRAP)
+        secret = credentials.read_token(data_dir / credentials.DIRECTORY / credentials.BOOTSTRAP)
         super().__init__(credentials.BOOTSTRAP.removesuffix(".token"), secret, clock)

@@ -12,8 +12,8 @@ from pathlib import Path
 from sixfold import clock as clocks
 from sixfold import errors
 
-_POLL_S, _POLL_S_MAX = 0.005, 0.1
-"""Wait between attempts of `held`; it grows with the total wait."""
+_POLL_INTERVAL_S, _POLL_INTERVAL_MAX_S = 0.005, 0.1
+"""Wait between attempts of `hold`; it grows with the total wait."""
 
 
 class LockHeldError(errors.UsageError, BlockingIOError):
@@ -26,7 +26,7 @@ class LockHeldError(errors.UsageError, BlockingIOError):
 
 
 class FileLock:
-    """A lock on the file `path`. The file and its folder are created if necessary.
+    """A lock on the file `path`. The file and its directory are created if necessary.
 
     Two objects for the same path exclude each other, even in one process. A forked process shares its locks with the
     child. Methods that acquire the lock raise OSError if the file cannot be opened.
@@ -66,7 +66,7 @@ class FileLock:
             self.descriptor = -1
 
     @contextlib.asynccontextmanager
-    async def held(self, clock: clocks.Clock, *, timeout_s: float | None = None) -> AsyncIterator[None]:
+    async def hold(self, clock: clocks.Clock, *, timeout_s: float | None = None) -> AsyncIterator[None]:
         """Holds the lock in the `async with` block. Waits for it without blocking the event loop.
 
         Several tasks may share the object. Raises LockHeldError if another process still holds the lock after
@@ -74,7 +74,7 @@ class FileLock:
         """
         async with self._tasks:
             deadline_s = float("inf") if timeout_s is None else clock.monotonic() + timeout_s
-            poll_s = _POLL_S
+            poll_s = _POLL_INTERVAL_S
             while True:
                 try:
                     self.acquire()
@@ -83,7 +83,7 @@ class FileLock:
                     if clock.monotonic() >= deadline_s:
                         raise
                 await clock.sleep(poll_s)
-                poll_s = min(poll_s * 1.1, _POLL_S_MAX)
+                poll_s = min(poll_s * 1.1, _POLL_INTERVAL_MAX_S)
             try:
                 yield
             finally:

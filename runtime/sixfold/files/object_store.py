@@ -1,7 +1,7 @@
-"""Object stores behind one interface: a folder, S3, Google Cloud Storage or Azure, selected by URL.
+"""Object stores behind one interface: a directory, S3, Google Cloud Storage or Azure, selected by URL.
 
-The interface is synchronous, because it is used in threads. obstore's own folder store does not sync files to disk. So
-the folder store here writes objects itself: to a temporary file, which is synced and then linked to its name.
+The interface is synchronous, because it is used in threads. obstore's own directory store does not sync files to disk. So
+the directory store here writes objects itself: to a temporary file, which is synced and then linked to its name.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class ObjectMissingError(StoreError):
     """The object does not exist, or not any more."""
 
 
-class Item(NamedTuple):
+class ObjectInfo(NamedTuple):
     """The name and the size in bytes of a stored object, as a listing of the store returns them."""
 
     name: str
@@ -39,7 +39,7 @@ class Item(NamedTuple):
 
 
 class Store(Protocol):
-    """The interface of an object store, such as a folder or an S3 bucket: lists, reads, writes and deletes by name.
+    """The interface of an object store, such as a directory or an S3 bucket: lists, reads, writes and deletes by name.
 
     All methods raise StoreError, but may have succeeded even then. After `create` and `replace` have returned, the
     object survives a power failure. A listing contains all objects that existed at its start and were not deleted
@@ -50,8 +50,8 @@ class Store(Protocol):
     def url(self) -> str:
         """The store's URL without credentials."""
 
-    def names(self, prefix: str = "") -> list[Item]:
-        """All objects below the folder `prefix`, sorted by name."""
+    def names(self, prefix: str = "") -> list[ObjectInfo]:
+        """All objects below the directory `prefix`, sorted by name."""
 
     def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
         """Returns the content of the object `name`, or up to `size` bytes of it from the offset `start`.
@@ -73,28 +73,28 @@ class ObjectsStore:
     """An object store in S3, Google Cloud Storage, Azure or memory, accessed with the library obstore."""
 
     def __init__(self, store: ObjectStore, url: str) -> None:
-        self._opened = store
+        self._backend = store
         self._url = url
 
     @property
     def _store(self) -> ObjectStore:
-        return self._opened
+        return self._backend
 
     @property
     def url(self) -> str:
         return self._url
 
-    def names(self, prefix: str = "") -> list[Item]:
+    def names(self, prefix: str = "") -> list[ObjectInfo]:
         import obstore
 
-        with self._failures("list", prefix):
+        with self._translate_errors("list", prefix):
             rows = itertools.chain.from_iterable(obstore.list(self._store, prefix=prefix or None))
-            return sorted(Item(row["path"], row["size"]) for row in rows)
+            return sorted(ObjectInfo(row["path"], row["size"]) for row in rows)
 
     def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
         import obstore
 
-        with self._failures("read", name):
+        with self._translate_errors("read", name):
             if size is None:
                 return bytes(obstore.get(self._store, name).bytes())[start:]
             return bytes(obstore.get_range(self._store, name, start=start, length=size))
@@ -103,7 +103,7 @@ class ObjectsStore:
         import obstore
         from obstore.exceptions import AlreadyExistsError, PreconditionError
 
-        with self._failures("write", name):
+        with self._translate_errors("write", name):
             try:
                 obstore.put(self._store, name, data, mode="create", use_multipart=False)
             except (AlreadyExistsError, PreconditionError):
@@ -113,17 +113,17 @@ class ObjectsStore:
     def replace(self, name: str, data: bytes) -> None:
         import obstore
 
-        with self._failures("write", name):
+        with self._translate_errors("write", name):
             obstore.put(self._store, name, data, use_multipart=False)
 
     def delete(self, name: str) -> None:
         import obstore
 
-        with self._failures("delete", name), contextlib.suppress(FileNotFoundError):
+        with self._translate_errors("delete", name), contextlib.suppress(FileNotFoundError):
             obstore.delete(self._store, name)
 
     @contextlib.contextmanager
-    def _failures(self, verb: str, name: str) -> Iterator[None]:
+    def _translate_errors(self, verb: str, name: str) -> Iterator[None]:
         from obstore.exceptions import BaseError
 
         try:
@@ -131,66 +131,66 @@ class ObjectsStore:
         except FileNotFoundError:
             raise ObjectMissingError(f"{self._url} has no object {name}") from None
         except (BaseError, OSError, ValueError) as error:
-            said = str(error).partition("\n")[0]
+            reason = str(error).partition("\n")[0]
             raise StoreError(
-                f"{self._url}: failed to {verb} {name or 'its objects'}: {said}. Check the URL, the "
+                f"{self._url}: failed to {verb} {name or 'its objects'}: {reason}. Check the URL, the "
                 "credentials in the environment and the network"
             ) from error
 
 
-class FolderStore(ObjectsStore):
-    """An object store in a local folder. Writes are synced to disk. The first write creates the folder."""
+class DirectoryStore(ObjectsStore):
+    """An object store in a local directory. Writes are synced to disk. The first write creates the directory."""
 
-    def __init__(self, folder: Path) -> None:
-        self._url = folder.as_uri()
-        self._folder = folder
+    def __init__(self, directory: Path) -> None:
+        self._url = directory.as_uri()
+        self._directory = directory
         self._count = itertools.count()
 
     @functools.cached_property
     def _store(self) -> ObjectStore:
         from obstore.store import LocalStore
 
-        return LocalStore(self._folder)
+        return LocalStore(self._directory)
 
-    def names(self, prefix: str = "") -> list[Item]:
-        return super().names(prefix) if self._folder.is_dir() else []
+    def names(self, prefix: str = "") -> list[ObjectInfo]:
+        return super().names(prefix) if self._directory.is_dir() else []
 
     def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
-        if not self._folder.is_dir():
-            raise ObjectMissingError(f"{self.url} has no object {name}: the folder does not exist")
+        if not self._directory.is_dir():
+            raise ObjectMissingError(f"{self.url} has no object {name}: the directory does not exist")
         return super().read(name, start, size)
 
     def delete(self, name: str) -> None:
-        if self._folder.is_dir():
+        if self._directory.is_dir():
             super().delete(name)
 
     def create(self, name: str, data: bytes) -> bool:
-        with self._failures("write", name), self._written(name, data) as (written, path):
+        with self._translate_errors("write", name), self._write_temporary(name, data) as (temporary, path):
             try:
-                os.link(written, path)
+                os.link(temporary, path)
             except FileExistsError:
                 return False
             platform.sync_path(path.parent)
             return True
 
     def replace(self, name: str, data: bytes) -> None:
-        with self._failures("write", name), self._written(name, data) as (written, path):
-            written.replace(path)
+        with self._translate_errors("write", name), self._write_temporary(name, data) as (temporary, path):
+            temporary.replace(path)
             platform.sync_path(path.parent)
 
     @contextlib.contextmanager
-    def _written(self, name: str, data: bytes) -> Iterator[tuple[Path, Path]]:
+    def _write_temporary(self, name: str, data: bytes) -> Iterator[tuple[Path, Path]]:
         """Writes `data` to a synced temporary file. Yields its path and the final path of the object `name`."""
         if name.startswith("/") or ".." in name.split("/"):  # parts of a name may come from objects in a store
-            raise ValueError("the name leads out of the folder")
-        path = self._folder / name
-        for missing in reversed([each for each in path.parents if not each.exists()]):
+            raise ValueError("the name leads out of the directory")
+        path = self._directory / name
+        for missing in reversed([parent for parent in path.parents if not parent.exists()]):
             missing.mkdir(exist_ok=True, mode=0o700)
             platform.sync_path(missing.parent)
         # obstore ignores files with such names, because it creates them itself.
-        written = path.with_name(f"{path.name}#{os.getpid()}{next(self._count)}")
+        temporary = path.with_name(f"{path.name}#{os.getpid()}{next(self._count)}")
         try:
-            descriptor = os.open(written, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+            descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
             try:
                 view = memoryview(data)
                 while view:
@@ -198,9 +198,9 @@ class FolderStore(ObjectsStore):
                 platform.sync_file(descriptor)
             finally:
                 os.close(descriptor)
-            yield written, path
+            yield temporary, path
         finally:
-            written.unlink(missing_ok=True)
+            temporary.unlink(missing_ok=True)
 
 
 def open_store(url: str) -> Store:
@@ -213,55 +213,60 @@ def open_store(url: str) -> Store:
     parts = urllib.parse.urlsplit(url)
     if parts.scheme == "" or (parts.scheme == "file" and not parts.netloc):
         path = Path(urllib.parse.unquote(parts.path) if parts.scheme else url)
-        return FolderStore(path.absolute())
+        return DirectoryStore(path.absolute())
     if parts.scheme not in SCHEMES or parts.scheme == "file":
-        raise errors.UsageError(f"{_public(url)}: expected a folder or a URL of {', '.join(SCHEMES)}")
+        raise errors.UsageError(f"{_redact_url(url)}: expected a directory or a URL of {', '.join(SCHEMES)}")
     if parts.username or parts.password:
         raise errors.UsageError(
-            f"{_public(url)}: the URL of a backup must not contain credentials, because it is shown and "
+            f"{_redact_url(url)}: the URL of a backup must not contain credentials, because it is shown and "
             "stored; set them in the environment"
         )
     import obstore.exceptions
     from obstore.store import S3Store, from_url
 
-    plain = os.environ.get("AWS_ENDPOINT_URL", "").startswith("http://")
+    allow_http = os.environ.get("AWS_ENDPOINT_URL", "").startswith("http://")
     try:
-        made = S3Store.from_url(url, client_options={"allow_http": plain}) if parts.scheme == "s3" else from_url(url)
+        backend = (
+            S3Store.from_url(url, client_options={"allow_http": allow_http}) if parts.scheme == "s3" else from_url(url)
+        )
     except (obstore.exceptions.BaseError, ValueError) as error:
-        said = str(error).partition("\n")[0]
-        raise errors.UsageError(f"cannot open {_public(url)}: {said}") from error
-    return ObjectsStore(made, url)
+        reason = str(error).partition("\n")[0]
+        raise errors.UsageError(f"cannot open {_redact_url(url)}: {reason}") from error
+    return ObjectsStore(backend, url)
 
 
-def _public(url: str) -> str:
+def _redact_url(url: str) -> str:
     """`url` without parts that may be a password."""
     parts = urllib.parse.urlsplit(url)
     return parts._replace(netloc=parts.netloc.rpartition("@")[2], query="", fragment="").geturl()
 
 
-class Below:
-    """A `Store` for the objects in one folder of another store. Used for the backup of one volume."""
+class PrefixedStore:
+    """A `Store` for the objects in one directory of another store. Used for the backup of one volume."""
 
-    def __init__(self, store: Store, folder: str) -> None:
+    def __init__(self, store: Store, directory: str) -> None:
         self._store = store
-        self._folder = folder.rstrip("/") + "/"
+        self._directory = directory.rstrip("/") + "/"
 
     @property
     def url(self) -> str:
         return self._store.url
 
-    def names(self, prefix: str = "") -> list[Item]:
-        found = self._store.names(self._folder + prefix)
-        return [Item(each.name.removeprefix(self._folder), each.size) for each in found]
+    def names(self, prefix: str = "") -> list[ObjectInfo]:
+        objects = self._store.names(self._directory + prefix)
+        return [
+            ObjectInfo(stored_object.name.removeprefix(self._directory), stored_object.size)
+            for stored_object in objects
+        ]
 
     def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
-        return self._store.read(self._folder + name, start, size)
+        return self._store.read(self._directory + name, start, size)
 
     def create(self, name: str, data: bytes) -> bool:
-        return self._store.create(self._folder + name, data)
+        return self._store.create(self._directory + name, data)
 
     def replace(self, name: str, data: bytes) -> None:
-        self._store.replace(self._folder + name, data)
+        self._store.replace(self._directory + name, data)
 
     def delete(self, name: str) -> None:
-        self._store.delete(self._folder + name)
+        self._store.delete(self._directory + name)

@@ -19,13 +19,13 @@ class PrivateFileError(errors.UsageError):
     """A private file cannot be written, or other users may read it. The message says what to do."""
 
 
-def make_folder(path: Path) -> None:
-    """Creates a folder with mode 0700, or changes the mode of an existing one. Raises PrivateFileError."""
+def make_directory(path: Path) -> None:
+    """Creates a directory with mode 0700, or changes the mode of an existing one. Raises PrivateFileError."""
     try:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         path.chmod(0o700)
     except OSError as error:
-        raise _refused(path, error) from error
+        raise _write_error(path, error) from error
 
 
 def write_new(path: Path, content: bytes) -> bool:
@@ -33,7 +33,7 @@ def write_new(path: Path, content: bytes) -> bool:
 
     If several processes create the same file, the first one wins. Raises PrivateFileError.
     """
-    with _draft(path, content) as draft:
+    with _write_temporary(path, content) as draft:
         try:
             os.link(draft, path)
         except FileExistsError:
@@ -45,10 +45,10 @@ def write_new(path: Path, content: bytes) -> bool:
 def replace(path: Path, content: bytes, *, wipe: bool = False) -> None:
     """Creates a file with mode 0600, or replaces an existing one. Raises PrivateFileError.
 
-    Never writes to a link, a device or a folder. `wipe` overwrites the old content with zeros; copy-on-write file
+    Never writes to a link, a device or a directory. `wipe` overwrites the old content with zeros; copy-on-write file
     systems and flash memory may still keep it.
     """
-    with _draft(path, content) as draft, contextlib.ExitStack() as stack:
+    with _write_temporary(path, content) as draft, contextlib.ExitStack() as stack:
         old = None
         with contextlib.suppress(FileNotFoundError):
             if not stat.S_ISREG(path.lstat().st_mode):
@@ -67,17 +67,17 @@ def check(path: Path) -> None:
 
     Raises PrivateFileError, and OSError if the file cannot be accessed.
     """
-    found = path.stat()
-    if stat.S_IMODE(found.st_mode) & 0o077:
-        raise PrivateFileError(f"{path} has mode {stat.S_IMODE(found.st_mode):04o}, expected 0600: chmod 600 {path}")
-    if found.st_uid != os.geteuid():
+    status = path.stat()
+    if stat.S_IMODE(status.st_mode) & 0o077:
+        raise PrivateFileError(f"{path} has mode {stat.S_IMODE(status.st_mode):04o}, expected 0600: chmod 600 {path}")
+    if status.st_uid != os.geteuid():
         raise PrivateFileError(
-            f"{path} belongs to user {found.st_uid}, expected {os.geteuid()}, the user of this process"
+            f"{path} belongs to user {status.st_uid}, expected {os.geteuid()}, the user of this process"
         )
 
 
 @contextlib.contextmanager
-def _draft(path: Path, content: bytes) -> Iterator[Path]:
+def _write_temporary(path: Path, content: bytes) -> Iterator[Path]:
     """Writes `content` to a temporary file beside `path` and syncs it. The file is deleted when the `with` block ends.
 
     Converts OSError to PrivateFileError.
@@ -95,10 +95,10 @@ def _draft(path: Path, content: bytes) -> Iterator[Path]:
         finally:
             draft.unlink(missing_ok=True)
     except OSError as error:
-        raise _refused(path, error) from error
+        raise _write_error(path, error) from error
 
 
-def _refused(path: Path, error: OSError) -> PrivateFileError:
+def _write_error(path: Path, error: OSError) -> PrivateFileError:
     return PrivateFileError(
-        f"{path} cannot be written: {error.strerror}; check the free space and the permissions of the folder"
+        f"{path} cannot be written: {error.strerror}; check the free space and the permissions of the directory"
     )

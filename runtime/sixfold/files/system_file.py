@@ -13,7 +13,7 @@ import msgspec
 FILE = "system.json"
 GATEWAY_FILE = "gateway.json"
 RESTORING_FILE = "restoring"
-"""Exists until `sixfold restore` has finished. No system starts on such a folder."""
+"""Exists until `sixfold restore` has finished. No system starts on such a directory."""
 
 
 class DeclaredFunction(msgspec.Struct, frozen=True, kw_only=True):
@@ -30,7 +30,7 @@ class DeclaredFunction(msgspec.Struct, frozen=True, kw_only=True):
     attempts_max: int
     timeout_s: float
     dead_letter_topic: str
-    own: bool = False
+    is_user_function: bool = False
     """Whether it belongs to the user's code, not to Sixfold."""
 
 
@@ -60,7 +60,7 @@ def read(data_dir: Path) -> System | None:
         return None
 
 
-def running(data_dir: Path) -> System | None:
+def read_if_running(data_dir: Path) -> System | None:
     """Reads `system.json`; None if it is missing or unreadable, or if the supervisor that wrote it has ended."""
     recorded = read(data_dir)
     if recorded is not None:

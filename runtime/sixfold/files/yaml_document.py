@@ -42,7 +42,7 @@ class Value:
         return DocumentError(self.file, line or self.line, f"{self.path}: {message}" if self.path else message)
 
     @property
-    def empty(self) -> bool:
+    def is_empty(self) -> bool:
         """Whether the value is missing or null, for example if nothing follows the colon after its key."""
         return self.node is None or (
             isinstance(self.node, yaml.ScalarNode) and self.node.tag == "tag:yaml.org,2002:null"
@@ -50,64 +50,64 @@ class Value:
 
     def text(self) -> str:
         """Returns the value as the text that was written. Raises DocumentError if it is empty, a list or a mapping."""
-        if not isinstance(self.node, yaml.ScalarNode) or self.empty or not self.node.value.strip():
-            raise self.error(f"expected a text, found {self._kind()}")
+        if not isinstance(self.node, yaml.ScalarNode) or self.is_empty or not self.node.value.strip():
+            raise self.error(f"expected a text, found {self._describe_kind()}")
         return str(self.node.value)
 
     def one_of(self, choices: Sequence[str]) -> str:
         """Returns this YAML value as a string. Raises DocumentError if it is not one of `choices`."""
-        found = self.text()
-        if found not in choices:
-            raise self.error(f"expected {' or '.join(choices)}, found {found!r}")
-        return found
+        text = self.text()
+        if text not in choices:
+            raise self.error(f"expected {' or '.join(choices)}, found {text!r}")
+        return text
 
     def number(self, least: int, most: int) -> int:
         """Returns this YAML value as an integer. Raises DocumentError unless it is between `least` and `most`."""
-        found = self.text()
-        if not (found.isascii() and found.isdigit() and len(found) <= 20 and least <= int(found) <= most):
-            raise self.error(f"expected a whole number from {least} to {most}, found {found!r}")
-        return int(found)
+        text = self.text()
+        if not (text.isascii() and text.isdigit() and len(text) <= 20 and least <= int(text) <= most):
+            raise self.error(f"expected a whole number from {least} to {most}, found {text!r}")
+        return int(text)
 
     def items(self) -> list[Value]:
         """The elements of a list."""
         if not isinstance(self.node, yaml.SequenceNode):
-            raise self.error(f"expected a list (lines that start with `- `), found {self._kind()}")
+            raise self.error(f"expected a list (lines that start with `- `), found {self._describe_kind()}")
         return [
             Value(node, self.file, f"{self.path}[{index}]", node.start_mark.line + 1)
             for index, node in enumerate(self.node.value)
         ]
 
-    def fields(self, known: Sequence[str], required: Sequence[str] = ()) -> dict[str, Value]:
+    def fields(self, allowed: Sequence[str], required: Sequence[str] = ()) -> dict[str, Value]:
         """Returns the values of this YAML mapping by key.
 
-        Raises DocumentError if a key is not in `known`, or if a key in `required` is missing.
+        Raises DocumentError if a key is not in `allowed`, or if a key in `required` is missing.
         """
-        found = self.entries()
-        for key, value in found.items():
-            if key not in known:
-                raise self.error(f"unknown key {key!r}; expected {', '.join(known)}", value.line)
+        values = self.entries()
+        for key, value in values.items():
+            if key not in allowed:
+                raise self.error(f"unknown key {key!r}; expected {', '.join(allowed)}", value.line)
         for key in required:
-            if key not in found:
+            if key not in values:
                 raise self.error(f"{key} is missing; expected `{key}: …`")
-        return found
+        return values
 
     def entries(self) -> dict[str, Value]:
         """The values of a mapping by key. Duplicate keys are rejected."""
         if not isinstance(self.node, yaml.MappingNode):
-            raise self.error(f"expected keys and values (`key: value`), found {self._kind()}")
-        found: dict[str, Value] = {}
+            raise self.error(f"expected keys and values (`key: value`), found {self._describe_kind()}")
+        values: dict[str, Value] = {}
         for key_node, value_node in self.node.value:
             line = key_node.start_mark.line + 1
             if not isinstance(key_node, yaml.ScalarNode):
                 raise self.error("expected plain text as a key", line)
             key = key_node.value
-            if key in found:
-                raise self.error(f"duplicate key {key!r} (first on line {found[key].line})", line)
-            found[key] = Value(value_node, self.file, f"{self.path}.{key}" if self.path else key, line)
-        return found
+            if key in values:
+                raise self.error(f"duplicate key {key!r} (first on line {values[key].line})", line)
+            values[key] = Value(value_node, self.file, f"{self.path}.{key}" if self.path else key, line)
+        return values
 
-    def _kind(self) -> str:
-        if self.empty:
+    def _describe_kind(self) -> str:
+        if self.is_empty:
             return "nothing"
         if isinstance(self.node, yaml.ScalarNode):
             return repr(self.node.value[:80])
@@ -124,15 +124,15 @@ def read(text: bytes, file: str) -> Value:
         line = text.count(b"\n", 0, error.start) + 1
         raise DocumentError(file, line, f"not UTF-8 text (byte 0x{text[error.start]:02x}); save it as UTF-8") from None
     try:
-        _refuse_tricks(decoded, file)
+        _reject_unsafe(decoded, file)
         node = yaml.compose(decoded, Loader=yaml.SafeLoader)
     except yaml.reader.ReaderError as error:
         line = decoded.count("\n", 0, error.position) + 1
         raise DocumentError(file, line, "the text has a control character; remove it") from None
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
-        said = ", ".join(part for part in (error.context, error.problem) if part)
-        raise DocumentError(file, mark.line + 1 if mark else 1, f"not valid YAML: {said}") from None
+        reason = ", ".join(part for part in (error.context, error.problem) if part)
+        raise DocumentError(file, mark.line + 1 if mark else 1, f"not valid YAML: {reason}") from None
     except (ValueError, OverflowError):
         raise DocumentError(file, 1, "an escape such as \\ud83d is no character; write the character itself") from None
     if node is None:
@@ -140,7 +140,7 @@ def read(text: bytes, file: str) -> Value:
     return Value(node, file, "", node.start_mark.line + 1)
 
 
-def _refuse_tricks(text: str, file: str) -> None:
+def _reject_unsafe(text: str, file: str) -> None:
     """Rejects aliases, which can expand without limit, and deep nesting, which can exhaust the stack."""
     depth = 0
     for event in yaml.parse(text, Loader=yaml.SafeLoader):

@@ -24,7 +24,7 @@ SECRET_CHARS_MIN = 32
 _ZONE = "SIXFOLD_ZONE"
 
 
-def several() -> bool:
+def is_multi_zone() -> bool:
     """Whether the system runs in several zones."""
     return bool(os.environ.get(SECRET_FILE) or home_url())
 
@@ -39,12 +39,12 @@ def home_url() -> str:
 
 def name() -> str:
     """Name of this zone; empty in a system of one zone."""
-    return os.environ.get(_ZONE, "") if several() else ""
+    return os.environ.get(_ZONE, "") if is_multi_zone() else ""
 
 
 def check(bus_url: str) -> None:
     """Checks the environment variables of a system with several zones, and that its bus is Kafka. Raises UsageError."""
-    if not several():
+    if not is_multi_zone():
         return
     if not bus_url.startswith("kafka:"):
         raise errors.UsageError(f"several zones need Kafka, found the bus {bus_url}; add --bus kafka://HOST:PORT")
@@ -63,12 +63,12 @@ def prepare() -> None:
 
     Does nothing in other zones, or if there is only one. Raises UsageError if the file cannot be used.
     """
-    if not several() or home_url():
+    if not is_multi_zone() or home_url():
         return
     path = Path(os.environ[SECRET_FILE])
     if not path.exists():
         if not path.parent.exists():
-            private_files.make_folder(path.parent)
+            private_files.make_directory(path.parent)
         private_files.write_new(path, f"{secrets.token_urlsafe(32)}\n".encode())
     secret()
 
@@ -80,16 +80,16 @@ def secret() -> bytes:
     """
     path = Path(os.environ.get(SECRET_FILE, ""))
     try:
-        mode, found = stat.S_IMODE(path.stat().st_mode), path.read_bytes().strip()
+        mode, content = stat.S_IMODE(path.stat().st_mode), path.read_bytes().strip()
     except OSError as error:
         raise errors.UsageError(
             f"{SECRET_FILE}: cannot read {path} ({error.strerror}); copy the home zone's file there"
         ) from error
     if mode & 0o027:
         raise errors.UsageError(f"{path} has mode {mode:04o}, expected 0600: chmod 600 {path}")
-    if len(found) < SECRET_CHARS_MIN:
+    if len(content) < SECRET_CHARS_MIN:
         raise errors.UsageError(
-            f"{path} has {len(found)} characters, expected at least {SECRET_CHARS_MIN} random ones; "
+            f"{path} has {len(content)} characters, expected at least {SECRET_CHARS_MIN} random ones; "
             "make them with: openssl rand -base64 32"
         )
-    return found
+    return content

@@ -21,7 +21,7 @@ from sixfold.capability import Capability
 from sixfold.files.credentials import Verifier
 from sixfold.function import AnyFunction
 from sixfold.gateway import dashboard_routes, events_api, monitoring_api, problems
-from sixfold.gateway.auth import Authentication, Guard, HostNames, Signatures
+from sixfold.gateway.auth import Authentication, Guard, HostNames, SignatureAuthenticator
 from sixfold.gateway.aws import endpoint
 from sixfold.gateway.fast_path import FastPath
 from sixfold.gateway.routes import Gateway, Route
@@ -29,11 +29,11 @@ from sixfold.process import Process
 from sixfold_events.json_format import EventDataError
 
 
-class Built(NamedTuple):
+class GatewayHandlers(NamedTuple):
     """The two request handlers of a gateway: the ASGI app, and a faster one for small signed AWS calls."""
 
     app: ASGIApp
-    direct: FastPath
+    fast_path: FastPath
     """Answers signed AWS calls without the app's layers; see `server.py`."""
 
 
@@ -46,39 +46,39 @@ def create_app(
 
 def build(
     process: Process, capabilities: Iterable[Capability], url: str, *, functions: Iterable[AnyFunction] = ()
-) -> Built:
+) -> GatewayHandlers:
     """Builds the gateway of `process`, which clients reach at `url`, with the routes of `capabilities`.
 
     `functions` are the user's own. Events can be published to their topics, and their lag is monitored, too.
     """
     capabilities = tuple(capabilities)
-    known = capability.Catalog(capabilities, functions)
-    gateway = Gateway(process, url, known.functions)
-    observed = monitoring_api.MonitoringApi(gateway, known)
+    catalog = capability.Catalog(capabilities, functions)
+    gateway = Gateway(process, url, catalog.functions)
+    monitoring = monitoring_api.MonitoringApi(gateway, catalog)
     routes: list[Route] = [
-        *observed.routes(),
-        *events_api.routes(gateway, known, observed),
+        *monitoring.routes(),
+        *events_api.routes(gateway, catalog, monitoring),
     ]
-    for each in capabilities:
-        if each.routes:
-            routes.extend(capability.resolve(each.routes)(gateway))
-    aws = endpoint.Aws(gateway.aws, gateway.on_unanswered)
+    for installed_capability in capabilities:
+        if installed_capability.routes:
+            routes.extend(capability.resolve(installed_capability.routes)(gateway))
+    aws = endpoint.AwsEndpoint(gateway.aws, gateway.on_rejected)
     if gateway.aws:
         # Public, because the endpoint authorizes each operation itself.
-        routes.append(Route(path="/", endpoint=aws.answer, methods=("POST",), public=True))
+        routes.append(Route(path="/", endpoint=aws.handle, methods=("POST",), public=True))
         routes.append(Route(path="/", endpoint=aws.reject_get, allow=("operator", "role", "user")))
     names = HostNames(os.environ, url)
     verifier = Verifier(process.data_dir, process.clock)
-    signatures = Signatures(verifier, process.clock, gateway.signers, gateway.on_signed)
+    signatures = SignatureAuthenticator(verifier, process.clock, gateway.signers, gateway.on_signed)
     routes += dashboard_routes.routes(
-        dashboard_routes.DashboardContext(gateway, known, observed.monitor, signatures.secret_of)
+        dashboard_routes.DashboardContext(gateway, catalog, monitoring.monitor, signatures.look_up_secret)
     )
     mounted = mount(routes)
     public = [starlette for route, starlette in zip(routes, mounted, strict=True) if route.public]
     app = Starlette(
         routes=mounted,
         middleware=[
-            Middleware(_Counting, observed=observed),
+            Middleware(_ResponseCounter, monitoring=monitoring),
             Middleware(
                 Authentication,
                 names=names,
@@ -89,17 +89,17 @@ def build(
             ),
         ],
         exception_handlers={
-            errors.SixfoldError: _failed,
+            errors.SixfoldError: _handle_sixfold_error,
             ClientDisconnect: problems.handle,
             EventDataError: problems.handle,
             HTTPException: problems.handle,
             TimeoutError: problems.handle,
             RecursionError: problems.handle,
-            Exception: _broken,
+            Exception: _handle_unexpected_error,
         },
         lifespan=_lifespan(gateway),
     )
-    return Built(app, FastPath(aws, signatures, observed, names))
+    return GatewayHandlers(app, FastPath(aws, signatures, monitoring, names))
 
 
 def mount(routes: Sequence[Route]) -> list[StarletteRoute]:
@@ -130,15 +130,17 @@ def _lifespan(gateway: Gateway):  # type: ignore[no-untyped-def]
     return lifespan
 
 
-async def _failed(request: Request, error: Exception) -> Response:
+async def _handle_sixfold_error(request: Request, error: Exception) -> Response:
     """Answers an error of Sixfold. Logs it if the response does not tell the reason."""
-    problem = problems.of(error)
+    problem = problems.from_exception(error)
     return (
-        await _broken(request, error) if problem.status == 500 and problem is not error else problems.response(problem)
+        await _handle_unexpected_error(request, error)
+        if problem.status == 500 and problem is not error
+        else problems.to_response(problem)
     )
 
 
-async def _broken(request: Request, error: Exception) -> Response:
+async def _handle_unexpected_error(request: Request, error: Exception) -> Response:
     structlog.get_logger().error(
         "a request failed",
         action="request_failed",
@@ -147,22 +149,22 @@ async def _broken(request: Request, error: Exception) -> Response:
         error=f"{type(error).__name__}: {error}",
         exc_info=error,
     )
-    return problems.response(problems.of(error))
+    return problems.to_response(problems.from_exception(error))
 
 
-class _Counting:
+class _ResponseCounter:
     """ASGI middleware that counts responses by method and status, for the gateway's metrics."""
 
-    def __init__(self, app: ASGIApp, observed: monitoring_api.MonitoringApi) -> None:
+    def __init__(self, app: ASGIApp, monitoring: monitoring_api.MonitoringApi) -> None:
         self._app = app
-        self._observed = observed
+        self._monitoring = monitoring
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         method = scope.get("method", "")  # authentication changes it for a presigned URL
 
-        async def counted(message: Message) -> None:
+        async def send_and_count(message: Message) -> None:
             if message["type"] == "http.response.start":
-                self._observed.answered(method, message["status"])
+                self._monitoring.count_response(method, message["status"])
             await send(message)
 
-        await self._app(scope, receive, counted if scope["type"] == "http" else send)
+        await self._app(scope, receive, send_and_count if scope["type"] == "http" else send)

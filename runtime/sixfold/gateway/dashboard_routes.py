@@ -19,7 +19,7 @@ class DashboardContext(NamedTuple):
     """The parts of a gateway that the dashboard uses."""
 
     gateway: Gateway
-    known: capability.Catalog
+    catalog: capability.Catalog
     monitor: FunctionMonitor
     signer: Signer
 
@@ -31,8 +31,8 @@ def routes(context: DashboardContext) -> list[Route]:
     def dashboard() -> Any:
         return capability.resolve("sixfold.dashboard.server:Dashboard")(context)
 
-    async def answer(request: Request) -> Response:
-        response: Response = await dashboard().answer(request)
+    async def handle(request: Request) -> Response:
+        response: Response = await dashboard().handle(request)
         return response
 
     async def redirect(_request: Request) -> Response:
@@ -41,5 +41,5 @@ def routes(context: DashboardContext) -> list[Route]:
     path, methods = "/dashboard/{path:path}", ("GET", "POST", "DELETE")
     return [
         Route(path="/dashboard", endpoint=redirect, public=True),
-        Route(path=path, endpoint=answer, methods=methods, public=True, body_bytes_max=BODY_BYTES_MAX),
+        Route(path=path, endpoint=handle, methods=methods, public=True, body_bytes_max=BODY_BYTES_MAX),
     ]

@@ -40,158 +40,160 @@ _PUBLISH_WAIT_S = 30.0
 _REQUIRED = ("id", "source", "type", "specversion")
 
 
-def routes(gateway: Gateway, known: capability.Catalog, observed: MonitoringApi) -> list[Route]:
+def routes(gateway: Gateway, catalog: capability.Catalog, monitoring: MonitoringApi) -> list[Route]:
     """Returns the route `POST /events`, with which HTTP clients publish events."""
     process = gateway.process
-    clock, opened, registry = process.clock, process.require_bus(), process.registry
+    clock, event_bus, registry = process.clock, process.require_bus(), process.registry
 
-    async def check(item: Mapping[str, Any], index: int | None) -> bus.NewRecord:
+    async def check(cloud_event: Mapping[str, Any], index: int | None) -> bus.NewRecord:
         try:
-            attributes = attributes_of(item, clock)
-            cls = registry.class_of(attributes.type)
+            attributes = parse_attributes(cloud_event, clock)
+            cls = registry.get_class(attributes.type)
             if cls is None:
-                raise capability.unknown(
+                raise capability.unknown_name_error(
                     "event type", attributes.type, registry.classes, "`sixfold event types` lists all"
                 )
-            return await encode(await resolver.decoded(process, lambda: data_of(item, cls, registry)), attributes)
+            return await encode(
+                await resolver.decode_with_lookup(process, lambda: decode_data(cloud_event, cls, registry)), attributes
+            )
         except capability.UnknownNameError as error:
-            raise _placed(422, str(error), "type", index) from error
+            raise _field_error(422, str(error), "type", index) from error
         except publisher.EventTooLargeError as error:
-            raise _placed(413, error.reason, error.field, index) from error
+            raise _field_error(413, error.reason, error.field, index) from error
         except EventDataError as error:
-            raise _placed(422, error.reason, error.field, index) from error
+            raise _field_error(422, error.reason, error.field, index) from error
         except (DecodeError, SchemaUnavailableError) as error:
-            raise _placed(422, f"not an Avro body in base64: {error}", "data_base64", index) from error
+            raise _field_error(422, f"not an Avro body in base64: {error}", "data_base64", index) from error
 
     async def encode(event: Event, attributes: cloudevents.Attributes) -> bus.NewRecord:
         topic = event.__event__.topic
         try:
             event = await encryption.encrypt(process, event)
-        except encryption.KeyRefusedError as error:
+        except encryption.KeyRejectedError as error:
             raise Problem(403, str(error), code=error.code) from error
         try:
-            frame = await resolver.frame_of(process, type(event))
+            schema_prefix = await resolver.get_schema_prefix(process, type(event))
         except RegistryError as error:
             raise Problem(409, str(error)) from error
         try:
-            return publisher.encode(event, attributes, known.topic(topic), frame)
+            return publisher.encode(event, attributes, catalog.topic(topic), schema_prefix)
         except publisher.EventTooLargeError:
             # The existing topic may allow larger records than its declaration.
-            made = (await opened.topics()).get(topic)
-            if made is None:
+            existing_spec = (await event_bus.topics()).get(topic)
+            if existing_spec is None:
                 raise
-            return publisher.encode(event, attributes, made, frame)
+            return publisher.encode(event, attributes, existing_spec, schema_prefix)
 
     async def publish(request: Request) -> Response:
         media = request.headers.get("content-type", "").partition(";")[0].strip().lower()
         body = await request.body()
         if media == BATCH:
-            items = _json(body)
-            if not isinstance(items, list) or not all(isinstance(item, dict) for item in items):
+            items = _parse_json(body)
+            if not isinstance(items, list) or not all(isinstance(cloud_event, dict) for cloud_event in items):
                 raise Problem(400, f"{BATCH}: expected an array of CloudEvents")
             if len(items) > EVENTS_MAX:
                 raise Problem(413, f"a batch may have {EVENTS_MAX:,} events, found {len(items):,}")
-            records = [await check(item, index) for index, item in enumerate(items)]
+            records = [await check(cloud_event, index) for index, cloud_event in enumerate(items)]
         elif media == STRUCTURED:
-            item = _json(body)
-            if not isinstance(item, dict):
+            cloud_event = _parse_json(body)
+            if not isinstance(cloud_event, dict):
                 raise Problem(400, f"{STRUCTURED}: expected one CloudEvent as an object")
-            records = [await check(item, None)]
+            records = [await check(cloud_event, None)]
         elif media in (JSON, *AVRO, ""):
-            records = [await check(_binary(request, media, body), None)]
+            records = [await check(_parse_binary_mode(request, media, body), None)]
         else:
             raise Problem(415, f"content type {media!r}: expected {JSON}, {AVRO[0]}, {STRUCTURED} or {BATCH}")
         async with asyncio.timeout(_PUBLISH_WAIT_S):
-            positions = await opened.publish(records) if records else []
-        answer = []
+            positions = await event_bus.publish(records) if records else []
+        stored_positions = []
         for record, position in zip(records, positions, strict=True):
-            attributes = cloudevents.attributes_of(record.headers)
-            observed.published(attributes.type)
-            answer.append({"id": attributes.id, **position._asdict()})
-        return Response(msgspec.json.encode({"positions": answer}), media_type=JSON)
+            attributes = cloudevents.parse_attributes(record.headers)
+            monitoring.count_published(attributes.type)
+            stored_positions.append({"id": attributes.id, **position._asdict()})
+        return Response(msgspec.json.encode({"positions": stored_positions}), media_type=JSON)
 
     return [Route(path="/events", endpoint=publish, methods=("POST",))]
 
 
-def attributes_of(item: Mapping[str, Any], clock: clocks.Clock) -> cloudevents.Attributes:
+def parse_attributes(cloud_event: Mapping[str, Any], clock: clocks.Clock) -> cloudevents.Attributes:
     """The context attributes of a CloudEvent in JSON format.
 
     Raises EventDataError, which names the attribute.
     """
-    for name, value in item.items():
+    for name, value in cloud_event.items():
         if name not in ("data", "data_base64") and isinstance(value, str) and len(value) > _ATTRIBUTE_CHARS_MAX:
             raise EventDataError(f"expected at most {_ATTRIBUTE_CHARS_MAX} characters", field=name)
     for name in _REQUIRED:
-        value = item.get(name)
+        value = cloud_event.get(name)
         if not isinstance(value, str) or not value:
             raise EventDataError("required CloudEvents attribute, a non-empty string", field=name)
-    if item["specversion"] != "1.0":
-        raise EventDataError(f"expected 1.0, found {item['specversion']!r}", field="specversion")
+    if cloud_event["specversion"] != "1.0":
+        raise EventDataError(f"expected 1.0, found {cloud_event['specversion']!r}", field="specversion")
     return cloudevents.Attributes(
-        id=item["id"],
-        type=item["type"],
-        source=item["source"],
-        time_ms=_time_ms(item.get("time"), clock),
-        correlation_id=_text(item, "correlationid"),
-        causation_id=_text(item, "causationid"),
-        traceparent=_text(item, "traceparent"),
+        id=cloud_event["id"],
+        type=cloud_event["type"],
+        source=cloud_event["source"],
+        time_ms=_parse_time_ms(cloud_event.get("time"), clock),
+        correlation_id=_get_string(cloud_event, "correlationid"),
+        causation_id=_get_string(cloud_event, "causationid"),
+        traceparent=_get_string(cloud_event, "traceparent"),
     )
 
 
-def data_of(item: Mapping[str, Any], cls: type[Event], registry: TypeRegistry) -> Event:
+def decode_data(cloud_event: Mapping[str, Any], cls: type[Event], registry: TypeRegistry) -> Event:
     """Decodes a CloudEvent's `data` (JSON) or `data_base64` (Avro in the Confluent wire format)."""
-    if "data" in item and "data_base64" in item:
+    if "data" in cloud_event and "data_base64" in cloud_event:
         raise EventDataError("expected either data or data_base64, found both", field="data")
-    if "data_base64" in item:
+    if "data_base64" in cloud_event:
         try:
-            return registry.decode_as(cls, base64.b64decode(item["data_base64"], validate=True))
+            return registry.decode_as(cls, base64.b64decode(cloud_event["data_base64"], validate=True))
         except UnknownSchemaError:
             raise
         except (binascii.Error, TypeError, ValueError) as error:  # DecodeError is a ValueError
             raise EventDataError(f"not an Avro body in base64: {error}", field="data_base64") from error
-    if "data" not in item:
-        raise EventDataError(f"required: the fields of {item['type']}", field="data")
+    if "data" not in cloud_event:
+        raise EventDataError(f"required: the fields of {cloud_event['type']}", field="data")
     try:
-        return json_format.convert(cls, item["data"])
+        return json_format.convert(cls, cloud_event["data"])
     except EventDataError as error:
         raise EventDataError(error.reason, field=f"data.{error.field}" if error.field else "data") from error
 
 
-def _binary(request: Request, media: str, body: bytes) -> dict[str, Any]:
+def _parse_binary_mode(request: Request, media: str, body: bytes) -> dict[str, Any]:
     """Converts a CloudEvent in HTTP binary mode (attributes in `ce-` headers) to CloudEvents' JSON format."""
-    item: dict[str, Any] = {}
+    cloud_event: dict[str, Any] = {}
     for name, value in request.headers.items():
         if name.startswith("ce-"):
             # HTTP binding 3.1.3.2: values with characters other than printable ASCII are percent-encoded.
-            item[name[3:]] = urllib.parse.unquote(value)
-    if not item:
+            cloud_event[name[3:]] = urllib.parse.unquote(value)
+    if not cloud_event:
         raise Problem(
             400, f"not a CloudEvent; send ce-id, ce-type, ce-source and ce-specversion headers, or {STRUCTURED}"
         )
     if "traceparent" in request.headers:
-        item.setdefault("traceparent", request.headers["traceparent"])
+        cloud_event.setdefault("traceparent", request.headers["traceparent"])
     if media in AVRO:
-        item["data_base64"] = base64.b64encode(body).decode()
+        cloud_event["data_base64"] = base64.b64encode(body).decode()
     else:
-        item["data"] = _json(body)
-    return item
+        cloud_event["data"] = _parse_json(body)
+    return cloud_event
 
 
-def _json(body: bytes) -> Any:
+def _parse_json(body: bytes) -> Any:
     try:
         return json_format.parse(body)
     except json_format.JsonError as error:
         raise Problem(400, f"the body is {error.reason}") from error
 
 
-def _text(item: Mapping[str, Any], name: str) -> str:
-    value = item.get(name, "")
+def _get_string(cloud_event: Mapping[str, Any], name: str) -> str:
+    value = cloud_event.get(name, "")
     if not isinstance(value, str):
         raise EventDataError("expected a string", field=name)
     return value
 
 
-def _time_ms(value: Any, clock: clocks.Clock) -> int:
+def _parse_time_ms(value: Any, clock: clocks.Clock) -> int:
     if value is None:
         return clocks.now_ms(clock)
     try:
@@ -205,9 +207,9 @@ def _time_ms(value: Any, clock: clocks.Clock) -> int:
         ) from error
 
 
-def _placed(status: int, reason: str, field: str, index: int | None) -> Problem:
-    place = "" if index is None else f"event {index}: "
-    problem = Problem(status, f"{place}{f'field {field}: ' if field else ''}{reason}")
+def _field_error(status: int, reason: str, field: str, index: int | None) -> Problem:
+    prefix = "" if index is None else f"event {index}: "
+    problem = Problem(status, f"{prefix}{f'field {field}: ' if field else ''}{reason}")
     if field:
         problem.fields["field"] = field
     if index is not None:

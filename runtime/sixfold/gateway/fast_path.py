@@ -15,14 +15,14 @@ from sixfold import sigv4
 from sixfold.gateway import auth
 from sixfold.gateway.auth import HostNames
 from sixfold.gateway.aws import endpoint
-from sixfold.gateway.aws.endpoint import Aws, AwsRequest, AwsResponse
+from sixfold.gateway.aws.endpoint import AwsEndpoint, AwsRequest, AwsResponse
 from sixfold.gateway.monitoring_api import MonitoringApi
 from sixfold.gateway.problems import Problem
 
 BODY_BYTES_MAX = 16 * 1024
 """Maximum size of a body that is buffered before its signature is verified. With the maximum number of connections,
 this is 64 MiB in total."""
-_FIRST = b"POST / HTTP/1.1\r\n"
+_REQUEST_LINE = b"POST / HTTP/1.1\r\n"
 _PRINTABLE = bytes(range(0x20, 0x7F))
 _SPECIAL = frozenset({"expect", "transfer-encoding", "upgrade", "x-forwarded-for", "x-forwarded-proto"})
 """Requests with these headers need the general parser."""
@@ -36,15 +36,15 @@ class ParsedRequest(NamedTuple):
     body: bytes
 
 
-def read(data: bytes) -> ParsedRequest | None:
+def parse_request(data: bytes) -> ParsedRequest | None:
     """Parses `data` if it is exactly one small, signed `POST /` request with ordinary headers.
 
     Returns None for anything else. The general HTTP parser must then handle it.
     """
-    if not data.startswith(_FIRST):
+    if not data.startswith(_REQUEST_LINE):
         return None
     head, _, body = data.partition(b"\r\n\r\n")
-    lines = head[len(_FIRST) :].decode("latin-1").split("\r\n")
+    lines = head[len(_REQUEST_LINE) :].decode("latin-1").split("\r\n")
     headers = {}
     for line in lines:
         name, _, value = line.partition(": ")
@@ -73,10 +73,8 @@ def read(data: bytes) -> ParsedRequest | None:
 
 
 # Answers the parsed calls. `server.py` passes them on.
-#
 # Users of keys make thousands of small calls per second, and ASGI with Starlette's layers and routing costs more than
 # the call itself. Signatures, operations and errors are the same as in the app.
-#
 # A plain ASGI app in front of Starlette, without its own parser, needs 1.2 times the CPU time per call
 # (GenerateDataKey, December 2026).
 
@@ -84,37 +82,39 @@ def read(data: bytes) -> ParsedRequest | None:
 class FastPath:
     """Answers small signed AWS calls (`POST /`) directly. This saves the CPU time of ASGI middleware and routing."""
 
-    def __init__(self, aws: Aws, signatures: auth.Signatures, observed: MonitoringApi, names: HostNames) -> None:
+    def __init__(
+        self, aws: AwsEndpoint, signatures: auth.SignatureAuthenticator, monitoring: MonitoringApi, names: HostNames
+    ) -> None:
         self._aws = aws
         self._signatures = signatures
-        self._observed = observed
+        self._monitoring = monitoring
         self._names = names
 
-    def takes(self, call: ParsedRequest, address: str) -> bool:
+    def accepts(self, call: ParsedRequest, address: str) -> bool:
         """Whether the Host header of the request `call` names this gateway, so that the fast path may answer it.
 
         Other requests go to the regular ASGI app, which rejects them.
         """
         return self._names.has(call.headers.get("host", ""), address)
 
-    async def answer(self, call: ParsedRequest, source_ip: str) -> AwsResponse:
+    async def handle(self, call: ParsedRequest, source_ip: str) -> AwsResponse:
         """Answers a signed `POST /` request without a query string."""
         headers, body = call
         try:
             request = sigv4.Request("POST", "/", "", list(headers.items()))
-            claim = await self._signatures.claimed(headers["authorization"], request)
-            await self._signatures.prove(claim, body)
+            claim = await self._signatures.look_up_key(headers["authorization"], request)
+            await self._signatures.verify(claim, body)
         except Problem as problem:
-            answered = endpoint.refused(headers, problem)
+            response = endpoint.error_response(headers, problem)
         except Exception as error:
             structlog.get_logger().error("a request failed", action="request_failed", path="/", exc_info=error)
-            answered = endpoint.refused(headers, Problem(500, "The call failed; see the gateway's log"))
+            response = endpoint.error_response(headers, Problem(500, "The call failed; see the gateway's log"))
         else:
 
             async def read() -> bytes:
                 return body
 
-            came = AwsRequest(headers, claim.principal, source_ip, claim.signed.region, claim.signed.service)
-            answered = await self._aws.answered(came, read)
-        self._observed.answered("POST", answered.status)
-        return answered
+            aws_request = AwsRequest(headers, claim.principal, source_ip, claim.signed.region, claim.signed.service)
+            response = await self._aws.dispatch(aws_request, read)
+        self._monitoring.count_response("POST", response.status)
+        return response

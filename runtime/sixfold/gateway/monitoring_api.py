@@ -29,7 +29,7 @@ from sixfold_events.types.system import CountReport, ProcessMetricsReported
 
 _BUS_WAIT_S = 2.0
 _SUPERVISOR_WAIT_S = 2.0
-_FRESH_S = 0.5
+_HEALTH_CACHE_TTL_S = 0.5
 """Minimum interval between health checks, because `/health` is public."""
 _FUNCTIONS_WAIT_S = 5.0
 """Timeout of the check for `/functions`. After it, the last known status is returned."""
@@ -51,7 +51,7 @@ class Health(msgspec.Struct, frozen=True, kw_only=True):
     """States of the system's processes by name; empty if this gateway runs without a supervisor."""
 
 
-class Verbose(msgspec.Struct, frozen=True, kw_only=True):
+class VerboseHealth(msgspec.Struct, frozen=True, kw_only=True):
     """The response of `/health?verbose`, for operators."""
 
     status: str
@@ -63,23 +63,23 @@ class Verbose(msgspec.Struct, frozen=True, kw_only=True):
 class MonitoringApi:
     """Serves `/health`, `/functions` and `/metrics`, and counts the gateway's requests for the metrics."""
 
-    def __init__(self, gateway: Gateway, known: capability.Catalog) -> None:
+    def __init__(self, gateway: Gateway, catalog: capability.Catalog) -> None:
         self._process = gateway.process
         self._sources = gateway.sources
         self._requests: collections.Counter[tuple[str, int]] = collections.Counter()
         self._published: collections.Counter[str] = collections.Counter()
-        self._watching = function_status.FunctionMonitor(gateway.process, known)
+        self._monitor = function_status.FunctionMonitor(gateway.process, catalog)
         self._reporter = runner.Reporter(gateway.process, (), counts=self._counts)
         self._reporting: list[asyncio.Task[None]] = []
-        self._seen: tuple[float, Health, control.SystemStatus | None] | None = None
-        self._asking = asyncio.Lock()
-        gateway.on_start.extend((self._watching.start, self._start))
-        gateway.on_stop.extend((self._watching.stop, self._stop))
+        self._cached: tuple[float, Health, control.SystemStatus | None] | None = None
+        self._refresh_lock = asyncio.Lock()
+        gateway.on_start.extend((self._monitor.start, self._start))
+        gateway.on_stop.extend((self._monitor.stop, self._stop))
 
     @property
     def monitor(self) -> function_status.FunctionMonitor:
         """The object that provides the current status of the functions."""
-        return self._watching
+        return self._monitor
 
     def routes(self) -> list[Route]:
         return [
@@ -88,11 +88,11 @@ class MonitoringApi:
             Route(path="/metrics", endpoint=self._metrics),
         ]
 
-    def answered(self, method: str, status: int) -> None:
+    def count_response(self, method: str, status: int) -> None:
         """Counts one HTTP response for the gateway's metrics, by request method and status code."""
         self._requests[method if method in _METHODS else "other", status] += 1
 
-    def published(self, event_type: str) -> None:
+    def count_published(self, event_type: str) -> None:
         """Counts an event that was published over HTTP."""
         self._published[event_type] += 1
 
@@ -110,49 +110,53 @@ class MonitoringApi:
         if verbose:
             _check_operator(request)
         health, _ = await self._check()
-        found = await self._function_states(health)
-        ill = [each for each in found if not each.well]
-        status = "degraded" if ill and health.status == "ok" else health.status
-        told = msgspec.structs.replace(health, status=status)
+        statuses = await self._function_states(health)
+        unhealthy = [function for function in statuses if not function.is_healthy]
+        status = "degraded" if unhealthy and health.status == "ok" else health.status
+        reported_health = msgspec.structs.replace(health, status=status)
         return Response(
-            msgspec.json.encode(Verbose(**msgspec.structs.asdict(told), functions=found) if verbose else told),
-            status_code=503 if health.status == "down" or (ill and not zones.several()) else 200,
+            msgspec.json.encode(
+                VerboseHealth(**msgspec.structs.asdict(reported_health), functions=statuses)
+                if verbose
+                else reported_health
+            ),
+            status_code=503 if health.status == "down" or (unhealthy and not zones.is_multi_zone()) else 200,
             media_type="application/json",
             headers={"Cache-Control": "no-store"},
         )
 
     async def _functions(self, _request: Request) -> Response:
         health, _ = await self._check()
-        answer = function_status.Functions(
+        response = function_status.FunctionsResponse(
             at_ms=clocks.now_ms(self._process.clock), functions=await self._function_states(health)
         )
         return Response(
-            msgspec.json.encode(answer), media_type="application/json", headers={"Cache-Control": "no-store"}
+            msgspec.json.encode(response), media_type="application/json", headers={"Cache-Control": "no-store"}
         )
 
     async def _function_states(self, health: Health) -> list[function_status.FunctionStatus]:
         if health.bus == "up":
             with contextlib.suppress(errors.SixfoldError, TimeoutError):
                 async with asyncio.timeout(_FUNCTIONS_WAIT_S):
-                    return (await self._watching.now())[0]
-        return self._watching.stale()
+                    return (await self._monitor.get_statuses())[0]
+        return self._monitor.get_cached_statuses()
 
     async def _check(self) -> tuple[Health, control.SystemStatus | None]:
-        async with self._asking:
+        async with self._refresh_lock:
             now = self._process.clock.monotonic()
-            if self._seen is None or now - self._seen[0] > _FRESH_S:
-                up, system = await asyncio.gather(self._bus_answers(), self._system())
-                processes = {each.name: each.state for each in system.processes} if system else {}
-                well = all(state == "running" for state in processes.values())
+            if self._cached is None or now - self._cached[0] > _HEALTH_CACHE_TTL_S:
+                up, system = await asyncio.gather(self._is_bus_up(), self._system())
+                processes = {process.name: process.state for process in system.processes} if system else {}
+                are_all_running = all(state == "running" for state in processes.values())
                 health = Health(
-                    status="down" if not up else "ok" if well else "degraded",
+                    status="down" if not up else "ok" if are_all_running else "degraded",
                     bus="up" if up else "down",
                     processes=processes,
                 )
-                self._seen = (self._process.clock.monotonic(), health, system)
-            return self._seen[1], self._seen[2]
+                self._cached = (self._process.clock.monotonic(), health, system)
+            return self._cached[1], self._cached[2]
 
-    async def _bus_answers(self) -> bool:
+    async def _is_bus_up(self) -> bool:
         try:
             async with asyncio.timeout(_BUS_WAIT_S):
                 await self._process.require_bus().topics()
@@ -162,22 +166,22 @@ class MonitoringApi:
 
     async def _system(self) -> control.SystemStatus | None:
         try:
-            return await control.ask(self._process.data_dir, "status", timeout_s=_SUPERVISOR_WAIT_S)
+            return await control.send_request(self._process.data_dir, "status", timeout_s=_SUPERVISOR_WAIT_S)
         except errors.SixfoldError:
             return None
 
     async def _metrics(self, _request: Request) -> Response:
         health, system = await self._check()
-        samples = metrics.of_reports(await self._reports())
+        samples = metrics.reports_to_samples(await self._reports())
         samples.append(metrics.Sample(metrics.BUS_UP.name, {}, 1 if health.bus == "up" else 0))
-        for each in system.processes if system else ():
-            labels = {"process": each.name}
-            samples.append(metrics.Sample(metrics.PROCESS_UP.name, labels, 1 if each.state == "running" else 0))
-            samples.append(metrics.Sample(metrics.PROCESS_RESTARTS.name, labels, each.restarts))
+        for process in system.processes if system else ():
+            labels = {"process": process.name}
+            samples.append(metrics.Sample(metrics.PROCESS_UP.name, labels, 1 if process.state == "running" else 0))
+            samples.append(metrics.Sample(metrics.PROCESS_RESTARTS.name, labels, process.restarts))
         if health.bus == "up":
             samples.extend(await self._function_samples())
-            for found in await asyncio.gather(*map(self._samples_of, self._sources)):
-                samples.extend(found)
+            for source_samples in await asyncio.gather(*map(self._collect_samples, self._sources)):
+                samples.extend(source_samples)
         more = [metric for source in self._sources for metric in source.metrics]
         return PlainTextResponse(metrics.render(samples, more), media_type=metrics.CONTENT_TYPE)
 
@@ -190,21 +194,23 @@ class MonitoringApi:
         with contextlib.suppress(errors.SixfoldError, TimeoutError):
             async with asyncio.timeout(_BUS_WAIT_S):
                 await self._reporter.report()
-        living = self._watching.reports.living(self._process.clock.monotonic())
-        found = {each.process: each for each in (*living, self._reporter.last) if each is not None}
-        return found.values()
+        live_reports = self._monitor.reports.get_alive(self._process.clock.monotonic())
+        reports_by_process = {
+            report.process: report for report in (*live_reports, self._reporter.last) if report is not None
+        }
+        return reports_by_process.values()
 
     def _counts(self) -> list[CountReport]:
-        answered = [
+        request_counts = [
             CountReport(metric=metrics.REQUESTS.name, labels={"method": method, "status": str(status)}, count=count)
             for (method, status), count in sorted(self._requests.items())
         ]
-        return answered + [
+        return request_counts + [
             CountReport(metric=metrics.PUBLISHED.name, labels={"type": event_type}, count=count)
             for event_type, count in sorted(self._published.items())
         ]
 
-    async def _samples_of(self, source: metrics.Source) -> Sequence[metrics.Sample]:
+    async def _collect_samples(self, source: metrics.MetricSource) -> Sequence[metrics.Sample]:
         try:
             async with asyncio.timeout(_SOURCE_WAIT_S):
                 return await source.samples()
@@ -216,7 +222,7 @@ class MonitoringApi:
             return []
 
     async def _function_samples(self) -> list[metrics.Sample]:
-        found, lags = await self._watching.now()
+        statuses, lags = await self._monitor.get_statuses()
         samples = [
             metrics.Sample(
                 metrics.LAG.name,
@@ -226,11 +232,11 @@ class MonitoringApi:
             for name, lag in lags.items()
             for tp, records in sorted(lag.items())
         ]
-        for each in found:
-            labels = {"function": each.name}
-            if each.age_s is not None:
-                samples.append(metrics.Sample(metrics.AGE.name, labels, round(each.age_s, 3)))
-            samples.append(metrics.Sample(metrics.STALLED.name, labels, 1 if each.status == "stalled" else 0))
+        for function in statuses:
+            labels = {"function": function.name}
+            if function.age_s is not None:
+                samples.append(metrics.Sample(metrics.AGE.name, labels, round(function.age_s, 3)))
+            samples.append(metrics.Sample(metrics.STALLED.name, labels, 1 if function.status == "stalled" else 0))
         return samples
 
 

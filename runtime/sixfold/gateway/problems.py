@@ -32,7 +32,7 @@ class Problem(errors.SixfoldError):
         self.fields = fields
 
 
-def response(problem: Problem) -> Response:
+def to_response(problem: Problem) -> Response:
     """Converts a problem to an HTTP response."""
     body: dict[str, Any] = {
         "type": "about:blank",
@@ -46,7 +46,7 @@ def response(problem: Problem) -> Response:
     )
 
 
-def of(error: Exception) -> Problem:
+def from_exception(error: Exception) -> Problem:
     """Converts an exception to an HTTP error. Unexpected exceptions reveal no internal details."""
     match error:
         case Problem():
@@ -73,4 +73,4 @@ def of(error: Exception) -> Problem:
 
 async def handle(_request: Request, error: Exception) -> Response:
     """Converts an exception to an HTTP error response. Starlette calls this as its exception handler."""
-    return response(of(error))
+    return to_response(from_exception(error))

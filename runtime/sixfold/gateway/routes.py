@@ -16,12 +16,12 @@ from sixfold.process import Process
 from sixfold.telemetry import metrics
 
 if TYPE_CHECKING:
-    from sixfold.gateway.aws.service import Call, Refused, Service
+    from sixfold.gateway.aws.service import Call, RejectionCallback, Service
 
 BODY_BYTES_MAX = 8 * 1024 * 1024
 """Default maximum size of a request body: eight records of the default maximum size. AWS's APIs allow 1 to 6 MB."""
 
-BODY_S = 30.0
+BODY_TIMEOUT_S = 30.0
 """Timeout for the body of an unauthenticated request, because it occupies memory that others need."""
 
 Endpoint = Callable[[Request], Awaitable[Response]]
@@ -32,10 +32,10 @@ Signer = Callable[[str, str | None], Awaitable[tuple[str, Principal] | None]]
 
 Raises `sigv4.SignatureError` for a known key that is not accepted."""
 
-Password = Callable[[str, str, Scope, Signer], Awaitable[Principal | None]]
+PasswordCheck = Callable[[str, str, Scope, Signer], Awaitable[Principal | None]]
 """(user name, password, ASGI scope, signer for access keys) → the owner of the password; None if it is unknown."""
 
-Signed = Callable[[Principal, str, str], Awaitable[None]]
+SignedCallback = Callable[[Principal, str, str], Awaitable[None]]
 """Callback for each request with a valid signature, before the response: (principal, service, region)."""
 
 Tags = Mapping[str, str] | Iterable[Mapping[str, str]]
@@ -75,15 +75,15 @@ class Gateway:
     """Callbacks awaited after the last request, in reverse order, before the bus is closed. See `on_start`."""
     aws: list[Service] = field(default_factory=list)
     """AWS services on `POST /`. `routes(gateway)` appends to this list."""
-    on_unanswered: list[Refused] = field(default_factory=list)
+    on_rejected: list[RejectionCallback] = field(default_factory=list)
     """Callbacks awaited for each AWS call that is rejected before it reaches a handler. See `on_start`."""
     signers: list[Signer] = field(default_factory=list)
     """Signers of requests in addition to the bootstrap credential. They are tried in order."""
-    passwords: list[Password] = field(default_factory=list)
+    passwords: list[PasswordCheck] = field(default_factory=list)
     """Checks of user names and passwords in addition to the bootstrap credential. They are tried in order."""
-    on_signed: list[Signed] = field(default_factory=list)
+    on_signed: list[SignedCallback] = field(default_factory=list)
     """Callbacks awaited for each authenticated signed request. See `on_start`."""
     permissions: list[Permission] = field(default_factory=list)
     """Checks of policies. The dashboard asks them what it may offer."""
-    sources: list[metrics.Source] = field(default_factory=list)
+    sources: list[metrics.MetricSource] = field(default_factory=list)
     """Additional sources for `/metrics`. See `on_start`."""

@@ -21,7 +21,7 @@ from sixfold import capability, errors
 from sixfold import clock as clocks
 from sixfold.gateway import auth, fast_path
 from sixfold.gateway.app import build
-from sixfold.gateway.routes import BODY_S
+from sixfold.gateway.routes import BODY_TIMEOUT_S
 from sixfold.process import Process
 from sixfold.supervisor import entrypoint, listener, plan
 
@@ -30,19 +30,20 @@ if TYPE_CHECKING:
     from sixfold.gateway.fast_path import FastPath
 
 # Distributes connections among gateways on one socket: after accepting one, a gateway waits briefly.
-#
 # A client opens its connections at once and keeps them. A gateway that accepted all of them would get all of this
 # client's work. The processes share one socket instead of using SO_REUSEPORT, so that no connection waits for a gateway
 # that is not running.
 
-TURN_S = 0.001
+ACCEPT_PAUSE_S = 0.001
 """Wait after each accepted connection: the event loop's shortest wait, and ten times what a gateway needs to wake
 up."""
-_AGAIN_S = 1.0
+_RETRY_DELAY_S = 1.0
 """Wait after an error, for example if there is no free file descriptor. asyncio's servers wait as long."""
 
 
-async def take_turns(listen: socket.socket, protocol: Callable[[], asyncio.Protocol], clock: clocks.Clock) -> None:
+async def accept_connections(
+    listen: socket.socket, protocol: Callable[[], asyncio.Protocol], clock: clocks.Clock
+) -> None:
     """Accepts connections on the socket `listen` until cancelled.
 
     Waits briefly after each connection, so that other gateways on the same socket can accept the next connection.
@@ -52,29 +53,28 @@ async def take_turns(listen: socket.socket, protocol: Callable[[], asyncio.Proto
         try:
             connection, _ = await loop.sock_accept(listen)
             await loop.connect_accepted_socket(protocol, connection)
-            await clock.sleep(TURN_S)
+            await clock.sleep(ACCEPT_PAUSE_S)
         except Exception as error:  # an error with one connection must not affect the next one
             structlog.get_logger().warning(
                 "a connection could not be accepted", action="not_accepted", error=str(error)
             )
-            await clock.sleep(_AGAIN_S)
+            await clock.sleep(_RETRY_DELAY_S)
 
 
 # uvicorn's HTTP protocol with limits per connection, and the fast path for signed AWS calls.
-#
 # The fast path handles small, complete requests without special headers (`fast_path.py`). All others, including
 # pipelined ones, go to the ASGI app. Both keep the order of responses on a connection, and a shutdown waits for both.
 
 # For the request line and separators, in addition to the headers.
 _HEAD_BYTES_MAX = auth.HEADER_BYTES_MAX + 16 * 1024
-HEAD_S = 10.0
+HEADER_TIMEOUT_S = 10.0
 """A request's headers must arrive within this time after the connection or the last response."""
-STRANGER_S = 60.0
+UNAUTHENTICATED_TIMEOUT_S = 60.0
 """For unauthenticated clients: maximum time from the connection or the last response to the end of the next response.
 
-The body may take `BODY_S` of it, and fetching an issuer's keys for a web identity token 10 s.
+The body may take `BODY_TIMEOUT_S` of it, and fetching an issuer's keys for a web identity token 10 s.
 """
-STRANGERS_MAX = 512
+UNAUTHENTICATED_CONNECTIONS_MAX = 512
 """Maximum number of connections of unauthenticated clients. One more closes the oldest.
 
 Many systems allow 1,024 open files per process, which leaves as many for authenticated clients."""
@@ -84,7 +84,7 @@ PIPELINED_MAX = 4
 The client then sends the others again (RFC 9112, section 9.3.2)."""
 
 
-class _NobodyWaits:
+class _NullEvent:
     """A dummy for the `asyncio.Event` that uvicorn sets for each request. It is used for requests that bypass ASGI."""
 
     def set(self) -> None:
@@ -94,7 +94,7 @@ class _NobodyWaits:
 class _Exchange:
     """A stand-in for uvicorn's `RequestResponseCycle`, for a request that is answered without the ASGI app."""
 
-    message_event = _NobodyWaits()
+    message_event = _NullEvent()
 
     def __init__(self, *, keep_alive: bool) -> None:
         self.keep_alive = keep_alive
@@ -110,14 +110,14 @@ class BoundedProtocol(HttpToolsProtocol):
     """
 
     direct: FastPath | None = None
-    """The fast path; see `of`."""
+    """The fast path; see `create_protocol_class`."""
     clock: clocks.Clock
-    strangers: collections.OrderedDict[BoundedProtocol, None]
+    unauthenticated: collections.OrderedDict[BoundedProtocol, None]
     """Open connections whose client was not authenticated when it connected, oldest first.
 
     Connections that were authenticated later stay here until it is their turn to be closed. Then they are only removed.
     """
-    _known = False
+    _is_authenticated = False
     _waits_since_s = 0.0
     """Time of the connection or of the last response."""
     _head_bytes = 0
@@ -125,56 +125,56 @@ class BoundedProtocol(HttpToolsProtocol):
     _in_head = True
     _is_full = False
     """Whether too many requests were pipelined. All further input is dropped."""
-    _between = True
+    _is_between_requests = True
     """Whether the parser has not received any part of the next request."""
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         self._waits_since_s = self.clock.monotonic()
-        self.strangers[self] = None
-        if len(self.strangers) > STRANGERS_MAX:
-            oldest, _ = self.strangers.popitem(last=False)
-            if not oldest.is_known():
+        self.unauthenticated[self] = None
+        if len(self.unauthenticated) > UNAUTHENTICATED_CONNECTIONS_MAX:
+            oldest, _ = self.unauthenticated.popitem(last=False)
+            if not oldest.is_authenticated():
                 oldest.transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self.strangers.pop(self, None)
+        self.unauthenticated.pop(self, None)
         super().connection_lost(exc)
 
-    def is_known(self) -> bool:
+    def is_authenticated(self) -> bool:
         """Whether a request on this connection was authenticated.
 
         A presigned URL does not count: it authenticates its signer, not the client that sends it.
         """
-        self._known = self._known or (
+        self._is_authenticated = self._is_authenticated or (
             self.scope is not None and self.scope.get("principal") is not None and "aws_presigned" not in self.scope
         )
-        return self._known
+        return self._is_authenticated
 
     def close_if_late(self, now_s: float) -> None:
         """Closes a connection whose client is too slow. Responses to authenticated clients have no time limit."""
-        known, waited_s = self.is_known(), now_s - self._waits_since_s
+        is_authenticated, waited_s = self.is_authenticated(), now_s - self._waits_since_s
         if self.cycle is not None and not self.cycle.response_complete:
-            is_late = not known and waited_s > STRANGER_S
+            is_late = not is_authenticated and waited_s > UNAUTHENTICATED_TIMEOUT_S
         else:  # reads the rest of the body, so that the client receives the response
-            is_late = waited_s > (HEAD_S if self._in_head else BODY_S)
-        if is_late and known:
+            is_late = waited_s > (HEADER_TIMEOUT_S if self._in_head else BODY_TIMEOUT_S)
+        if is_late and is_authenticated:
             self.transport.close()
         elif is_late:
             self.transport.abort()  # an unauthenticated client must also read the response in time
 
     def on_response_complete(self) -> None:
-        self.is_known()  # the next request has its own scope
+        self.is_authenticated()  # the next request has its own scope
         self._waits_since_s = self.clock.monotonic()
         super().on_response_complete()
 
     def data_received(self, data: bytes) -> None:
-        if self._is_full or (self._between and self._is_answered(data)):
+        if self._is_full or (self._is_between_requests and self._try_fast_path(data)):
             return
         self._head_bytes += len(data)
         super().data_received(data)
         if self._head_bytes > _HEAD_BYTES_MAX and not (self._is_full or self.transport.is_closing()):
-            if self._in_head:  # otherwise the response may have begun
+            if self._in_head:  # otherwise the response may have started
                 self.transport.write(
                     b"HTTP/1.1 431 Request Header Fields Too Large\r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
                 )
@@ -188,7 +188,7 @@ class BoundedProtocol(HttpToolsProtocol):
         if len(self.pipeline) >= PIPELINED_MAX:
             self._is_full, self.cycle.keep_alive = True, False
             raise BufferError  # only an error stops the parser; uvicorn then calls `send_400_response`
-        self._between = False
+        self._is_between_requests = False
         super().on_message_begin()
 
     def on_headers_complete(self) -> None:
@@ -201,65 +201,67 @@ class BoundedProtocol(HttpToolsProtocol):
 
     def on_message_complete(self) -> None:
         super().on_message_complete()
-        self._between = self._in_head = True
+        self._is_between_requests = self._in_head = True
         self._head_bytes = 0
 
-    def _is_answered(self, data: bytes) -> bool:
+    def _try_fast_path(self, data: bytes) -> bool:
         """Starts to answer `data` without the ASGI app, if it is a small signed AWS call. Returns whether it did."""
         if self.direct is None or (self.cycle is not None and not self.cycle.response_complete):
             return False  # responses must keep their order
         if self.limit_concurrency is not None and len(self.connections) >= self.limit_concurrency:
             return False
-        call = fast_path.read(data)
-        if call is None or not self.direct.takes(call, self.server[0] if self.server else ""):
+        call = fast_path.parse_request(data)
+        if call is None or not self.direct.accepts(call, self.server[0] if self.server else ""):
             return False
         self._unset_keepalive_if_required()
         exchange = _Exchange(keep_alive=self.loop.time() < self.deadline)
         self.cycle = exchange  # type: ignore[assignment]
-        task = self.loop.create_task(self._answer(exchange, self.direct, call))
+        task = self.loop.create_task(self._respond(exchange, self.direct, call))
         task.add_done_callback(self.tasks.discard)
         self.tasks.add(task)
         return True
 
-    async def _answer(self, exchange: _Exchange, direct: FastPath, call: fast_path.ParsedRequest) -> None:
-        answered = await direct.answer(call, self.client[0] if self.client else "")
+    async def _respond(self, exchange: _Exchange, direct: FastPath, call: fast_path.ParsedRequest) -> None:
+        response = await direct.handle(call, self.client[0] if self.client else "")
         if self.flow.write_paused:
             await self.flow.drain()
-        self._send(exchange, answered)
+        self._send(exchange, response)
 
-    def _send(self, exchange: _Exchange, answered: AwsResponse) -> None:
+    def _send(self, exchange: _Exchange, response: AwsResponse) -> None:
         if self.transport.is_closing():
             return
         exchange.response_started = exchange.response_complete = True
-        self._known = self._known or answered.status == 200  # the fast path accepts only signed calls
-        self.transport.write(self._encoded(answered, keep_alive=exchange.keep_alive))
+        self._is_authenticated = (
+            self._is_authenticated or response.status == 200
+        )  # the fast path accepts only signed calls
+        self.transport.write(self._encode_response(response, keep_alive=exchange.keep_alive))
         if not exchange.keep_alive:
             self.transport.close()
         self.on_response_complete()
 
-    def _encoded(self, answered: AwsResponse, *, keep_alive: bool) -> bytes:
+    def _encode_response(self, response: AwsResponse, *, keep_alive: bool) -> bytes:
         defaults = b"".join([b"%b: %b\r\n" % header for header in self.server_state.default_headers])
         return (
             b"%b%bcontent-type: %b\r\ncontent-length: %d\r\nx-amzn-requestid: %b\r\ncache-control: no-store\r\n%b\r\n%b"
             % (
-                STATUS_LINE[answered.status],
+                STATUS_LINE[response.status],
                 defaults,
-                answered.media_type.encode(),
-                len(answered.body),
-                answered.request_id.encode(),
+                response.media_type.encode(),
+                len(response.body),
+                response.request_id.encode(),
                 b"" if keep_alive else b"connection: close\r\n",
-                answered.body,
+                response.body,
             )
         )
 
 
-def of(direct: FastPath, clock: clocks.Clock) -> type[BoundedProtocol]:
+def create_protocol_class(direct: FastPath, clock: clocks.Clock) -> type[BoundedProtocol]:
     """Creates the HTTP protocol class for one server.
 
     The class passes small signed AWS calls to `direct`, which handles them on a faster path.
     """
-    own = {"direct": direct, "clock": clock, "strangers": collections.OrderedDict()}
-    return type("DirectProtocol", (BoundedProtocol,), own)
+    attributes = {"direct": direct, "clock": clock, "unauthenticated": collections.OrderedDict()}
+    return type("DirectProtocol", (BoundedProtocol,), attributes)
 
 
 CONNECTIONS_MAX = 4096
@@ -271,12 +273,12 @@ PROXIES = "FORWARDED_ALLOW_IPS"
 """uvicorn's variable with trusted proxies, whose X-Forwarded-For header is used."""
 
 
-async def run(process: Process, *, known: capability.Catalog | None = None) -> None:
+async def run(process: Process, *, catalog: capability.Catalog | None = None) -> None:
     """Runs the service `gateway` until `process.stopping` is set.
 
-    `known` has the capabilities and functions to serve; by default, all that are installed.
+    `catalog` has the capabilities and functions to serve; by default, all that are installed.
     """
-    known = known or capability.installed()
+    catalog = catalog or capability.load_catalog()
     with contextlib.ExitStack() as stack:
         listen = entrypoint.listening_socket(os.environ)
         if listen is None:
@@ -284,13 +286,15 @@ async def run(process: Process, *, known: capability.Catalog | None = None) -> N
                 port = int(process.options.get("port", plan.PORT))
             except ValueError as error:
                 raise errors.UsageError(f"--port: expected a number, found {process.options['port']!r}") from error
-            listen = stack.enter_context(listener.listening(process.options.get("host", plan.HOST), port))
+            listen = stack.enter_context(listener.open_listener(process.options.get("host", plan.HOST), port))
         else:
             stack.enter_context(listen)
-        built = build(process, known.capabilities, listener.url_of(listen), functions=known.user_functions)
+        handlers = build(
+            process, catalog.capabilities, listener.get_local_url(listen), functions=catalog.user_functions
+        )
         config = uvicorn.Config(
-            built.app,
-            http=of(built.direct, process.clock),
+            handlers.app,
+            http=create_protocol_class(handlers.fast_path, process.clock),
             ws="none",
             lifespan="on",
             log_config=None,
@@ -304,9 +308,9 @@ async def run(process: Process, *, known: capability.Catalog | None = None) -> N
         )
         server = _Server(config, process)
         serving = asyncio.create_task(server.serve(sockets=[listen]))
-        asked = asyncio.create_task(process.stopping.wait())
-        await asyncio.wait((serving, asked), return_when=asyncio.FIRST_COMPLETED)
-        asked.cancel()
+        stop_requested = asyncio.create_task(process.stopping.wait())
+        await asyncio.wait((serving, stop_requested), return_when=asyncio.FIRST_COMPLETED)
+        stop_requested.cancel()
         server.should_exit = True
         await serving
 
@@ -328,10 +332,10 @@ class _Server(uvicorn.Server):
         await super().startup([] if shared else sockets)
         if self.should_exit:
             return
-        for each in shared:
-            each.setblocking(False)
-            taking = take_turns(each, self._connected, self._process.clock)
-            self._accepting.append(asyncio.create_task(taking, name="accept connections"))
+        for listener_socket in shared:
+            listener_socket.setblocking(False)
+            accept_loop = accept_connections(listener_socket, self._create_protocol, self._process.clock)
+            self._accepting.append(asyncio.create_task(accept_loop, name="accept connections"))
         self._process.ready()
 
     async def main_loop(self) -> None:
@@ -351,10 +355,10 @@ class _Server(uvicorn.Server):
         await asyncio.gather(*self._accepting, return_exceptions=True)
         await super().shutdown(sockets)
 
-    def _connected(self) -> asyncio.Protocol:
+    def _create_protocol(self) -> asyncio.Protocol:
         """Creates the asyncio protocol object for a new HTTP connection, as uvicorn's own listeners do."""
-        made: Any = self.config.http_protocol_class
-        connection: asyncio.Protocol = made(
+        protocol_type: Any = self.config.http_protocol_class
+        connection: asyncio.Protocol = protocol_type(
             config=self.config, server_state=self.server_state, app_state=self.lifespan.state
         )
         return connection

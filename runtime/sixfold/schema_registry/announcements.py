@@ -28,7 +28,7 @@ _announced: weakref.WeakKeyDictionary[Bus, set[type[Event]]] = weakref.WeakKeyDi
 """Event types that this process has already announced, by bus. New publishers need not announce them again."""
 
 
-def users_types(classes: Iterable[type[Event]]) -> list[type[Event]]:
+def filter_user_types(classes: Iterable[type[Event]]) -> list[type[Event]]:
     """Those of `classes` that are written as Avro and do not belong to Sixfold, without duplicates."""
     return [
         cls
@@ -42,30 +42,32 @@ async def announce(bus: Bus, classes: Iterable[type[Event]], clock: clocks.Clock
 
     Raises the errors of `Bus.publish`.
     """
-    done = _announced.setdefault(bus, set())
-    new = [cls for cls in users_types(classes) if cls not in done]
-    if not new:
+    announced_types = _announced.setdefault(bus, set())
+    new_types = [cls for cls in filter_user_types(classes) if cls not in announced_types]
+    if not new_types:
         return
-    records = [_record(cls, clocks.now_ms(clock)) for cls in new]
+    records = [_build_record(cls, clocks.now_ms(clock)) for cls in new_types]
     try:
         await bus.publish(records)
     except UnknownTopicError:  # created by `sixfold topics apply` or the first run of a function
         await bus.create_topics([topics.SCHEMAS])
         await bus.publish(records)
-    done.update(new)
+    announced_types.update(new_types)
 
 
-def _record(cls: type[Event], now_ms: int) -> NewRecord:
+def _build_record(cls: type[Event], now_ms: int) -> NewRecord:
     codec = avro.codec(cls)
-    text = canonical.text(codec.schema)
+    text = canonical.to_text(codec.schema)
     event = SchemaAnnounced(
         guid=str(canonical.guid(text)), schema_id=codec.id, event_type=cls.__event__.type, schema=text
     )
     attributes = cloudevents.Attributes(
         id=os.urandom(16).hex(), type=event.__event__.type, source="/schemas", time_ms=now_ms
     )
-    made = cloudevents.encode(event, attributes)
-    return NewRecord(topic=made.topic, value=made.value, key=made.key, headers=made.headers, timestamp_ms=now_ms)
+    encoded = cloudevents.encode(event, attributes)
+    return NewRecord(
+        topic=encoded.topic, value=encoded.value, key=encoded.key, headers=encoded.headers, timestamp_ms=now_ms
+    )
 
 
 class AnnouncedSchemas:
@@ -74,7 +76,7 @@ class AnnouncedSchemas:
     def __init__(self, bus: Bus, clock: clocks.Clock) -> None:
         self._texts: dict[str, str] = {}
         """Schemas as JSON text, by id and by GUID."""
-        self._view = TopicView(bus, TypeRegistry([SchemaAnnounced]), clock, topics.SCHEMAS.name, self._take)
+        self._view = TopicView(bus, TypeRegistry([SchemaAnnounced]), clock, topics.SCHEMAS.name, self._on_event)
 
     async def find(self, identifier: avro.Identifier) -> avro.Schema | None:
         """The schema for `identifier`; None if it was not announced yet. Raises BusError."""
@@ -84,13 +86,13 @@ class AnnouncedSchemas:
                 await self._view.catch_up()
             except UnknownTopicError:
                 return None
-        # Not `canonical.parse`: it refuses field names such as `order-id`, which event classes can have.
+        # Not `canonical.parse`: it rejects field names such as `order-id`, which event classes can have.
         return json.loads(self._texts[name]) if name in self._texts else None
 
     async def close(self) -> None:
         """Stops reading schemas from the bus."""
         await self._view.close()
 
-    def _take(self, event: Event) -> None:
+    def _on_event(self, event: Event) -> None:
         assert isinstance(event, SchemaAnnounced)
         self._texts[event.guid] = self._texts[str(event.schema_id)] = event.schema

@@ -33,11 +33,11 @@ CONTENT_TYPE = "application/vnd.schemaregistry.v1+json"
 EMBEDDED_PATH = "/registry"
 CACHED_MAX = 1_000
 """Maximum number of cached schemas, as in Confluent's clients."""
-_AGAIN = (408, 429, 500, 502, 503, 504)
+_RETRYABLE_STATUSES = (408, 429, 500, 502, 503, 504)
 _BACKOFF_MAX_S = 5.0
 
 
-class Registered(NamedTuple):
+class RegisteredSchema(NamedTuple):
     """How a schema registry identifies a registered schema: its id, its version in the subject, and its GUID."""
 
     id: int
@@ -47,7 +47,7 @@ class Registered(NamedTuple):
     """None if the registry has no GUIDs (Confluent's before 8.0)."""
 
 
-class Version(NamedTuple):
+class SubjectVersion(NamedTuple):
     """A version of a subject with its schema."""
 
     subject: str
@@ -83,7 +83,7 @@ class RegistryClient:
         self._clock = clock or clocks.SystemClock()
         self._rng = rng or random.Random()  # noqa: S311 (spreads retries, guards nothing)
         self._cached: dict[int | uuid.UUID, Any] = {}
-        self._first = 0
+        self._preferred_index = 0
 
     async def __aenter__(self) -> Self:
         return self
@@ -102,72 +102,74 @@ class RegistryClient:
         """The schema with this id or GUID, cached. Raises NotRegisteredError."""
         if identifier not in self._cached:
             kind = "ids" if isinstance(identifier, int) else "guids"
-            found = await self._ask("GET", f"/schemas/{kind}/{identifier}")
-            if found.get("schemaType", "AVRO") != "AVRO" or found.get("references"):
-                what = "references to others" if found.get("references") else f"type {found['schemaType']}"
-                raise RegistryError(f"schema {identifier} has {what}; expected an Avro schema without references")
+            body = await self._request("GET", f"/schemas/{kind}/{identifier}")
+            if body.get("schemaType", "AVRO") != "AVRO" or body.get("references"):
+                problem = "references to others" if body.get("references") else f"type {body['schemaType']}"
+                raise RegistryError(f"schema {identifier} has {problem}; expected an Avro schema without references")
             if len(self._cached) >= CACHED_MAX:
                 del self._cached[next(iter(self._cached))]
-            self._cached[identifier] = _parsed(found.get("schema"), f"schema {identifier}")
+            self._cached[identifier] = _parse_schema(body.get("schema"), f"schema {identifier}")
         return self._cached[identifier]
 
-    async def register(self, subject: str, schema: Any) -> Registered:
+    async def register(self, subject: str, schema: Any) -> RegisteredSchema:
         """Registers `schema` as a version of `subject`, unless it already is one. Raises IncompatibleError."""
-        found = await self._ask("POST", f"/subjects/{_quoted(subject)}/versions", _body(schema))
-        return _registered(found)
+        body = await self._request("POST", f"/subjects/{_quote(subject)}/versions", _build_body(schema))
+        return _parse_registered(body)
 
-    async def lookup(self, subject: str, schema: Any) -> Registered:
+    async def lookup(self, subject: str, schema: Any) -> RegisteredSchema:
         """Returns the version of `subject` whose schema equals `schema`. Raises NotRegisteredError if there is none."""
-        return _registered(await self._ask("POST", f"/subjects/{_quoted(subject)}", _body(schema)))
+        return _parse_registered(await self._request("POST", f"/subjects/{_quote(subject)}", _build_body(schema)))
 
     async def versions(self, subject: str) -> list[int]:
         """Version numbers of a subject. Raises NotRegisteredError."""
-        return [int(each) for each in await self._ask("GET", f"/subjects/{_quoted(subject)}/versions")]
+        return [int(number) for number in await self._request("GET", f"/subjects/{_quote(subject)}/versions")]
 
-    async def version(self, subject: str, version: int | None = None) -> Version:
+    async def version(self, subject: str, version: int | None = None) -> SubjectVersion:
         """A version of a subject, by default the newest. Raises NotRegisteredError."""
-        found = await self._ask("GET", f"/subjects/{_quoted(subject)}/versions/{version or 'latest'}")
-        return Version(subject, found["version"], found["id"], _parsed(found.get("schema"), f"subject {subject}"))
+        body = await self._request("GET", f"/subjects/{_quote(subject)}/versions/{version or 'latest'}")
+        return SubjectVersion(
+            subject, body["version"], body["id"], _parse_schema(body.get("schema"), f"subject {subject}")
+        )
 
-    async def newest(self, subject: str, kind: str) -> Registered:
+    async def get_latest(self, subject: str, kind: str) -> RegisteredSchema:
         """Returns the newest schema version of `subject`. Raises NotRegisteredError.
 
         `kind` is the expected schema type: "PROTOBUF" or "JSON".
         """
-        found = await self._ask("GET", f"/subjects/{_quoted(subject)}/versions/latest")
-        if (other := found.get("schemaType", "AVRO")) != kind:
-            raise RegistryError(f"subject {subject} has schemas of type {other}; expected {kind}")
-        return _registered(found)
+        body = await self._request("GET", f"/subjects/{_quote(subject)}/versions/latest")
+        if (schema_type := body.get("schemaType", "AVRO")) != kind:
+            raise RegistryError(f"subject {subject} has schemas of type {schema_type}; expected {kind}")
+        return _parse_registered(body)
 
     async def compatibility(self, subject: str = "") -> str:
         """The compatibility level of a subject, or the global one."""
-        path = f"/config/{_quoted(subject)}?defaultToGlobal=true" if subject else "/config"
-        return str((await self._ask("GET", path))["compatibilityLevel"])
+        path = f"/config/{_quote(subject)}?defaultToGlobal=true" if subject else "/config"
+        return str((await self._request("GET", path))["compatibilityLevel"])
 
-    async def _ask(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Any:
+    async def _request(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Any:
         """Sends a request to the registry and returns its JSON. After a temporary failure, tries the next URL."""
-        urls, why = self._settings.urls, ""
+        urls, reason = self._settings.urls, ""
         for attempt in range(1, self._settings.attempts_max + 1):
-            index = (self._first + attempt - 1) % len(urls)
+            index = (self._preferred_index + attempt - 1) % len(urls)
             try:
-                url, headers, auth = self._place(urls[index])
-                answer = await self._http.request(method, url + path, json=body, headers=headers, auth=auth)
+                url, headers, auth = self._resolve_endpoint(urls[index])
+                response = await self._http.request(method, url + path, json=body, headers=headers, auth=auth)
             except (httpx.TransportError, RegistryUnavailableError) as error:
-                why = f"{type(error).__name__}: {error}" if isinstance(error, httpx.TransportError) else str(error)
+                reason = f"{type(error).__name__}: {error}" if isinstance(error, httpx.TransportError) else str(error)
             else:
-                if answer.status_code not in _AGAIN:
-                    self._first = index  # all requests use it until it fails
-                    return _content(answer, method, path)
-                why = f"it responded with {answer.status_code}: {_problem(answer)[1]}"
+                if response.status_code not in _RETRYABLE_STATUSES:
+                    self._preferred_index = index  # all requests use it until it fails
+                    return _parse_response(response, method, path)
+                reason = f"it responded with {response.status_code}: {_parse_error_body(response)[1]}"
             if attempt < self._settings.attempts_max and attempt % len(urls) == 0:  # every URL has failed once
                 wait_s = min(self._settings.backoff_s * 2.0 ** (attempt // len(urls) - 1), _BACKOFF_MAX_S)
                 await self._clock.sleep(wait_s * self._rng.uniform(0.5, 1.0))
         raise RegistryUnavailableError(
             f"the schema registry at {', '.join(urls)} did not answer {method} {path.partition('?')[0]} in "
-            f"{self._settings.attempts_max} attempts; {why}"
+            f"{self._settings.attempts_max} attempts; {reason}"
         )
 
-    def _place(self, url: str) -> tuple[str, dict[str, str], httpx.Auth | None]:
+    def _resolve_endpoint(self, url: str) -> tuple[str, dict[str, str], httpx.Auth | None]:
         """Returns the base URL, headers and authentication for the registry at `url`.
 
         The URL `embedded:` means the registry in this system's own gateway.
@@ -176,7 +178,7 @@ class RegistryClient:
         if url != EMBEDDED:
             if self._settings.token:
                 accept["Authorization"] = f"Bearer {self._settings.token}"
-            return url.rstrip("/"), accept, self._basic
+            return url.rstrip("/"), accept, self._basic_auth
         recorded = system_file.read(self._data_dir) if self._data_dir is not None else None
         if recorded is None:
             raise RegistryUnavailableError(f"no gateway runs on {self._data_dir}; start it with `sixfold up`")
@@ -184,7 +186,7 @@ class RegistryClient:
         return recorded.gateway_url + EMBEDDED_PATH, accept, OperatorSignature(self._data_dir, self._clock)
 
     @property
-    def _basic(self) -> httpx.BasicAuth | None:
+    def _basic_auth(self) -> httpx.BasicAuth | None:
         settings = self._settings
         return httpx.BasicAuth(settings.user, settings.password) if settings.user and not settings.token else None
 
@@ -200,49 +202,49 @@ class RegistryClient:
         return httpx.AsyncClient(verify=context, timeout=settings.timeout_s, trust_env=False)
 
 
-def _quoted(text: str) -> str:
+def _quote(text: str) -> str:
     return urllib.parse.quote(text, safe="")
 
 
-def _body(schema: Any) -> dict[str, str]:
+def _build_body(schema: Any) -> dict[str, str]:
     return {"schema": json.dumps(schema)}
 
 
-def _parsed(text: Any, what: str) -> Any:
+def _parse_schema(text: Any, description: str) -> Any:
     try:
         return canonical.parse(str(text))
     except canonical.InvalidSchemaError as error:
-        raise RegistryError(f"the registry returned an invalid {what}: {error}") from error
+        raise RegistryError(f"the registry returned an invalid {description}: {error}") from error
 
 
-def _registered(found: Mapping[str, Any]) -> Registered:
-    guid = found.get("guid")
-    return Registered(int(found["id"]), found.get("version"), uuid.UUID(guid) if guid else None)
+def _parse_registered(body: Mapping[str, Any]) -> RegisteredSchema:
+    guid = body.get("guid")
+    return RegisteredSchema(int(body["id"]), body.get("version"), uuid.UUID(guid) if guid else None)
 
 
-def _problem(answer: httpx.Response) -> tuple[int, str]:
+def _parse_error_body(response: httpx.Response) -> tuple[int, str]:
     """The registry's error code and message, if any."""
     try:
-        found = answer.json()
-        return int(found.get("error_code") or 0), str(found.get("message") or found.get("detail") or "")
+        body = response.json()
+        return int(body.get("error_code") or 0), str(body.get("message") or body.get("detail") or "")
     except (ValueError, TypeError, AttributeError):
-        return 0, answer.text[:200].strip()
+        return 0, response.text[:200].strip()
 
 
-def _content(answer: httpx.Response, method: str, path: str) -> Any:
-    status, asked = answer.status_code, f"{method} {path.partition('?')[0]}"
-    if answer.is_success:
+def _parse_response(response: httpx.Response, method: str, path: str) -> Any:
+    status, request_line = response.status_code, f"{method} {path.partition('?')[0]}"
+    if response.is_success:
         try:
-            return answer.json()
+            return response.json()
         except ValueError as error:
             raise RegistryError(
-                f"{asked}: expected JSON from a schema registry, found {answer.text[:100]!r}; check its URL",
+                f"{request_line}: expected JSON from a schema registry, found {response.text[:100]!r}; check its URL",
                 status=status,
             ) from error
-    code, message = _problem(answer)
+    code, message = _parse_error_body(response)
     if status in (401, 403):
         raise RegistryError(
-            f"the schema registry rejected {asked} with {status}: {message or 'no reason given'}; check "
+            f"the schema registry rejected {request_line} with {status}: {message or 'no reason given'}; check "
             "SIXFOLD_REGISTRY_USER and _PASSWORD, or _TOKEN",
             status=status,
             code=code,
@@ -253,5 +255,5 @@ def _content(answer: httpx.Response, method: str, path: str) -> Any:
     if status == 409:
         raise IncompatibleError(message, status=status, code=code)
     raise RegistryError(
-        f"the schema registry rejected {asked} with {code or status}: {message}", status=status, code=code
+        f"the schema registry rejected {request_line} with {code or status}: {message}", status=status, code=code
     )

@@ -15,16 +15,19 @@ import msgspec
 
 from sixfold import errors
 from sixfold.schema_registry import NotRegisteredError
-from sixfold.schema_registry.settings import Strategy, subject_of
+from sixfold.schema_registry.settings import SubjectStrategy, subject_name
 from sixfold_events import Event, canonical, compatibility
 
 if TYPE_CHECKING:
-    from sixfold.schema_registry.client import RegistryClient, Version  # it imports httpx, which few commands need
+    from sixfold.schema_registry.client import (  # it imports httpx, which few commands need
+        RegistryClient,
+        SubjectVersion,
+    )
 
 Action = Literal["register", "known", "incompatible"]
 
 
-class Frozen(NamedTuple):
+class FrozenSchema(NamedTuple):
     """One version of an event type's Avro schema, as `sixfold schema freeze` saved it in a file."""
 
     event_type: str
@@ -33,14 +36,14 @@ class Frozen(NamedTuple):
     schema: Any
 
 
-class Remote(NamedTuple):
+class RemoteSubject(NamedTuple):
     """What the schema registry has for one subject: its compatibility level and its versions."""
 
     level: str
-    versions: Sequence[Version]
+    versions: Sequence[SubjectVersion]
 
 
-class Step(msgspec.Struct, frozen=True, kw_only=True):
+class RegistrationStep(msgspec.Struct, frozen=True, kw_only=True):
     """One step of `sixfold schema register`: whether a schema is new, already registered, or incompatible."""
 
     type: str
@@ -54,83 +57,93 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
     """Why the schema is incompatible."""
 
 
-def frozen(folder: Path, classes: Iterable[type[Event]]) -> list[Frozen]:
-    """Reads all schema versions of `classes` that `sixfold schema freeze` saved in `folder`, oldest first.
+def read_frozen(directory: Path, classes: Iterable[type[Event]]) -> list[FrozenSchema]:
+    """Reads all schema versions of `classes` that `sixfold schema freeze` saved in `directory`, oldest first.
 
     Raises UsageError for an unreadable file.
     """
-    found = []
-    for cls in sorted(classes, key=lambda each: each.__event__.type):
+    schemas = []
+    for cls in sorted(classes, key=lambda event_class: event_class.__event__.type):
         declared = cls.__event__
-        paths = {int(path.stem[1:]): path for path in (folder / declared.type).glob("v*.avsc")}
+        paths = {int(path.stem[1:]): path for path in (directory / declared.type).glob("v*.avsc")}
         for version in sorted(paths):
             try:
                 schema = json.loads(paths[version].read_text())
             except (OSError, ValueError) as error:
                 raise errors.UsageError(f"cannot read {paths[version]}: {error}") from error
-            found.append(Frozen(declared.type, version, declared.topic, schema))
-    return found
+            schemas.append(FrozenSchema(declared.type, version, declared.topic, schema))
+    return schemas
 
 
-async def remote(client: RegistryClient, subjects: Iterable[str]) -> dict[str, Remote]:
+async def fetch_subjects(client: RegistryClient, subjects: Iterable[str]) -> dict[str, RemoteSubject]:
     """Fetches the compatibility level and all versions of each of `subjects` from the schema registry."""
-    found = {}
+    remote_subjects = {}
     for subject in dict.fromkeys(subjects):
         try:
             numbers = await client.versions(subject)
         except NotRegisteredError:
             numbers = []
         versions = [await client.version(subject, number) for number in numbers]
-        found[subject] = Remote(await client.compatibility(subject), versions)
-    return found
+        remote_subjects[subject] = RemoteSubject(await client.compatibility(subject), versions)
+    return remote_subjects
 
 
-def plan(schemas: Iterable[Frozen], strategy: Strategy, there: Mapping[str, Remote]) -> list[Step]:
+def plan(
+    schemas: Iterable[FrozenSchema], strategy: SubjectStrategy, remote_subjects: Mapping[str, RemoteSubject]
+) -> list[RegistrationStep]:
     """Decides for each schema whether it must be registered, is already registered, or is incompatible.
 
-    The argument `there` maps each subject to its current versions in the registry. Does no I/O.
+    The argument `remote_subjects` maps each subject to its current versions in the registry. Does no I/O.
     """
-    lines: dict[str, list[tuple[int, Any]]] = {
-        subject: [(each.version, each.schema) for each in found.versions] for subject, found in there.items()
+    histories: dict[str, list[tuple[int, Any]]] = {
+        subject: [(version.version, version.schema) for version in remote_subject.versions]
+        for subject, remote_subject in remote_subjects.items()
     }
     steps = []
-    for each in schemas:
-        subject = subject_of(strategy, each.topic, each.schema)
-        found = there[subject]
-        text = canonical.text(each.schema)
-        same = next((one for one in found.versions if canonical.text(one.schema) == text), None)
+    for frozen in schemas:
+        subject = subject_name(strategy, frozen.topic, frozen.schema)
+        remote_subject = remote_subjects[subject]
+        text = canonical.to_text(frozen.schema)
+        existing = next(
+            (version for version in remote_subject.versions if canonical.to_text(version.schema) == text), None
+        )
         action: Action = "known"
         reasons: list[str] = []
-        if same is None:
-            older = lines[subject]
-            level = compatibility.Level(found.level)
-            reasons = [str(one) for one in compatibility.violations(level, each.schema, older, logical=False)]
+        if existing is None:
+            older = histories[subject]
+            level = compatibility.Level(remote_subject.level)
+            reasons = [
+                str(violation)
+                for violation in compatibility.find_violations(level, frozen.schema, older, logical=False)
+            ]
             action = "incompatible" if reasons else "register"
             if not reasons:
-                older.append((max((number for number, _ in older), default=0) + 1, each.schema))
+                older.append((max((number for number, _ in older), default=0) + 1, frozen.schema))
         steps.append(
-            Step(
-                type=each.event_type,
-                version=each.version,
+            RegistrationStep(
+                type=frozen.event_type,
+                version=frozen.version,
                 subject=subject,
                 action=action,
-                id=same.id if same else None,
+                id=existing.id if existing else None,
                 reasons=reasons,
             )
         )
     return steps
 
 
-async def apply(client: RegistryClient, steps: Sequence[Step], schemas: Sequence[Frozen]) -> list[Step]:
+async def apply(
+    client: RegistryClient, steps: Sequence[RegistrationStep], schemas: Sequence[FrozenSchema]
+) -> list[RegistrationStep]:
     """Registers the new schemas in order. Returns `steps` with the ids that the registry assigned.
 
     `steps` has one entry for each of `schemas`, which says whether that schema must be registered.
     """
-    done = []
-    for step, each in zip(steps, schemas, strict=True):
+    applied_steps = []
+    for step, frozen in zip(steps, schemas, strict=True):
         if step.action == "register":
-            registered = await client.register(step.subject, each.schema)
-            done.append(msgspec.structs.replace(step, id=registered.id))
+            registered = await client.register(step.subject, frozen.schema)
+            applied_steps.append(msgspec.structs.replace(step, id=registered.id))
         else:
-            done.append(step)
-    return done
+            applied_steps.append(step)
+    return applied_steps

@@ -17,33 +17,33 @@ from sixfold import errors, schema_registry
 from sixfold.bus.base import BusError
 from sixfold.process import Process
 from sixfold.schema_registry import announcements
-from sixfold.schema_registry.settings import Identifier, RegistrySettings, from_environment, subject_of
+from sixfold.schema_registry.settings import Identifier, RegistrySettings, from_environment, subject_name
 from sixfold_events import DecodeError, Event, avro, canonical, protobuf_format
 from sixfold_events.event import Format
 from sixfold_events.type_registry import SchemaConflictError, UnknownSchemaError
 
 if TYPE_CHECKING:
-    from sixfold.schema_registry.client import Registered, RegistryClient
+    from sixfold.schema_registry.client import RegisteredSchema, RegistryClient
 
 T = TypeVar("T")
-Ask = Callable[[type[Event], str, avro.Schema], Awaitable["Registered | None"]]
+SchemaLookup = Callable[[type[Event], str, avro.Schema], Awaitable["RegisteredSchema | None"]]
 
-UNKNOWN_S = 3600.0
+UNKNOWN_TIMEOUT_S = 3600.0
 """How long records wait for an unknown schema. Long enough to configure a forgotten registry."""
-WAIT_S = 0.5
-WAIT_MAX_S = 10.0
-AGAIN_S = 1.0
+BACKOFF_S = 0.5
+BACKOFF_MAX_S = 10.0
+RETRY_DELAY_S = 1.0
 """An unknown id is looked up again after this time, then after as long as it has been unknown."""
-AGAIN_MAX_S = 60.0
+RETRY_DELAY_MAX_S = 60.0
 
 
-class _Missing(NamedTuple):
+class _MissingSchema(NamedTuple):
     """Tracks a schema id that was not found: since when it is missing, why, and when to look it up again."""
 
     since_s: float
-    again_s: float
+    retry_at_s: float
     """Time of the next lookup."""
-    why: str
+    reason: str
 
 
 class SchemaResolver:
@@ -53,8 +53,8 @@ class SchemaResolver:
         self._process = process
         self._settings = settings
         self._lock = asyncio.Lock()
-        self._missing: dict[avro.Identifier, _Missing] = {}
-        self._learnt: set[avro.Identifier] = set()
+        self._missing: dict[avro.Identifier, _MissingSchema] = {}
+        self._resolved: set[avro.Identifier] = set()
         self._announced = None if process.bus is None else announcements.AnnouncedSchemas(process.bus, process.clock)
         self._client: RegistryClient | None = None
         if settings.urls:
@@ -73,57 +73,59 @@ class SchemaResolver:
         """Looks up the schema of a record, which can then be decoded.
 
         Raises SchemaUnavailableError if the schema is unknown so far, and RegistryUnavailableError if the registry does
-        not respond; both are temporary. Raises DecodeError if it was unknown for `UNKNOWN_S`, or is unusable.
+        not respond; both are temporary. Raises DecodeError if it was unknown for `UNKNOWN_TIMEOUT_S`, or is unusable.
         """
         identifier = unknown.identifier
         async with self._lock:
-            if identifier in self._learnt:
+            if identifier in self._resolved:
                 return
             now_s, missing = self._process.clock.monotonic(), self._missing.get(identifier)
-            if missing is None or now_s >= missing.again_s:
-                schema, why = await self._look_up(unknown)
+            if missing is None or now_s >= missing.retry_at_s:
+                schema, reason = await self._look_up(unknown)
                 if schema is not None:
-                    self._learn(unknown, schema)
+                    self._add_schema(unknown, schema)
                     return
                 since_s = now_s if missing is None else missing.since_s
-                again_s = now_s + min(max(now_s - since_s, AGAIN_S), AGAIN_MAX_S)
-                missing = self._missing[identifier] = _Missing(since_s, again_s, why)
-            if now_s - missing.since_s >= UNKNOWN_S:
-                waited = f"{unknown}. It remained unknown for {UNKNOWN_S / 60:g} minutes"
-                raise DecodeError(f"{waited}{missing.why}")
-            raise schema_registry.SchemaUnavailableError(f"{unknown}{missing.why}", delay_s=missing.again_s - now_s)
+                retry_at_s = now_s + min(max(now_s - since_s, RETRY_DELAY_S), RETRY_DELAY_MAX_S)
+                missing = self._missing[identifier] = _MissingSchema(since_s, retry_at_s, reason)
+            if now_s - missing.since_s >= UNKNOWN_TIMEOUT_S:
+                waited = f"{unknown}. It remained unknown for {UNKNOWN_TIMEOUT_S / 60:g} minutes"
+                raise DecodeError(f"{waited}{missing.reason}")
+            raise schema_registry.SchemaUnavailableError(
+                f"{unknown}{missing.reason}", delay_s=missing.retry_at_s - now_s
+            )
 
     async def _look_up(self, unknown: UnknownSchemaError) -> tuple[avro.Schema | None, str]:
         """Looks for a record's unknown schema, first in the schema registry and then on the bus.
 
         Returns the schema (None if it is not found), and a text that says why a lookup failed.
         """
-        why = ""
+        reason = ""
         if self._client is not None:
             try:
                 return await self._client.schema(unknown.identifier), ""
             except schema_registry.RegistryError as error:
                 if error.status in (401, 403):
                     raise schema_registry.RegistryUnavailableError(str(error)) from error  # the record is not at fault
-                why = f"; the schema registry says: {error}"
+                reason = f"; the schema registry says: {error}"
                 if not error.status:
-                    raise DecodeError(f"{unknown}{why}") from error
+                    raise DecodeError(f"{unknown}{reason}") from error
         if self._announced is not None:
             try:
-                return await self._announced.find(unknown.identifier), why
+                return await self._announced.find(unknown.identifier), reason
             except BusError as error:
-                why += f"; cannot read the announced schemas: {error}"
-        return None, why
+                reason += f"; cannot read the announced schemas: {error}"
+        return None, reason
 
-    def _learn(self, unknown: UnknownSchemaError, schema: avro.Schema) -> None:
+    def _add_schema(self, unknown: UnknownSchemaError, schema: avro.Schema) -> None:
         try:
-            self._process.registry.learn(unknown.identifier, schema)
+            self._process.registry.add_schema(unknown.identifier, schema)
         except SchemaConflictError as error:
             raise DecodeError(f"{unknown}; {error}") from error
         self._missing.pop(unknown.identifier, None)
-        self._learnt.add(unknown.identifier)
+        self._resolved.add(unknown.identifier)
 
-    async def decoded(self, decode: Callable[[], T]) -> T:
+    async def decode_with_lookup(self, decode: Callable[[], T]) -> T:
         """Calls `decode` and returns its result. Raises the errors of `decode` and of fetching a schema.
 
         If `decode` raises UnknownSchemaError, fetches the missing schema and calls `decode` once more.
@@ -146,72 +148,76 @@ class SchemaResolver:
         """
         classes = list(classes)
         if self._client is None:
-            await self._announce(announcements.users_types(classes))
+            await self._announce(announcements.filter_user_types(classes))
             return
         for cls in _registered_types(classes):
-            await self._register(cls, self._patiently)
+            await self._register(cls, self._register_with_retry)
 
-    async def frame(self, cls: type[Event]) -> avro.SchemaIdPrefix | None:
+    async def get_schema_prefix(self, cls: type[Event]) -> avro.SchemaIdPrefix | None:
         """Makes the schema of `cls` known to consumers, and returns the prefix with the schema id for its records.
 
         Returns None if the records use the schema's fingerprint as the id. Raises the same errors as the method
         `register`, and RegistryUnavailableError if the registry does not respond.
         """
         if self._client is None:
-            await self._announce(announcements.users_types([cls]))
-        elif self._process.registry.frame_of(cls) is None and _registered_types([cls]):
-            await self._register(cls, self._once)
-        return self._process.registry.frame_of(cls)
+            await self._announce(announcements.filter_user_types([cls]))
+        elif self._process.registry.get_schema_prefix(cls) is None and _registered_types([cls]):
+            await self._register(cls, self._register_once)
+        return self._process.registry.get_schema_prefix(cls)
 
     async def _announce(self, classes: Sequence[type[Event]]) -> None:
         if self._process.bus is not None:
             await announcements.announce(self._process.bus, classes, self._process.clock)
         if self._settings.identifier is Identifier.HEADER:
             for cls in classes:
-                guid = canonical.guid(canonical.text(avro.codec(cls).schema))
-                self._process.registry.use_frame(cls, avro.by_guid(guid))
+                guid = canonical.guid(canonical.to_text(avro.codec(cls).schema))
+                self._process.registry.set_schema_prefix(cls, avro.prefix_for_guid(guid))
 
-    async def _register(self, cls: type[Event], ask: Ask) -> None:
+    async def _register(self, cls: type[Event], lookup: SchemaLookup) -> None:
         message = protobuf_format.codec(cls) if cls.__event__.format == "protobuf" else None
         if cls.__event__.format in _FOREIGN:  # only the name is needed, and Avro may have no type for a field
-            name = f"{avro.namespace_of(cls)}.{cls.__name__}" if message is None else message.name
+            name = f"{avro.get_namespace(cls)}.{cls.__name__}" if message is None else message.name
             schema: avro.Schema = {"type": "record", "name": name}
         else:
-            schema = avro.schema_of(cls)
-        found = await ask(cls, subject_of(self._settings.subjects, cls.__event__.topic, schema), schema)
-        if found is None:
+            schema = avro.build_schema(cls)
+        registered = await lookup(cls, subject_name(self._settings.subjects, cls.__event__.topic, schema), schema)
+        if registered is None:
             return
         if cls.__event__.format not in _FOREIGN:
-            self._process.registry.learn(found.id, schema)
-        frame = self._frame(found)
-        self._process.registry.use_frame(cls, frame if message is None else message.framed(frame))
+            self._process.registry.add_schema(registered.id, schema)
+        schema_prefix = self._build_prefix(registered)
+        self._process.registry.set_schema_prefix(
+            cls, schema_prefix if message is None else message.add_message_index(schema_prefix)
+        )
 
-    async def _patiently(self, cls: type[Event], subject: str, schema: avro.Schema) -> Registered | None:
+    async def _register_with_retry(
+        self, cls: type[Event], subject: str, schema: avro.Schema
+    ) -> RegisteredSchema | None:
         assert self._client is not None
-        wait_s = WAIT_S
+        wait_s = BACKOFF_S
         while not self._process.stopping.is_set():
             try:
-                return await self._once(cls, subject, schema)
+                return await self._register_once(cls, subject, schema)
             except schema_registry.RegistryUnavailableError as error:
                 structlog.get_logger().warning(
                     "schema registry unavailable; will be retried",
                     action="registry.waiting",
                     subject=subject,
-                    why=str(error),
+                    reason=str(error),
                 )
             sleeping = asyncio.ensure_future(self._process.clock.sleep(wait_s))
             stopping = asyncio.ensure_future(self._process.stopping.wait())
             await asyncio.wait((sleeping, stopping), return_when=asyncio.FIRST_COMPLETED)
             sleeping.cancel()
             stopping.cancel()
-            wait_s = min(wait_s * 2, WAIT_MAX_S)
+            wait_s = min(wait_s * 2, BACKOFF_MAX_S)
         return None
 
-    async def _once(self, cls: type[Event], subject: str, schema: avro.Schema) -> Registered:
+    async def _register_once(self, cls: type[Event], subject: str, schema: avro.Schema) -> RegisteredSchema:
         assert self._client is not None
         if (kind := _FOREIGN.get(cls.__event__.format)) is not None:
             try:
-                return await self._client.newest(subject, kind)
+                return await self._client.get_latest(subject, kind)
             except schema_registry.NotRegisteredError as error:
                 file = ".proto file" if kind == "PROTOBUF" else "JSON Schema"
                 raise schema_registry.NotRegisteredError(
@@ -240,15 +246,15 @@ class SchemaResolver:
                 code=error.code,
             ) from error
 
-    def _frame(self, found: Registered) -> avro.SchemaIdPrefix:
+    def _build_prefix(self, registered: RegisteredSchema) -> avro.SchemaIdPrefix:
         if self._settings.identifier is Identifier.PREFIX:
-            return avro.by_id(found.id)
-        if found.guid is None:
+            return avro.prefix_for_id(registered.id)
+        if registered.guid is None:
             raise errors.UsageError(
                 "the schema registry has no GUIDs (Confluent's has them since 8.0); set "
                 "SIXFOLD_REGISTRY_IDENTIFIER=prefix"
             )
-        return avro.by_guid(found.guid)
+        return avro.prefix_for_guid(registered.guid)
 
 
 _FOREIGN: dict[Format, str] = {"protobuf": "PROTOBUF", "json-schema": "JSON"}
@@ -258,10 +264,10 @@ _FOREIGN: dict[Format, str] = {"protobuf": "PROTOBUF", "json-schema": "JSON"}
 def _registered_types(classes: Iterable[type[Event]]) -> list[type[Event]]:
     """Returns the event classes in `classes` whose records contain a schema id from the registry, each once."""
     foreign = [cls for cls in dict.fromkeys(classes) if cls.__event__.format in _FOREIGN]
-    return [*announcements.users_types(classes), *foreign]
+    return [*announcements.filter_user_types(classes), *foreign]
 
 
-async def decoded(process: Process, decode: Callable[[], T]) -> T:
+async def decode_with_lookup(process: Process, decode: Callable[[], T]) -> T:
     """Calls `decode` and returns its result. If it raises UnknownSchemaError, fetches the schema and calls it again."""
     try:
         return decode()
@@ -270,12 +276,12 @@ async def decoded(process: Process, decode: Callable[[], T]) -> T:
         return decode()
 
 
-async def frame_of(process: Process, cls: type[Event]) -> avro.SchemaIdPrefix | None:
+async def get_schema_prefix(process: Process, cls: type[Event]) -> avro.SchemaIdPrefix | None:
     """Publishes the schema of the event class `cls`. Returns the prefix with the schema id that begins each record.
 
     Returns None if records use the schema's fingerprint as the schema id.
     """
-    return await (await process.resources.get(open_schemas)).frame(cls)
+    return await (await process.resources.get(open_schemas)).get_schema_prefix(cls)
 
 
 def open_schemas(process: Process) -> SchemaResolver:

@@ -37,7 +37,7 @@ VARIABLES = {
 _TRUE, _FALSE = ("true", "yes", "1"), ("false", "no", "0")
 
 
-class Strategy(enum.Enum):
+class SubjectStrategy(enum.Enum):
     """How the subject of an event type's schema is named."""
 
     TOPIC = "topic"
@@ -77,7 +77,7 @@ class RegistrySettings:
     auto_register: bool = True
     """Whether a process registers the types that its functions emit, as Confluent's serializers do. If not, they must
     already be registered."""
-    subjects: Strategy = Strategy.TOPIC_RECORD
+    subjects: SubjectStrategy = SubjectStrategy.TOPIC_RECORD
     """How subjects are named. By default the name contains the event type, because several types may share a topic.
     With one subject per topic, their schemas would be compared with each other."""
     identifier: Identifier = Identifier.PREFIX
@@ -95,32 +95,34 @@ def from_environment(environ: Mapping[str, str]) -> RegistrySettings:
 
     unknown = [name for name in environ if name.startswith(PREFIX) and name.removeprefix(PREFIX) not in VARIABLES]
     if unknown:
-        known = ", ".join(PREFIX + name for name in VARIABLES)
-        raise errors.UsageError(f"{unknown[0]} is not a setting; expected one of: {known}")
+        valid_names = ", ".join(PREFIX + name for name in VARIABLES)
+        raise errors.UsageError(f"{unknown[0]} is not a setting; expected one of: {valid_names}")
 
-    def text(name: str) -> str:
+    def get_text(name: str) -> str:
         return environ.get(PREFIX + name, "").strip()
 
-    token = text("TOKEN")
-    if text("TOKEN_FILE"):
+    token = get_text("TOKEN")
+    if get_text("TOKEN_FILE"):
         if token:
             raise errors.UsageError(f"{PREFIX}TOKEN and {PREFIX}TOKEN_FILE are both set; remove one")
-        token = _secret(text("TOKEN_FILE"), f"{PREFIX}TOKEN_FILE")
-    password = text("PASSWORD")
-    if text("PASSWORD_FILE"):
-        password = _secret(text("PASSWORD_FILE"), f"{PREFIX}PASSWORD_FILE")
-    made = RegistrySettings(
-        user=text("USER"),
+        token = _read_secret(get_text("TOKEN_FILE"), f"{PREFIX}TOKEN_FILE")
+    password = get_text("PASSWORD")
+    if get_text("PASSWORD_FILE"):
+        password = _read_secret(get_text("PASSWORD_FILE"), f"{PREFIX}PASSWORD_FILE")
+    settings = RegistrySettings(
+        user=get_text("USER"),
         password=password,
         token=token,
-        ca_file=text("CA_FILE"),
-        certificate_file=text("CERTIFICATE_FILE"),
-        key_file=text("KEY_FILE"),
-        auto_register=_flag(text("AUTO_REGISTER"), f"{PREFIX}AUTO_REGISTER"),
-        subjects=_choice(Strategy, text("SUBJECTS"), Strategy.TOPIC_RECORD, f"{PREFIX}SUBJECTS"),
-        identifier=_choice(Identifier, text("IDENTIFIER"), Identifier.PREFIX, f"{PREFIX}IDENTIFIER"),
+        ca_file=get_text("CA_FILE"),
+        certificate_file=get_text("CERTIFICATE_FILE"),
+        key_file=get_text("KEY_FILE"),
+        auto_register=_parse_flag(get_text("AUTO_REGISTER"), f"{PREFIX}AUTO_REGISTER"),
+        subjects=_parse_choice(
+            SubjectStrategy, get_text("SUBJECTS"), SubjectStrategy.TOPIC_RECORD, f"{PREFIX}SUBJECTS"
+        ),
+        identifier=_parse_choice(Identifier, get_text("IDENTIFIER"), Identifier.PREFIX, f"{PREFIX}IDENTIFIER"),
     )
-    return with_url(made, text("URL")) if text("URL") else made
+    return with_url(settings, get_text("URL")) if get_text("URL") else settings
 
 
 def with_url(settings: RegistrySettings, url: str) -> RegistrySettings:
@@ -129,22 +131,22 @@ def with_url(settings: RegistrySettings, url: str) -> RegistrySettings:
     `url` may be several URLs, separated by commas. A user and password in a URL replace those in `settings`.
     """
     urls, user, password = [], settings.user, settings.password
-    for part in filter(None, (each.strip() for each in url.split(","))):
+    for part in filter(None, (piece.strip() for piece in url.split(","))):
         if part == EMBEDDED:
             urls.append(part)
             continue
-        found = _split(part)
-        if found is None:
+        parts = _split(part)
+        if parts is None:
             # With a password, each part may be a piece of it.
-            shown, hint = ("URL", "; percent-encode the user and the password") if "@" in url else (repr(part), "")
+            url_text, hint = ("URL", "; percent-encode the user and the password") if "@" in url else (repr(part), "")
             raise errors.UsageError(
-                f"schema registry {shown}: expected http://HOST:PORT, https://… or {EMBEDDED}{hint}"
+                f"schema registry {url_text}: expected http://HOST:PORT, https://… or {EMBEDDED}{hint}"
             )
-        if found.username:
-            user = urllib.parse.unquote(found.username)
-            password = urllib.parse.unquote(found.password or "")
-        place = found._replace(netloc=found.netloc.rpartition("@")[2], query="", fragment="")
-        urls.append(urllib.parse.urlunsplit(place).rstrip("/"))
+        if parts.username:
+            user = urllib.parse.unquote(parts.username)
+            password = urllib.parse.unquote(parts.password or "")
+        stripped_parts = parts._replace(netloc=parts.netloc.rpartition("@")[2], query="", fragment="")
+        urls.append(urllib.parse.urlunsplit(stripped_parts).rstrip("/"))
     if not urls:
         raise errors.UsageError(f"no schema registry is given; expected http://HOST:PORT, https://… or {EMBEDDED}")
     return replace(settings, urls=tuple(urls), user=user, password=password)
@@ -153,43 +155,43 @@ def with_url(settings: RegistrySettings, url: str) -> RegistrySettings:
 def _split(url: str) -> urllib.parse.SplitResult | None:
     """Returns the parts of an HTTP URL; None if it is invalid, or if a `/` in its password ends the host too early."""
     try:
-        found = urllib.parse.urlsplit(url)
-        is_valid = found.scheme in ("http", "https") and found.hostname and found.port != 0
+        parts = urllib.parse.urlsplit(url)
+        is_valid = parts.scheme in ("http", "https") and parts.hostname and parts.port != 0
     except ValueError:
         return None
-    return found if is_valid and url.count("@") == found.netloc.count("@") else None
+    return parts if is_valid and url.count("@") == parts.netloc.count("@") else None
 
 
-def _secret(path: str, name: str) -> str:
+def _read_secret(path: str, name: str) -> str:
     try:
         return Path(path).read_text().strip()
     except OSError as error:
         raise errors.UsageError(f"{name}: cannot read {path}: {error.strerror}") from error
 
 
-def _flag(text: str, name: str) -> bool:
+def _parse_flag(text: str, name: str) -> bool:
     if text and text.lower() not in (*_TRUE, *_FALSE):
         raise errors.UsageError(f"{name}: expected true or false, found {text!r}")
     return text.lower() not in _FALSE
 
 
-def _choice(kind: type[E], text: str, default: E, name: str) -> E:
+def _parse_choice(kind: type[E], text: str, default: E, name: str) -> E:
     if not text:
         return default
     try:
         return kind(text.lower())
     except ValueError:
-        known = ", ".join(str(each.value) for each in kind)
-        raise errors.UsageError(f"{name}: expected one of {known}, found {text!r}") from None
+        choices = ", ".join(str(member.value) for member in kind)
+        raise errors.UsageError(f"{name}: expected one of {choices}, found {text!r}") from None
 
 
-def subject_of(strategy: Strategy, topic: str, schema: Any) -> str:
+def subject_name(strategy: SubjectStrategy, topic: str, schema: Any) -> str:
     """Returns the schema registry's subject name for `schema` on `topic`. `strategy` is the naming rule to use."""
     record = canonical.full_name(schema)
     match strategy:
-        case Strategy.TOPIC:
+        case SubjectStrategy.TOPIC:
             return f"{topic}-value"
-        case Strategy.RECORD:
+        case SubjectStrategy.RECORD:
             return record
-        case Strategy.TOPIC_RECORD:
+        case SubjectStrategy.TOPIC_RECORD:
             return f"{topic}-{record}"

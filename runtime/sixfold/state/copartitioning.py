@@ -49,43 +49,45 @@ class Copartitioning:
         # The framework selects the partitions of the others: a retry keeps the number of the original record.
         self._names = [name for name in names if name not in (function.retry_topic, topics.TICKS.name)]
         self._partitions: dict[str, int] = {}
-        self._names_timers = self._confirmed_timers = False
+        self._has_named_timers = self._confirmed_timers = False
         self._misplaced: Record | None = None
 
-    async def begin(self, known: Mapping[str, TopicSpec]) -> None:
+    async def start(self, topic_specs: Mapping[str, TopicSpec]) -> None:
         """Checks that the input topics of a function with state have equal, unchanged numbers of partitions.
 
-        Call it before any record is read. `known` has all topics of the bus. Raises CopartitioningError.
+        Call it before any record is read. `topic_specs` has all topics of the bus. Raises CopartitioningError.
         """
-        self._partitions = {name: known[name].partitions for name in self._names if name in known}
+        self._partitions = {name: topic_specs[name].partitions for name in self._names if name in topic_specs}
         if self._function.has_keyed_state:
             await self._confirm(self._function.tables)
 
-    def checked(self, decode: Callable[[Record], Any]) -> Callable[[Record], Any]:
+    def wrap_decoder(self, decode: Callable[[Record], Any]) -> Callable[[Record], Any]:
         """Wraps `decode` so that it raises CopartitioningError for an event that is not in the partition of its key.
 
         Returns `decode` unchanged if the consuming function keeps no state by key, or rejects such events itself.
         """
-        if not self._function.has_keyed_state or self._function.refuses_misplaced:
+        if not self._function.has_keyed_state or self._function.handles_wrong_partition:
             return decode
 
-        def checking(record: Record) -> Any:
+        def decode_and_check(record: Record) -> Any:
             event = decode(record)
             if isinstance(event, _HANDLED):
                 self._check(record)
             return event
 
-        return checking
+        return decode_and_check
 
     async def admit(self, record: Record, rows: State) -> None:
         """If the handler of `record` set a named timer, checks that the record is in the partition of its key.
 
         `rows` are the state rows that the handler wrote, including its timers. Raises CopartitioningError.
         """
-        named = timers.NAMED.encode()
-        if not any(key.startswith(named) for (table, _), keys in rows.items() if table == timers.TABLE for key in keys):
+        named_prefix = timers.NAMED_PREFIX.encode()
+        if not any(
+            key.startswith(named_prefix) for (table, _), keys in rows.items() if table == timers.TABLE for key in keys
+        ):
             return
-        self._names_timers = True
+        self._has_named_timers = True
         if not self._confirmed_timers:
             await self._confirm([NAMED_TIMERS_TABLE])
             self._confirmed_timers = True
@@ -98,10 +100,10 @@ class Copartitioning:
         """
         record = self._misplaced
         with contextlib.suppress(BusError):
-            if record is not None and record.topic in (known := await self._bus.topics()):
-                before, now = self._partitions[record.topic], known[record.topic].partitions
+            if record is not None and record.topic in (topic_specs := await self._bus.topics()):
+                before, now = self._partitions[record.topic], topic_specs[record.topic].partitions
                 if now != before:
-                    raise self._moved(record.topic, before, now, _place(record))
+                    raise self._partition_count_error(record.topic, before, now, _format_position(record))
 
     async def _confirm(self, tables: Sequence[str]) -> None:
         """Checks that all input topics have the same partition count, and that `tables` were created for that count."""
@@ -113,10 +115,12 @@ class Copartitioning:
                 [f"{name} has {partitions} partitions", *(f"{other} {count}" for other, count in others)]
             )
             raise self._error(counts, f"Give them the same number while they are empty. Otherwise {_REBUILD}")
-        made = await self._bus.create_tables(self._function.name, tables, partitions) if tables else {}
-        for before in made.values():
-            if before != partitions:
-                raise self._moved(name, before, partitions, f"{name}:{before}:0" if before < partitions else "")
+        table_partitions = await self._bus.create_tables(self._function.name, tables, partitions) if tables else {}
+        for created_with in table_partitions.values():
+            if created_with != partitions:
+                raise self._partition_count_error(
+                    name, created_with, partitions, f"{name}:{created_with}:0" if created_with < partitions else ""
+                )
 
     def _check(self, record: Record) -> None:
         """Raises CopartitioningError if `record` is not in the partition of its key."""
@@ -129,34 +133,34 @@ class Copartitioning:
         self._misplaced = record
         key = record.key[:100].decode(errors="replace")
         raise self._error(
-            f"{_place(record)} has the key {key!r}, which belongs to partition {expected} of {partitions} (murmur2)",
+            f"{_format_position(record)} has the key {key!r}, which belongs to partition {expected} of {partitions} (murmur2)",
             f"{_likely_cause(record.key, record.partition, partitions)}. For existing records, {_REBUILD}",
         )
 
-    def _moved(self, name: str, before: int, now: int, first: str) -> CopartitioningError:
+    def _partition_count_error(self, name: str, before: int, now: int, first: str) -> CopartitioningError:
         """Returns the error for a topic whose number of partitions has changed.
 
         `first` is the position of the first record that may be affected. From there on, a key may be in another
         partition than before.
         """
-        found = f"{name} has {now} partitions, but had {before} when the state was created"
-        if self._function.tables or self._names_timers:
-            return self._error(found, f"To continue, {_REBUILD}", first)
-        again = f"events that are redelivered within {self._function.dedupe_s:g} s may be handled twice"
-        return self._error(found, f"Restart the function to continue; {again}", first)
+        problem = f"{name} has {now} partitions, but had {before} when the state was created"
+        if self._function.tables or self._has_named_timers:
+            return self._error(problem, f"To continue, {_REBUILD}", first)
+        warning = f"events that are redelivered within {self._function.dedupe_s:g} s may be handled twice"
+        return self._error(problem, f"Restart the function to continue; {warning}", first)
 
-    def _error(self, found: str, mend: str, first: str = "") -> CopartitioningError:
-        lost = "rows of a key would be in different partitions"
-        if not (self._function.tables or self._names_timers):
-            lost, mend = (
+    def _error(self, problem: str, fix: str, first: str = "") -> CopartitioningError:
+        consequence = "rows of a key would be in different partitions"
+        if not (self._function.tables or self._has_named_timers):
+            consequence, fix = (
                 "redelivered events would not be recognized",
-                f'{mend}. Or declare delivery="at-least-once"',
+                f'{fix}. Or declare delivery="at-least-once"',
             )
         since = f"from {first} on, " if first else ""
-        return CopartitioningError(f"{self._function.name}: {found}: {since}{lost}. {mend}")
+        return CopartitioningError(f"{self._function.name}: {problem}: {since}{consequence}. {fix}")
 
 
-def _place(record: Record) -> str:
+def _format_position(record: Record) -> str:
     return f"{record.topic}:{record.partition}:{record.offset}"
 
 

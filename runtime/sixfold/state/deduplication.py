@@ -38,9 +38,9 @@ _KEY = struct.Struct(">QQ")
 _EMPTY = array("Q")
 
 
-def digest_of(record: Record) -> int | None:
+def compute_digest(record: Record) -> int | None:
     """Returns a 64-bit BLAKE2b hash of the source and id of a record's event; None for an event without an id."""
-    identity = cloudevents.identity_of(record.headers, record.value)
+    identity = cloudevents.get_identity(record.headers, record.value)
     if identity is None:
         return None
     return int.from_bytes(hashlib.blake2b(identity, digest_size=8).digest(), "big")
@@ -63,10 +63,10 @@ class Deduplicator:
         self._recent: set[int] = set()
         """New digests of the current generation; its older ones are sorted in `_sorted`."""
         self._sorted = _EMPTY
-        self._begun_ms = self._last_ms = 0
-        self._full: deque[tuple[int, array[int]]] = deque()
+        self._generation_start_ms = self._last_ms = 0
+        self._generations: deque[tuple[int, array[int]]] = deque()
         """Earlier generations, oldest first: end time and sorted digests."""
-        self._fresh = array("Q")
+        self._unwritten = array("Q")
         """Digests that are not in a row yet."""
         self._rows: deque[tuple[int, bytes, int]] = deque()
         """Stored rows and rows being committed, oldest first: creation time, key, number of digests."""
@@ -85,45 +85,45 @@ class Deduplicator:
             except BusError as error:
                 raise errors.TemporaryError(f"cannot read the ids of handled events yet: {error}") from error
             for key, value in rows:
-                made_ms, digests = _KEY.unpack(key)[0], array("Q")
+                created_at_ms, digests = _KEY.unpack(key)[0], array("Q")
                 digests.frombytes(value)
-                self._remember(digests, made_ms)
-                self._rows.append((made_ms, key, len(digests)))
+                self._remember(digests, created_at_ms)
+                self._rows.append((created_at_ms, key, len(digests)))
                 self._stored += len(digests)
             self.loaded = True
 
     def has(self, digest: int, now_ms: int) -> bool:
         """Whether the event with the hash `digest` was handled recently."""
-        self._forget(now_ms)
-        if digest in self._recent or _holds(self._sorted, digest):
+        self._expire(now_ms)
+        if digest in self._recent or _contains(self._sorted, digest):
             return True
-        return any(_holds(digests, digest) for _, digests in self._full)
+        return any(_contains(digests, digest) for _, digests in self._generations)
 
     def add(self, digest: int, now_ms: int) -> None:
         """Remembers that the event with the hash `digest` was handled.
 
-        The caller must first pass the event's outputs and table rows to the method `PartitionState.made`. Otherwise the
+        The caller must first pass the event's outputs and table rows to the method `PartitionState.add_outputs`. Otherwise the
         hash could be committed before those results.
         """
-        self._fresh.append(digest)
+        self._unwritten.append(digest)
         self._remember((digest,), now_ms)
 
-    def take(self) -> Rows:
+    def pop_writes(self) -> Rows:
         """Returns the table writes for the next commit.
 
         They store the hashes of the events that were handled since the last call, and delete old hashes.
         """
         rows, now_ms = dict[bytes, bytes | None](), self._last_ms
-        for start in range(0, len(self._fresh), ROW_IDS_MAX):
-            digests = self._fresh[start : start + ROW_IDS_MAX]
+        for start in range(0, len(self._unwritten), ROW_IDS_MAX):
+            digests = self._unwritten[start : start + ROW_IDS_MAX]
             key = _KEY.pack(now_ms, digests[-1])
             rows[key] = digests.tobytes()
             self._rows.append((now_ms, key, len(digests)))
             self._stored += len(digests)
-        self._fresh = array("Q")
+        self._unwritten = array("Q")
         for _ in range(DROPPED_PER_ROW * len(rows)):
-            made_ms, key, count = self._rows[0]
-            if made_ms >= now_ms - self._keep_ms and self._stored - count < self._ids_max:
+            created_at_ms, key, count = self._rows[0]
+            if created_at_ms >= now_ms - self._keep_ms and self._stored - count < self._ids_max:
                 break
             self._rows.popleft()
             self._stored -= count
@@ -133,16 +133,19 @@ class Deduplicator:
     def _remember(self, digests: Iterable[int], now_ms: int) -> None:
         filled = len(self._recent) + len(self._sorted)
         if filled and (
-            now_ms - self._begun_ms >= self._keep_ms // GENERATIONS or filled >= self._ids_max // GENERATIONS
+            now_ms - self._generation_start_ms >= self._keep_ms // GENERATIONS or filled >= self._ids_max // GENERATIONS
         ):
             self._sort()
-            self._full.append((self._last_ms, self._sorted))
+            self._generations.append((self._last_ms, self._sorted))
             self._sorted = _EMPTY
-            while len(self._full) > 1 and sum(len(each) for _, each in self._full) > self._ids_max:
-                self._full.popleft()
+            while (
+                len(self._generations) > 1
+                and sum(len(generation) for _, generation in self._generations) > self._ids_max
+            ):
+                self._generations.popleft()
             filled = 0
         if not filled:
-            self._begun_ms = now_ms
+            self._generation_start_ms = now_ms
         self._last_ms = now_ms
         self._recent.update(digests)
         if len(self._recent) >= RECENT_MAX:
@@ -152,19 +155,19 @@ class Deduplicator:
         self._sorted = array("Q", sorted([*self._sorted, *self._recent]))
         self._recent.clear()
 
-    def _forget(self, now_ms: int) -> None:
+    def _expire(self, now_ms: int) -> None:
         """Forgets the hashes of events that are too old.
 
         Hashes are grouped by time, and each group expires as a whole.
         """
         oldest_ms = now_ms - self._keep_ms
-        while self._full and self._full[0][0] < oldest_ms:
-            self._full.popleft()
+        while self._generations and self._generations[0][0] < oldest_ms:
+            self._generations.popleft()
         if self._last_ms < oldest_ms:
             self._recent.clear()
             self._sorted = _EMPTY
 
 
-def _holds(digests: array[int], digest: int) -> bool:
-    place = bisect_left(digests, digest)
-    return place < len(digests) and digests[place] == digest
+def _contains(digests: array[int], digest: int) -> bool:
+    index = bisect_left(digests, digest)
+    return index < len(digests) and digests[index] == digest

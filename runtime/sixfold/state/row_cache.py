@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from sixfold.bus.base import Rows, State, StateNow
+from sixfold.bus.base import Rows, State, SyncRowReader
 from sixfold.state.table import TableReader
 
 ROWS_MAX = 4_000
@@ -25,10 +25,10 @@ BYTES_MAX = 4_000_000
 """Maximum size of cached keys and values, for rows above 1 KB."""
 
 
-class _Kept:
+class _PartitionCache:
     """Cached rows of one table partition."""
 
-    __slots__ = ("bytes", "earlier", "rows", "settles")
+    __slots__ = ("bytes", "commit_count", "earlier", "rows")
 
     def __init__(self) -> None:
         self.rows: dict[bytes, bytes | None] = {}
@@ -38,7 +38,7 @@ class _Kept:
         some again."""
         self.bytes = 0
         """Size of what was added to `rows`. Rows that were added again count again."""
-        self.settles = 0
+        self.commit_count = 0
 
 
 class Tables:
@@ -52,117 +52,121 @@ class Tables:
         self._reader = reader
         self._rows_max = rows_max
         self._bytes_max = bytes_max
-        self._open: dict[tuple[str, int], dict[bytes, bytes | None]] = {}
-        """Writes since the last `take`."""
-        self._taken: deque[State] = deque()
+        self._staged: dict[tuple[str, int], dict[bytes, bytes | None]] = {}
+        """Writes since the last `pop_writes`."""
+        self._committing: deque[State] = deque()
         """Writes that are being committed, oldest first."""
-        self._kept: dict[tuple[str, int], _Kept] = {}
-        self._stored = reader.get_row_nowait
+        self._caches: dict[tuple[str, int], _PartitionCache] = {}
+        self._get_stored_row = reader.get_row_nowait
 
     @property
-    def get_row_nowait(self) -> StateNow | None:
+    def get_row_nowait(self) -> SyncRowReader | None:
         """A synchronous version of the method `get_row`; None if the bus cannot read rows synchronously."""
-        return None if self._stored is None else self._row
+        return None if self._get_stored_row is None else self._get_row_nowait
 
-    def _row(self, table: str, partition: int, key: bytes) -> bytes | None:
-        assert self._stored is not None
-        place = table, partition
-        rows: Rows | None = self._open.get(place)
+    def _get_row_nowait(self, table: str, partition: int, key: bytes) -> bytes | None:
+        assert self._get_stored_row is not None
+        table_partition = table, partition
+        rows: Rows | None = self._staged.get(table_partition)
         if rows is not None and key in rows:
             return rows[key]
-        for state in reversed(self._taken):
-            rows = state.get(place)
+        for state in reversed(self._committing):
+            rows = state.get(table_partition)
             if rows is not None and key in rows:
                 return rows[key]
-        return self._stored(table, partition, key)
+        return self._get_stored_row(table, partition, key)
 
     async def get_row(self, table: str, partition: int, key: bytes) -> bytes | None:
         """Returns the newest value of `key`, including uncommitted writes; None if the row does not exist."""
-        if self._stored is not None:
-            return self._row(table, partition, key)
-        place = table, partition
+        if self._get_stored_row is not None:
+            return self._get_row_nowait(table, partition, key)
+        table_partition = table, partition
         while True:
-            written = self._written(place, key)
+            written = self._find_uncommitted(table_partition, key)
             if written is not None:
                 return written[key]
-            kept = self._kept.get(place)
-            if kept is None:
-                kept = self._kept[place] = _Kept()
-            rows = kept.rows
+            cache = self._caches.get(table_partition)
+            if cache is None:
+                cache = self._caches[table_partition] = _PartitionCache()
+            rows = cache.rows
             if key in rows:
                 return rows[key]
-            if key in kept.earlier:
-                value = kept.earlier[key]
+            if key in cache.earlier:
+                value = cache.earlier[key]
             else:
-                settles = kept.settles
+                commit_count = cache.commit_count
                 value = await self._reader.get_row(table, partition, key)
-                if kept.settles != settles or key in kept.rows or self._written(place, key) is not None:
+                if (
+                    cache.commit_count != commit_count
+                    or key in cache.rows
+                    or self._find_uncommitted(table_partition, key) is not None
+                ):
                     continue  # it may have been written meanwhile, and even committed and removed from memory
-                rows = kept.rows
+                rows = cache.rows
             rows[key] = value
-            kept.bytes += len(key) + (len(value) if value else 0)
-            if len(rows) >= self._rows_max // 2 or kept.bytes >= self._bytes_max // 2:
-                self._turn(kept)
+            cache.bytes += len(key) + (len(value) if value else 0)
+            if len(rows) >= self._rows_max // 2 or cache.bytes >= self._bytes_max // 2:
+                self._rotate(cache)
             return value
 
     async def scan_rows(self, table: str, partition: int) -> list[tuple[bytes, bytes]]:
         """All rows of a table's partition, sorted by key, including uncommitted writes."""
-        place = table, partition
+        table_partition = table, partition
         # Writes that are committed during the read may be missing in its result.
-        layers = [*self._taken, self._open]
+        layers = [*self._committing, self._staged]
         rows: dict[bytes, bytes | None] = dict(await self._reader.scan_rows(table, partition))
-        for layer in (*layers, *self._taken, self._open):
-            rows.update(layer.get(place, {}))
+        for layer in (*layers, *self._committing, self._staged):
+            rows.update(layer.get(table_partition, {}))
         return [(key, value) for key, value in sorted(rows.items()) if value is not None]
 
-    def _written(self, place: tuple[str, int], key: bytes) -> Rows | None:
-        """Returns the newest set of uncommitted rows that contains `key`, or None. `place` is (table, partition)."""
-        rows: Rows | None = self._open.get(place)
+    def _find_uncommitted(self, table_partition: tuple[str, int], key: bytes) -> Rows | None:
+        """Returns the newest set of uncommitted rows that contains `key`, or None. `table_partition` is (table, partition)."""
+        rows: Rows | None = self._staged.get(table_partition)
         if rows is not None and key in rows:
             return rows
-        for state in reversed(self._taken):
-            rows = state.get(place)
+        for state in reversed(self._committing):
+            rows = state.get(table_partition)
             if rows is not None and key in rows:
                 return rows
         return None
 
-    def wrote(self, state: State) -> None:
+    def stage_writes(self, state: State) -> None:
         """Adds the rows that a finished handler wrote to the uncommitted rows, so that later reads see them."""
-        for place, rows in state.items():
-            written = self._open.get(place)
+        for table_partition, rows in state.items():
+            written = self._staged.get(table_partition)
             if written is None:
-                self._open[place] = dict(rows)
+                self._staged[table_partition] = dict(rows)
             else:
                 written.update(rows)
 
     @property
-    def written(self) -> bool:
+    def has_staged_writes(self) -> bool:
         """Whether there are table writes that have not yet been collected for a commit."""
-        return bool(self._open)
+        return bool(self._staged)
 
-    def take(self) -> State:
+    def pop_writes(self) -> State:
         """Returns the table writes since the last call, so that the caller can commit them.
 
-        Commit the results of these calls in order, and call the method `settled` after each commit.
+        Commit the results of these calls in order, and call the method `mark_committed` after each commit.
         """
-        taken, self._open = self._open, {}
-        self._taken.append(taken)
-        return taken
+        writes, self._staged = self._staged, {}
+        self._committing.append(writes)
+        return writes
 
-    def settled(self) -> None:
+    def mark_committed(self) -> None:
         """Moves the writes of the oldest pending commit into the cache. Call this when that commit has succeeded.
 
-        A commit is pending from the moment when the method `take` returns its writes.
+        A commit is pending from the moment when the method `pop_writes` returns its writes.
         """
-        for place, rows in self._taken.popleft().items():
-            kept = self._kept.get(place)
-            if kept is None:
+        for table_partition, rows in self._committing.popleft().items():
+            cache = self._caches.get(table_partition)
+            if cache is None:
                 continue  # this table partition is never read
-            kept.settles += 1
-            kept.rows.update(rows)
-            kept.bytes += sum(map(len, rows)) + sum(map(len, filter(None, rows.values())))
-            if len(kept.rows) >= self._rows_max // 2 or kept.bytes >= self._bytes_max // 2:
-                self._turn(kept)
+            cache.commit_count += 1
+            cache.rows.update(rows)
+            cache.bytes += sum(map(len, rows)) + sum(map(len, filter(None, rows.values())))
+            if len(cache.rows) >= self._rows_max // 2 or cache.bytes >= self._bytes_max // 2:
+                self._rotate(cache)
 
-    def _turn(self, kept: _Kept) -> None:
-        kept.earlier, kept.rows, kept.bytes = kept.rows, {}, 0
+    def _rotate(self, cache: _PartitionCache) -> None:
+        cache.earlier, cache.rows, cache.bytes = cache.rows, {}, 0

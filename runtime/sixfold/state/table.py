@@ -7,7 +7,7 @@ from typing import Any, Protocol
 import msgspec
 
 from sixfold import errors
-from sixfold.bus.base import ROW_BYTES_MAX, Rows, StateNow
+from sixfold.bus.base import ROW_BYTES_MAX, Rows, SyncRowReader
 
 
 class RowTooLargeError(errors.PermanentError):
@@ -18,7 +18,7 @@ class TableReader(Protocol):
     """Interface for reading the committed rows of state tables. The bus's group consumers implement it."""
 
     @property
-    def get_row_nowait(self) -> StateNow | None:
+    def get_row_nowait(self) -> SyncRowReader | None:
         """A synchronous version of the method `get_row`; None if this reader cannot read rows synchronously."""
 
     async def get_row(self, table: str, partition: int, key: bytes) -> bytes | None: ...
@@ -43,8 +43,8 @@ class Table:
         """Returns the value of `key`, or `default` if there is none. It sees this handler's uncommitted writes."""
         if key in self._writes:
             data = self._writes[key]
-        elif (now := self._reader.get_row_nowait) is not None:
-            data = now(self.name, self._partition, key.encode())
+        elif (get_row_nowait := self._reader.get_row_nowait) is not None:
+            data = get_row_nowait(self.name, self._partition, key.encode())
         else:
             data = await self._reader.get_row(self.name, self._partition, key.encode())
         return default if data is None else msgspec.msgpack.decode(data)

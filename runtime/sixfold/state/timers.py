@@ -17,7 +17,7 @@ from sixfold.bus.base import Header, NewRecord, Rows, State
 from sixfold.function import TIMERS_TABLE
 
 TABLE = TIMERS_TABLE
-NAMED = "named/"
+NAMED_PREFIX = "named/"
 """Prefix of the names that handlers gave to their timers."""
 
 
@@ -43,7 +43,7 @@ class Timer(msgspec.Struct, frozen=True, array_like=True):
 _DECODER = msgspec.msgpack.Decoder(Timer)
 
 
-def of(record: NewRecord, *, due_ms: int) -> Timer:
+def create_timer(record: NewRecord, *, due_ms: int) -> Timer:
     """Creates a timer that publishes `record`."""
     return Timer(
         due_ms=due_ms,
@@ -55,7 +55,7 @@ def of(record: NewRecord, *, due_ms: int) -> Timer:
     )
 
 
-def state(partition: int, timers: Mapping[str, Timer | None]) -> State:
+def to_writes(partition: int, timers: Mapping[str, Timer | None]) -> State:
     """Encodes `timers`, given by name, as writes to the table of timers in `partition`.
 
     A timer replaces the stored one with the same name. None deletes the stored one.
@@ -91,7 +91,7 @@ class Timers:
         for key, value in rows:
             self._set(key, value)
 
-    def wrote(self, rows: Rows) -> None:
+    def apply_writes(self, rows: Rows) -> None:
         """Updates the timers from `rows`, which a handler wrote to the timer table. The value None removes a timer."""
         for key, value in rows.items():
             self._set(key, value)
@@ -104,7 +104,7 @@ class Timers:
         self._timers[key] = timer
         heapq.heappush(self._heap, (timer.due_ms, key))
         if len(self._heap) > 2 * len(self._timers) + 1_000:  # most entries belong to replaced or deleted timers
-            self._heap = [(each.due_ms, name) for name, each in self._timers.items()]
+            self._heap = [(pending.due_ms, name) for name, pending in self._timers.items()]
             heapq.heapify(self._heap)
 
     @property
@@ -118,7 +118,7 @@ class Timers:
             heapq.heappop(self._heap)  # the timer was replaced or deleted
         return None
 
-    def due(self, now_ms: int) -> Iterator[tuple[bytes, Timer]]:
+    def pop_due(self, now_ms: int) -> Iterator[tuple[bytes, Timer]]:
         """Removes and yields the due timers, earliest first."""
         while (next_ms := self.next_ms) is not None and next_ms <= now_ms:
             _, key = heapq.heappop(self._heap)

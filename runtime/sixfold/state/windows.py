@@ -194,19 +194,19 @@ class Window:
         latest, next_end = await self._rows.get(_PROGRESS, (0, None))
         before, latest = latest - self._spec.grace_ms, max(latest, at_ms)
         if isinstance(self._spec, Sliding):
-            added, next_end = await self._slide(self._spec, key, at_ms, value, before, next_end)
+            outcome, next_end = await self._slide(self._spec, key, at_ms, value, before, next_end)
         elif isinstance(self._spec, Session):
-            added, next_end = await self._join(self._spec, key, at_ms, value, before, next_end)
+            outcome, next_end = await self._join(self._spec, key, at_ms, value, before, next_end)
         else:
-            added, next_end = await self._fold(self._spec, key, at_ms, value, before, next_end)
-        if added.late:
+            outcome, next_end = await self._fold(self._spec, key, at_ms, value, before, next_end)
+        if outcome.late:
             self._on_late()
         now = latest - self._spec.grace_ms
         if next_end is not None and next_end <= now:
             closed, next_end = await self._close(now)
-            added.closed.extend(closed)
+            outcome.closed.extend(closed)
         self._rows.put(_PROGRESS, (latest, next_end))
-        return added
+        return outcome
 
     async def _fold(
         self, spec: Tumbling | Hopping, key: str, at_ms: int, value: Any, before: int, next_end: int | None
@@ -217,9 +217,9 @@ class Window:
             if end <= before:
                 late = True
                 continue
-            row = _row(end, start, key)
-            folded = await self._rows.get(row, spec.initial)
-            self._rows.put(row, spec.add(copy.deepcopy(folded) if folded is spec.initial else folded, value))
+            row = _row_key(end, start, key)
+            aggregate = await self._rows.get(row, spec.initial)
+            self._rows.put(row, spec.add(copy.deepcopy(aggregate) if aggregate is spec.initial else aggregate, value))
             next_end = end if next_end is None else min(end, next_end)
         return Added([], late), next_end
 
@@ -230,18 +230,18 @@ class Window:
         if at_ms + gap <= before:
             return Added([], late=True), next_end
         index = f"sessions/{key}"
-        first, last, kept, joined = at_ms, at_ms, [], []
+        first, last, other_sessions, joined = at_ms, at_ms, [], []
         for start, end in await self._rows.get(index, []):  # first and last event time of each session, sorted
             if at_ms - gap < end and start < at_ms + gap:
-                row = _row(end + gap, start, key)
+                row = _row_key(end + gap, start, key)
                 joined.append(await self._rows.get(row))
                 self._rows.delete(row)
                 first, last = min(first, start), max(last, end)
             else:
-                kept.append((start, end))
-        folded = spec.add(functools.reduce(spec.merge, joined) if joined else copy.deepcopy(spec.initial), value)
-        self._rows.put(_row(last + gap, first, key), folded)
-        self._rows.put(index, sorted([*kept, (first, last)]))
+                other_sessions.append((start, end))
+        aggregate = spec.add(functools.reduce(spec.merge, joined) if joined else copy.deepcopy(spec.initial), value)
+        self._rows.put(_row_key(last + gap, first, key), aggregate)
+        self._rows.put(index, sorted([*other_sessions, (first, last)]))
         end_ms = last + gap
         return Added([]), end_ms if next_end is None else min(next_end, end_ms)
 
@@ -253,18 +253,21 @@ class Window:
         size, row = round(spec.size_s * _MS), f"values/{key}"
         old: list[tuple[int, Any]] = await self._rows.get(row, [])
         oldest = max(before, at_ms - spec.grace_ms) - size  # events that are still accepted do not reach back further
-        values = sorted([*(each for each in old if each[0] > oldest), (at_ms, value)], key=lambda each: each[0])
+        values = sorted(
+            [*(timed_value for timed_value in old if timed_value[0] > oldest), (at_ms, value)],
+            key=lambda timed_value: timed_value[0],
+        )
         self._rows.put(row, values)
         # The end of a row is when its last value leaves all windows, so closing it deletes the values, too.
         if old:
-            self._rows.delete(_row(old[-1][0] + size, 0, key))
+            self._rows.delete(_row_key(old[-1][0] + size, 0, key))
         end = values[-1][0] + size
-        self._rows.put(_row(end, 0, key), None)
-        folded = copy.deepcopy(spec.initial)
-        for at, each in values:
-            if at_ms - size < at <= at_ms:
-                folded = spec.add(folded, each)
-        return Added([], value=folded), end if next_end is None else min(next_end, end)
+        self._rows.put(_row_key(end, 0, key), None)
+        aggregate = copy.deepcopy(spec.initial)
+        for value_ms, window_value in values:
+            if at_ms - size < value_ms <= at_ms:
+                aggregate = spec.add(aggregate, window_value)
+        return Added([], value=aggregate), end if next_end is None else min(next_end, end)
 
     async def _close(self, now: int) -> tuple[list[Closed], int | None]:
         """Deletes the windows that have ended by `now`, at most `CLOSED_PER_EVENT_MAX`.
@@ -272,42 +275,42 @@ class Window:
         Returns them, and the earliest end of the remaining ones.
         """
         closed: list[Closed] = []
-        left = CLOSED_PER_EVENT_MAX
+        closes_left = CLOSED_PER_EVENT_MAX
         for row, value in await self._rows.items():
             if row[0].isdigit():  # sorted by end
-                end, start, key = _parsed(row)
-                if end > now or not left:
+                end, start, key = _parse_row_key(row)
+                if end > now or not closes_left:
                     return closed, end
-                left -= 1
+                closes_left -= 1
                 self._rows.delete(row)
                 if isinstance(self._spec, Sliding):
                     self._rows.delete(f"values/{key}")
                     continue
                 if isinstance(self._spec, Session):
-                    await self._forget(key, end - round(self._spec.gap_s * _MS))
+                    await self._remove_session(key, end - round(self._spec.gap_s * _MS))
                 closed.append(Closed(key, start, end, value))
         return closed, None
 
-    async def _forget(self, key: str, last: int) -> None:
+    async def _remove_session(self, key: str, last: int) -> None:
         """Removes the session window that has its last event at `last` from the stored sessions of `key`."""
         index = f"sessions/{key}"
-        left = [each for each in await self._rows.get(index, []) if each[1] != last]
-        if left:
-            self._rows.put(index, left)
+        sessions = [session for session in await self._rows.get(index, []) if session[1] != last]
+        if sessions:
+            self._rows.put(index, sessions)
         else:
             self._rows.delete(index)
 
 
-def _row(end: int, start: int, key: str) -> str:
+def _row_key(end: int, start: int, key: str) -> str:
     return f"{end:016d}/{start:016d}/{key}"
 
 
-def _parsed(row: str) -> tuple[int, int, str]:
+def _parse_row_key(row: str) -> tuple[int, int, str]:
     end, start, key = row.split("/", 2)
     return int(end), int(start), key
 
 
 def _check(name: str, **seconds: float) -> None:
-    for what, value in seconds.items():
+    for parameter, value in seconds.items():
         if not value >= 0.001:
-            raise WindowError(f"{name}: {what}={value:g}, expected 0.001 or more")
+            raise WindowError(f"{name}: {parameter}={value:g}, expected 0.001 or more")

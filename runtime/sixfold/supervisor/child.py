@@ -25,11 +25,11 @@ from sixfold.worker import settings
 
 # The state machine of a process, and the wait before a crashed one is restarted. Free of I/O.
 
-LEAVE_S = 5.0
+SHUTDOWN_S = 5.0
 """Time for a process to leave its consumer groups and close its files, after its workers have stopped."""
 
 
-class State(enum.Enum):
+class ChildState(enum.Enum):
     """State of a process, as shown by `sixfold status`."""
 
     STOPPED = "stopped"
@@ -40,7 +40,7 @@ class State(enum.Enum):
     """Ended unexpectedly, and will be restarted after a wait."""
 
 
-class Event(enum.Enum):
+class ChildEvent(enum.Enum):
     """What can happen to a supervised process. These are the inputs of its state machine."""
 
     START = "asked to start"
@@ -51,7 +51,7 @@ class Event(enum.Enum):
     DUE = "time to start again"
 
 
-class Action(enum.Enum):
+class ChildAction(enum.Enum):
     """What the supervisor must do when a supervised process changes its state."""
 
     NOTHING = "nothing"
@@ -63,31 +63,31 @@ class Action(enum.Enum):
     """Cancel the restart."""
 
 
-TABLE: dict[tuple[State, Event], tuple[State, Action]] = {
-    (State.STOPPED, Event.START): (State.STARTING, Action.SPAWN),
-    (State.STARTING, Event.READY): (State.RUNNING, Action.NOTHING),
-    (State.STARTING, Event.EXITED): (State.WAITING, Action.SCHEDULE),
-    (State.STARTING, Event.FINISHED): (State.STOPPED, Action.NOTHING),
-    (State.STARTING, Event.STOP): (State.STOPPING, Action.TERMINATE),
-    (State.RUNNING, Event.EXITED): (State.WAITING, Action.SCHEDULE),
-    (State.RUNNING, Event.FINISHED): (State.STOPPED, Action.NOTHING),
-    (State.RUNNING, Event.STOP): (State.STOPPING, Action.TERMINATE),
-    (State.WAITING, Event.DUE): (State.STARTING, Action.SPAWN),
-    (State.WAITING, Event.START): (State.STARTING, Action.SPAWN),
-    (State.WAITING, Event.STOP): (State.STOPPED, Action.CANCEL),
-    (State.STOPPING, Event.EXITED): (State.STOPPED, Action.NOTHING),
-    (State.STOPPING, Event.FINISHED): (State.STOPPED, Action.NOTHING),
+TRANSITIONS: dict[tuple[ChildState, ChildEvent], tuple[ChildState, ChildAction]] = {
+    (ChildState.STOPPED, ChildEvent.START): (ChildState.STARTING, ChildAction.SPAWN),
+    (ChildState.STARTING, ChildEvent.READY): (ChildState.RUNNING, ChildAction.NOTHING),
+    (ChildState.STARTING, ChildEvent.EXITED): (ChildState.WAITING, ChildAction.SCHEDULE),
+    (ChildState.STARTING, ChildEvent.FINISHED): (ChildState.STOPPED, ChildAction.NOTHING),
+    (ChildState.STARTING, ChildEvent.STOP): (ChildState.STOPPING, ChildAction.TERMINATE),
+    (ChildState.RUNNING, ChildEvent.EXITED): (ChildState.WAITING, ChildAction.SCHEDULE),
+    (ChildState.RUNNING, ChildEvent.FINISHED): (ChildState.STOPPED, ChildAction.NOTHING),
+    (ChildState.RUNNING, ChildEvent.STOP): (ChildState.STOPPING, ChildAction.TERMINATE),
+    (ChildState.WAITING, ChildEvent.DUE): (ChildState.STARTING, ChildAction.SPAWN),
+    (ChildState.WAITING, ChildEvent.START): (ChildState.STARTING, ChildAction.SPAWN),
+    (ChildState.WAITING, ChildEvent.STOP): (ChildState.STOPPED, ChildAction.CANCEL),
+    (ChildState.STOPPING, ChildEvent.EXITED): (ChildState.STOPPED, ChildAction.NOTHING),
+    (ChildState.STOPPING, ChildEvent.FINISHED): (ChildState.STOPPED, ChildAction.NOTHING),
 }
 """All transitions. Events that are not listed change nothing."""
 
 
-def step(state: State, happening: Event) -> tuple[State, Action]:
-    """Returns the next state of a supervised process after the event `happening`, and the action to take."""
-    return TABLE.get((state, happening), (state, Action.NOTHING))
+def step(state: ChildState, event: ChildEvent) -> tuple[ChildState, ChildAction]:
+    """Returns the next state of a supervised process after the event `event`, and the action to take."""
+    return TRANSITIONS.get((state, event), (state, ChildAction.NOTHING))
 
 
 @dataclass(frozen=True, kw_only=True)
-class Policy:
+class RestartPolicy:
     """How a process is stopped and restarted."""
 
     backoff_s: float = 0.2
@@ -98,17 +98,17 @@ class Policy:
     """Share by which each wait is randomly longer or shorter, so that processes do not restart at the same moment."""
     steady_s: float = 30.0
     """After running this long, a process counts as recovered, and its next crash as the first one."""
-    stop_s: float = settings.DEFAULT.stop_s + LEAVE_S
+    stop_s: float = settings.DEFAULT.stop_s + SHUTDOWN_S
     """Time between the stop request (SIGTERM) and SIGKILL. A worker may need all of its own timeouts."""
 
 
-def delay_s(policy: Policy, failures: int, rng: random.Random) -> float:
+def delay_s(policy: RestartPolicy, failures: int, rng: random.Random) -> float:
     """Returns the seconds to wait before a restart. `failures` is the number of crashes in a row, at least 1."""
     wait = min(policy.backoff_max_s, policy.backoff_s * 2.0 ** min(failures - 1, 30))
     return wait * (1 + policy.jitter * (2 * rng.random() - 1))
 
 
-def failures_after(policy: Policy, failures: int, ran_s: float) -> int:
+def failures_after(policy: RestartPolicy, failures: int, ran_s: float) -> int:
     """Returns a process's new count of crashes in a row, after it ran for `ran_s` seconds and crashed.
 
     `failures` is the count so far. After a run of at least `policy.steady_s` seconds, the count starts again at 1.
@@ -118,7 +118,7 @@ def failures_after(policy: Policy, failures: int, ran_s: float) -> int:
 
 _TAIL_BYTES = 4096
 _REASON_CHARS = 300
-_SIGNAL_NAMES = {each.value: each.name for each in signal.Signals}
+_SIGNAL_NAMES = {signal_number.value: signal_number.name for signal_number in signal.Signals}
 """Real-time signals have no name."""
 
 
@@ -137,36 +137,36 @@ class Child:
         rng: random.Random,
         environment: Mapping[str, str],
         listen: socket.socket | None = None,
-        policy: Policy | None = None,
+        policy: RestartPolicy | None = None,
         spawner: spawn.Spawner | None = None,
-        changed: Callable[[Child], None] = lambda child: None,
+        on_change: Callable[[Child], None] = lambda child: None,
     ) -> None:
         """Prepares the process that `spec` describes, but does not start it.
 
         `log` is the file for the process's output. If `log` is None, the process writes to the supervisor's output.
         """
         self.spec = spec
-        self.state = State.STOPPED
+        self.state = ChildState.STOPPED
         self._log = log
         self._clock = clock
         self._rng = rng
         self._environment = environment
         self._listen = listen
-        self._policy = policy or Policy()
+        self._policy = policy or RestartPolicy()
         self._spawner = spawner or spawn.ExecSpawner()
-        self._changed = changed
+        self._on_change = on_change
         self._process: spawn.ChildProcess | None = None
         self._started_at_ms: int | None = None
         self._started = 0.0
         self._failures = 0
         self._restarts = 0
         self._reason = ""
-        self._silent = False
+        self._is_unresponsive = False
         self.was_killed = False
         """Whether a signal ended the last run, in contrast to an error of the process."""
-        self._moved = asyncio.Event()
+        self._state_changed = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._wait: asyncio.Task[None] | None = None
+        self._restart_task: asyncio.Task[None] | None = None
 
     def status(self) -> control.ProcessStatus:
         """Returns the state, pid and restart count of the process, as `sixfold status` shows them."""
@@ -187,32 +187,32 @@ class Child:
         A process that crashes during its start is restarted without a limit. After `crashes_max` crashes, this call
         raises ControlError, but the restarts continue in the background.
         """
-        if self.state is State.STOPPING:
-            await self.until(State.STOPPED)
-        self.apply(Event.START)
+        if self.state is ChildState.STOPPING:
+            await self.wait_for_state(ChildState.STOPPED)
+        self.apply(ChildEvent.START)
         crashes = 0
-        while self.state not in (State.RUNNING, State.STOPPED):
-            crashes += self.state is State.WAITING
+        while self.state not in (ChildState.RUNNING, ChildState.STOPPED):
+            crashes += self.state is ChildState.WAITING
             if crashes == crashes_max:
                 raise control.ControlError(f"{self.spec.name} does not start; retries continue: {self._reason}")
-            await self._moved.wait()
+            await self._state_changed.wait()
 
     async def stop(self) -> None:
         """Stops the process and waits for its end. Kills it if it has not ended within its stop timeout."""
-        self.apply(Event.STOP)
-        while self.state is not State.STOPPED:
-            await self._moved.wait()
-            self.apply(Event.STOP)  # an earlier `start` that waited for the end has started it again
+        self.apply(ChildEvent.STOP)
+        while self.state is not ChildState.STOPPED:
+            await self._state_changed.wait()
+            self.apply(ChildEvent.STOP)  # an earlier `start` that waited for the end has started it again
 
     def kill(self) -> None:
         """Kills the process."""
-        self.apply(Event.STOP)
+        self.apply(ChildEvent.STOP)
         self._signal(signal.SIGKILL)
 
-    async def until(self, *states: State) -> None:
+    async def wait_for_state(self, *states: ChildState) -> None:
         """Waits until the process is in one of `states`."""
         while self.state not in states:
-            await self._moved.wait()
+            await self._state_changed.wait()
 
     async def close(self) -> None:
         """Cancels this object's remaining asyncio tasks. Call it after the child process has ended."""
@@ -220,19 +220,19 @@ class Child:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    def apply(self, happening: Event) -> None:
-        """Moves the child process to its next state for the event `happening`.
+    def apply(self, event: ChildEvent) -> None:
+        """Moves the child process to its next state for the event `event`.
 
         Also does what that transition requires, such as starting or terminating the process.
         """
         before = self.state
-        self.state, doing = step(before, happening)
-        if doing is Action.SPAWN:
+        self.state, action = step(before, event)
+        if action is ChildAction.SPAWN:
             self._cancel_wait()
-            self._task(self._live())
-        elif doing is Action.TERMINATE:
-            self._task(self._terminate())
-        elif doing is Action.SCHEDULE:
+            self._start_task(self._supervise_run())
+        elif action is ChildAction.TERMINATE:
+            self._start_task(self._terminate())
+        elif action is ChildAction.SCHEDULE:
             wait_s = delay_s(self._policy, self._failures, self._rng)
             structlog.get_logger().warning(
                 "a process ended unexpectedly and will be restarted",
@@ -242,45 +242,45 @@ class Child:
                 wait_s=round(wait_s, 3),
                 failures=self._failures,
             )
-            self._wait = self._task(self._later(wait_s))
-        elif doing is Action.CANCEL:
+            self._restart_task = self._start_task(self._restart_after(wait_s))
+        elif action is ChildAction.CANCEL:
             self._cancel_wait()
         if self.state is not before:
-            moved, self._moved = self._moved, asyncio.Event()
-            moved.set()
-            self._tell()
+            state_changed, self._state_changed = self._state_changed, asyncio.Event()
+            state_changed.set()
+            self._notify()
 
-    def _tell(self) -> None:
-        """Calls the `changed` callback. Its errors must not interrupt the supervision of the process."""
+    def _notify(self) -> None:
+        """Calls the `on_change` callback. Its errors must not interrupt the supervision of the process."""
         try:
-            self._changed(self)
+            self._on_change(self)
         except Exception:
             structlog.get_logger().exception(
                 "error in a status listener", action="listener_failed", name=self.spec.name, state=self.state.value
             )
 
-    def _task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def _start_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.get_running_loop().create_task(work, name=f"supervise {self.spec.name}")
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
 
     def _cancel_wait(self) -> None:
-        if self._wait is not None:
-            self._wait.cancel()
-            self._wait = None
+        if self._restart_task is not None:
+            self._restart_task.cancel()
+            self._restart_task = None
 
-    async def _later(self, wait_s: float) -> None:
+    async def _restart_after(self, wait_s: float) -> None:
         await self._clock.sleep(wait_s)
-        self._wait = None
+        self._restart_task = None
         self._restarts += 1
-        self.apply(Event.DUE)
+        self.apply(ChildEvent.DUE)
 
-    async def _live(self) -> None:
+    async def _supervise_run(self) -> None:
         """Runs the process once, notes why it ended, and reports the end to the state machine."""
         self._started = self._clock.monotonic()
         self._started_at_ms = clocks.now_ms(self._clock)
-        self._silent, ended = False, Event.EXITED
+        self._is_unresponsive, end_event = False, ChildEvent.EXITED
         try:
             code = await self._run()
             self.was_killed = code < 0
@@ -289,44 +289,44 @@ class Child:
             self._reason = f"cannot start: {error}"
             self._failures += 1
         else:
-            if self.state is State.STOPPING:
+            if self.state is ChildState.STOPPING:
                 self._reason, self._failures = "stopped", 0
             elif code == entrypoint.FINISHED_CODE:
-                self._reason, self._failures, ended = "stopped for good; see its log", 0, Event.FINISHED
+                self._reason, self._failures, end_event = "stopped for good; see its log", 0, ChildEvent.FINISHED
             else:
-                self._reason = self._why(code)
+                self._reason = self._describe_exit(code)
                 ran_s = self._clock.monotonic() - self._started
                 self._failures = failures_after(self._policy, self._failures, ran_s)
         self._process = None
-        self.apply(ended)
+        self.apply(end_event)
 
     async def _run(self) -> int:
         """Runs the process and returns its exit code. Raises OSError if it cannot be started."""
-        ours, theirs = socket.socketpair()
-        with ours:
-            with theirs:
-                self._process = await self._spawn(theirs)
-            self._tell()
-            if self.state is State.STOPPING:
+        supervisor_end, child_end = socket.socketpair()
+        with supervisor_end:
+            with child_end:
+                self._process = await self._spawn(child_end)
+            self._notify()
+            if self.state is ChildState.STOPPING:
                 self._signal(signal.SIGTERM)
-            hearing = self._task(self._monitor(ours))
+            monitor_task = self._start_task(self._monitor(supervisor_end))
             code = await self._process.wait()
-            hearing.cancel()
-            await asyncio.gather(hearing, return_exceptions=True)
+            monitor_task.cancel()
+            await asyncio.gather(monitor_task, return_exceptions=True)
             return code
 
-    async def _spawn(self, theirs: socket.socket) -> spawn.ChildProcess:
-        descriptors = {entrypoint.VARIABLE: theirs.fileno()}
+    async def _spawn(self, child_end: socket.socket) -> spawn.ChildProcess:
+        descriptors = {entrypoint.VARIABLE: child_end.fileno()}
         if self.spec.listens and self._listen is not None:
             descriptors[entrypoint.LISTEN_VARIABLE] = self._listen.fileno()
         environment = {**self._environment, entrypoint.NAME_VARIABLE: self.spec.name}
         with contextlib.ExitStack() as stack:
-            output, shared = 1, 2
+            output, error_output = 1, 2
             if self._log is None:
                 environment[entrypoint.TERMINAL_VARIABLE] = "yes"
             else:
                 self._log.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-                output = shared = os.open(self._log, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+                output = error_output = os.open(self._log, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
                 stack.callback(os.close, output)
                 # a process that crashes before its first log message never rotates its log
                 if os.fstat(output).st_size > logs.BYTES_MAX:
@@ -336,22 +336,22 @@ class Child:
                 command=self.spec.command,
                 environment=environment,
                 output=output,
-                errors=shared,
+                errors=error_output,
                 descriptors=descriptors,
             )
             return await self._spawner.spawn(launch)
 
-    async def _monitor(self, ours: socket.socket) -> None:
-        if not await entrypoint.ready(ours):
+    async def _monitor(self, supervisor_end: socket.socket) -> None:
+        if not await entrypoint.wait_until_ready(supervisor_end):
             return
-        self.apply(Event.READY)
-        if await entrypoint.silent(ours) and self.state is State.RUNNING:
-            self._silent = True
+        self.apply(ChildEvent.READY)
+        if await entrypoint.wait_until_unresponsive(supervisor_end) and self.state is ChildState.RUNNING:
+            self._is_unresponsive = True
             structlog.get_logger().error(
                 "killing a process that stopped responding: its event loop is blocked",
                 action="process_silent",
                 name=self.spec.name,
-                silent_s=entrypoint.SILENT_S,
+                silent_s=entrypoint.HEARTBEAT_TIMEOUT_S,
             )
             self._signal(signal.SIGKILL)
 
@@ -359,8 +359,8 @@ class Child:
         self._signal(signal.SIGTERM)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._policy.stop_s):
-                await self.until(State.STOPPED)
-        if self.state is State.STOPPING:
+                await self.wait_for_state(ChildState.STOPPED)
+        if self.state is ChildState.STOPPING:
             structlog.get_logger().warning(
                 "killing a process that did not stop in time", action="process_killed", name=self.spec.name
             )
@@ -371,12 +371,12 @@ class Child:
             with contextlib.suppress(ProcessLookupError):
                 self._process.send_signal(number)
 
-    def _why(self, code: int) -> str:
-        if self._silent:
-            return f"killed: its event loop was blocked for {entrypoint.SILENT_S:g} s"
-        how = f"killed by {_SIGNAL_NAMES.get(-code, f'signal {-code}')}" if code < 0 else f"exit code {code}"
+    def _describe_exit(self, code: int) -> str:
+        if self._is_unresponsive:
+            return f"killed: its event loop was blocked for {entrypoint.HEARTBEAT_TIMEOUT_S:g} s"
+        cause = f"killed by {_SIGNAL_NAMES.get(-code, f'signal {-code}')}" if code < 0 else f"exit code {code}"
         last = self._last_log_line() if code > 0 else ""
-        return f"{how}: {last}" if last else how
+        return f"{cause}: {last}" if last else cause
 
     def _last_log_line(self) -> str:
         """The last line of the process's log, truncated; empty if it writes to the terminal."""

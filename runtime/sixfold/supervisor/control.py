@@ -22,12 +22,12 @@ from sixfold.waits import Wait
 Action = Literal["start", "stop", "remove", "plan", "status", "down"]
 """`plan` adds the processes that are new since the start to the list, without starting them."""
 
-FOLDER = "run"
+DIRECTORY = "run"
 SOCKET = "control.sock"
 CRASHES_MAX = 3
 """After this many crashes in a row, a command stops waiting for a process. The supervisor continues to restart it."""
 _REPLY_BYTES_MAX = 1 << 20
-_STATUS_S = 1.0
+_STATUS_TIMEOUT_S = 1.0
 """Time limit of `status`, and the interval at which a slow request calls it."""
 
 
@@ -100,7 +100,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Reply(msgspec.Struct, frozen=True, kw_only=True):
-    """The supervisor's answer on its control socket: the status of the system, or an error."""
+    """The supervisor's response on its control socket: the status of the system, or an error."""
 
     system: SystemStatus | None = None
     error: str = ""
@@ -108,21 +108,27 @@ class Reply(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the request was invalid. Nothing was changed then."""
 
 
-def matching(names: Sequence[str], known: Sequence[str]) -> tuple[str, ...]:
-    """Returns the process names in `known` that `names` select; all of them if `names` is empty.
+def select_names(names: Sequence[str], process_names: Sequence[str]) -> tuple[str, ...]:
+    """Returns the process names in `process_names` that `names` select; all of them if `names` is empty.
 
     A name selects the process with exactly this name, or else all that start with it. Raises UsageError if it selects
     none.
     """
     if not names:
-        return tuple(known)
-    chosen: set[str] = set()
+        return tuple(process_names)
+    selected: set[str] = set()
     for name in names:
-        found = {name} if name in known else {each for each in known if each.startswith(name)}
-        if not name or not found:
-            raise errors.UsageError(f"process {name!r} does not exist; expected one of: {', '.join(known) or 'none'}")
-        chosen |= found
-    return tuple(each for each in known if each in chosen)
+        matches = (
+            {name}
+            if name in process_names
+            else {process_name for process_name in process_names if process_name.startswith(name)}
+        )
+        if not name or not matches:
+            raise errors.UsageError(
+                f"process {name!r} does not exist; expected one of: {', '.join(process_names) or 'none'}"
+            )
+        selected |= matches
+    return tuple(process_name for process_name in process_names if process_name in selected)
 
 
 async def request(
@@ -133,18 +139,20 @@ async def request(
     For the action "stop", it returns when the processes have ended; for "start", when they are ready. Raises UsageError
     if no system is running or a name is unknown, and ControlError if the request failed.
     """
-    system = await ask(data_dir, action, names, timeout_s=timeout_s)
+    system = await send_request(data_dir, action, names, timeout_s=timeout_s)
     states = {process.name: process.state for process in system.processes}
-    return {name: states[name] for name in matching(names, list(states))}
+    return {name: states[name] for name in select_names(names, list(states))}
 
 
-async def ask(data_dir: Path, action: Action, names: Sequence[str] = (), *, timeout_s: float = 60.0) -> SystemStatus:
+async def send_request(
+    data_dir: Path, action: Action, names: Sequence[str] = (), *, timeout_s: float = 60.0
+) -> SystemStatus:
     """Sends `action` for the processes `names` to the supervisor. Returns the system's status afterwards.
 
     Raises UsageError if no system runs or a name is unknown, and ControlError if the action fails or times out.
     """
     wait = Wait(f"waiting for the supervisor ({action})")
-    explaining = asyncio.create_task(_explain(data_dir, wait))
+    explain_task = asyncio.create_task(_explain(data_dir, wait))
     try:
         with wait:
             async with asyncio.timeout(timeout_s):
@@ -155,7 +163,7 @@ async def ask(data_dir: Path, action: Action, names: Sequence[str] = (), *, time
             "status` and `sixfold logs`"
         ) from None
     finally:
-        explaining.cancel()
+        explain_task.cancel()
     if reply.system is None:
         raise errors.UsageError(reply.error) if reply.usage else ControlError(reply.error)
     return reply.system
@@ -164,7 +172,7 @@ async def ask(data_dir: Path, action: Action, names: Sequence[str] = (), *, time
 async def status(data_dir: Path) -> SystemStatus:
     """Returns the system's status within a second. Raises NoSystemError and ControlError."""
     try:
-        async with asyncio.timeout(_STATUS_S):
+        async with asyncio.timeout(_STATUS_TIMEOUT_S):
             reply = await _exchange(data_dir, Request(action="status"))
     except TimeoutError:
         raise ControlError("the supervisor does not respond") from None
@@ -176,7 +184,7 @@ async def status(data_dir: Path) -> SystemStatus:
 async def _explain(data_dir: Path, wait: Wait) -> None:
     """Keeps the reason of a slow request up to date, until it is cancelled."""
     while True:
-        await asyncio.sleep(_STATUS_S)
+        await asyncio.sleep(_STATUS_TIMEOUT_S)
         try:
             wait.update((await status(data_dir)).describe_pending())
         except errors.SixfoldError as error:
@@ -189,19 +197,19 @@ async def remove(data_dir: Path, name: str) -> None:
     It is no error if the process or the system does not exist.
     """
     with contextlib.suppress(NoSystemError):
-        await ask(data_dir, "remove", [name])
+        await send_request(data_dir, "remove", [name])
 
 
-async def _exchange(data_dir: Path, asked: Request) -> Reply:
+async def _exchange(data_dir: Path, control_request: Request) -> Reply:
     try:
-        with platform.socket_address(data_dir / FOLDER / SOCKET) as path:
+        with platform.socket_address(data_dir / DIRECTORY / SOCKET) as path:
             reader, writer = await asyncio.open_unix_connection(path, limit=_REPLY_BYTES_MAX)
     except OSError as error:
         raise NoSystemError(
             f"no system runs on {data_dir}; start it with `sixfold up` or `sixfold run --detach`, or check --data-dir"
         ) from error
     try:
-        writer.write(msgspec.json.encode(asked) + b"\n")
+        writer.write(msgspec.json.encode(control_request) + b"\n")
         await writer.drain()
         line = await reader.readline()
     except OSError:
@@ -209,7 +217,7 @@ async def _exchange(data_dir: Path, asked: Request) -> Reply:
     finally:
         writer.close()
     if not line:
-        raise ControlError(f"the system on {data_dir} ended during the request to {asked.action}")
+        raise ControlError(f"the system on {data_dir} ended during the request to {control_request.action}")
     return msgspec.json.decode(line, type=Reply)
 
 
@@ -218,7 +226,7 @@ async def _exchange(data_dir: Path, asked: Request) -> Reply:
 _REQUEST_BYTES_MAX = 64 * 1024
 
 
-class Controlled(Protocol):
+class ControlTarget(Protocol):
     """The methods of the supervisor that requests on its control socket can call."""
 
     stopping: asyncio.Event
@@ -237,22 +245,22 @@ class Controlled(Protocol):
 class ControlServer:
     """Serves the supervisor's control socket, for commands such as `sixfold stop`. An async context manager."""
 
-    def __init__(self, data_dir: Path, controlled: Controlled) -> None:
+    def __init__(self, data_dir: Path, target: ControlTarget) -> None:
         self._data_dir = data_dir
-        self._controlled = controlled
+        self._target = target
         self._server: asyncio.Server | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def __aenter__(self) -> Self:
-        folder = self._data_dir / FOLDER
-        folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-        (folder / SOCKET).unlink(missing_ok=True)  # left by a killed supervisor; this one holds the lock
-        folder.chmod(0o700)
+        directory = self._data_dir / DIRECTORY
+        directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+        (directory / SOCKET).unlink(missing_ok=True)  # left by a killed supervisor; this one holds the lock
+        directory.chmod(0o700)
         # From 3.13, asyncio deletes the socket by its address, which is no longer valid by then.
         options: dict[str, Any] = {"cleanup_socket": False} if sys.version_info >= (3, 13) else {}
-        with platform.socket_address(folder / SOCKET) as path:
+        with platform.socket_address(directory / SOCKET) as path:
             self._server = await asyncio.start_unix_server(self._accept, path, limit=_REQUEST_BYTES_MAX, **options)
-        (folder / SOCKET).chmod(0o600)
+        (directory / SOCKET).chmod(0o600)
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -261,7 +269,7 @@ class ControlServer:
         for task in list(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        (self._data_dir / FOLDER / SOCKET).unlink(missing_ok=True)
+        (self._data_dir / DIRECTORY / SOCKET).unlink(missing_ok=True)
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.get_running_loop().create_task(self._serve(reader, writer))
@@ -271,25 +279,27 @@ class ControlServer:
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer), contextlib.suppress(OSError, ValueError, asyncio.IncompleteReadError):
             while line := await reader.readline():
-                writer.write(msgspec.json.encode(await self._answer(line)) + b"\n")
+                writer.write(msgspec.json.encode(await self._handle_line(line)) + b"\n")
                 await writer.drain()
 
-    async def _answer(self, line: bytes) -> Reply:
+    async def _handle_line(self, line: bytes) -> Reply:
         try:
-            asked = msgspec.json.decode(line, type=Request)
-            if asked.action != "status":
-                structlog.get_logger().info("asked", action=f"asked_{asked.action}", names=list(asked.names))
-            if asked.action == "down":
-                self._controlled.stopping.set()
-            elif asked.action == "start":
-                await self._controlled.start(asked.names)
-            elif asked.action == "stop":
-                await self._controlled.stop(asked.names)
-            elif asked.action == "remove":
-                await self._controlled.remove(asked.names)
-            elif asked.action == "plan":
-                await self._controlled.plan()
-            return Reply(system=self._controlled.status())
+            control_request = msgspec.json.decode(line, type=Request)
+            if control_request.action != "status":
+                structlog.get_logger().info(
+                    "asked", action=f"asked_{control_request.action}", names=list(control_request.names)
+                )
+            if control_request.action == "down":
+                self._target.stopping.set()
+            elif control_request.action == "start":
+                await self._target.start(control_request.names)
+            elif control_request.action == "stop":
+                await self._target.stop(control_request.names)
+            elif control_request.action == "remove":
+                await self._target.remove(control_request.names)
+            elif control_request.action == "plan":
+                await self._target.plan()
+            return Reply(system=self._target.status())
         except (errors.UsageError, msgspec.DecodeError, RecursionError) as error:
             return Reply(error=str(error), usage=True)
         except errors.SixfoldError as error:

@@ -23,23 +23,21 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.bus import keeps_places, open_bus
+from sixfold.bus import open_bus, supports_static_membership
 from sixfold.bus.base import TopicSpec
 from sixfold.files import private_files
 from sixfold.files.lock import FileLock, LockHeldError
-from sixfold.process import REPLACED_CODE, Process, spare
+from sixfold.process import REPLACED_CODE, Process, tune_gc
 from sixfold.supervisor import control
 from sixfold.telemetry import logs, tracing
 from sixfold_events.type_registry import TypeRegistry
 
 # The lifeline: a socket pair between the supervisor and a child. The child writes "ready" to it, and either side
 # notices the end of the other.
-#
 # After that, the child's event loop sends a message every few seconds. A child that stops doing so is killed and
 # restarted, because its event loop is blocked. The child could not end itself if native code holds the interpreter
 # lock. Processes that run user handlers send no such messages, because handlers may block until their time limit;
 # `worker/runner.py` monitors these.
-#
 # If the supervisor dies, the kernel closes its side, and the child stops. A separate thread kills it if this takes too
 # long. So no child outlives its supervisor for long, even after `kill -9`.
 
@@ -54,13 +52,13 @@ TERMINAL_VARIABLE = "SIXFOLD_TERMINAL"
 RELOADER_VARIABLE = "SIXFOLD_RELOADER_PID"
 """Pid of `sixfold run --reload`. Its child ends with that process, also after a SIGKILL."""
 READY = b"ready\n"
-ALIVE = b"."
-ALIVE_S = 15.0
+HEARTBEAT = b"."
+HEARTBEAT_INTERVAL_S = 15.0
 """Interval of the messages from a child's event loop."""
-SILENT_S = 60.0
+HEARTBEAT_TIMEOUT_S = 60.0
 """A child whose event loop sent no message for this long is killed."""
-SILENT_WAITS = 3
-"""`SILENT_S` is divided into this number of waits, each longer than `ALIVE_S`. If the whole machine was suspended, only one
+HEARTBEAT_WAITS = 3
+"""`HEARTBEAT_TIMEOUT_S` is divided into this number of waits, each longer than `HEARTBEAT_INTERVAL_S`. If the whole machine was suspended, only one
 of them expires."""
 GRACE_S = 3.0
 """Time for a child to finish after its supervisor has died. A new `sixfold up` waits for it."""
@@ -69,7 +67,7 @@ FINISHED_CODE = 79
 """Exit code of a process that has completed its work. Not used by Python, shells and sysexits.h (64 to 78)."""
 
 
-class Lifeline:
+class SupervisorChannel:
     """The socket through which a child process tells its supervisor that it is ready and does not hang.
 
     The child also learns through this socket that the supervisor has ended.
@@ -79,50 +77,50 @@ class Lifeline:
         self._end = end
         self.name = name
         """Name of this process in the supervisor."""
-        self._said = False
+        self._is_ready = False
 
     @classmethod
-    def from_environment(cls, environment: MutableMapping[str, str]) -> Lifeline | None:
+    def from_environment(cls, environment: MutableMapping[str, str]) -> SupervisorChannel | None:
         """Returns the connection to the supervisor that started this process; None if no supervisor started it.
 
         Removes the connection's variables from `environment`. Child processes do not inherit the connection's socket.
         """
-        number = environment.pop(VARIABLE, None)
+        descriptor = environment.pop(VARIABLE, None)
         name = environment.pop(NAME_VARIABLE, "")
-        if number is None:
+        if descriptor is None:
             return None
-        os.set_inheritable(int(number), False)
-        return cls(socket.socket(fileno=int(number)), name)
+        os.set_inheritable(int(descriptor), False)
+        return cls(socket.socket(fileno=int(descriptor)), name)
 
-    def ready(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
+    def report_ready(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
         """Reports to the supervisor that the process is ready.
 
-        If `loop` is given, that event loop sends a heartbeat every 15 seconds (`ALIVE_S`) from now on. If the
+        If `loop` is given, that event loop sends a heartbeat every 15 seconds (`HEARTBEAT_INTERVAL_S`) from now on. If the
         heartbeats stop, the supervisor assumes that the process is blocked and kills it.
         """
-        if not self._said:
-            self._said = True
+        if not self._is_ready:
+            self._is_ready = True
             try:
                 self._end.sendall(READY)
             except OSError:
                 return  # the watching thread notices the end of the stream
             if loop is not None:
-                self._alive(loop)
+                self._schedule_heartbeats(loop)
 
-    def alive(self) -> None:
-        """Sends a heartbeat to the supervisor, which from then on expects a heartbeat every `ALIVE_S` seconds."""
+    def send_heartbeat(self) -> None:
+        """Sends a heartbeat to the supervisor, which from then on expects a heartbeat every `HEARTBEAT_INTERVAL_S` seconds."""
         with contextlib.suppress(OSError):  # the supervisor has ended, or does not read
-            if self._said:
-                self._end.send(ALIVE, socket.MSG_DONTWAIT)
+            if self._is_ready:
+                self._end.send(HEARTBEAT, socket.MSG_DONTWAIT)
 
-    def _alive(self, loop: asyncio.AbstractEventLoop) -> None:
-        self.alive()
-        loop.call_later(clocks.until_tick_s(loop.time(), ALIVE_S), self._alive, loop)
+    def _schedule_heartbeats(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.send_heartbeat()
+        loop.call_later(clocks.until_tick_s(loop.time(), HEARTBEAT_INTERVAL_S), self._schedule_heartbeats, loop)
 
-    def watch(self, lost: Callable[[], None], *, grace_s: float = GRACE_S) -> None:
+    def watch(self, on_lost: Callable[[], None], *, grace_s: float = GRACE_S) -> None:
         """Starts a thread that waits for the supervisor to end.
 
-        When the supervisor ends, the thread calls `lost`, waits `grace_s` seconds, and kills this process.
+        When the supervisor ends, the thread calls `on_lost`, waits `grace_s` seconds, and kills this process.
         """
 
         def wait() -> None:
@@ -131,14 +129,14 @@ class Lifeline:
                     pass
             except OSError:
                 pass
-            lost()
+            on_lost()
             threading.Event().wait(grace_s)
             os._exit(1)
 
         threading.Thread(target=wait, name="lifeline", daemon=True).start()
 
 
-async def ready(end: socket.socket) -> bool:
+async def wait_until_ready(end: socket.socket) -> bool:
     """Waits, in the supervisor, until a child process is ready. Returns False if the child exits first.
 
     `end` is the supervisor's socket to the child.
@@ -151,7 +149,7 @@ async def ready(end: socket.socket) -> bool:
         return False
 
 
-async def silent(end: socket.socket) -> bool:
+async def wait_until_unresponsive(end: socket.socket) -> bool:
     """Watches the heartbeats that a child process sends to the socket `end`. The supervisor calls this.
 
     Returns True when the heartbeats stop, and False if the child exits.
@@ -162,13 +160,13 @@ async def silent(end: socket.socket) -> bool:
     # The read continues after each wait. Cancelling it at the wrong moment would lose data.
     reading = loop.create_task(loop.sock_recv(end, 64))
     try:
-        while missed < SILENT_WAITS:
+        while missed < HEARTBEAT_WAITS:
             if not (await asyncio.wait([reading], timeout=wait_s))[0]:
                 missed += 1
                 continue
             if not reading.result():
                 return False
-            wait_s, missed = SILENT_S / SILENT_WAITS, 0
+            wait_s, missed = HEARTBEAT_TIMEOUT_S / HEARTBEAT_WAITS, 0
             reading = loop.create_task(loop.sock_recv(end, 64))
         return True
     except OSError:
@@ -180,22 +178,21 @@ async def silent(end: socket.socket) -> bool:
 
 def listening_socket(environment: MutableMapping[str, str]) -> socket.socket | None:
     """The socket that the supervisor opened for this process, or None."""
-    number = environment.pop(LISTEN_VARIABLE, None)
-    if number is None:
+    descriptor = environment.pop(LISTEN_VARIABLE, None)
+    if descriptor is None:
         return None
-    os.set_inheritable(int(number), False)
-    return socket.socket(fileno=int(number))
+    os.set_inheritable(int(descriptor), False)
+    return socket.socket(fileno=int(descriptor))
 
 
 # Automatic member names for consumer groups: a number among the processes that run the same functions here.
-#
 # Kafka reserves the partitions of a lost member until its session times out. A member that returns with the same name
 # (static membership, KIP-345) gets them back at once. A process takes the lowest free number for its functions in its
 # data directory. The kernel releases the number when the process ends, so the successor of a killed process gets the
 # same one. The name also contains an id of the data directory, so that directories never share a name, even in
 # containers with the same host name and path.
 
-FOLDER = "members"
+DIRECTORY = "members"
 IDENTITY = "identity"
 NAME_MAX = 200
 """Maximum length of the first part of a member name. Kafka's `group.instance.id` has up to 249 letters, digits,
@@ -203,31 +200,31 @@ dots, dashes and underscores."""
 
 
 @contextlib.contextmanager
-def taken(folder: Path, kind: str) -> Iterator[str]:
+def reserve_member_name(directory: Path, kind: str) -> Iterator[str]:
     """Reserves a unique name for this process in consumer groups, and yields it. The name is freed on exit.
 
-    The name starts with `kind`, which is the same for all processes with the same functions. `folder` contains the lock
+    The name starts with `kind`, which is the same for all processes with the same functions. `directory` contains the lock
     files of the reserved names.
     """
-    places = folder / FOLDER
-    places.mkdir(parents=True, exist_ok=True, mode=0o700)
+    members_dir = directory / DIRECTORY
+    members_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
     kind = re.sub(r"[^A-Za-z0-9._-]", "_", kind)[:NAME_MAX]
     for number in count():
-        lock = FileLock(places / f"{kind}.{number}.lock")
+        lock = FileLock(members_dir / f"{kind}.{number}.lock")
         try:
             lock.acquire()
         except LockHeldError:
             continue
         try:
-            yield f"{kind}.{_identity_of(places)}.{number}"
+            yield f"{kind}.{_read_identity(members_dir)}.{number}"
         finally:
             lock.release()
         return
 
 
-def _identity_of(places: Path) -> str:
-    """Returns the id of the data directory, from a file in the folder `places`. Creates the id if there is none yet."""
-    path = places / IDENTITY
+def _read_identity(members_dir: Path) -> str:
+    """Returns the id of the data directory, from a file in the directory `members_dir`. Creates the id if there is none yet."""
+    path = members_dir / IDENTITY
     if not path.exists():
         private_files.write_new(path, uuid.uuid4().hex[:12].encode())
     return path.read_text()
@@ -240,7 +237,7 @@ MEMBER_VARIABLE = "SIXFOLD_MEMBER"
 READY_SUFFIX = ".ready"
 """`run/NAME.ready` in the data directory exists while the process NAME is ready. Container health checks test it.
 
-Processes of the same name on one data folder share the file, and the first one that ends removes it.
+Processes of the same name on one data directory share the file, and the first one that ends removes it.
 """
 
 
@@ -267,107 +264,111 @@ class Entrypoint:
     topics: Callable[[Mapping[str, TopicSpec]], Sequence[TopicSpec]] = lambda existing: ()
     """Returns the topics to create on a bus with the given existing ones. Used by a process that runs without
     `sixfold up`."""
-    alone: bool = True
+    is_singleton: bool = True
     """Whether only one process with this name may run at a time."""
     runs_handlers: bool = False
     """Whether it runs user handlers, which may block. The client of the bus then has its own thread."""
 
 
-async def run_process(hosted: Entrypoint) -> None:
-    """Sets up logging, lock, bus and signals for this process, and runs its main coroutine `hosted.run`.
+async def run_process(entrypoint: Entrypoint) -> None:
+    """Sets up logging, lock, bus and signals for this process, and runs its main coroutine `entrypoint.run`.
 
     SIGTERM, SIGINT and the death of the supervisor ask the coroutine to stop.
     """
-    line = Lifeline.from_environment(os.environ)
-    name = line.name if line else hosted.name
+    channel = SupervisorChannel.from_environment(os.environ)
+    name = channel.name if channel else entrypoint.name
     clock = clocks.SystemClock()
-    to_terminal = line is None or os.environ.pop(TERMINAL_VARIABLE, None) is not None
-    if line is not None and not to_terminal:
-        logs.to_file(hosted.data_dir / logs.FOLDER / f"{name}.log", redirect=True, process=name).watch()
+    to_terminal = channel is None or os.environ.pop(TERMINAL_VARIABLE, None) is not None
+    if channel is not None and not to_terminal:
+        logs.to_file(entrypoint.data_dir / logs.DIRECTORY / f"{name}.log", redirect=True, process=name).watch()
     else:
         logs.to_terminal()
     log = structlog.get_logger()
-    hosted.data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
+    entrypoint.data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
     tracing.configure(os.environ, name)
     process = Process(
         name=name,
-        data_dir=hosted.data_dir,
-        registry=hosted.registry,
+        data_dir=entrypoint.data_dir,
+        registry=entrypoint.registry,
         clock=clock,
-        options=hosted.options,
+        options=entrypoint.options,
         member=os.environ.pop(MEMBER_VARIABLE, None),
     )
     loop = asyncio.get_running_loop()
     replaced: list[str] = []
-    if line is not None:
+    if channel is not None:
 
-        def replace(why: str) -> None:
-            replaced.append(why)
+        def replace(reason: str) -> None:
+            replaced.append(reason)
             process.stopping.set()
 
         process.replace = replace
 
-        def lost() -> None:
+        def on_supervisor_lost() -> None:
             with contextlib.suppress(RuntimeError):  # the event loop has already ended
-                loop.call_soon_threadsafe(_supervisor_lost, process)
+                loop.call_soon_threadsafe(_on_supervisor_lost, process)
 
-        line.watch(lost)
+        channel.watch(on_supervisor_lost)
     async with contextlib.AsyncExitStack() as stack:
-        stack.enter_context(_signals(process))
-        if hosted.alone or line is not None:
-            await stack.enter_async_context(locked(hosted.data_dir, name, clock, wait_s=LOCK_WAIT_S if line else 0.0))
-        mark = stack.enter_context(_marker(hosted.data_dir / control.FOLDER / f"{name}{READY_SUFFIX}"))
-        if hosted.bus_url is not None:
-            if process.member is None and keeps_places(hosted.bus_url):
-                process.member = stack.enter_context(taken(hosted.data_dir / control.FOLDER, name))
-            bus = open_bus(hosted.bus_url, data_dir=hosted.data_dir, clock=clock, threaded=hosted.runs_handlers)
+        stack.enter_context(_handle_signals(process))
+        if entrypoint.is_singleton or channel is not None:
+            await stack.enter_async_context(
+                hold_process_lock(entrypoint.data_dir, name, clock, wait_s=LOCK_WAIT_S if channel else 0.0)
+            )
+        mark = stack.enter_context(_ready_marker(entrypoint.data_dir / control.DIRECTORY / f"{name}{READY_SUFFIX}"))
+        if entrypoint.bus_url is not None:
+            if process.member is None and supports_static_membership(entrypoint.bus_url):
+                process.member = stack.enter_context(reserve_member_name(entrypoint.data_dir / control.DIRECTORY, name))
+            bus = open_bus(
+                entrypoint.bus_url, data_dir=entrypoint.data_dir, clock=clock, threaded=entrypoint.runs_handlers
+            )
             process.bus = await stack.enter_async_context(bus)
-            if line is None:  # otherwise the supervisor has already created them
-                await process.bus.create_topics(hosted.topics(await process.bus.topics()))
+            if channel is None:  # otherwise the supervisor has already created them
+                await process.bus.create_topics(entrypoint.topics(await process.bus.topics()))
         stack.push_async_callback(process.resources.close)
 
         def ready() -> None:
             log.info("ready", action="ready")
             mark()
-            if line is not None:
-                line.ready(None if hosted.runs_handlers else loop)
+            if channel is not None:
+                channel.report_ready(None if entrypoint.runs_handlers else loop)
 
         process.ready = ready
         log.info("starts", action="starts", pid=os.getpid())
-        spare()
+        tune_gc()
         try:
-            await hosted.run(process)
+            await entrypoint.run(process)
         except Exception as error:
             unexpected = not isinstance(error, errors.SixfoldError)
             if unexpected or not to_terminal:  # on a terminal, the command line prints expected errors
                 log.error(
                     "failed", action="failed", error=f"{type(error).__name__}: {error}", exc_info=unexpected or None
                 )
-            if isinstance(error, errors.DeclarationError) and line is not None:
+            if isinstance(error, errors.DeclarationError) and channel is not None:
                 process.finished = True  # a restart would not fix the code
             else:
                 raise
         log.info("ended", action="ended")
-        if process.finished and line is not None:
+        if process.finished and channel is not None:
             raise SystemExit(FINISHED_CODE)
     if replaced:
-        log.error("this process ends and will be replaced", action="replaced", why=replaced[0])
+        log.error("this process ends and will be replaced", action="replaced", reason=replaced[0])
         os._exit(REPLACED_CODE)  # a thread that does not return would block Python's normal exit
 
 
-def _supervisor_lost(process: Process) -> None:
+def _on_supervisor_lost(process: Process) -> None:
     structlog.get_logger().warning("the supervisor has died; stopping", action="supervisor_lost")
     process.stopping.set()
 
 
 @contextlib.contextmanager
-def _marker(path: Path) -> Iterator[Callable[[], None]]:
+def _ready_marker(path: Path) -> Iterator[Callable[[], None]]:
     """Yields a function that creates the empty marker file `path`. Deletes the file on entry and on exit.
 
     If the file cannot be created, the process continues without it.
     """
 
-    def make() -> None:
+    def create() -> None:
         with contextlib.suppress(OSError):
             path.parent.mkdir(mode=0o700, exist_ok=True)
             path.touch(0o600)
@@ -377,42 +378,42 @@ def _marker(path: Path) -> Iterator[Callable[[], None]]:
 
     remove()
     try:
-        yield make
+        yield create
     finally:
         remove()
 
 
 @contextlib.contextmanager
-def _signals(process: Process) -> Iterator[None]:
+def _handle_signals(process: Process) -> Iterator[None]:
     """Stops the process at SIGTERM and SIGINT. A second signal ends it at once."""
     loop = asyncio.get_running_loop()
 
-    def asked() -> None:
+    def on_signal() -> None:
         if process.stopping.is_set():
             os._exit(130)
         process.stopping.set()
 
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, asked)
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signal_number, on_signal)
     try:
         yield
     finally:
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.remove_signal_handler(number)
+        for signal_number in (signal.SIGTERM, signal.SIGINT):
+            loop.remove_signal_handler(signal_number)
 
 
 @contextlib.asynccontextmanager
-async def locked(data_dir: Path, name: str, clock: clocks.Clock, *, wait_s: float) -> AsyncIterator[None]:
+async def hold_process_lock(data_dir: Path, name: str, clock: clocks.Clock, *, wait_s: float) -> AsyncIterator[None]:
     """Holds a lock file in the data directory during the `with` block, so that only one process `name` runs.
 
     Raises AlreadyRunsError if another process still holds the lock after `wait_s` seconds. The kernel releases the lock
     when its holder ends, so a crash leaves nothing to clean up.
     """
-    folder = data_dir / control.FOLDER
-    folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+    directory = data_dir / control.DIRECTORY
+    directory.mkdir(parents=True, exist_ok=True, mode=0o700)
     async with contextlib.AsyncExitStack() as stack:
         try:
-            await stack.enter_async_context(FileLock(folder / f"{name}.lock").held(clock, timeout_s=wait_s))
+            await stack.enter_async_context(FileLock(directory / f"{name}.lock").hold(clock, timeout_s=wait_s))
         except LockHeldError as error:
             raise AlreadyRunsError(
                 f"{name} is already running on {data_dir} (pid {error.holder}); stop it first, or choose "

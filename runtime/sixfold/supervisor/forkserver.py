@@ -23,7 +23,7 @@ import msgspec
 
 from sixfold import capability, extras, platform
 from sixfold.supervisor import spawn
-from sixfold.supervisor.spawn import Answer, Request
+from sixfold.supervisor.spawn import ForkRequest, ForkResponse
 from sixfold.telemetry import logs
 
 _MODULES = ("sixfold.cli.main", "sixfold.cli.run", "sixfold.worker.runner", "uvloop")
@@ -40,7 +40,7 @@ _COMM_CHARS = 15
 PR_SET_NAME)."""
 
 
-def fork_server(
+def start_fork_server(
     environment: Mapping[str, str], log: Path, *, modules: Sequence[str], only: Sequence[str]
 ) -> spawn.ForkServer | None:
     """Imports the system's code, and then forks a fork server: the process from which all others are forked.
@@ -54,22 +54,22 @@ def fork_server(
     preload(only, modules)
     if platform.count_threads() != 1:
         return None
-    ours, theirs = socket.socketpair()
+    supervisor_end, server_end = socket.socketpair()
     log.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     output = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
     parent, pid = os.getpid(), os.fork()
     if pid:
-        theirs.close()
+        server_end.close()
         os.close(output)
-        ours.setblocking(False)
-        return spawn.ForkServer(pid, ours)
-    ours.close()
+        supervisor_end.setblocking(False)
+        return spawn.ForkServer(pid, supervisor_end)
+    supervisor_end.close()
     _set_title(f"sixfold forkserver of {parent}")  # before the environment changes, see `main`
     for name in os.environ.keys() - environment.keys():
         del os.environ[name]
     os.setsid()
     _redirect(output, output)
-    serve_and_run(theirs)
+    serve_and_run(server_end)
     sys.exit()
 
 
@@ -107,7 +107,7 @@ def _freeze() -> None:
     else:
         sys._clear_type_cache()
     gc.collect()
-    _FILLERS.extend(_fillers())
+    _FILLERS.extend(_iter_fillers())
     gc.freeze()
     gc.enable()
     platform.use_one_malloc_arena()
@@ -118,7 +118,7 @@ _FILLERS_MAX = 2_000
 """Limit for each size. It is reached only with another allocator (PYTHONMALLOC)."""
 
 
-def _fillers() -> Iterator[bytes]:
+def _iter_fillers() -> Iterator[bytes]:
     """Yields dummy objects that fill the free slots in the memory pools of Python's small-object allocator.
 
     Later objects then go to new pages, so a forked process copies fewer of the pages that it shares.
@@ -140,7 +140,7 @@ def serve_and_run(channel: socket.socket) -> None:
     try:
         request = serve(channel)
     except ConnectionError:
-        return  # the supervisor ended while an answer was sent
+        return  # the supervisor ended while a response was sent
     if request is None:
         return
     if request.module == _SIXFOLD:
@@ -158,58 +158,60 @@ def preload(only: Sequence[str], modules: Sequence[str]) -> None:
     gc.disable()  # until `_freeze`; collections would take a sixth of the time of the imports
     for module in (*_MODULES, *modules):
         importlib.import_module(module)
-    known = capability.installed(only=only)
-    references = [service.run for service in known.services.values()]
-    references += [reference for each in known.capabilities for reference in (*each.functions, *each.events)]
-    references += [each.topics for each in known.capabilities if each.topics]
+    catalog = capability.load_catalog(only=only)
+    references = [service.run for service in catalog.services.values()]
+    references += [
+        reference for provider in catalog.capabilities for reference in (*provider.functions, *provider.events)
+    ]
+    references += [provider.topics for provider in catalog.capabilities if provider.topics]
     if spawn.GATEWAY[0] in modules:
-        references += [each.routes for each in known.capabilities if each.routes]
+        references += [provider.routes for provider in catalog.capabilities if provider.routes]
     for reference in references:
         try:
             capability.resolve(reference)
         except Exception:
             traceback.print_exc()
     try:
-        prepare_shared_memory(known)
+        prepare_shared_memory(catalog)
     except Exception:
         traceback.print_exc()
     _freeze()
 
 
-def prepare_shared_memory(known: capability.Catalog) -> None:
+def prepare_shared_memory(catalog: capability.Catalog) -> None:
     """Loads data before the fork, so that the forked processes share its memory.
 
-    The data is the event schemas in the catalog `known`, OpenSSL's tables, and the loggers.
+    The data is the event schemas in the catalog `catalog`, OpenSSL's tables, and the loggers.
     """
     if extras.is_installed("services"):
         from cryptography.hazmat.primitives import serialization
 
         serialization.load_pem_public_key(_ANY_KEY)
-    logs.to_terminal(level=logging.WARNING, everything=False)
-    assert known.events_only.registry
-    assert known.registry
-    assert known.topics
+    logs.to_terminal(level=logging.WARNING, include_stdlib=False)
+    assert catalog.events_only.registry
+    assert catalog.registry
+    assert catalog.topics
 
 
-def receive_request(channel: socket.socket) -> tuple[Request, list[int]] | None:
+def receive_request(channel: socket.socket) -> tuple[ForkRequest, list[int]] | None:
     """Receives the supervisor's next request and its file descriptors; None if the supervisor has ended."""
-    head, descriptors, _flags, _ = socket.recv_fds(channel, spawn.LENGTH.size, spawn.DESCRIPTORS_MAX)
+    header, descriptors, _flags, _ = socket.recv_fds(channel, spawn.LENGTH.size, spawn.DESCRIPTORS_MAX)
     data = b""
-    while len(head) < spawn.LENGTH.size:
-        if not (more := channel.recv(spawn.LENGTH.size - len(head))):
+    while len(header) < spawn.LENGTH.size:
+        if not (chunk := channel.recv(spawn.LENGTH.size - len(header))):
             return None
-        head += more
-    length = min(spawn.LENGTH.unpack(head)[0], spawn.BYTES_MAX)
+        header += chunk
+    length = min(spawn.LENGTH.unpack(header)[0], spawn.BYTES_MAX)
     while len(data) < length:
-        if not (more := channel.recv(length - len(data))):
+        if not (chunk := channel.recv(length - len(data))):
             return None
-        data += more
-    return msgspec.json.decode(data, type=Request), descriptors
+        data += chunk
+    return msgspec.json.decode(data, type=ForkRequest), descriptors
 
 
-def send_answer(channel: socket.socket, answer: Answer) -> None:
-    """Sends `answer` from the fork server to the supervisor: four bytes with its length, then JSON."""
-    data = msgspec.json.encode(answer)
+def send_response(channel: socket.socket, response: ForkResponse) -> None:
+    """Sends `response` from the fork server to the supervisor: four bytes with its length, then JSON."""
+    data = msgspec.json.encode(response)
     channel.sendall(spawn.LENGTH.pack(len(data)) + data)
 
 
@@ -218,31 +220,31 @@ def take_channel() -> socket.socket:
 
     Removes the variables that only the fork server needs.
     """
-    os.environ.pop(spawn.ROOM_VARIABLE, None)
+    os.environ.pop(spawn.TITLE_PADDING_VARIABLE, None)
     channel = socket.socket(fileno=int(os.environ.pop(spawn.CHANNEL_VARIABLE)))
     channel.set_inheritable(False)
     return channel
 
 
-def serve(channel: socket.socket) -> Request | None:
+def serve(channel: socket.socket) -> ForkRequest | None:
     """Forks a process for each request of the supervisor.
 
     In a forked child, returns the request, which the child must then run. In the fork server, returns None when the
     supervisor has ended.
     """
-    send_answer(channel, Answer())
-    while (found := receive_request(channel)) is not None:
-        request, descriptors = found
+    send_response(channel, ForkResponse())
+    while (received := receive_request(channel)) is not None:
+        request, descriptors = received
         try:
             pid = fork_orphan()
         except OSError as error:
-            send_answer(channel, Answer(refused=f"no process can be forked: {error}"))
+            send_response(channel, ForkResponse(rejected=f"no process can be forked: {error}"))
         else:
             if pid == 0:
                 channel.close()
                 prepare_process(request, descriptors)
                 return request
-            send_answer(channel, Answer(pid=pid))
+            send_response(channel, ForkResponse(pid=pid))
         for descriptor in descriptors:
             os.close(descriptor)
     return None
@@ -253,57 +255,61 @@ def fork_orphan() -> int:
 
     The new process waits until it has been adopted. Raises OSError if a fork fails.
     """
-    reading, writing = os.pipe()
-    waiting, releasing = os.pipe()
+    pid_reader, pid_writer = os.pipe()
+    release_reader, release_writer = os.pipe()
     try:
-        between = os.fork()
+        intermediate_pid = os.fork()
     except OSError:
-        for each in (reading, writing, waiting, releasing):
-            os.close(each)
+        for descriptor in (pid_reader, pid_writer, release_reader, release_writer):
+            os.close(descriptor)
         raise
-    if between == 0:
+    if intermediate_pid == 0:
         try:
             pid = os.fork()
         except OSError as error:
-            os.write(writing, str(-(error.errno or 1)).encode())
+            os.write(pid_writer, str(-(error.errno or 1)).encode())
             os._exit(1)
         if pid:
-            os.write(writing, str(pid).encode())
+            os.write(pid_writer, str(pid).encode())
             os._exit(0)
-        for each in (writing, reading, releasing):
-            os.close(each)
-        os.read(waiting, 1)  # returns when the fork server closes its side: from then on, the supervisor is the parent
-        os.close(waiting)
+        for descriptor in (pid_writer, pid_reader, release_writer):
+            os.close(descriptor)
+        os.read(
+            release_reader, 1
+        )  # returns when the fork server closes its side: from then on, the supervisor is the parent
+        os.close(release_reader)
         return 0
-    os.close(writing)
-    os.close(waiting)
-    said = os.read(reading, 32)
-    os.close(reading)
-    os.waitpid(between, 0)  # after its end, the new process has its new parent
-    os.close(releasing)
-    pid = int(said or b"0")
+    os.close(pid_writer)
+    os.close(release_reader)
+    pid_bytes = os.read(pid_reader, 32)
+    os.close(pid_reader)
+    os.waitpid(intermediate_pid, 0)  # after its end, the new process has its new parent
+    os.close(release_writer)
+    pid = int(pid_bytes or b"0")
     if pid <= 0:
         raise OSError(-pid, os.strerror(-pid) if pid else "the process between ended")
     return pid
 
 
-def prepare_process(request: Request, descriptors: list[int]) -> None:
+def prepare_process(request: ForkRequest, descriptors: list[int]) -> None:
     """Sets up a forked process as if the requested command had been executed.
 
     This sets the process's session, file descriptors, environment, arguments and title.
     """
     os.setsid()
-    output, errors, *given = descriptors
+    output, errors, *extra_descriptors = descriptors
     _redirect(output, errors)
     for name in request.removed:
         os.environ.pop(name, None)
     os.environ.update(request.added)
-    os.environ.update({name: str(descriptor) for name, descriptor in zip(request.descriptors, given, strict=True)})
+    os.environ.update(
+        {name: str(descriptor) for name, descriptor in zip(request.descriptors, extra_descriptors, strict=True)}
+    )
     # Python's own streams were created for the fork server's log, and remember whether it is seekable.
     sys.stdout = os.fdopen(1, "w", buffering=1 if os.environ.get("PYTHONUNBUFFERED") else -1, closefd=False)
     sys.stderr = os.fdopen(2, "w", buffering=1, errors="backslashreplace", closefd=False)
     sys.argv[1:] = request.arguments
-    _set_title(" ".join(request.command)[: spawn.TITLE_BYTES_MAX], short(request.name))
+    _set_title(" ".join(request.command)[: spawn.TITLE_BYTES_MAX], shorten_name(request.name))
 
 
 def _redirect(output: int, errors: int) -> None:
@@ -315,7 +321,7 @@ def _redirect(output: int, errors: int) -> None:
         os.close(descriptor)
 
 
-def short(name: str) -> str:
+def shorten_name(name: str) -> str:
     """Drops leading parts of a process name until it fits Linux's 15 characters: `volume.storage.a1` → `storage.a1`."""
     while len(name) > _COMM_CHARS and "." in name:
         name = name.partition(".")[2]

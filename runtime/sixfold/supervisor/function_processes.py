@@ -23,7 +23,7 @@ import structlog
 from sixfold import bus, platform
 from sixfold import clock as clocks
 from sixfold.supervisor import control, entrypoint, spawn
-from sixfold.supervisor.child import Child, State
+from sixfold.supervisor.child import Child, ChildState
 from sixfold.supervisor.plan import ProcessSpec
 from sixfold.telemetry import logs
 from sixfold.waits import Wait
@@ -36,7 +36,7 @@ _STATUS_FILE = f"{DETACHED}.json"
 
 def read_detached_status(data_dir: Path) -> control.SystemStatus | None:
     """Returns the status of the processes that `sixfold run --detach` started on `data_dir`; None if none runs."""
-    directory = data_dir / control.FOLDER
+    directory = data_dir / control.DIRECTORY
     try:
         status = msgspec.json.decode((directory / _STATUS_FILE).read_bytes(), type=control.SystemStatus)
         with (directory / f"{DETACHED}.lock").open("rb") as lock:
@@ -53,7 +53,7 @@ def _write_detached_status(data_dir: Path, bus_url: str, children: Sequence[Chil
     status = control.SystemStatus(
         pid=os.getpid(), bus_url=bus_url, gateway_url="", data_dir=str(data_dir), processes=processes
     )
-    path = data_dir / control.FOLDER / _STATUS_FILE
+    path = data_dir / control.DIRECTORY / _STATUS_FILE
     temporary = path.with_suffix(".tmp")
     temporary.write_bytes(msgspec.json.encode(status))
     temporary.replace(path)
@@ -65,8 +65,8 @@ async def stop_detached(data_dir: Path) -> bool:
     Returns whether there were any.
     """
     try:
-        # On an instance, scripts can write to this folder. So do not follow a link, and do not change the file.
-        descriptor = os.open(data_dir / control.FOLDER / f"{DETACHED}.lock", os.O_RDONLY | os.O_NOFOLLOW)
+        # On an instance, scripts can write to this directory. So do not follow a link, and do not change the file.
+        descriptor = os.open(data_dir / control.DIRECTORY / f"{DETACHED}.lock", os.O_RDONLY | os.O_NOFOLLOW)
     except FileNotFoundError:
         return False
     with os.fdopen(descriptor) as file:
@@ -75,9 +75,9 @@ async def stop_detached(data_dir: Path) -> bool:
         except BlockingIOError:
             with contextlib.suppress(ProcessLookupError):
                 pid = int(file.read())
-                if not _holds(pid, file.fileno()):
+                if not _holds_lock(pid, file.fileno()):
                     raise control.ControlError(
-                        f"{data_dir / control.FOLDER / DETACHED}.lock names process {pid}, which does not use it; stop the "
+                        f"{data_dir / control.DIRECTORY / DETACHED}.lock names process {pid}, which does not use it; stop the "
                         "functions by hand"
                     ) from None
                 os.kill(pid, signal.SIGTERM)
@@ -87,7 +87,7 @@ async def stop_detached(data_dir: Path) -> bool:
     return False
 
 
-def _holds(pid: int, descriptor: int) -> bool:
+def _holds_lock(pid: int, descriptor: int) -> bool:
     """Whether process `pid` holds a lock on the file of `descriptor`.
 
     A system that does not list locks runs no deployment scripts, which could change the pid in the file. There, every
@@ -97,7 +97,7 @@ def _holds(pid: int, descriptor: int) -> bool:
     return pid > 0 if holders is None else pid in holders
 
 
-def names_of(function: str, count: int, prefix: str | None) -> list[str]:
+def build_member_names(function: str, count: int, prefix: str | None) -> list[str]:
     """Returns consumer group member names for `count` processes of `function`: `PREFIX.FUNCTION.INDEX`.
 
     `prefix` is the host name by default. The names are the same after a restart, so each process gets its partitions
@@ -126,24 +126,32 @@ async def run_processes(
     logs.to_terminal()
     stopping = asyncio.Event()
     loop = asyncio.get_running_loop()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stopping.set)
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signal_number, stopping.set)
     async with contextlib.AsyncExitStack() as stack:
         if detached:
             await stop_detached(data_dir)
-            await stack.enter_async_context(entrypoint.locked(data_dir, DETACHED, clocks.SystemClock(), wait_s=0.0))
-            stack.callback((data_dir / control.FOLDER / _STATUS_FILE).unlink, missing_ok=True)
-        named: dict[str, Sequence[str]] = {}
+            await stack.enter_async_context(
+                entrypoint.hold_process_lock(data_dir, DETACHED, clocks.SystemClock(), wait_s=0.0)
+            )
+            stack.callback((data_dir / control.DIRECTORY / _STATUS_FILE).unlink, missing_ok=True)
+        commands_by_member: dict[str, Sequence[str]] = {}
         for function, command in commands.items():
             if workers or member_prefix:
-                named.update(dict.fromkeys(names_of(function, workers or 1, member_prefix), command))
+                commands_by_member.update(
+                    dict.fromkeys(build_member_names(function, workers or 1, member_prefix), command)
+                )
             else:
                 kind = f"run.{function}"
-                named[stack.enter_context(entrypoint.taken(data_dir / control.FOLDER, kind))] = command
-        if not bus.keeps_places(bus_url):  # the owner of the log must not be a process that a handler can block
+                commands_by_member[
+                    stack.enter_context(entrypoint.reserve_member_name(data_dir / control.DIRECTORY, kind))
+                ] = command
+        if not bus.supports_static_membership(
+            bus_url
+        ):  # the owner of the log must not be a process that a handler can block
             await stack.enter_async_context(bus.open_bus(bus_url, data_dir=data_dir))
-        log = data_dir / logs.FOLDER / f"{next(iter(named))}.{spawn.FORKSERVER}.log"
-        spawner = spawn.ForkSpawner(os.environ, log, modules=bus.modules_of(bus_url))
+        log = data_dir / logs.DIRECTORY / f"{next(iter(commands_by_member))}.{spawn.FORKSERVER}.log"
+        spawner = spawn.ForkSpawner(os.environ, log, modules=bus.get_backend_modules(bus_url))
         await stack.enter_async_context(spawner)
 
         def on_change(child: Child) -> None:
@@ -154,32 +162,32 @@ async def run_processes(
         children = [
             Child(
                 ProcessSpec(name=name, command=tuple(command)),
-                log=data_dir / logs.FOLDER / f"{name}.log" if detached else None,
+                log=data_dir / logs.DIRECTORY / f"{name}.log" if detached else None,
                 clock=clocks.SystemClock(),
                 rng=random.Random(),  # noqa: S311 (spreads restarts, guards nothing)
                 environment={**os.environ, entrypoint.MEMBER_VARIABLE: name},
                 spawner=spawner,
-                changed=on_change,
+                on_change=on_change,
             )
-            for name, command in named.items()
+            for name, command in commands_by_member.items()
         ]
         try:
-            return await _until_stopped(children, stopping, detached)
+            return await _run_until_stopped(children, stopping, detached)
         finally:
             await asyncio.gather(*(child.stop() for child in children))
             await asyncio.gather(*(child.close() for child in children))
 
 
-async def _until_stopped(
+async def _run_until_stopped(
     children: Sequence[Child], stopping: asyncio.Event, detached: Callable[[], None] | None
 ) -> int:
     """Starts `children`, and waits until `stopping` is set or none of them runs any more. Returns the exit code.
 
     The callback `detached`, if given, is called after the processes have started.
     """
-    asked = asyncio.create_task(stopping.wait())
+    stop_requested = asyncio.create_task(stopping.wait())
     starting = asyncio.gather(*map(_start, children))
-    tasks: list[asyncio.Future[Any]] = [asked, starting]
+    tasks: list[asyncio.Future[Any]] = [stop_requested, starting]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         if not stopping.is_set():
@@ -189,14 +197,14 @@ async def _until_stopped(
                 if not detached:
                     return 1  # the error was already logged
             if detached:
-                for each in (child.status() for child in children if child.state is not State.RUNNING):
-                    if each.reason:  # others may still be starting
-                        raise control.ControlError(f"{each.name} does not start: {each.reason}; see {each.log}")
+                for status in (child.status() for child in children if child.state is not ChildState.RUNNING):
+                    if status.reason:  # others may still be starting
+                        raise control.ControlError(f"{status.name} does not start: {status.reason}; see {status.log}")
                 detached()
             else:
                 structlog.get_logger().info("waiting for events; stop with Ctrl-C", action="waiting")
-            tasks.append(asyncio.gather(*(child.until(State.STOPPED) for child in children)))
-            await asyncio.wait([asked, tasks[-1]], return_when=asyncio.FIRST_COMPLETED)
+            tasks.append(asyncio.gather(*(child.wait_for_state(ChildState.STOPPED) for child in children)))
+            await asyncio.wait([stop_requested, tasks[-1]], return_when=asyncio.FIRST_COMPLETED)
         return 0 if stopping.is_set() else 1
     finally:
         for task in tasks:
@@ -217,14 +225,14 @@ async def _start(child: Child) -> None:
                 raise
         else:
             return
-        await child.until(State.STARTING, State.STOPPED)
-        if child.state is State.STOPPED:
+        await child.wait_for_state(ChildState.STARTING, ChildState.STOPPED)
+        if child.state is ChildState.STOPPED:
             return
 
 
 def _log_state(child: Child) -> None:
-    now = child.status()
-    if child.state in (State.RUNNING, State.STOPPED):
+    status = child.status()
+    if child.state in (ChildState.RUNNING, ChildState.STOPPED):
         structlog.get_logger().info(
-            "process state changed", action="worker_process", name=now.name, state=now.state, pid=now.pid
+            "process state changed", action="worker_process", name=status.name, state=status.state, pid=status.pid
         )

@@ -60,12 +60,18 @@ def outside_home(settings: Settings, capabilities: Iterable[Capability]) -> Sett
     Capabilities and processes that need this data are left out. Raises UsageError if `settings.only` names such a
     capability.
     """
-    shared = {each.name: each for each in capabilities if each.in_every_zone}
-    if wrong := [name for name in settings.only if name not in shared]:
-        raise UsageError(f"--only {wrong[0]}: expected one of {', '.join(shared)}; others run only in the home zone")
-    needed = [name for name, each in shared.items() if any(service.outside_home for service in each.services)]
-    only = dict.fromkeys((*(settings.only or shared), *needed))
-    without = dict.fromkeys((*settings.without, *(name for each in shared.values() for name in each.home_only)))
+    every_zone = {capability.name: capability for capability in capabilities if capability.in_every_zone}
+    if invalid_names := [name for name in settings.only if name not in every_zone]:
+        raise UsageError(
+            f"--only {invalid_names[0]}: expected one of {', '.join(every_zone)}; others run only in the home zone"
+        )
+    needed = [
+        name for name, capability in every_zone.items() if any(service.outside_home for service in capability.services)
+    ]
+    only = dict.fromkeys((*(settings.only or every_zone), *needed))
+    without = dict.fromkeys(
+        (*settings.without, *(name for capability in every_zone.values() for name in capability.home_only))
+    )
     return replace(settings, home=False, only=tuple(only), without=tuple(without))
 
 
@@ -95,59 +101,59 @@ def plan(
     """
     capabilities = tuple(capabilities)
     specs = [
-        _spec(settings, service, options)
-        for each in capabilities
-        for service in each.services
+        _build_spec(settings, service, options)
+        for capability in capabilities
+        for service in capability.services
         if not (service.outside_home and settings.home)
         if service.settings_file is None or (settings.data_dir / service.settings_file).exists()
         for options in (current or {}).get(service.name, service.instances)
     ]
-    if settings.apps or any(each.functions for each in capabilities):
-        others = [name for name in settings.without if not any(_is_of(spec.name, name) for spec in specs)]
+    if settings.apps or any(capability.functions for capability in capabilities):
+        others = [name for name in settings.without if not any(_matches(spec.name, name) for spec in specs)]
         left_out = (f"--{WITHOUT}", ",".join(others)) if others else ()
         specs.append(ProcessSpec(name=FUNCTIONS, command=(*run_command(settings, ALL), *left_out)))
     specs += [ProcessSpec(name=f"{FUNCTIONS}.{name}", command=run_command(settings, name)) for name in own_functions]
     numbers = range(1, settings.gateways + 1) if settings.gateways > 1 else ()
     for options in [{"number": str(number)} for number in numbers] or [{}]:
-        specs.append(msgspec.structs.replace(_spec(settings, GATEWAY, options), listens=True))
-    chosen = [spec for spec in specs if not any(_is_of(spec.name, name) for name in settings.without)]
-    return tuple(sorted(chosen, key=lambda spec: (spec.stage, spec.name)))
+        specs.append(msgspec.structs.replace(_build_spec(settings, GATEWAY, options), listens=True))
+    selected = [spec for spec in specs if not any(_matches(spec.name, name) for name in settings.without)]
+    return tuple(sorted(selected, key=lambda spec: (spec.stage, spec.name)))
 
 
 def run_command(settings: Settings, name: str) -> tuple[str, ...]:
     """Returns the command line that runs the function `name`. The name "--all" runs all installed functions."""
-    return (*_sixfold(settings, bus=True), name)
+    return (*_build_run_prefix(settings, bus=True), name)
 
 
-def apart(functions: Iterable[AnyFunction]) -> list[str]:
+def consuming_functions(functions: Iterable[AnyFunction]) -> list[str]:
     """Returns the names of those functions that consume topics. If they are the user's, each gets its own process."""
-    return [each.name for each in functions if each.topics or each.topic_patterns]
+    return [function.name for function in functions if function.topics or function.topic_patterns]
 
 
 def instance_name(service: Service, options: Mapping[str, str]) -> str:
-    """Returns the process name of a service's instance: `volume.storage.a1` for the option {"copy": "a1"}."""
+    """Returns the process name of a service's instance: `volume.storage.a1` for the option {"node": "a1"}."""
     return ".".join((service.name, *(options[name] for name in service.options if name in options)))
 
 
-def _is_of(name: str, wanted: str) -> bool:
-    return name == wanted or name.startswith(f"{wanted}.")
+def _matches(name: str, prefix: str) -> bool:
+    return name == prefix or name.startswith(f"{prefix}.")
 
 
-def _spec(settings: Settings, service: Service, options: Mapping[str, str]) -> ProcessSpec:
-    words = [word for option, value in options.items() for word in (f"--{option}", value)]
+def _build_spec(settings: Settings, service: Service, options: Mapping[str, str]) -> ProcessSpec:
+    args = [word for option, value in options.items() for word in (f"--{option}", value)]
     program: tuple[str, ...]
     if service.module:
         program = (*spawn.PYTHON, service.module, "--data-dir", str(settings.data_dir))
     else:
-        program = (*_sixfold(settings, bus=service.bus), service.name)
+        program = (*_build_run_prefix(settings, bus=service.bus), service.name)
     return ProcessSpec(
         name=instance_name(service, options),
-        command=(*program, *words),
+        command=(*program, *args),
         stage=-1 if service.outside_home else 0 if service.bus else 1,
     )
 
 
-def _sixfold(settings: Settings, *, bus: bool) -> tuple[str, ...]:
+def _build_run_prefix(settings: Settings, *, bus: bool) -> tuple[str, ...]:
     """Returns the command line `sixfold … run` for a child process. The caller appends a function or service name."""
     command = [*spawn.PYTHON, "sixfold", "--data-dir", str(settings.data_dir)]
     if bus:
@@ -173,17 +179,17 @@ class Command(NamedTuple):
     """Options that follow the name, without dashes."""
 
 
-def read_command(words: Sequence[str]) -> Command:
+def parse_command(args: Sequence[str]) -> Command:
     """Parses the command line of a supervised process, as this module builds it. The first word is `--data-dir`."""
-    place = next(index for index in range(0, len(words), 2) if words[index] == "run")
-    before = list(zip(words[:place:2], words[1:place:2], strict=True))
-    given = dict(before)
-    rest, only = words[place + 1 :], tuple[str, ...]()
+    run_index = next(index for index in range(0, len(args), 2) if args[index] == "run")
+    before = list(zip(args[:run_index:2], args[1:run_index:2], strict=True))
+    global_options = dict(before)
+    rest, only = args[run_index + 1 :], tuple[str, ...]()
     if rest[0] == "--only":
         only, rest = tuple(rest[1].split(",")), rest[2:]
     return Command(
-        data_dir=Path(given["--data-dir"]),
-        bus_url=given.get("--bus"),
+        data_dir=Path(global_options["--data-dir"]),
+        bus_url=global_options.get("--bus"),
         apps=tuple(value for option, value in before if option == "--app"),
         only=only,
         name=rest[0],

@@ -29,14 +29,13 @@ import structlog
 
 from sixfold import platform
 
-# The protocol between the supervisor and its fork server: requests with file descriptors, and answers.
-#
+# The protocol between the supervisor and its fork server: requests with file descriptors, and responses.
 # They use a socket pair with one request at a time. A message is four bytes with its length, then JSON. A request passes
 # the descriptors with the length (SCM_RIGHTS, unix(7)).
 
 CHANNEL_VARIABLE = "SIXFOLD_FORKSERVER_FD"
 """Descriptor number of the fork server's socket to the supervisor."""
-ROOM_VARIABLE = "SIXFOLD_TITLE_ROOM"
+TITLE_PADDING_VARIABLE = "SIXFOLD_TITLE_ROOM"
 """Reserves memory after the fork server's command line for the longer command lines of the processes that it forks."""
 TITLE_BYTES_MAX = 2048
 DESCRIPTORS_MAX = 8
@@ -46,11 +45,11 @@ BYTES_MAX = 16 * 1024 * 1024
 double it."""
 
 
-class RefusedError(OSError):
+class RejectedError(OSError):
     """The fork server could not fork. The message has the reason."""
 
 
-class Request(msgspec.Struct, frozen=True, kw_only=True):
+class ForkRequest(msgspec.Struct, frozen=True, kw_only=True):
     """The supervisor's message that asks the fork server to fork a process and run a Python module in it."""
 
     name: str
@@ -66,15 +65,15 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     standard output and error, have no variable."""
 
 
-class Answer(msgspec.Struct, frozen=True, kw_only=True):
+class ForkResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The fork server's reply to a request: the pid of the new process, or why it could not fork."""
 
     pid: int = 0
-    refused: str = ""
+    rejected: str = ""
 
 
-async def ask(channel: socket.socket, request: Request, descriptors: Sequence[int]) -> Answer:
-    """Sends a request from the supervisor to the fork server, and returns the answer.
+async def send_request(channel: socket.socket, request: ForkRequest, descriptors: Sequence[int]) -> ForkResponse:
+    """Sends a request from the supervisor to the fork server, and returns the response.
 
     `channel` must be a non-blocking socket. Raises OSError if the fork server has ended.
     """
@@ -82,25 +81,25 @@ async def ask(channel: socket.socket, request: Request, descriptors: Sequence[in
     data = msgspec.json.encode(request)
     socket.send_fds(channel, [LENGTH.pack(len(data))], descriptors)
     await loop.sock_sendall(channel, data)
-    return await receive_answer(channel)
+    return await receive_response(channel)
 
 
-async def receive_answer(channel: socket.socket) -> Answer:
+async def receive_response(channel: socket.socket) -> ForkResponse:
     """Waits for the fork server's next message and returns it.
 
     The server's first message says that its imports are done. The later ones are replies to requests.
     """
-    head = await _exactly(channel, LENGTH.size)
-    return msgspec.json.decode(await _exactly(channel, LENGTH.unpack(head)[0]), type=Answer)
+    header = await _receive_exactly(channel, LENGTH.size)
+    return msgspec.json.decode(await _receive_exactly(channel, LENGTH.unpack(header)[0]), type=ForkResponse)
 
 
-async def _exactly(channel: socket.socket, count: int) -> bytes:
+async def _receive_exactly(channel: socket.socket, count: int) -> bytes:
     data = b""
     while len(data) < count:
-        more = await asyncio.get_running_loop().sock_recv(channel, count - len(data))
-        if not more:
+        chunk = await asyncio.get_running_loop().sock_recv(channel, count - len(data))
+        if not chunk:
             raise ConnectionResetError("the fork server ended; see logs/forkserver.log")
-        data += more
+        data += chunk
     return data
 
 
@@ -117,10 +116,10 @@ AWS Lambda's, and those that libraries import only at first use."""
 FORKSERVER = "forkserver"
 """Name of the fork server in logs."""
 _MODULE = "sixfold.supervisor.forkserver"
-_STOP_S = 5.0
-_IMPORTS_S = 60.0
+_STOP_TIMEOUT_S = 5.0
+_IMPORT_TIMEOUT_S = 60.0
 """Timeout for the fork server's imports, on a busy machine. After it, processes are executed."""
-_ANSWER_S = 15.0
+_RESPONSE_TIMEOUT_S = 15.0
 """Timeout of a fork, which normally takes milliseconds. After it, the fork server is stopped, and the start is
 retried."""
 
@@ -219,16 +218,16 @@ class ForkSpawner:
         self._first = first
         self._environment = dict(environment)
         self._log = log
-        self._executing = ExecSpawner()
-        self._able = supports_fork_server()
-        self._turn = asyncio.Lock()
+        self._exec_spawner = ExecSpawner()
+        self._can_fork = supports_fork_server()
+        self._lock = asyncio.Lock()
         self._server: ChildProcess | None = None
         self._channel: socket.socket | None = None
-        self._greeted = False
+        self._is_server_ready = False
 
     async def __aenter__(self) -> Self:
-        if self._able:
-            async with self._turn:
+        if self._can_fork:
+            async with self._lock:
                 with contextlib.suppress(OSError):  # the first start reports the error
                     await self._start_server()
         return self
@@ -237,9 +236,9 @@ class ForkSpawner:
         await self._end_server()
 
     async def spawn(self, launch: Launch) -> ChildProcess:
-        if not self._able or tuple(launch.command[: len(PYTHON)]) != PYTHON:
-            return await self._executing.spawn(launch)
-        async with self._turn:
+        if not self._can_fork or tuple(launch.command[: len(PYTHON)]) != PYTHON:
+            return await self._exec_spawner.spawn(launch)
+        async with self._lock:
             try:
                 channel = await self._ready_server()
             except OSError as error:
@@ -249,76 +248,76 @@ class ForkSpawner:
                     error=str(error),
                     log=str(self._log),
                 )
-                self._able = False
-                return await self._executing.spawn(launch)
+                self._can_fork = False
+                return await self._exec_spawner.spawn(launch)
             try:
-                asked = (launch.output, launch.errors or launch.output, *launch.descriptors.values())
-                with _adopting():
-                    async with asyncio.timeout(_ANSWER_S):
-                        answer = await ask(channel, self._request(launch), asked)
+                descriptors = (launch.output, launch.errors or launch.output, *launch.descriptors.values())
+                with _adopt_orphans():
+                    async with asyncio.timeout(_RESPONSE_TIMEOUT_S):
+                        response = await send_request(channel, self._build_request(launch), descriptors)
             except BaseException:
                 # Its next response would belong to this request. A process that it still forks loses its lifeline and
                 # ends.
                 await self._end_server(wait_s=0.0)
                 raise
-        if answer.refused:
-            raise RefusedError(answer.refused)
-        return Forked(answer.pid)
+        if response.rejected:
+            raise RejectedError(response.rejected)
+        return ForkedProcess(response.pid)
 
-    def _request(self, launch: Launch) -> Request:
-        theirs = launch.environment
-        return Request(
+    def _build_request(self, launch: Launch) -> ForkRequest:
+        environment = launch.environment
+        return ForkRequest(
             name=launch.name,
             command=tuple(launch.command),
             module=launch.command[len(PYTHON)],
             arguments=tuple(launch.command[len(PYTHON) + 1 :]),
-            added={name: value for name, value in theirs.items() if self._environment.get(name) != value},
-            removed=tuple(name for name in self._environment if name not in theirs),
+            added={name: value for name, value in environment.items() if self._environment.get(name) != value},
+            removed=tuple(name for name in self._environment if name not in environment),
             descriptors=tuple(launch.descriptors),
         )
 
     async def _ready_server(self) -> socket.socket:
         """The channel to a fork server that has finished its imports. Raises OSError if there is none."""
-        if self._channel is not None and self._greeted and _has_ended(self._channel):
+        if self._channel is not None and self._is_server_ready and _has_ended(self._channel):
             await self._end_server()  # it had been running and has ended
         if self._server is None:
             await self._start_server()
         assert self._channel is not None
-        if not self._greeted:
+        if not self._is_server_ready:
             try:
-                async with asyncio.timeout(_IMPORTS_S):
-                    await receive_answer(self._channel)
+                async with asyncio.timeout(_IMPORT_TIMEOUT_S):
+                    await receive_response(self._channel)
             except BaseException:
                 await self._end_server(wait_s=0.0)
                 raise
-            self._greeted = True
+            self._is_server_ready = True
         return self._channel
 
     async def _start_server(self) -> None:
         if self._first is not None:
             server, self._first = self._first, None
-            self._server, self._channel, self._greeted = Forked(server.pid), server.channel, False
+            self._server, self._channel, self._is_server_ready = ForkedProcess(server.pid), server.channel, False
             return
-        ours, theirs = socket.socketpair()
-        ours.setblocking(False)
-        self._channel, self._greeted = ours, False
+        supervisor_end, server_end = socket.socketpair()
+        supervisor_end.setblocking(False)
+        self._channel, self._is_server_ready = supervisor_end, False
         self._log.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         output = os.open(self._log, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-        with theirs:
+        with server_end:
             try:
                 launch = Launch(
                     name=FORKSERVER,
                     command=(*PYTHON, _MODULE, *self._preloaded),
                     # First, as the titles of the processes are written over the command line and what follows it.
-                    environment={ROOM_VARIABLE: " " * TITLE_BYTES_MAX, **self._environment},
+                    environment={TITLE_PADDING_VARIABLE: " " * TITLE_BYTES_MAX, **self._environment},
                     output=output,
-                    descriptors={CHANNEL_VARIABLE: theirs.fileno()},
+                    descriptors={CHANNEL_VARIABLE: server_end.fileno()},
                 )
-                self._server = await self._executing.spawn(launch)
+                self._server = await self._exec_spawner.spawn(launch)
             finally:
                 os.close(output)
 
-    async def _end_server(self, *, wait_s: float = _STOP_S) -> None:
+    async def _end_server(self, *, wait_s: float = _STOP_TIMEOUT_S) -> None:
         """Stops the fork server by closing the connection to it. Kills the server if it still runs after `wait_s`."""
         channel, self._channel = self._channel, None
         server, self._server = self._server, None
@@ -333,7 +332,7 @@ class ForkSpawner:
                 await server.wait()
 
 
-class Forked:
+class ForkedProcess:
     """A handle to signal and await a child process that asyncio did not start. It uses a Linux pidfd."""
 
     def __init__(self, pid: int) -> None:
@@ -381,35 +380,35 @@ def supports_fork_server() -> bool:
     if not (platform.has_procfs() and platform.has_process_descriptors()):
         return False
     try:
-        with _adopting():
+        with _adopt_orphans():
             pass
     except (OSError, platform.UnsupportedPlatformError):
         return False
     return True
 
 
-class _Asking:
+class _SubreaperState:
     """Counts the forks that this process is waiting for, during which it adopts orphans (is a child subreaper).
 
     It also stores the earlier value of Linux's child-subreaper flag, which is restored after the last fork.
     """
 
     count = 0
-    was = False
+    previous = False
 
 
 @contextlib.contextmanager
-def _adopting() -> Iterator[None]:
+def _adopt_orphans() -> Iterator[None]:
     """Makes this process the parent of orphaned descendants (a child subreaper) during the `with` block.
 
     The process must not stay a subreaper: it would have to reap all orphans, for example those that a build leaves.
     """
-    if not _Asking.count:
-        _Asking.was = platform.set_subreaper(True)
-    _Asking.count += 1
+    if not _SubreaperState.count:
+        _SubreaperState.previous = platform.set_subreaper(True)
+    _SubreaperState.count += 1
     try:
         yield
     finally:
-        _Asking.count -= 1
-        if not _Asking.count:
-            platform.set_subreaper(_Asking.was)
+        _SubreaperState.count -= 1
+        if not _SubreaperState.count:
+            platform.set_subreaper(_SubreaperState.previous)

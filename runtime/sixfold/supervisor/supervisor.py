@@ -20,7 +20,7 @@ from sixfold import bus, capability, errors
 from sixfold import clock as clocks
 from sixfold.files import credentials, system_file
 from sixfold.supervisor import control, entrypoint, forkserver, formats, listener, plan, spawn
-from sixfold.supervisor.child import Child, Event, Policy
+from sixfold.supervisor.child import Child, ChildEvent, RestartPolicy
 from sixfold.supervisor.control import ControlServer
 from sixfold.telemetry import logs
 from sixfold.waits import Wait
@@ -33,16 +33,16 @@ START_WAIT_S = 60.0
 _OWN_VARIABLES = ("SIXFOLD_DATA_DIR", "SIXFOLD_BUS", "SIXFOLD_APP")
 
 
-class Watch(Protocol):
+class SupervisorListener(Protocol):
     """Callbacks by which the supervisor reports the start and stop of processes to the command line."""
 
-    def changed(self, status: control.SystemStatus) -> None:
+    def on_change(self, status: control.SystemStatus) -> None:
         """Called when a process has changed its state."""
 
-    def started(self, status: control.SystemStatus) -> None:
+    def on_started(self, status: control.SystemStatus) -> None:
         """Called once, when all processes are ready or have failed."""
 
-    def stopping(self) -> None:
+    def on_stopping(self) -> None:
         """Called when the system is asked to stop."""
 
 
@@ -52,12 +52,12 @@ class Supervisor:
     def __init__(
         self,
         settings: plan.Settings,
-        known: capability.Catalog,
+        catalog: capability.Catalog,
         *,
-        watch: Watch,
+        status_listener: SupervisorListener,
         clock: clocks.Clock | None = None,
         rng: random.Random | None = None,
-        policy: Policy | None = None,
+        policy: RestartPolicy | None = None,
         first: spawn.ForkServer | None = None,
     ) -> None:
         """Creates the supervisor.
@@ -66,19 +66,23 @@ class Supervisor:
         supervisor starts one.
         """
         self._settings = settings
-        self._known = known
-        self._watch = watch
+        self._catalog = catalog
+        self._status_listener = status_listener
         self._clock = clock or clocks.SystemClock()
         self._rng = rng or random.Random()  # noqa: S311 (jitter, no secret)
         self._policy = policy
         self._children: dict[str, Child] = {}
-        self._opened: bus.Bus | None = None
+        self._bus: bus.Bus | None = None
         self._listen: socket.socket | None = None
         self._gateway_url = ""
-        self._environment = _environment()
-        self._folder = settings.data_dir / logs.FOLDER
+        self._environment = _build_environment()
+        self._directory = settings.data_dir / logs.DIRECTORY
         self._spawner = spawn.ForkSpawner(
-            self._environment, _log(settings), modules=_modules(settings), only=settings.only, first=first
+            self._environment,
+            _get_forkserver_log(settings),
+            modules=_get_preload_modules(settings),
+            only=settings.only,
+            first=first,
         )
         self.stopping = asyncio.Event()
         """Set this event to stop the system."""
@@ -91,23 +95,23 @@ class Supervisor:
             raise errors.UsageError(f"the restore of {data_dir} has not finished; run `sixfold restore` again")
         data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
         async with contextlib.AsyncExitStack() as stack:
-            await stack.enter_async_context(_only_one(data_dir, self._clock))
-            await self._former_processes_end()
-            listen = stack.enter_context(listener.listening(settings.host, settings.port))
-            self._gateway_url = listener.url_of(listen)
+            await stack.enter_async_context(_hold_supervisor_lock(data_dir, self._clock))
+            await self._wait_for_previous_processes()
+            listen = stack.enter_context(listener.open_listener(settings.host, settings.port))
+            self._gateway_url = listener.get_local_url(listen)
             await stack.enter_async_context(self._spawner)
-            self._opened = await stack.enter_async_context(self._bus())
+            self._bus = await stack.enter_async_context(self._open_bus())
             formats.record(data_dir)
             credentials.bootstrap(data_dir)
             self._listen = listen
             await self.plan()
-            system_file.write(data_dir, self._system())
+            system_file.write(data_dir, self._describe_system())
             stack.callback(system_file.clear, data_dir)
             await stack.enter_async_context(ControlServer(data_dir, self))
             stack.push_async_callback(self._stop_all)
-            stack.push_async_callback(_cancelled, asyncio.create_task(self._start_all()))
+            stack.push_async_callback(_cancel_and_wait, asyncio.create_task(self._start_all()))
             await self.stopping.wait()
-            _tell(self._watch.stopping)
+            _notify(self._status_listener.on_stopping)
 
     def status(self) -> control.SystemStatus:
         """Returns the system's addresses and the status of each process, as `sixfold status` shows them."""
@@ -126,12 +130,14 @@ class Supervisor:
         """
         if not all(name in self._children for name in names):
             await self.plan()
-        chosen = control.matching(names, list(self._children))
-        await asyncio.gather(*(self._children[name].start(crashes_max=control.CRASHES_MAX) for name in chosen))
+        selected = control.select_names(names, list(self._children))
+        await asyncio.gather(*(self._children[name].start(crashes_max=control.CRASHES_MAX) for name in selected))
 
     async def stop(self, names: Sequence[str]) -> None:
         """Stops the processes that `names` select. Returns when they have ended. Raises UsageError for an unknown name."""
-        await asyncio.gather(*(self._children[name].stop() for name in control.matching(names, list(self._children))))
+        await asyncio.gather(
+            *(self._children[name].stop() for name in control.select_names(names, list(self._children)))
+        )
 
     async def remove(self, names: Sequence[str]) -> None:
         """Stops the processes with exactly these names and forgets them. Ignores unknown names."""
@@ -148,62 +154,64 @@ class Supervisor:
 
     async def plan(self) -> None:
         """Works out which processes the system needs now, and adds the missing ones to its list. Starts none."""
-        assert self._opened is not None
-        services = [service for each in self._known.capabilities for service in each.services]
+        assert self._bus is not None
+        services = [service for provider in self._catalog.capabilities for service in provider.services]
         current = {
-            service.name: await capability.resolve(service.current)(self._opened, self._known.registry)
+            service.name: await capability.resolve(service.current)(self._bus, self._catalog.registry)
             for service in services
             if service.current is not None
         }
         for spec in plan.plan(
-            self._known.capabilities, self._settings, current, plan.apart(self._known.user_functions)
+            self._catalog.capabilities, self._settings, current, plan.consuming_functions(self._catalog.user_functions)
         ):
             if spec.name not in self._children:
                 self._children[spec.name] = Child(
                     spec,
-                    log=self._folder / f"{spec.name}.log",
+                    log=self._directory / f"{spec.name}.log",
                     clock=self._clock,
                     rng=self._rng,
                     environment=self._environment,
                     listen=self._listen,
                     policy=self._policy,
                     spawner=self._spawner,
-                    changed=self._changed,
+                    on_change=self._on_child_change,
                 )
 
     @contextlib.asynccontextmanager
-    async def _bus(self) -> AsyncIterator[bus.Bus]:
+    async def _open_bus(self) -> AsyncIterator[bus.Bus]:
         """Opens the bus and creates all topics."""
         url, data_dir = self._settings.bus_url, self._settings.data_dir
         async with contextlib.AsyncExitStack() as stack:
             try:
                 async with asyncio.timeout(BUS_WAIT_S):
-                    opened = bus.open_bus(url, data_dir=data_dir, clock=self._clock)
-                    opened = await stack.enter_async_context(opened)
+                    connection = bus.open_bus(url, data_dir=data_dir, clock=self._clock)
+                    connection = await stack.enter_async_context(connection)
             except TimeoutError:
                 raise bus.BusUnavailableError(
                     f"no bus responds at {url} within {BUS_WAIT_S:g} s; check the address and that Kafka is "
                     "running there, or omit --bus to use the embedded bus"
                 ) from None
-            await opened.create_topics(self._known.topics_to_make(await opened.topics()))
-            yield opened
+            await connection.create_topics(self._catalog.topics_to_create(await connection.topics()))
+            yield connection
 
-    async def _former_processes_end(self) -> None:
+    async def _wait_for_previous_processes(self) -> None:
         """Waits until the processes of the previous supervisor have ended.
 
         If that supervisor was killed, its processes may still run. They notice its death and end by themselves.
         """
-        former = system_file.read(self._settings.data_dir)
-        for name in former.processes if former else ():
-            lock = entrypoint.locked(self._settings.data_dir, name, self._clock, wait_s=entrypoint.LOCK_WAIT_S)
+        previous_system = system_file.read(self._settings.data_dir)
+        for name in previous_system.processes if previous_system else ():
+            lock = entrypoint.hold_process_lock(
+                self._settings.data_dir, name, self._clock, wait_s=entrypoint.LOCK_WAIT_S
+            )
             with Wait(f"waiting for {name} of the previous system to end"):
                 async with lock:
                     continue
 
-    def _changed(self, child: Child) -> None:
+    def _on_child_change(self, child: Child) -> None:
         data_dir = self._settings.data_dir
         try:
-            system_file.write(data_dir, self._system())
+            system_file.write(data_dir, self._describe_system())
         except OSError as error:
             structlog.get_logger().warning(
                 "cannot write the list of processes; other commands see an outdated one",
@@ -215,16 +223,16 @@ class Supervisor:
         structlog.get_logger().info(
             "process", action="process_changed", name=child.spec.name, state=child.state.value, pid=child.status().pid
         )
-        _tell(lambda: self._watch.changed(status))
+        _notify(lambda: self._status_listener.on_change(status))
 
-    def _system(self) -> system_file.System:
+    def _describe_system(self) -> system_file.System:
         pids = {child.spec.name: pid for child in self._children.values() if (pid := child.status().pid) is not None}
         return system_file.System(
             pid=os.getpid(),
             bus_url=self._settings.bus_url,
             gateway_url=self._gateway_url,
             processes=pids,
-            functions=self._known.declared,
+            functions=self._catalog.declared,
         )
 
     async def _start_all(self) -> None:
@@ -238,8 +246,8 @@ class Supervisor:
                     )
         # If a stage does not get ready, later ones are started anyway and wait for it themselves.
         for child in self._children.values():
-            child.apply(Event.START)
-        _tell(lambda: self._watch.started(self.status()))
+            child.apply(ChildEvent.START)
+        _notify(lambda: self._status_listener.on_started(self.status()))
 
     async def _stop_all(self) -> None:
         for stage in sorted({child.spec.stage for child in self._children.values()}, reverse=True):
@@ -254,39 +262,41 @@ async def _try_start(child: Child) -> None:
         await child.start(crashes_max=control.CRASHES_MAX)
 
 
-def fork_server(settings: plan.Settings) -> spawn.ForkServer | None:
+def start_fork_server(settings: plan.Settings) -> spawn.ForkServer | None:
     """Starts a supervisor's first fork server, which creates the other processes. Returns None if this is impossible.
 
     The server is a fork of this process. So call this function before opening files or importing the user's apps,
     because forked processes inherit both.
     """
-    return forkserver.fork_server(_environment(), _log(settings), modules=_modules(settings), only=settings.only)
+    return forkserver.start_fork_server(
+        _build_environment(), _get_forkserver_log(settings), modules=_get_preload_modules(settings), only=settings.only
+    )
 
 
-def _environment() -> dict[str, str]:
+def _build_environment() -> dict[str, str]:
     """Environment variables of the system's processes."""
     return {name: value for name, value in os.environ.items() if name not in _OWN_VARIABLES}
 
 
-def _log(settings: plan.Settings) -> Path:
-    return settings.data_dir / logs.FOLDER / f"{spawn.FORKSERVER}.log"
+def _get_forkserver_log(settings: plan.Settings) -> Path:
+    return settings.data_dir / logs.DIRECTORY / f"{spawn.FORKSERVER}.log"
 
 
-def _modules(settings: plan.Settings) -> tuple[str, ...]:
-    return (*spawn.GATEWAY, *bus.modules_of(settings.bus_url))
+def _get_preload_modules(settings: plan.Settings) -> tuple[str, ...]:
+    return (*spawn.GATEWAY, *bus.get_backend_modules(settings.bus_url))
 
 
-def _tell(told: Callable[[], None]) -> None:
-    """Calls the progress callback `told`. Ignores OSError, so that a full disk does not stop the supervisor."""
+def _notify(callback: Callable[[], None]) -> None:
+    """Calls the progress callback `callback`. Ignores OSError, so that a full disk does not stop the supervisor."""
     with contextlib.suppress(OSError):
-        told()
+        callback()
 
 
 @contextlib.asynccontextmanager
-async def _only_one(data_dir: Path, clock: clocks.Clock) -> AsyncIterator[None]:
+async def _hold_supervisor_lock(data_dir: Path, clock: clocks.Clock) -> AsyncIterator[None]:
     async with contextlib.AsyncExitStack() as stack:
         try:
-            await stack.enter_async_context(entrypoint.locked(data_dir, NAME, clock, wait_s=0.0))
+            await stack.enter_async_context(entrypoint.hold_process_lock(data_dir, NAME, clock, wait_s=0.0))
         except entrypoint.AlreadyRunsError as error:
             raise entrypoint.AlreadyRunsError(
                 f"Sixfold is already running on {data_dir}, with pid {error.holder}; stop it with `sixfold "
@@ -296,7 +306,7 @@ async def _only_one(data_dir: Path, clock: clocks.Clock) -> AsyncIterator[None]:
         yield
 
 
-async def _cancelled(task: asyncio.Task[None]) -> None:
+async def _cancel_and_wait(task: asyncio.Task[None]) -> None:
     task.cancel()
     with contextlib.suppress(asyncio.CancelledError):
         await task

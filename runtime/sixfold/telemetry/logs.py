@@ -33,7 +33,7 @@ LINE_BYTES_MAX = 1024 * 1024
 """Output without a newline is split into lines of this size."""
 
 
-class Line(NamedTuple):
+class LogLine(NamedTuple):
     """One line of a process's log file: its time, its text, and its JSON fields if it has any."""
 
     at: str
@@ -46,39 +46,39 @@ class Line(NamedTuple):
     """Its fields; None if it was written without the logger, for example by `print` or during a crash."""
 
 
-Keep = Callable[[Line], bool]
+LineFilter = Callable[[LogLine], bool]
 
 
-def paths(folder: Path) -> dict[str, Path]:
-    """The log files in `folder` by process name."""
-    return {path.name.removesuffix(SUFFIX): path for path in sorted(folder.glob(f"*{SUFFIX}"))}
+def list_log_files(directory: Path) -> dict[str, Path]:
+    """The log files in `directory` by process name."""
+    return {path.name.removesuffix(SUFFIX): path for path in sorted(directory.glob(f"*{SUFFIX}"))}
 
 
-def last(process: str, path: Path, count: int, keep: Keep) -> list[Line]:
+def read_last_lines(process: str, path: Path, count: int, keep: LineFilter) -> list[LogLine]:
     """The last `count` lines that `keep` accepts, oldest first.
 
     Also reads the previous file `<name>.1` if necessary.
     """
-    found: list[Line] = []
-    plain: list[str] = []
+    lines: list[LogLine] = []
+    unstructured: list[str] = []
 
-    def taken(at: str, fields: dict[str, Any] | None, texts: list[str]) -> None:
-        found.extend(line for text in texts if keep(line := Line(at, process, text, fields)))
+    def collect(at: str, fields: dict[str, Any] | None, texts: list[str]) -> None:
+        lines.extend(line for text in texts if keep(line := LogLine(at, process, text, fields)))
 
-    for data in _backwards([path, path.with_name(f"{path.name}.1")]):
-        if (fields := _fields(data)) is None:
-            plain.append(_text(data))  # gets the time of the previous line, which is read next
+    for data in _read_backwards([path, path.with_name(f"{path.name}.1")]):
+        if (fields := _parse_fields(data)) is None:
+            unstructured.append(_decode(data))  # gets the time of the previous line, which is read next
             continue
-        taken(_at(fields), None, plain)
-        plain.clear()
-        taken(_at(fields), fields, [_text(data)])
-        if len(found) >= count:
+        collect(_get_timestamp(fields), None, unstructured)
+        unstructured.clear()
+        collect(_get_timestamp(fields), fields, [_decode(data)])
+        if len(lines) >= count:
             break
-    taken("", None, plain)
-    return found[:count][::-1]
+    collect("", None, unstructured)
+    return lines[:count][::-1]
 
 
-def _backwards(files: list[Path]) -> Iterator[bytes]:
+def _read_backwards(files: list[Path]) -> Iterator[bytes]:
     """Yields the non-empty lines of `files` in reverse order."""
     for path in files:
         with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
@@ -94,74 +94,74 @@ def _backwards(files: list[Path]) -> Iterator[bytes]:
                 yield rest
 
 
-def _fields(data: bytes) -> dict[str, Any] | None:
+def _parse_fields(data: bytes) -> dict[str, Any] | None:
     if not data.startswith(b"{"):
         return None
     try:
-        found = msgspec.json.decode(data)
+        fields = msgspec.json.decode(data)
     except ValueError:
         return None
-    return found if isinstance(found, dict) and "event" in found else None
+    return fields if isinstance(fields, dict) and "event" in fields else None
 
 
-def _at(fields: dict[str, Any]) -> str:
+def _get_timestamp(fields: dict[str, Any]) -> str:
     return str(fields.get("timestamp", ""))
 
 
-def _text(data: bytes) -> str:
+def _decode(data: bytes) -> str:
     return data.decode(errors="replace")
 
 
-class Follower:
+class LogFollower:
     """Reads new lines of a process's log, also after rotations and deletions."""
 
-    def __init__(self, process: str, path: Path, *, whole: bool = False) -> None:
-        """Opens the log file `path`. With `whole`, reading starts at its beginning, otherwise at its current end."""
+    def __init__(self, process: str, path: Path, *, from_start: bool = False) -> None:
+        """Opens the log file `path`. With `from_start`, reading starts at its beginning, otherwise at its current end."""
         self._process = process
         self._path = path
         self._rest = b""
         self._at = ""
-        self._file = self._opened()
-        if self._file is not None and not whole:
+        self._file = self._open()
+        if self._file is not None and not from_start:
             self._file.seek(0, os.SEEK_END)
 
-    def _opened(self) -> BinaryIO | None:
+    def _open(self) -> BinaryIO | None:
         try:
             return self._path.open("rb")
         except FileNotFoundError:
             return None
 
-    def read(self) -> list[Line]:
+    def read(self) -> list[LogLine]:
         """The complete lines that were added since the last call."""
-        self._file = self._file or self._opened()
-        found = self._added()
-        if self._file is not None and self._is_over(self._file):
-            found += self._added()  # lines added between the last read and the rotation
+        self._file = self._file or self._open()
+        lines = self._read_new_lines()
+        if self._file is not None and self._is_rotated(self._file):
+            lines += self._read_new_lines()  # lines added between the last read and the rotation
             self.close()
-            self._file = self._opened()
-            found += self._added()
-        return found
+            self._file = self._open()
+            lines += self._read_new_lines()
+        return lines
 
-    def _is_over(self, file: BinaryIO) -> bool:
-        own = os.fstat(file.fileno())
+    def _is_rotated(self, file: BinaryIO) -> bool:
+        open_stat = os.fstat(file.fileno())
         try:
-            present = self._path.stat()
+            path_stat = self._path.stat()
         except FileNotFoundError:
             return False  # the new file may not exist yet
-        return (own.st_dev, own.st_ino) != (present.st_dev, present.st_ino)
+        return (open_stat.st_dev, open_stat.st_ino) != (path_stat.st_dev, path_stat.st_ino)
 
-    def _added(self) -> list[Line]:
+    def _read_new_lines(self) -> list[LogLine]:
         if self._file is None:
             return []
         *lines, self._rest = (self._rest + self._file.read()).split(b"\n")
         if len(self._rest) > LINE_BYTES_MAX:
             lines, self._rest = [*lines, self._rest], b""
-        return [self._line(data) for data in lines if data]
+        return [self._parse_line(data) for data in lines if data]
 
-    def _line(self, data: bytes) -> Line:
-        fields = _fields(data)
-        self._at = _at(fields) if fields is not None else self._at
-        return Line(self._at, self._process, _text(data), fields)
+    def _parse_line(self, data: bytes) -> LogLine:
+        fields = _parse_fields(data)
+        self._at = _get_timestamp(fields) if fields is not None else self._at
+        return LogLine(self._at, self._process, _decode(data), fields)
 
     def close(self) -> None:
         if self._file is not None:
@@ -169,10 +169,10 @@ class Follower:
             self._file = None
 
 
-FOLDER = "logs"
+DIRECTORY = "logs"
 BYTES_MAX = 16 * 1024 * 1024
 """Size at which a log is rotated. One older file is kept."""
-CHECK_S = 15.0
+ROTATION_CHECK_S = 15.0
 """Interval at which a log is rotated if direct output, such as that of `print`, has filled it."""
 HIDDEN = "[hidden]"
 
@@ -185,12 +185,12 @@ _DEPTH_MAX = 6
 _BROKERS_ERRORS = "aiokafka.errors"
 
 
-def hide(_logger: Any, _method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
+def redact(_logger: Any, _method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
     """A structlog processor that replaces secret values and Authorization headers by `[hidden]`."""
-    return {name: _hidden(name, value, 0) for name, value in event.items()}
+    return {name: _redact_value(name, value, 0) for name, value in event.items()}
 
 
-def _hidden(name: str, value: Any, depth: int) -> Any:
+def _redact_value(name: str, value: Any, depth: int) -> Any:
     if _SECRET.search(name) and not isinstance(value, bool | None):
         return HIDDEN
     if depth > _DEPTH_MAX:
@@ -198,9 +198,9 @@ def _hidden(name: str, value: Any, depth: int) -> Any:
     if isinstance(value, str):
         return _BEARER.sub(rf"\1 {HIDDEN}", value)
     if isinstance(value, Mapping):
-        return {str(key): _hidden(str(key), item, depth + 1) for key, item in value.items()}
+        return {str(key): _redact_value(str(key), item, depth + 1) for key, item in value.items()}
     if isinstance(value, list | tuple | set):
-        return [_hidden("", item, depth + 1) for item in value]
+        return [_redact_value("", item, depth + 1) for item in value]
     return value
 
 
@@ -238,13 +238,13 @@ class BoundedFile:
                 return
 
     def watch(self) -> None:
-        """Rotates the file if it is full, now and every `CHECK_S` seconds. Call it in the event loop."""
+        """Rotates the file if it is full, now and every `ROTATION_CHECK_S` seconds. Call it in the event loop."""
         self.write("")
         loop = asyncio.get_running_loop()
-        loop.call_later(clocks.until_tick_s(loop.time(), CHECK_S), self.watch)
+        loop.call_later(clocks.until_tick_s(loop.time(), ROTATION_CHECK_S), self.watch)
 
     def _rotate(self) -> None:
-        with contextlib.suppress(FileNotFoundError):  # somebody deleted it
+        with contextlib.suppress(FileNotFoundError):  # it was deleted
             self.path.replace(self.path.with_name(f"{self.path.name}.1"))
         old = self._descriptor
         self._descriptor = self._open()
@@ -263,7 +263,7 @@ leader yet, or a broker restarts. They are logged as debug messages until a mess
 _KAFKA_CLIENT = "aiokafka."
 
 
-class _Forward(logging.Handler):
+class _StructlogHandler(logging.Handler):
     """Forwards records of the standard library's logging to structlog."""
 
     def __init__(self) -> None:
@@ -294,12 +294,12 @@ class _Forward(logging.Handler):
         structlog.get_logger().log(level, message, logger=record.name, exc_info=error)
 
 
-def to_file(path: Path, *, redirect: bool = False, bytes_max: int = BYTES_MAX, **bound: str) -> BoundedFile:
+def to_file(path: Path, *, redirect: bool = False, bytes_max: int = BYTES_MAX, **context: str) -> BoundedFile:
     """Starts logging JSON lines to `path`. Extra keyword arguments, like process="gateway", are added to each line."""
     file = BoundedFile(path, redirect=redirect, bytes_max=bytes_max)
-    _configure([structlog.processors.format_exc_info, hide, _as_json], structlog.WriteLoggerFactory(file))  # type: ignore[arg-type]
-    _capture()
-    structlog.contextvars.bind_contextvars(**bound)
+    _configure([structlog.processors.format_exc_info, redact, _as_json], structlog.WriteLoggerFactory(file))  # type: ignore[arg-type]
+    _capture_stdlib()
+    structlog.contextvars.bind_contextvars(**context)
     return file
 
 
@@ -313,17 +313,17 @@ class _StandardError:
         sys.stderr.flush()
 
 
-def to_terminal(*, level: int = logging.INFO, everything: bool = True) -> None:
+def to_terminal(*, level: int = logging.INFO, include_stdlib: bool = True) -> None:
     """Starts logging text of at least `level` to standard error, with colours on a terminal.
 
-    With `everything`, warnings and errors from the standard library's `logging` are included.
+    With `include_stdlib`, warnings and errors from the standard library's `logging` are included.
     """
     renderer = structlog.dev.ConsoleRenderer(
         colors=sys.stderr.isatty(), exception_formatter=structlog.dev.plain_traceback
     )
-    _configure([hide, renderer], structlog.WriteLoggerFactory(_StandardError()), level)  # type: ignore[arg-type]
-    if everything:
-        _capture()
+    _configure([redact, renderer], structlog.WriteLoggerFactory(_StandardError()), level)  # type: ignore[arg-type]
+    if include_stdlib:
+        _capture_stdlib()
 
 
 def _configure(renderers: Sequence[Any], factory: Any, level: int = logging.INFO) -> None:
@@ -340,9 +340,9 @@ def _configure(renderers: Sequence[Any], factory: Any, level: int = logging.INFO
     )
 
 
-def _capture() -> None:
+def _capture_stdlib() -> None:
     root = logging.getLogger()
-    root.handlers[:] = [_Forward()]
+    root.handlers[:] = [_StructlogHandler()]
     if root.level != logging.WARNING:  # a change writes to all loggers, whose memory forked processes share
         root.setLevel(logging.WARNING)
     logging.captureWarnings(True)

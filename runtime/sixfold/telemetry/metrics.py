@@ -108,7 +108,7 @@ class Sample(NamedTuple):
     """Suffix of histogram samples: `_bucket`, `_sum` or `_count`."""
 
 
-class Source(NamedTuple):
+class MetricSource(NamedTuple):
     """Prometheus metrics that a capability adds to `/metrics`: their definitions, and a callable for their values."""
 
     metrics: Sequence[Metric]
@@ -131,7 +131,7 @@ COUNTERS: dict[str, Metric] = {
     "fenced": Metric(
         "sixfold_function_rebalance_conflicts_total",
         "counter",
-        "Commits that were refused because a rebalance had moved the partition.",
+        "Commits that were rejected because a rebalance had moved the partition.",
     ),
     "restarts": Metric(
         "sixfold_function_restarts_total", "counter", "Restarts of the function's worker after it crashed or was stuck."
@@ -172,7 +172,7 @@ STALLED = Metric(
     "1 if the function has records to handle and makes no progress; /functions says why.",
 )
 LAG = Metric("sixfold_function_lag_records", "gauge", "Records that the function has not handled yet, by partition.")
-BUS_UP = Metric("sixfold_bus_up", "gauge", "1 if the bus answers the gateway.")
+BUS_UP = Metric("sixfold_bus_up", "gauge", "1 if the bus responds to the gateway.")
 PROCESS_UP = Metric("sixfold_process_up", "gauge", "1 if the process is running and ready.")
 PROCESS_RESTARTS = Metric(
     "sixfold_process_restarts_total", "counter", "Restarts of the process after it ended unexpectedly."
@@ -201,19 +201,20 @@ METRICS: tuple[Metric, ...] = (
 NAMES: tuple[str, ...] = tuple(metric.name for metric in METRICS)
 
 
-def of_reports(reports: Iterable[ProcessMetricsReported]) -> list[Sample]:
+def reports_to_samples(reports: Iterable[ProcessMetricsReported]) -> list[Sample]:
     """Converts the metrics reports of processes to Prometheus samples. Skips processes that were shut down normally."""
     samples: list[Sample] = []
     for report in reports:
         if not report.stopped:
-            samples += [sample for function in report.functions for sample in _of_function(report, function)]
+            samples += [sample for function in report.functions for sample in _function_samples(report, function)]
             samples += [
-                Sample(each.metric, {**each.labels, "process": report.process}, each.count) for each in report.counts
+                Sample(count.metric, {**count.labels, "process": report.process}, count.count)
+                for count in report.counts
             ]
     return samples
 
 
-def _of_function(report: ProcessMetricsReported, function: FunctionReport) -> list[Sample]:
+def _function_samples(report: ProcessMetricsReported, function: FunctionReport) -> list[Sample]:
     labels = {"function": function.function, "process": report.process}
     samples = [
         Sample(metric.name, labels, float(getattr(function, field))) for field, metric in {**COUNTERS, **GAUGES}.items()
@@ -230,43 +231,43 @@ def _of_function(report: ProcessMetricsReported, function: FunctionReport) -> li
 
 
 def _histogram(
-    metric: Metric, labels: Mapping[str, str], bounds: Sequence[float], counts: Sequence[int], summed: float
+    metric: Metric, labels: Mapping[str, str], bounds: Sequence[float], counts: Sequence[int], observed_sum: float
 ) -> list[Sample]:
     samples: list[Sample] = []
     total = 0
-    for bound, count in zip([*map(_number, bounds), "+Inf"], counts, strict=False):
+    for bound, count in zip([*map(_format_number, bounds), "+Inf"], counts, strict=False):
         total += count
         samples.append(Sample(metric.name, {**labels, "le": bound}, total, "_bucket"))
-    samples.append(Sample(metric.name, labels, summed, "_sum"))
+    samples.append(Sample(metric.name, labels, observed_sum, "_sum"))
     samples.append(Sample(metric.name, labels, total, "_count"))
     return samples
 
 
-def render(samples: Iterable[Sample], more: Iterable[Metric] = ()) -> str:
+def render(samples: Iterable[Sample], extra_metrics: Iterable[Metric] = ()) -> str:
     """Renders the samples in Prometheus's text format, grouped by metric.
 
-    The argument `more` defines further metrics, which capabilities add to the built-in ones.
+    The argument `extra_metrics` defines further metrics, which capabilities add to the built-in ones.
     """
     grouped: dict[str, list[Sample]] = {}
     for sample in samples:
         grouped.setdefault(sample.name, []).append(sample)
     lines: list[str] = []
-    for metric in (*METRICS, *more):
-        found = grouped.get(metric.name)
-        if not found:
+    for metric in (*METRICS, *extra_metrics):
+        metric_samples = grouped.get(metric.name)
+        if not metric_samples:
             continue
         lines.append(f"# HELP {metric.name} {metric.help}")
         lines.append(f"# TYPE {metric.name} {metric.kind}")
-        for sample in found:
-            labels = ",".join(f'{name}="{_escaped(value)}"' for name, value in sample.labels.items())
+        for sample in metric_samples:
+            labels = ",".join(f'{name}="{_escape(value)}"' for name, value in sample.labels.items())
             braces = f"{{{labels}}}" if labels else ""
-            lines.append(f"{sample.name}{sample.suffix}{braces} {_number(sample.value)}")
+            lines.append(f"{sample.name}{sample.suffix}{braces} {_format_number(sample.value)}")
     return "\n".join(lines) + "\n"
 
 
-def _number(value: float) -> str:
+def _format_number(value: float) -> str:
     return str(int(value)) if value == int(value) else repr(float(value))
 
 
-def _escaped(value: str) -> str:
+def _escape(value: str) -> str:
     return value.replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\"")

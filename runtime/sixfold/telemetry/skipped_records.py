@@ -66,8 +66,8 @@ class SkippedRecords:
         if count >= self._logged_at.get(reason, 1):
             self._logged_at[reason] = count * _GROWTH
             log = structlog.get_logger().bind(function=self._function, topic=topic, partition=partition, offset=offset)
-            tell = getattr(log, _LEVELS.get(reason, "debug"))
-            tell("records were skipped", action="skip", reason=reason.value, records=count)
+            log_at_level = getattr(log, _LEVELS.get(reason, "debug"))
+            log_at_level("records were skipped", action="skip", reason=reason.value, records=count)
 
     def add_deleted(self, topic: str, partition: int, first: int, end: int) -> None:
         """Reports that retention deleted the offsets from `first` to before `end`.

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 Value = str | int | bool
 
-TABLE: dict[str, str] = {
+ATTRIBUTE_NAMES: dict[str, str] = {
     "system": "messaging.system.name",
     "operation": "messaging.operation.name",
     "operation_type": "messaging.operation.type",
@@ -58,7 +58,7 @@ SEND, CREATE, PROCESS = "send", "create", "process"
 
 def span_attributes(values: Mapping[str, Value | None]) -> dict[str, Value]:
     """Replaces short keys such as `topic` by OpenTelemetry's attribute names. Omits None and empty strings."""
-    return {TABLE[key]: value for key, value in values.items() if value is not None and value != ""}
+    return {ATTRIBUTE_NAMES[key]: value for key, value in values.items() if value is not None and value != ""}
 
 
 Handler = Callable[[Any, Any], Awaitable[Any]]
@@ -73,7 +73,7 @@ LINKS_MAX = 128
 _TRACEPARENT = re.compile(r"^[0-9a-f]{2}-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})$")
 
 
-def current() -> Tracing | None:
+def get_current() -> Tracing | None:
     """Returns a `Tracing` that uses this process's OpenTelemetry tracer provider; None if no provider is set."""
     module = sys.modules.get("opentelemetry.trace")
     if module is None:
@@ -89,14 +89,22 @@ def configure(environment: Mapping[str, str], instance: str) -> None:
 
     Spans are exported in the background and at the end of the process. If packages are missing, a warning names them.
     """
-    wanted = environment.get("OTEL_TRACES_EXPORTER") or ("otlp" if any(map(environment.get, ENDPOINTS)) else "none")
-    if environment.get("OTEL_SDK_DISABLED", "").lower() == "true" or wanted == "none" or current() is not None:
+    exporter_name = environment.get("OTEL_TRACES_EXPORTER") or (
+        "otlp" if any(map(environment.get, ENDPOINTS)) else "none"
+    )
+    if (
+        environment.get("OTEL_SDK_DISABLED", "").lower() == "true"
+        or exporter_name == "none"
+        or get_current() is not None
+    ):
         return
     log = structlog.get_logger()
-    if wanted not in EXPORTERS:
-        log.warning("tracing disabled: unknown exporter", action="tracing.off", exporter=wanted, known=[*EXPORTERS])
+    if exporter_name not in EXPORTERS:
+        log.warning(
+            "tracing disabled: unknown exporter", action="tracing.off", exporter=exporter_name, known=[*EXPORTERS]
+        )
         return
-    module, _, name = EXPORTERS[wanted].partition(":")
+    module, _, name = EXPORTERS[exporter_name].partition(":")
     try:
         from opentelemetry import trace
         from opentelemetry.sdk.resources import Resource
@@ -107,8 +115,11 @@ def configure(environment: Mapping[str, str], instance: str) -> None:
     except ImportError as error:
         log.warning("tracing disabled: install sixfold[otel]", action="tracing.off", missing=error.name)
         return
-    named = {"service.name": environment.get("OTEL_SERVICE_NAME") or "sixfold", "service.instance.id": instance}
-    provider = TracerProvider(resource=Resource.create(named))
+    resource_attributes = {
+        "service.name": environment.get("OTEL_SERVICE_NAME") or "sixfold",
+        "service.instance.id": instance,
+    }
+    provider = TracerProvider(resource=Resource.create(resource_attributes))
     provider.add_span_processor(BatchSpanProcessor(exporter))
     trace.set_tracer_provider(provider)
 
@@ -123,53 +134,53 @@ class Tracing:
         self._tracer = provider.get_tracer("sixfold")
 
     @contextmanager
-    def sending(self, records: Sequence[NewRecord], system: str) -> Iterator[list[NewRecord]]:
+    def send_span(self, records: Sequence[NewRecord], system: str) -> Iterator[list[NewRecord]]:
         """Opens a tracing span for each of `records` while the `with` block publishes them.
 
         Yields copies of the records whose `traceparent` headers name the new spans. The parent of a new span is the
         span in the record's original `traceparent` header, or else the current span.
         """
         spans: list[Span] = []
-        sent: list[NewRecord] = []
+        traced_records: list[NewRecord] = []
         for record in records:
-            attributes = cloudevents.attributes_of(record.headers)
-            named = self._context(attributes.traceparent)
+            attributes = cloudevents.parse_attributes(record.headers)
+            parent = self._parse_traceparent(attributes.traceparent)
             span = self._tracer.start_span(
                 f"{SEND} {record.topic}",
-                context=None if named is None else self._parent(attributes.traceparent),
+                context=None if parent is None else self._parent_context(attributes.traceparent),
                 kind=self._trace.SpanKind.PRODUCER,
                 attributes=self._attributes(SEND, record.topic, system, attributes),
             )
             spans.append(span)
-            kept = [header for header in record.headers if header[0] != "traceparent"]
-            headers = [*kept, ("traceparent", traceparent_of(span.get_span_context()).encode())]
-            sent.append(msgspec.structs.replace(record, headers=headers))
+            other_headers = [header for header in record.headers if header[0] != "traceparent"]
+            headers = [*other_headers, ("traceparent", format_traceparent(span.get_span_context()).encode())]
+            traced_records.append(msgspec.structs.replace(record, headers=headers))
         try:
-            yield sent
+            yield traced_records
         except BaseException as error:
             for span in spans:
-                self._failed(span, error)
+                self._record_error(span, error)
             raise
         finally:
             for span in spans:
                 span.end()
 
-    def created(self, topic: str, system: str, attributes: cloudevents.Attributes) -> str:
+    def record_create_span(self, topic: str, system: str, attributes: cloudevents.Attributes) -> str:
         """Records the span for an event that a handler emits, and returns the span's W3C traceparent.
 
         The parent of the span is `attributes.traceparent`.
         """
         span = self._tracer.start_span(
             f"{CREATE} {topic}",
-            context=self._parent(attributes.traceparent),
+            context=self._parent_context(attributes.traceparent),
             kind=self._trace.SpanKind.PRODUCER,
             attributes=self._attributes(CREATE, topic, system, attributes),
         )
         span.end()
-        return traceparent_of(span.get_span_context())
+        return format_traceparent(span.get_span_context())
 
     @contextmanager
-    def processing(
+    def process_span(
         self, record: Record, attributes: cloudevents.Attributes, *, attempt: int, group: str, system: str
     ) -> Iterator[str]:
         """Creates a span for the handling of one record. Yields the traceparent for its emitted events."""
@@ -185,10 +196,10 @@ class Tracing:
                 }
             ),
         }
-        with self._processing(record.topic, values, [attributes.traceparent]) as span:
-            yield traceparent_of(span.get_span_context())
+        with self._consumer_span(record.topic, values, [attributes.traceparent]) as span:
+            yield format_traceparent(span.get_span_context())
 
-    def batch(self, call: Handler, group: str, system: str, records: Sequence[Record]) -> Handler:
+    def wrap_batch_handler(self, call: Handler, group: str, system: str, records: Sequence[Record]) -> Handler:
         """Wraps the handler `call` in a tracing span for a batch, with links to the spans that created `records`."""
 
         async def traced(events: Any, ctx: Any) -> Any:
@@ -204,25 +215,25 @@ class Tracing:
                     "attempt": ctx.attempt,
                 }
             )
-            parents = [_header(record, "traceparent") for record in records[:LINKS_MAX]]
-            with self._processing(topic, values, parents, alone=False) as span:
+            parents = [_get_header(record, "traceparent") for record in records[:LINKS_MAX]]
+            with self._consumer_span(topic, values, parents, is_single_record=False) as span:
                 result = await call(events, ctx)
                 if ctx.failures:
                     first = next(iter(ctx.failures.values()))
-                    self._failed(span, first)
+                    self._record_error(span, first)
                     span.set_attributes(span_attributes({"failed": len(ctx.failures)}))
                 return result
 
         return traced
 
     @contextmanager
-    def _processing(
-        self, topic: str, values: dict[str, Value], parents: Sequence[str], *, alone: bool = True
+    def _consumer_span(
+        self, topic: str, values: dict[str, Value], parents: Sequence[str], *, is_single_record: bool = True
     ) -> Iterator[Span]:
-        contexts = [context for parent in parents if (context := self._context(parent)) is not None]
+        contexts = [context for parent in parents if (context := self._parse_traceparent(parent)) is not None]
         with self._tracer.start_as_current_span(
             f"{PROCESS} {topic}",
-            context=self._parent(parents[0]) if alone else self._parent(""),
+            context=self._parent_context(parents[0]) if is_single_record else self._parent_context(""),
             kind=self._trace.SpanKind.CONSUMER,
             attributes=values,
             links=[self._trace.Link(context) for context in contexts],
@@ -232,7 +243,7 @@ class Tracing:
             try:
                 yield span
             except BaseException as error:
-                self._failed(span, error)
+                self._record_error(span, error)
                 raise
 
     def _attributes(
@@ -251,41 +262,43 @@ class Tracing:
             }
         )
 
-    def _failed(self, span: Span, error: BaseException) -> None:
+    def _record_error(self, span: Span, error: BaseException) -> None:
         span.record_exception(error)
         span.set_status(self._trace.StatusCode.ERROR, str(error))
         span.set_attributes(span_attributes({"error": type(error).__qualname__}))
 
-    def _context(self, traceparent: str) -> SpanContext | None:
+    def _parse_traceparent(self, traceparent: str) -> SpanContext | None:
         match = _TRACEPARENT.match(traceparent)
         if match is None:
             return None
         flags = self._trace.TraceFlags(int(match[3], 16))
-        found = self._trace.SpanContext(int(match[1], 16), int(match[2], 16), is_remote=True, trace_flags=flags)
-        return found if found.is_valid else None
+        span_context = self._trace.SpanContext(int(match[1], 16), int(match[2], 16), is_remote=True, trace_flags=flags)
+        return span_context if span_context.is_valid else None
 
-    def _parent(self, traceparent: str) -> Any:
+    def _parent_context(self, traceparent: str) -> Any:
         """Returns an OpenTelemetry context in which a new span becomes a child of `traceparent`.
 
         If `traceparent` is invalid, the context is empty. The current span is never used: it did not cause the event.
         """
         from opentelemetry.context import Context as Empty
 
-        found = self._context(traceparent)
+        span_context = self._parse_traceparent(traceparent)
         return (
-            Empty() if found is None else self._trace.set_span_in_context(self._trace.NonRecordingSpan(found), Empty())
+            Empty()
+            if span_context is None
+            else self._trace.set_span_in_context(self._trace.NonRecordingSpan(span_context), Empty())
         )
 
 
-def traceparent_of(context: SpanContext) -> str:
+def format_traceparent(context: SpanContext) -> str:
     """The W3C traceparent header for a span context."""
     return f"00-{context.trace_id:032x}-{context.span_id:016x}-{int(context.trace_flags):02x}"
 
 
-def system_of(bus_url: str) -> str:
+def messaging_system(bus_url: str) -> str:
     """Returns the name of the messaging system for the attributes of spans: `kafka`, or else `sixfold`."""
     return "kafka" if bus_url.startswith("kafka:") else "sixfold"
 
 
-def _header(record: Record, name: str) -> str:
-    return (dict(record.headers).get(name) or b"").decode(errors="replace")  # the last one, as `attributes_of` takes
+def _get_header(record: Record, name: str) -> str:
+    return (dict(record.headers).get(name) or b"").decode(errors="replace")  # the last one, as `parse_attributes` takes

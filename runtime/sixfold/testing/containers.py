@@ -24,7 +24,7 @@ from sixfold.bus.base import TopicSpec
 KAFKA_IMAGE = "apache/kafka:4.3.1@sha256:77e3df9054047a88b520d0cc46e16696d3b22022e1d580aeccd2632df6532837"
 LOCAL_IMAGE = "sixfold:local"
 """`docker compose build functions-a` in a clone of Sixfold makes it."""
-START_S = 300
+START_TIMEOUT_S = 300
 """Time for the start of a container, with the pull of its image."""
 _GATEWAY_PORT = 6480
 _KAFKA_SETTINGS = {
@@ -68,7 +68,7 @@ class KafkaContainer(DockerContainer):
         for name, value in {**_KAFKA_SETTINGS, "ADVERTISED_LISTENERS": advertised, **(settings or {})}.items():
             self.with_env(f"KAFKA_{name}", value)
         self.with_bind_ports(9092, self._port)
-        self.waiting_for(LogMessageWaitStrategy("Kafka Server started").with_startup_timeout(START_S))
+        self.waiting_for(LogMessageWaitStrategy("Kafka Server started").with_startup_timeout(START_TIMEOUT_S))
 
     @property
     def bootstrap(self) -> str:
@@ -90,8 +90,8 @@ class KafkaContainer(DockerContainer):
         return self
 
     async def _create(self, specs: Sequence[TopicSpec]) -> None:
-        with tempfile.TemporaryDirectory() as folder:
-            async with open_bus(self.url, data_dir=Path(folder)) as bus:
+        with tempfile.TemporaryDirectory() as directory:
+            async with open_bus(self.url, data_dir=Path(directory)) as bus:
                 await bus.create_topics(specs)
 
 
@@ -109,7 +109,7 @@ class SixfoldContainer(DockerContainer):
         self._port = _free_port()
         self.with_bind_ports(_GATEWAY_PORT, self._port)
         self.with_command("up --host 0.0.0.0")
-        self.waiting_for(HttpWaitStrategy(_GATEWAY_PORT, "/health").with_startup_timeout(START_S))
+        self.waiting_for(HttpWaitStrategy(_GATEWAY_PORT, "/health").with_startup_timeout(START_TIMEOUT_S))
 
     @property
     def url(self) -> str:

@@ -5,7 +5,7 @@
 
 Whether a fault happens depends only on the seed and the record's position, not on the order of calls. For
 `duplicate`, the number of records published before it takes the place of the position. So the same seed gives the same
-faults in each run, and a failure can be replayed. `Chaos.met` lists the faults that happened.
+faults in each run, and a failure can be replayed. `Chaos.injected` lists the faults that happened.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ from sixfold.worker.worker import Worker
 
 TURNS_MAX = 50
 """Turns of the event loop that other tasks get while a slow handler waits."""
-VISIT_S = 0.05
+EXTRA_WORKER_S = 0.05
 """A second worker leaves the group after it handled a record, or after this time on the real clock."""
-JOIN_S = 5.0
-POLL_S = 0.002
+JOIN_TIMEOUT_S = 5.0
+POLL_INTERVAL_S = 0.002
 
-Met = tuple[str, str, str, int, int]
+InjectedFault = tuple[str, str, str, int, int]
 """Kind, function (empty for `duplicate`), topic, partition and offset. For `duplicate`, 0 and the record's number."""
 
 
@@ -64,13 +64,13 @@ class Faults:
             if not 0 <= getattr(self, name) <= 1:
                 raise errors.UsageError(f"Faults: {name}={getattr(self, name)!r}, expected a probability from 0 to 1")
 
-    def draw(self, kind: str, *place: object) -> random.Random | None:
-        """Decides from the seed whether the fault `kind` happens to the record that `place` identifies.
+    def draw(self, kind: str, *position: object) -> random.Random | None:
+        """Decides from the seed whether the fault `kind` happens to the record that `position` identifies.
 
         Returns None if not. Otherwise returns a seeded random generator for the details of the fault.
         """
-        drawn = random.Random(f"{self.seed}/{kind}/{'/'.join(map(str, place))}")  # noqa: S311 (it must be repeatable)
-        return drawn if drawn.random() < getattr(self, kind) else None
+        rng = random.Random(f"{self.seed}/{kind}/{'/'.join(map(str, position))}")  # noqa: S311 (it must be repeatable)
+        return rng if rng.random() < getattr(self, kind) else None
 
 
 class InjectedCrashError(BusError):
@@ -81,113 +81,120 @@ class Chaos:
     """Injects faults into the functions of a test: duplicate records, crashes, rebalances and slow handlers."""
 
     def __init__(self, faults: Faults, bus: Bus, clock: clocks.Clock) -> None:
-        self.bus = cast("Bus", _Bus(bus, self))
+        self.bus = cast("Bus", _FaultyBus(bus, self))
         """The bus to give to the functions."""
-        self.met: set[Met] = set()
+        self.injected: set[InjectedFault] = set()
         """All faults that happened."""
         self._faults = faults
         self._clock = clock
         self._stored = 0
-        self._wanted: list[AnyFunction] = []
-        self._visiting: asyncio.Task[None] | None = None
-        self._visit: Callable[[AnyFunction], Worker] | None = None
+        self._pending_rebalances: list[AnyFunction] = []
+        self._rebalance_task: asyncio.Task[None] | None = None
+        self._create_worker: Callable[[AnyFunction], Worker] | None = None
         self._functions: dict[str, AnyFunction] = {}
 
     def prepare(
-        self, functions: Sequence[AnyFunction], process: Process, limits: WorkerSettings, on_change: Callable[[], None]
+        self,
+        functions: Sequence[AnyFunction],
+        process: Process,
+        settings: WorkerSettings,
+        on_change: Callable[[], None],
     ) -> list[AnyFunction]:
         """Returns copies of `functions` in which the test can inject delays into async handlers.
 
         Stores the other arguments. They are needed later to start extra workers, which cause rebalances.
         """
-        prepared = [self._slow(each) if inspect.iscoroutinefunction(each.handler) else each for each in functions]
-        self._functions = {each.name: each for each in prepared}
-        self._visit = lambda function: Worker(function, process, limits=limits, on_change=on_change)
+        prepared = [
+            self._with_delays(function) if inspect.iscoroutinefunction(function.handler) else function
+            for function in functions
+        ]
+        self._functions = {function.name: function for function in prepared}
+        self._create_worker = lambda function: Worker(function, process, settings=settings, on_change=on_change)
         return prepared
 
     @property
-    def visiting(self) -> bool:
+    def is_rebalancing(self) -> bool:
         """Whether an additional worker, which causes a rebalance, is running or about to start."""
-        return bool(self._wanted) or (self._visiting is not None and not self._visiting.done())
+        return bool(self._pending_rebalances) or (self._rebalance_task is not None and not self._rebalance_task.done())
 
     async def close(self) -> None:
         """Cancels the rebalances that the test has planned but not yet caused.
 
         If an extra worker is running to cause a rebalance, waits until that worker has stopped.
         """
-        self._wanted.clear()
-        if self._visiting is not None:
-            await self._visiting
+        self._pending_rebalances.clear()
+        if self._rebalance_task is not None:
+            await self._rebalance_task
 
-    def copies(self, records: Sequence[NewRecord]) -> list[NewRecord]:
+    def choose_duplicates(self, records: Sequence[NewRecord]) -> list[NewRecord]:
         """Chooses which of `records` are published twice, to simulate a producer's retry."""
-        found = []
+        duplicates = []
         for record in records:
             self._stored += 1
-            if self._happens("duplicate", "", record.topic, 0, self._stored) is not None:
-                found.append(record)
-        return found
+            if self._draw_fault("duplicate", "", record.topic, 0, self._stored) is not None:
+                duplicates.append(record)
+        return duplicates
 
-    def fetched(self, group: str, records: Sequence[Record]) -> None:
+    def after_fetch(self, group: str, records: Sequence[Record]) -> None:
         """Called when a worker of `group` has fetched `records`. May start another worker to cause a rebalance."""
         for record in records:
-            if self._happens("rebalance", group, record.topic, record.partition, record.offset) is not None:
-                self._wanted.append(self._functions[group])
-        if self._wanted and (self._visiting is None or self._visiting.done()):
-            self._visiting = asyncio.create_task(self._visits(), name="second workers")
+            if self._draw_fault("rebalance", group, record.topic, record.partition, record.offset) is not None:
+                self._pending_rebalances.append(self._functions[group])
+        if self._pending_rebalances and (self._rebalance_task is None or self._rebalance_task.done()):
+            self._rebalance_task = asyncio.create_task(self._run_extra_workers(), name="second workers")
 
-    def settles(self, group: str, records: Sequence[tuple[TopicPartition, int]]) -> None:
+    def before_commit(self, group: str, records: Sequence[tuple[TopicPartition, int]]) -> None:
         """Simulates a crash before a worker of the consumer group `group` commits `records`.
 
         Raises InjectedCrashError if the test's faults select one of the records for a crash. Otherwise does nothing.
         """
         for (topic, partition), offset in records:
-            if self._happens("crash_before_commit", group, topic, partition, offset) is not None:
+            if self._draw_fault("crash_before_commit", group, topic, partition, offset) is not None:
                 raise InjectedCrashError(f"{group} was killed before it committed {topic}:{partition}:{offset}")
 
-    def _happens(self, kind: str, group: str, topic: str, partition: int, offset: int) -> random.Random | None:
+    def _draw_fault(self, kind: str, group: str, topic: str, partition: int, offset: int) -> random.Random | None:
         """Decides whether to inject a fault of type `kind` for the record at `offset`.
 
         If so, returns a random generator for choosing the fault's details; otherwise None. Each fault is injected only
         once per record, or the record could never be completed.
         """
-        met = (kind, group, topic, partition, offset)
-        drawn = None if met in self.met else self._faults.draw(*met)
-        if drawn is not None:
-            self.met.add(met)
-        return drawn
+        fault = (kind, group, topic, partition, offset)
+        rng = None if fault in self.injected else self._faults.draw(*fault)
+        if rng is not None:
+            self.injected.add(fault)
+        return rng
 
-    async def _visits(self) -> None:
-        while self._wanted:
-            assert self._visit is not None
-            worker, stopping = self._visit(self._wanted.pop(0)), asyncio.Event()
-            working = asyncio.create_task(worker.run(stopping), name=f"{worker.function.name} second worker")
-            await _until(lambda: working.done() or bool(worker.backlog()), JOIN_S)  # noqa: B023 (used at once)
-            await _until(lambda: working.done() or worker.counters.records > 0, VISIT_S)  # noqa: B023
+    async def _run_extra_workers(self) -> None:
+        while self._pending_rebalances:
+            assert self._create_worker is not None
+            worker, stopping = self._create_worker(self._pending_rebalances.pop(0)), asyncio.Event()
+            worker_task = asyncio.create_task(worker.run(stopping), name=f"{worker.function.name} second worker")
+            await _wait_until(lambda: worker_task.done() or bool(worker.backlog()), JOIN_TIMEOUT_S)  # noqa: B023 (used at once)
+            await _wait_until(lambda: worker_task.done() or worker.counters.records > 0, EXTRA_WORKER_S)  # noqa: B023
             stopping.set()
             with contextlib.suppress(
                 errors.SixfoldError
             ):  # an injected crash, or a bug in the function, which the first worker reports
-                await working
+                await worker_task
 
-    def _slow(self, function: AnyFunction) -> AnyFunction:
+    def _with_delays(self, function: AnyFunction) -> AnyFunction:
         handler = function.handler
 
         @functools.wraps(handler)
         async def slow(event: Any, ctx: Context | BatchContext) -> Any:
             for record in ctx.records if isinstance(ctx, BatchContext) else [ctx.record]:
-                place = function.name, record.topic, record.partition, record.offset
-                drawn = self._happens("slow_handler", *place)
-                if drawn is not None:
-                    await self._pass(drawn)
+                position = function.name, record.topic, record.partition, record.offset
+                rng = self._draw_fault("slow_handler", *position)
+                if rng is not None:
+                    await self._delay(rng)
             return await handler(event, ctx)
 
         return dataclasses.replace(function, handler=slow)
 
-    async def _pass(self, drawn: random.Random) -> None:
-        for _ in range(drawn.randint(1, TURNS_MAX)):
+    async def _delay(self, rng: random.Random) -> None:
+        for _ in range(rng.randint(1, TURNS_MAX)):
             await asyncio.sleep(0)
-        seconds = drawn.uniform(0, self._faults.slow_s)
+        seconds = rng.uniform(0, self._faults.slow_s)
         advance = getattr(self._clock, "advance", None)
         if advance is None:
             await self._clock.sleep(seconds)
@@ -195,7 +202,7 @@ class Chaos:
             advance(seconds)
 
 
-class _Bus:
+class _FaultyBus:
     """A bus that injects faults into consumer groups and duplicates published records."""
 
     def __init__(self, bus: Bus, chaos: Chaos) -> None:
@@ -207,21 +214,21 @@ class _Bus:
 
     async def publish(self, records: Sequence[NewRecord]) -> list[Position]:
         positions = await self._bus.publish(records)
-        copies = self._chaos.copies(records)
-        if copies:
-            await self._bus.publish(copies)
+        duplicates = self._chaos.choose_duplicates(records)
+        if duplicates:
+            await self._bus.publish(duplicates)
         return positions
 
     def subscribe(self, group: str, topics: Sequence[str], **options: Any) -> Consumer:
-        return cast("Consumer", _Member(self._bus.subscribe(group, topics, **options), group, self._chaos))
+        return cast("Consumer", _FaultyConsumer(self._bus.subscribe(group, topics, **options), group, self._chaos))
 
 
-class _Member:
+class _FaultyConsumer:
     def __init__(self, consumer: Consumer, group: str, chaos: Chaos) -> None:
         self._consumer = consumer
         self._group = group
         self._chaos = chaos
-        self._given: dict[TopicPartition, list[int]] = {}
+        self._fetched_offsets: dict[TopicPartition, list[int]] = {}
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._consumer, name)
@@ -236,25 +243,27 @@ class _Member:
         await self._consumer.__aexit__(kind, error, trace)
 
     async def fetch(self, **options: Any) -> dict[TopicPartition, list[Record]]:
-        found = await self._consumer.fetch(**options)
-        for partition, records in found.items():
-            self._given.setdefault(partition, []).extend(record.offset for record in records)
-            self._chaos.fetched(self._group, records)
-        return found
+        fetched = await self._consumer.fetch(**options)
+        for partition, records in fetched.items():
+            self._fetched_offsets.setdefault(partition, []).extend(record.offset for record in records)
+            self._chaos.after_fetch(self._group, records)
+        return fetched
 
-    async def commit(self, **what: Any) -> None:
-        done = []
-        for partition, end in (what.get("offsets") or {}).items():
-            given = self._given.get(partition, [])
-            done += [(partition, offset) for offset in given if offset < end]
-        self._chaos.settles(self._group, done)
-        await self._consumer.commit(**what)
-        for partition, end in (what.get("offsets") or {}).items():
-            self._given[partition] = [offset for offset in self._given.get(partition, []) if offset >= end]
+    async def commit(self, **arguments: Any) -> None:
+        committing = []
+        for partition, end in (arguments.get("offsets") or {}).items():
+            offsets = self._fetched_offsets.get(partition, [])
+            committing += [(partition, offset) for offset in offsets if offset < end]
+        self._chaos.before_commit(self._group, committing)
+        await self._consumer.commit(**arguments)
+        for partition, end in (arguments.get("offsets") or {}).items():
+            self._fetched_offsets[partition] = [
+                offset for offset in self._fetched_offsets.get(partition, []) if offset >= end
+            ]
 
 
-async def _until(check: Callable[[], bool], within_s: float) -> None:
+async def _wait_until(check: Callable[[], bool], within_s: float) -> None:
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(within_s):
             while not check():  # noqa: ASYNC110 (a worker does not signal that it was assigned partitions)
-                await asyncio.sleep(POLL_S)
+                await asyncio.sleep(POLL_INTERVAL_S)

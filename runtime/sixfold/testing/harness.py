@@ -35,12 +35,12 @@ from sixfold import clock as clocks
 from sixfold import encryption, errors, publisher
 from sixfold.bus import open_bus, reader
 from sixfold.bus.base import NewRecord, Position, Record, TopicPartition, TopicSpec, UnknownTopicError
-from sixfold.function import DERIVED, NAMED_TIMERS_TABLE, SEEN_TABLE, TIMERS_TABLE, AnyFunction
+from sixfold.function import INTERNAL_TOPIC_SUFFIXES, NAMED_TIMERS_TABLE, SEEN_TABLE, TIMERS_TABLE, AnyFunction
 from sixfold.process import Process
 from sixfold.schema_registry import announcements, resolver
 from sixfold.testing.faults import Chaos, Faults, InjectedCrashError
 from sixfold.worker import runner
-from sixfold.worker.dead_letters import DeadLetter, read
+from sixfold.worker.dead_letters import DeadLetter, parse_dead_letter
 from sixfold.worker.settings import DEFAULT, WorkerSettings
 from sixfold.worker.worker import Worker
 from sixfold_events import Event, Tombstone
@@ -53,7 +53,7 @@ LIMITS = dataclasses.replace(DEFAULT, linger_s=0.001, drain_s=2.0)
 """Worker settings as in production, but offsets are committed almost at once."""
 
 
-LOOK_S = 0.1
+POLL_INTERVAL_S = 0.1
 _TRACEBACKS_MAX = 3
 """Number of different tracebacks that are shown for unexpected dead letters."""
 _ROUNDING_S = 1e-6
@@ -64,28 +64,28 @@ class LocalKeys:
     """Provides the data keys for encrypted fields in tests, in place of KMS. The keys are kept in memory only."""
 
     def __init__(self) -> None:
-        self.refused: set[str] = set()
+        self.rejected: set[str] = set()
         """Keys that may not be used at the moment, named as in `Field(key=…)`."""
-        self._made: dict[bytes, tuple[str, dict[str, str], bytes]] = {}
+        self._data_keys: dict[bytes, tuple[str, dict[str, str], bytes]] = {}
 
-    async def encrypting(self, key_id: str, context: Mapping[str, str], size_bytes: int) -> tuple[bytes, bytes]:
+    async def get_encryption_key(self, key_id: str, context: Mapping[str, str], size_bytes: int) -> tuple[bytes, bytes]:
         self._check(key_id)
         blob, key = os.urandom(16), os.urandom(32)
-        self._made[blob] = (key_id, dict(context), key)
+        self._data_keys[blob] = (key_id, dict(context), key)
         return key, blob
 
-    async def decrypting(self, blob: bytes, context: Mapping[str, str]) -> bytes:
-        key_id, made_for, key = self._made.get(blob, ("", {}, b""))
+    async def get_decryption_key(self, blob: bytes, context: Mapping[str, str]) -> bytes:
+        key_id, key_context, key = self._data_keys.get(blob, ("", {}, b""))
         self._check(key_id)
-        if not key or made_for != dict(context):
-            raise encryption.KeyRefusedError(
+        if not key or key_context != dict(context):
+            raise encryption.KeyRejectedError(
                 "the data key was not made for this event type in this test", "InvalidCiphertext"
             )
         return key
 
     def _check(self, key_id: str) -> None:
-        if key_id in self.refused:
-            raise encryption.KeyRefusedError(f"the test denies the use of {key_id}", "AccessDeniedException")
+        if key_id in self.rejected:
+            raise encryption.KeyRejectedError(f"the test denies the use of {key_id}", "AccessDeniedException")
 
 
 class NotIdleError(errors.SixfoldError, AssertionError):
@@ -158,10 +158,10 @@ class Harness:
         self._is_shared = not bus.startswith("embedded:")
         self.clock: clocks.Clock = clock or (clocks.SystemClock() if self._is_shared else ManualClock())
         """A `ManualClock` by default; on Kafka the system's clock."""
-        self._folder = tempfile.TemporaryDirectory(prefix="sixfold-") if data_dir is None else None
-        self.data_dir = data_dir or Path(cast("tempfile.TemporaryDirectory[str]", self._folder).name)
+        self._directory = tempfile.TemporaryDirectory(prefix="sixfold-") if data_dir is None else None
+        self.data_dir = data_dir or Path(cast("tempfile.TemporaryDirectory[str]", self._directory).name)
         classes = dict.fromkeys(
-            [*events, *(cls for each in functions for cls in (*each.on, *each.emits, *each.replies))]
+            [*events, *(cls for function in functions for cls in (*function.on, *function.emits, *function.replies))]
         )
         self._topics = {
             **{cls.__event__.topic: TopicSpec(name=cls.__event__.topic) for cls in classes},
@@ -169,32 +169,34 @@ class Harness:
         }
         self.bus = open_bus(bus, data_dir=self.data_dir, clock=self.clock, threaded=self._is_shared)
         self.chaos = Chaos(faults or Faults(), self.bus, self.clock)
-        """Injects the faults, and lists those that happened in `chaos.met`."""
-        met = self.bus if faults is None else self.chaos.bus
+        """Injects the faults, and lists those that happened in `chaos.injected`."""
+        functions_bus = self.bus if faults is None else self.chaos.bus
         self.process = Process(
-            name="harness", data_dir=self.data_dir, registry=TypeRegistry(classes), clock=self.clock, bus=met
+            name="harness", data_dir=self.data_dir, registry=TypeRegistry(classes), clock=self.clock, bus=functions_bus
         )
         """The process context of the functions."""
         self.keys = LocalKeys()
-        """Keys of encrypted fields. `harness.keys.refused.add("alias/cards")` denies the use of one."""
-        self._sealer = encryption.FieldEncryptor(self.keys)
-        self.process.resources.provide(encryption.open_encryptor, self._sealer)
-        self._publisher = publisher.Publisher(met, source="/test", clock=self.clock, sealer=self._sealer)
+        """Keys of encrypted fields. `harness.keys.rejected.add("alias/cards")` denies the use of one."""
+        self._encryptor = encryption.FieldEncryptor(self.keys)
+        self.process.resources.provide(encryption.open_encryptor, self._encryptor)
+        self._publisher = publisher.Publisher(
+            functions_bus, source="/test", clock=self.clock, encryptor=self._encryptor
+        )
         self._changed = asyncio.Event()
         self._changes = 0
         if faults is not None:
             functions = tuple(self.chaos.prepare(functions, self.process, limits, self._on_change))
         self._functions = functions
-        self._runs = [
+        self._runners = [
             runner.FunctionRunner(
-                each,
+                function,
                 self.process,
-                limits=limits,
+                settings=limits,
                 rng=random.Random(seed),  # noqa: S311
                 on_change=self._on_change,
-                restart_s=runner.RESTART_S if faults is None else 0.0,
+                restart_s=runner.RESTART_DELAY_S if faults is None else 0.0,
             )
-            for each in functions
+            for function in functions
         ]
         self._tasks: list[asyncio.Task[None]] = []
         self._expected_ends: dict[str, int] = {}
@@ -202,10 +204,10 @@ class Harness:
 
     async def __aenter__(self) -> Self:
         await self.bus.__aenter__()
-        if self._is_shared and (used := await self._used_topics()):
+        if self._is_shared and (used_topics := await self._used_topics()):
             await self._close()
             raise errors.UsageError(
-                f"expected empty topics for the test, but on {self.bus.url} these have records: {', '.join(used)}; delete "
+                f"expected empty topics for the test, but on {self.bus.url} these have records: {', '.join(used_topics)}; delete "
                 "them, or use a Kafka for tests alone"
             )
         await self.bus.create_topics([*self._topics.values()])
@@ -213,7 +215,7 @@ class Harness:
         self._expected_ends = await self._read_dead_letter_ends()  # `data_dir` may have those of an earlier test
         await announcements.announce(self.process.require_bus(), self.process.registry.classes.values(), self.clock)
         self.start()
-        for run, task in zip(self._runs, self._tasks, strict=True):
+        for run, task in zip(self._runners, self._tasks, strict=True):
             if run.function.topic_patterns:
                 continue
             started = asyncio.create_task(run.started.wait())
@@ -253,40 +255,44 @@ class Harness:
             expected_end = self._expected_ends.get(topic, 0)
             if end > expected_end:
                 records = await self.records(topic)
-                letters += [read(record) for record in records if record.offset >= expected_end]
+                letters += [parse_dead_letter(record) for record in records if record.offset >= expected_end]
         names = {function.name for function in self._functions}
         return [letter for letter in letters if letter.function in names]  # a topic may also have other records
 
     async def _close(self) -> None:
         await self.bus.__aexit__(None, None, None)
-        if self._folder is not None:
-            self._folder.cleanup()
+        if self._directory is not None:
+            self._directory.cleanup()
 
     def _changelogs(self) -> list[str]:
         """Returns the names of the changelog topics in which Kafka may store the functions' tables."""
         tables = (TIMERS_TABLE, NAMED_TIMERS_TABLE, SEEN_TABLE)
-        return [f"{each.name}.{table}.changelog" for each in self._functions for table in (*each.tables, *tables)]
+        return [
+            f"{function.name}.{table}.changelog"
+            for function in self._functions
+            for table in (*function.tables, *tables)
+        ]
 
     async def _own_topics(self) -> list[TopicSpec]:
         """Returns the existing topics that belong to the tested functions and their events."""
-        declared = {*self._topics, *(each.dead_letter_topic for each in self._functions)}
-        derived = tuple(f"{each.name}." for each in self._functions)
+        declared = {*self._topics, *(function.dead_letter_topic for function in self._functions)}
+        derived = tuple(f"{function.name}." for function in self._functions)
         return [
             spec
             for name, spec in sorted((await self.bus.topics()).items())
-            if name in declared or (name.startswith(derived) and name.endswith(DERIVED))
+            if name in declared or (name.startswith(derived) and name.endswith(INTERNAL_TOPIC_SUFFIXES))
         ]
 
     async def _used_topics(self) -> list[str]:
         partitions = [TopicPartition(spec.name, n) for spec in await self._own_topics() for n in range(spec.partitions)]
-        offsets = {each: await self.bus.offsets(each) for each in partitions}
-        return list(dict.fromkeys(each.topic for each, (start, end) in offsets.items() if end > start))
+        offsets = {partition: await self.bus.offsets(partition) for partition in partitions}
+        return list(dict.fromkeys(partition.topic for partition, (start, end) in offsets.items() if end > start))
 
     def start(self) -> None:
         """Starts the functions' workers. Needed only after `stop`."""
         self.process.stopping.clear()
         self._tasks = [
-            asyncio.create_task(run.run(self.process.stopping), name=run.function.name) for run in self._runs
+            asyncio.create_task(run.run(self.process.stopping), name=run.function.name) for run in self._runners
         ]
 
     async def stop(self) -> None:
@@ -323,19 +329,19 @@ class Harness:
         deadline = asyncio.get_running_loop().time() + within_s
         while True:
             self._changed.clear()
-            for run in self._runs:
+            for run in self._runners:
                 if isinstance(run.crash, InjectedCrashError):
                     run.crash = None  # injected by the test: the worker is restarted at once
                 elif (failure := run.bug or run.crash) is not None:
                     raise failure
-            if not self._advanced() and await self._is_idle():
+            if not self._advance_to_next_due() and await self._is_idle():
                 return
-            left_s = deadline - asyncio.get_running_loop().time()
+            remaining_s = deadline - asyncio.get_running_loop().time()
             try:
                 # Workers of other processes send no notification, so check regularly as well.
-                await asyncio.wait_for(self._changed.wait(), min(left_s, LOOK_S))
+                await asyncio.wait_for(self._changed.wait(), min(remaining_s, POLL_INTERVAL_S))
             except TimeoutError:
-                if left_s > LOOK_S:
+                if remaining_s > POLL_INTERVAL_S:
                     continue
                 raise NotIdleError(f"not idle within {within_s:g} s: {await self._describe()}") from None
 
@@ -343,26 +349,26 @@ class Harness:
         """Returns all events of type `cls` in its topic, ordered by partition and offset.
 
         This includes events that the test published and events that functions emitted. Encrypted fields are decrypted,
-        unless the test has put their key into `harness.keys.refused`.
+        unless the test has put their key into `harness.keys.rejected`.
         """
         name = cls.__event__.type.encode()
-        found = [
-            cast("E", await self._decoded(cls, record))
+        events = [
+            cast("E", await self._decode(cls, record))
             for record in await self.records(cls.__event__.topic)
             if record.value is not None and dict(record.headers).get("ce_type") == name
         ]
-        return [await self._sealer.decrypt(event, keep=True) for event in found]
+        return [await self._encryptor.decrypt(event, keep_undecryptable=True) for event in events]
 
-    async def _decoded(self, cls: type[Event], record: Record) -> Event:
+    async def _decode(self, cls: type[Event], record: Record) -> Event:
         decode = functools.partial(self.process.registry.decode_as, cls, record.value, record.headers)
-        return await resolver.decoded(self.process, decode)
+        return await resolver.decode_with_lookup(self.process, decode)
 
     async def dead_letters(self, function: AnyFunction) -> list[DeadLetter]:
         """Returns the records in the dead-letter topic of `function`. They then count as expected; later ones do not."""
         records = await self.records(function.dead_letter_topic)
         offsets = [record.offset for record in records if record.partition == 0]
         self._expected_ends[function.dead_letter_topic] = max(offsets, default=-1) + 1
-        return [read(record) for record in records]
+        return [parse_dead_letter(record) for record in records]
 
     async def records(self, topic: str) -> list[Record]:
         """All records of `topic`, by partition and offset. Raises UsageError if the topic does not exist."""
@@ -373,17 +379,17 @@ class Harness:
                 "to emits= of a function or to Harness(events=[…])"
             )
         partitions = [TopicPartition(topic, n) for n in range(topics[topic].partitions)]
-        found: dict[int, list[Record]] = {tp.partition: [] for tp in partitions}
+        by_partition: dict[int, list[Record]] = {tp.partition: [] for tp in partitions}
         async with self.bus.assign(partitions) as consumer:
             async for records in reader.read_to_end(consumer, await reader.end_offsets(self.bus, partitions)):
-                found[records[0].partition] += records
-        return [record for records in found.values() for record in records]
+                by_partition[records[0].partition] += records
+        return [record for records in by_partition.values() for record in records]
 
     def worker(self, function: AnyFunction) -> Worker:
         """The worker that currently runs `function`."""
-        (found,) = [run.worker for run in self._runs if run.function.name == function.name]
-        assert found is not None, f"{function.name} is not running"
-        return found
+        (worker,) = [run.worker for run in self._runners if run.function.name == function.name]
+        assert worker is not None, f"{function.name} is not running"
+        return worker
 
     async def table(self, function: AnyFunction, name: str) -> dict[str, Any]:
         """All stored rows of a function's table, from all partitions, decoded."""
@@ -403,12 +409,12 @@ class Harness:
         self._changes += 1
         self._changed.set()
 
-    def _advanced(self) -> bool:
+    def _advance_to_next_due(self) -> bool:
         """Returns whether a worker waits for a future time, for example for a retry.
 
         If so, and no worker is busy, moves the test's clock to the earliest such time, if it is a `ManualClock`.
         """
-        activities = [run.worker.activity() for run in self._runs if run.worker is not None]
+        activities = [run.worker.activity() for run in self._runners if run.worker is not None]
         due = [due_s for activity in activities for due_s in activity.due_s]
         if not due:
             return False
@@ -418,19 +424,21 @@ class Harness:
 
     async def _is_idle(self) -> bool:
         before = self._changes
-        for run in self._runs:
+        for run in self._runners:
             if any(
                 (
                     await self.bus.lag(run.function.name, run.worker.topics if run.worker else run.function.sources)
                 ).values()
             ):
                 return False
-        busy = self.chaos.visiting or any(run.worker is None or run.worker.activity().busy for run in self._runs)
+        busy = self.chaos.is_rebalancing or any(
+            run.worker is None or run.worker.activity().busy for run in self._runners
+        )
         return not busy and before == self._changes
 
     async def _describe(self) -> str:
         states = []
-        for run in self._runs:
+        for run in self._runners:
             lag = sum(
                 (
                     await self.bus.lag(run.function.name, run.worker.topics if run.worker else run.function.sources)

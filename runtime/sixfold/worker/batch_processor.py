@@ -17,7 +17,7 @@ from sixfold import encryption, errors
 from sixfold.bus.base import BusError, NewRecord, Record, State
 from sixfold.context import BatchContext
 from sixfold.schema_registry import resolver
-from sixfold.state.deduplication import digest_of
+from sixfold.state.deduplication import compute_digest
 from sixfold.telemetry import tracing
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker import executor, queues, retry
@@ -30,99 +30,105 @@ from sixfold_events.type_registry import UnknownSchemaError
 class BatchProcessor(Processor):
     """Calls a handler with batches of records."""
 
-    async def slice(self, runner: executor.WorkerSlot, lane: queues.RecordQueue, *, alone: bool = False) -> None:
-        """Takes one batch of records from the queue `lane`, calls the handler, and completes or retries the records."""
-        count, attempt = self._next_chunk(lane, alone=alone)
-        items = self._begun(self._lanes.take(lane, count), attempt)
+    async def process_queue(
+        self, slot: executor.WorkerSlot, queue: queues.RecordQueue, *, exclusive: bool = False
+    ) -> None:
+        """Takes one batch of records from `queue`, calls the handler, and completes or retries the records."""
+        count, attempt = self._next_chunk(queue, exclusive=exclusive)
+        items = self._mark_started(self._queues.take(queue, count), attempt)
         now = self._process.clock.monotonic()
         if not items:
             return
         if attempt > self._function.retry.attempts_max:
             for item in items:
-                self._park_untried(item, attempt - 1)
+                self._dead_letter_exhausted(item, attempt - 1)
             return
-        if (held := self._held_until(now)) is not None:
-            self._again(lane, items, [(len(items), attempt)], held)
+        if (open_until_s := self._breaker_open_until(now)) is not None:
+            self._retry_later(queue, items, [(len(items), attempt)], open_until_s)
             return
-        items, found = self._readable(lane, items, await self._found(items), attempt, now)
-        taken, events = await self._decoded(items, found, attempt, now) if items else ((), ())
-        if not taken:
-            self._uncalled()
+        items, decoded = self._postpone_undecodable(queue, items, await self._decode_batch(items), attempt, now)
+        deliverable, events = await self._select_deliverable(items, decoded, attempt, now) if items else ((), ())
+        if not deliverable:
+            self._cancel_breaker_call()
             return
-        shown, attempts = taken, [attempt] * len(taken)
-        if self._retry_topic is not None and any(record.topic == self._retry_topic for record, _ in taken):
-            shown = [(self._original(record), partition) for record, partition in taken]
-            attempts = [self._number(record, attempt) for record, _ in taken]
-        ctx = BatchContext(self._function, shown, self._process, attempts)
-        error = await self._call(runner, events, taken, ctx, attempt, now)
-        now, began = self._process.clock.monotonic(), now
-        self._counters.observe(now - began)
+        originals, attempts = deliverable, [attempt] * len(deliverable)
+        if self._retry_topic is not None and any(record.topic == self._retry_topic for record, _ in deliverable):
+            originals = [(self._get_original(record), partition) for record, partition in deliverable]
+            attempts = [self._attempt_number(record, attempt) for record, _ in deliverable]
+        ctx = BatchContext(self._function, originals, self._process, attempts)
+        error = await self._call(slot, events, deliverable, ctx, attempt, now)
+        now, started_s = self._process.clock.monotonic(), now
+        self._counters.observe(now - started_s)
         self._counters.observe_batch(len(events))
-        self._told(error or next(iter(ctx.failures.values()), None), now)
+        self._record_breaker_result(error or next(iter(ctx.failures.values()), None), now)
         if error is None:
-            await self._complete_batch(lane, taken, ctx, attempt, now)
+            await self._complete_batch(queue, deliverable, ctx, attempt, now)
         else:
-            self._fail_batch(lane, taken, attempt, error, now)
+            self._fail_batch(queue, deliverable, attempt, error, now)
 
-    def _next_chunk(self, lane: queues.RecordQueue, *, alone: bool) -> tuple[int, int]:
-        """Returns the number of records in the next batch from the queue `lane`, and the batch's attempt number.
+    def _next_chunk(self, queue: queues.RecordQueue, *, exclusive: bool) -> tuple[int, int]:
+        """Returns the number of records in the next batch from `queue`, and the batch's attempt number.
 
-        Records that failed together before a restart are retried together. `alone` is true if one of these records may
+        Records that failed together before a restart are retried together. `exclusive` is true if one of these records may
         have crashed the process. In that case, if the function has the batch option `bisect`, each batch has one
         record.
         """
         assert self._function.batch is not None
-        count, attempt = lane.chunks.popleft() if lane.chunks else (self._function.batch.size, 1)
-        record, partition = lane.items[0]
+        count, attempt = queue.chunks.popleft() if queue.chunks else (self._function.batch.size, 1)
+        record, partition = queue.items[0]
         if attempt > 1 or not partition.attempts:
             return count, attempt
-        failed = partition.attempts.get(record.offset, 0)
-        if alone and self._function.batch.bisect:
-            return 1, failed + 1
-        first = itertools.islice(lane.items, count)
-        alike = itertools.takewhile(lambda item: item[1].attempts.get(item[0].offset, 0) == failed, first)
-        return sum(1 for _ in alike), failed + 1
+        failed_attempts = partition.attempts.get(record.offset, 0)
+        if exclusive and self._function.batch.bisect:
+            return 1, failed_attempts + 1
+        head = itertools.islice(queue.items, count)
+        same_attempt = itertools.takewhile(
+            lambda item: item[1].attempts.get(item[0].offset, 0) == failed_attempts, head
+        )
+        return sum(1 for _ in same_attempt), failed_attempts + 1
 
-    def _begun(self, items: list[queues.Item], attempt: int) -> list[queues.Item]:
+    def _mark_started(self, items: list[queues.QueuedRecord], attempt: int) -> list[queues.QueuedRecord]:
         """Returns the `items` that this worker may still handle, and marks them as started.
 
         While the worker stops or gives up a partition, it may handle a record only if it has already started a later
         record of that partition.
         """
-        stopped, begun = self.stopped(), []
+        stopped, started = self.stopped(), []
         for item in items:
             record, partition = item
             if (stopped or not partition.accepting) and not partition.fills_gap(record, attempt):
-                self._quiet()
+                self._on_partition_idle()
                 continue
             if record.offset > partition.highest:
                 partition.highest = record.offset
-            begun.append(item)
-        return begun
+            started.append(item)
+        return started
 
-    async def _found(self, items: Sequence[queues.Item]) -> list[Event | Exception | SkipReason]:
+    async def _decode_batch(self, items: Sequence[queues.QueuedRecord]) -> list[Event | Exception | SkipReason]:
         """Decodes the records in `items`. Returns for each one its event, the reason to skip it, or the error.
 
         A TemporaryError means that the record may be decodable later.
         """
-        found: list[Event | Exception | SkipReason] = []
-        decode, returning = self._decode, self._retry_topic is not None
+        decoded: list[Event | Exception | SkipReason] = []
+        decode, reads_retry_topic = self._decode, self._retry_topic is not None
         for record, partition in items:
-            original = self._original(record) if returning else record
+            original = self._get_original(record) if reads_retry_topic else record
             try:
-                if partition.seen is not None and not partition.seen.loaded:
-                    await partition.seen.load()
-                found.append(decode(original))
+                if partition.deduplicator is not None and not partition.deduplicator.loaded:
+                    await partition.deduplicator.load()
+                decoded.append(decode(original))
             except UnknownSchemaError:
                 try:
-                    found.append(await resolver.decoded(self._process, functools.partial(decode, original)))
+                    decoded.append(
+                        await resolver.decode_with_lookup(self._process, functools.partial(decode, original))
+                    )
                 except Exception as error:
-                    found.append(_classified(error))
+                    decoded.append(_classify_decode_error(error))
             except Exception as error:
-                found.append(_classified(error))
-        return [await self._opened(event) for event in found] if self._opens else found
+                decoded.append(_classify_decode_error(error))
+        return [await self._decrypt(event) for event in decoded] if self._decrypts_input else decoded
 
-    async def _opened(self, event: Event | Exception | SkipReason) -> Event | Exception | SkipReason:
+    async def _decrypt(self, event: Event | Exception | SkipReason) -> Event | Exception | SkipReason:
         """`event` with decrypted fields, or the error if they cannot be decrypted."""
         if not isinstance(event, Event):
             return event
@@ -131,90 +137,94 @@ class BatchProcessor(Processor):
         except (encryption.FieldUnreadableError, encryption.KeyServiceUnavailableError) as error:
             return error
 
-    def _readable(
+    def _postpone_undecodable(
         self,
-        lane: queues.RecordQueue,
-        items: list[queues.Item],
-        found: list[Event | Exception | SkipReason],
+        queue: queues.RecordQueue,
+        items: list[queues.QueuedRecord],
+        decoded: list[Event | Exception | SkipReason],
         attempt: int,
         now_s: float,
-    ) -> tuple[list[queues.Item], list[Event | Exception | SkipReason]]:
+    ) -> tuple[list[queues.QueuedRecord], list[Event | Exception | SkipReason]]:
         """Returns those records of the batch `items` that can be handled now, and their decoded events.
 
-        Records that cannot be decoded yet go back to the queue `lane`, together with the later records that must stay
+        Records that cannot be decoded yet go back to `queue`, together with the later records that must stay
         behind them. The queue pauses before the next attempt only if nothing else is left to handle.
         """
-        if not any(isinstance(event, errors.TemporaryError) for event in found):
-            return items, found
+        if not any(isinstance(event, errors.TemporaryError) for event in decoded):
+            return items, decoded
         blocked: set[object] = set()
-        left: list[queues.Item] = []
+        postponed: list[queues.QueuedRecord] = []
         readable: list[int] = []
         wait_s = 0.0
         for index, (record, partition) in enumerate(items):
-            event, scope = found[index], self._scope(index, record, partition)
+            event, scope = decoded[index], self._ordering_scope(index, record, partition)
             if isinstance(event, errors.TemporaryError) and scope not in blocked and not self._is_expired(record):
                 wait_s = max(wait_s, self._wait_to_read_s(record, event))
                 blocked.add(scope)
             if scope in blocked:
-                left.append(items[index])
+                postponed.append(items[index])
             else:
                 readable.append(index)
-        if not left:
-            return items, found
+        if not postponed:
+            return items, decoded
         if readable and self._function.ordering != "none":
-            self._lanes.put_back(lane, left)
+            self._queues.put_back(queue, postponed)
         else:
-            lane = self._postpone(lane, left, now_s + wait_s)
-        if attempt > 1 or lane.chunks:  # otherwise they join the next batch, so that later records are not blocked
-            lane.chunks.appendleft((len(left), attempt))
-        return [items[index] for index in readable], [found[index] for index in readable]
+            queue = self._postpone(queue, postponed, now_s + wait_s)
+        if attempt > 1 or queue.chunks:  # otherwise they join the next batch, so that later records are not blocked
+            queue.chunks.appendleft((len(postponed), attempt))
+        return [items[index] for index in readable], [decoded[index] for index in readable]
 
-    async def _decoded(
-        self, items: Sequence[queues.Item], found: Sequence[Event | Exception | SkipReason], attempt: int, now_s: float
-    ) -> tuple[Sequence[queues.Item], Sequence[Event]]:
+    async def _select_deliverable(
+        self,
+        items: Sequence[queues.QueuedRecord],
+        decoded: Sequence[Event | Exception | SkipReason],
+        attempt: int,
+        now_s: float,
+    ) -> tuple[Sequence[queues.QueuedRecord], Sequence[Event]]:
         """Returns the records in `items` that must be passed to the handler, and their events.
 
-        `found` has the result of decoding each record. Skipped records are marked as done at once. Records that cannot
+        `decoded` has the result of decoding each record. Skipped records are marked as done at once. Records that cannot
         be decoded or are too old count as failed.
         """
-        ageing = self._function.retry.age_max_s is not None
+        has_age_limit = self._function.retry.age_max_s is not None
         if (
-            not ageing
-            and items[0][1].seen is None
-            and not any(isinstance(event, (SkipReason, Exception)) for event in found)
+            not has_age_limit
+            and items[0][1].deduplicator is None
+            and not any(isinstance(event, (SkipReason, Exception)) for event in decoded)
         ):
-            return items, cast("Sequence[Event]", found)
-        taken: list[queues.Item] = []
+            return items, cast("Sequence[Event]", decoded)
+        deliverable: list[queues.QueuedRecord] = []
         events: list[Event] = []
         digests: set[int] = set()
-        for item, event in zip(items, found, strict=True):
+        for item, event in zip(items, decoded, strict=True):
             record, partition = item
             try:
-                self._fresh(record)
+                self._check_age(record)
                 if isinstance(event, Exception):
                     raise event
-                if not isinstance(event, SkipReason) and partition.seen is not None:
-                    digest = digest_of(self._original(record))
-                    if digest in digests or await self._known(partition, digest):
+                if not isinstance(event, SkipReason) and partition.deduplicator is not None:
+                    digest = compute_digest(self._get_original(record))
+                    if digest in digests or await self._is_duplicate(partition, digest):
                         event = SkipReason.DUPLICATE
                     elif digest is not None:
                         digests.add(digest)
             except Exception as error:
-                self._failed(item, self._number(record, attempt), error, now_s)
+                self._handle_failure(item, self._attempt_number(record, attempt), error, now_s)
                 continue
             if isinstance(event, SkipReason):
-                self._skipped(event, self._original(record))
-                self._done(partition, record, 0)
+                self._count_skipped(event, self._get_original(record))
+                self._complete(partition, record, 0)
                 continue
-            taken.append(item)
+            deliverable.append(item)
             events.append(event)
-        return taken, events
+        return deliverable, events
 
     async def _call(
         self,
-        runner: executor.WorkerSlot,
+        slot: executor.WorkerSlot,
         events: Sequence[Event],
-        items: Sequence[queues.Item],
+        items: Sequence[queues.QueuedRecord],
         ctx: BatchContext,
         attempt: int,
         now_s: float,
@@ -223,76 +233,81 @@ class BatchProcessor(Processor):
         partitions: list[Partition] = list(dict.fromkeys(partition for _, partition in items))
         for partition in partitions:
             partition.running += 1
-        runner.partitions = partitions
+        slot.partitions = partitions
         error: BaseException | None = None
         try:
             if self._function.cpu_bound:
-                await self._caller.prepare(runner)
+                await self._executor.prepare(slot)
                 now_s = self._process.clock.monotonic()
             if self._function.prepare is not None:
                 await self._function.prepare(ctx)
                 now_s = self._process.clock.monotonic()
-            runner.started_s = now_s
+            slot.started_s = now_s
             if self._journal is not None:
-                held = [(record, partition.journal_number) for record, partition in items]
-                self._journal.begin(runner.number, held, attempt)
-            call = self._caller.inline or self._caller.bound(runner)
+                in_flight = [(record, partition.journal_number) for record, partition in items]
+                self._journal.begin(slot.number, in_flight, attempt)
+            call = self._executor.inline or self._executor.bind(slot)
             if self._process.tracing is not None:
-                system = tracing.system_of(self._process.bus_url)
-                call = self._process.tracing.batch(call, self._function.name, system, ctx.records)
+                system = tracing.messaging_system(self._process.bus_url)
+                call = self._process.tracing.wrap_batch_handler(call, self._function.name, system, ctx.records)
             await call(events, ctx)
         except asyncio.CancelledError as cancelled:
-            if runner.cancelled:
+            if slot.cancelled:
                 raise
             error = cancelled
         except Exception as raised:
             error = raised
-        except SystemExit as ended:
-            error = retry.exited(ended)
-        runner.started_s = None
-        if runner.interrupt is not None:
-            error = await self._interrupted(runner, error, ctx[0])
-        runner.partitions = ()
+        except SystemExit as system_exit:
+            error = retry.error_from_exit(system_exit)
+        slot.started_s = None
+        if slot.interrupt is not None:
+            error = await self._finish_interrupt(slot, error, ctx[0])
+        slot.partitions = ()
         for partition in partitions:
             partition.running -= 1
             if not partition.accepting:
-                self._quiet()
+                self._on_partition_idle()
         return error
 
     async def _complete_batch(
-        self, lane: queues.RecordQueue, items: Sequence[queues.Item], ctx: BatchContext, attempt: int, now_s: float
+        self,
+        queue: queues.RecordQueue,
+        items: Sequence[queues.QueuedRecord],
+        ctx: BatchContext,
+        attempt: int,
+        now_s: float,
     ) -> None:
         """Completes the records of a batch after the handler has returned.
 
         A record is retried or dead-lettered if the handler marked it with `ctx.fail`, or if its results are too large.
         """
-        if not ctx.used and items[0][1].seen is None:
-            self._done_all(items)
+        if not ctx.is_used and items[0][1].deduplicator is None:
+            self._complete_all(items)
             return
         blocked: set[object] = set()
-        again: list[queues.Item] = []
+        retries: list[queues.QueuedRecord] = []
         due_s, has_dropped_rows = now_s, False
         for index, item in enumerate(items):
             record, partition = item
-            scope = self._scope(index, record, partition)
+            scope = self._ordering_scope(index, record, partition)
             if scope in blocked:
-                again.append(item)
+                retries.append(item)
                 continue
             error = ctx.failures.get(index)
             if error is None and has_dropped_rows:
                 # This record saw the rows of a dead letter: with tables, a batch has one partition number.
-                self._again(lane, items[index:], [(len(items) - index, attempt)], now_s)
+                self._retry_later(queue, items[index:], [(len(items) - index, attempt)], now_s)
                 return
             size = 0
             outputs: Sequence[NewRecord] = ()
             rows: State = {}
             if error is None:
                 try:
-                    if self._seals:
+                    if self._encrypts_output:
                         await encrypt_outputs(ctx[index])
-                    outputs, rows = ctx.made(index)
+                    outputs, rows = ctx.outputs_and_writes(index)
                     if rows:
-                        await self._outputs.places.admit(self._original(record), rows)
+                        await self._outputs.copartitioning.admit(self._get_original(record), rows)
                     if outputs or rows:
                         size = self._outputs.measure(self._function, outputs, rows)
                 except Exception as raised:
@@ -301,28 +316,28 @@ class BatchProcessor(Processor):
                 if size:
                     partition.add_output(outputs, rows, size)
                     self._counters.emitted += len(outputs)
-                    if ctx[index].late:
-                        self._skipped(SkipReason.LATE, self._original(record))
-                if partition.seen is not None:
-                    self._handled(partition, digest_of(self._original(record)))
-                self._done(partition, record, size)
-            elif (waiting := self._failed(item, ctx.attempts[index], error, now_s)) is not None:
+                    if ctx[index].is_late:
+                        self._count_skipped(SkipReason.LATE, self._get_original(record))
+                if partition.deduplicator is not None:
+                    self._remember_digest(partition, compute_digest(self._get_original(record)))
+                self._complete(partition, record, size)
+            elif (retry_decision := self._handle_failure(item, ctx.attempts[index], error, now_s)) is not None:
                 blocked.add(scope)
-                again.append(item)
-                due_s = max(due_s, waiting.at_s)
+                retries.append(item)
+                due_s = max(due_s, retry_decision.at_s)
             else:
                 has_dropped_rows = has_dropped_rows or ctx[index].wrote_rows
-        if again:
-            self._again(lane, again, [(len(again), attempt + 1)], due_s)
+        if retries:
+            self._retry_later(queue, retries, [(len(retries), attempt + 1)], due_s)
 
-    def _number(self, record: Record, attempt: int) -> int:
+    def _attempt_number(self, record: Record, attempt: int) -> int:
         """Returns the attempt number of `record` in the `attempt`-th try of its batch.
 
         It includes the attempts that the record had before it came back through the retry topic.
         """
-        return attempt + self._returned(record).attempt - 1
+        return attempt + self._unwrap_retry(record).attempt - 1
 
-    def _scope(self, index: int, record: Record, partition: Partition) -> object:
+    def _ordering_scope(self, index: int, record: Record, partition: Partition) -> object:
         """Returns a value that is equal for all records of a batch that must be handled in order with `record`.
 
         Depending on the function's ordering, this is the partition, the partition and key, or only the record's
@@ -335,51 +350,60 @@ class BatchProcessor(Processor):
         return index
 
     def _fail_batch(
-        self, lane: queues.RecordQueue, items: Sequence[queues.Item], attempt: int, error: BaseException, now_s: float
+        self,
+        queue: queues.RecordQueue,
+        items: Sequence[queues.QueuedRecord],
+        attempt: int,
+        error: BaseException,
+        now_s: float,
     ) -> None:
         """Handles an exception of the handler: retries the batch or its halves, or dead-letters all its records."""
         assert self._function.batch is not None
         bisect = self._function.batch.bisect and len(items) > 1
-        verdict = retry.decide_after_attempt(self._function.retry, attempt, error, now_s, self._rng, bisect=bisect)
-        if isinstance(verdict, retry.SplitBatch):
+        decision = retry.decide_after_attempt(self._function.retry, attempt, error, now_s, self._rng, bisect=bisect)
+        if isinstance(decision, retry.SplitBatch):
             self._counters.failures += 1
             self._log.warning(
                 "a batch failed; its halves will be retried separately",
                 action="bisect",
                 records=len(items),
                 attempt=attempt,
-                why=retry.describe(error),
+                reason=retry.describe(error),
             )
             half = len(items) // 2
-            self._again(lane, items, [(half, attempt), (len(items) - half, attempt)], verdict.at_s)
+            self._retry_later(queue, items, [(half, attempt), (len(items) - half, attempt)], decision.at_s)
             return
-        if self._function.uses_retry_topic and not isinstance(verdict, retry.Drop | retry.StopFunction):
+        if self._function.uses_retry_topic and not isinstance(decision, retry.Drop | retry.StopFunction):
             for item in items:  # each record has its own attempt count
-                self._failed(item, self._number(item[0], attempt), error, now_s)
+                self._handle_failure(item, self._attempt_number(item[0], attempt), error, now_s)
             return
-        if isinstance(verdict, retry.SendToDeadLetters):
+        if isinstance(decision, retry.SendToDeadLetters):
             self._counters.failures += 1
             for item in items:
-                self._park(item, attempt, error, verdict.reason)
+                self._send_to_dead_letters(item, attempt, error, decision.reason)
             return
-        if (waiting := self._carry_out(verdict, items[0], attempt, error, now_s)) is not None:
+        if (retry_decision := self._apply_decision(decision, items[0], attempt, error, now_s)) is not None:
             for record, partition in items:
                 partition.fail(record, attempt)
-            self._again(lane, items, [(len(items), waiting.attempt)], waiting.at_s)
+            self._retry_later(queue, items, [(len(items), retry_decision.attempt)], retry_decision.at_s)
 
-    def _again(
-        self, lane: queues.RecordQueue, items: Sequence[queues.Item], chunks: Sequence[tuple[int, int]], at_s: float
+    def _retry_later(
+        self,
+        queue: queues.RecordQueue,
+        items: Sequence[queues.QueuedRecord],
+        chunks: Sequence[tuple[int, int]],
+        at_s: float,
     ) -> None:
-        waiting = self._postpone(lane, items, at_s)
-        waiting.chunks.extendleft(reversed(chunks))
+        delayed_queue = self._postpone(queue, items, at_s)
+        delayed_queue.chunks.extendleft(reversed(chunks))
 
 
-def _classified(error: Exception) -> Exception:
+def _classify_decode_error(error: Exception) -> Exception:
     """Returns an error of decoding as one of the classes that tell whether its record waits or fails for good.
 
     An error of the bus becomes a TemporaryError, and any other unexpected error a DecodeError.
     """
-    if isinstance(error, errors.TemporaryError) or retry.rule_of(error) is not retry.Rule.RETRY:
+    if isinstance(error, errors.TemporaryError) or retry.get_rule(error) is not retry.Rule.RETRY:
         return error
     classified = (errors.TemporaryError if isinstance(error, BusError) else DecodeError)(retry.describe(error))
     classified.__cause__ = error

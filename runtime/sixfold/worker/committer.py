@@ -1,7 +1,7 @@
 """Commits outputs, table rows and offsets of many records together; retries failed commits.
 
 Results collect while a commit is running. So a busy worker commits large groups, and an idle one commits at once. A
-call has up to `settle_bytes_max`, or more if a single record has more. Outputs and rows are committed no later than the
+call has up to `commit_bytes_max`, or more if a single record has more. Outputs and rows are committed no later than the
 offsets of their records. After a failed commit:
 
 - Bus unavailable or disk full: retried with growing waits. Logged once at the beginning and once at the end.
@@ -24,7 +24,7 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import (
-    BusRefusedError,
+    BusRejectedError,
     BusUnavailableError,
     Consumer,
     DiskFullError,
@@ -42,16 +42,16 @@ from sixfold.worker.dead_letters import FailureTopics
 from sixfold.worker.partition import CommitBatch, Partition, PartitionState
 from sixfold.worker.settings import WorkerSettings
 
-REFUSED = (
+REJECTION_ERRORS = (
     RecordTooLargeError,
     UnknownTopicError,
     TopicConflictError,
     PartialWriteError,
-    BusRefusedError,
+    BusRejectedError,
     errors.UsageError,
 )
 """Errors by which a working bus rejects a record."""
-SAY_TRIES = 60
+LOG_EVERY_REJECTIONS = 60
 """The log repeats that a partition waits after this many rejections, about every five minutes."""
 
 
@@ -66,32 +66,32 @@ class Committer:
     consumer: Consumer
     failures: FailureTopics
     clock: clocks.Clock
-    limits: WorkerSettings
+    settings: WorkerSettings
     counters: Counters
-    on_settled: Callable[[], None]
+    on_committed: Callable[[], None]
     atomic: bool = False
     """Whether to use transactions on a bus that does not commit atomically by default."""
-    unsettled: int = 0
+    uncommitted_records: int = 0
     """Number of finished records that are not committed yet, including those in a running commit."""
-    unsettled_bytes: int = 0
+    uncommitted_bytes: int = 0
     """Size of their outputs and rows."""
-    settles: int = 0
+    commit_count: int = 0
     """Number of commits that the bus accepted or rejected."""
-    away: bool = False
+    is_bus_unavailable: bool = False
     """Whether a commit waits because the bus is unavailable or its disk is full."""
     _dirty: dict[PartitionState, None] = field(default_factory=dict)
     _sending: list[CommitBatch] = field(default_factory=list)
-    _begun: int = 0
+    _rounds_started: int = 0
     """Number of commit rounds that were started."""
-    _ended: int = 0
-    _refused: dict[PartitionState, list[CommitBatch]] = field(default_factory=dict)
+    _rounds_ended: int = 0
+    _rejected: dict[PartitionState, list[CommitBatch]] = field(default_factory=dict)
     """By partition state: results that wait because the bus rejects a dead letter among them, and the results after
     them."""
     _due: list[PartitionState] = field(default_factory=list)
-    """Entries of `_refused` that must be retried now."""
-    _go: asyncio.Event = field(default_factory=asyncio.Event)
-    _room: asyncio.Event = field(default_factory=asyncio.Event)
-    _settled: asyncio.Event = field(default_factory=asyncio.Event)
+    """Entries of `_rejected` that must be retried now."""
+    _commit_requested: asyncio.Event = field(default_factory=asyncio.Event)
+    _capacity_freed: asyncio.Event = field(default_factory=asyncio.Event)
+    _committed: asyncio.Event = field(default_factory=asyncio.Event)
     _timer: asyncio.TimerHandle | None = None
 
     def add(self, partition: Partition, size_bytes: int, *, records: int = 1) -> None:
@@ -102,265 +102,274 @@ class Committer:
         if partition.state not in self._dirty:
             self._dirty[partition.state] = None
         if size_bytes:
-            self.unsettled_bytes += size_bytes
-            self._go.set()
+            self.uncommitted_bytes += size_bytes
+            self._commit_requested.set()
         elif self._timer is None:
             loop = asyncio.get_running_loop()
             # together with the other functions of the process
-            wait_s = clocks.until_tick_s(loop.time(), self.limits.linger_s)
-            self._timer = loop.call_later(wait_s, self._go.set)
-        self.unsettled += records  # inlines `count`
-        if self.unsettled >= self.limits.linger_records:
-            self._go.set()
+            wait_s = clocks.until_tick_s(loop.time(), self.settings.linger_s)
+            self._timer = loop.call_later(wait_s, self._commit_requested.set)
+        self.uncommitted_records += records  # inlines `count`
+        if self.uncommitted_records >= self.settings.linger_records:
+            self._commit_requested.set()
 
     def count(self, records: int) -> None:
         """Increases the count of records that wait for a commit. The caller must also call `add` for each partition."""
-        self.unsettled += records
-        if self.unsettled >= self.limits.linger_records:
-            self._go.set()
+        self.uncommitted_records += records
+        if self.uncommitted_records >= self.settings.linger_records:
+            self._commit_requested.set()
 
     @property
-    def full(self) -> bool:
+    def is_full(self) -> bool:
         """Whether so many results are uncommitted that handlers must wait for a commit."""
         return (
-            self.unsettled >= self.limits.unsettled_records_max
-            or self.unsettled_bytes >= self.limits.unsettled_bytes_max
+            self.uncommitted_records >= self.settings.uncommitted_records_max
+            or self.uncommitted_bytes >= self.settings.uncommitted_bytes_max
         )
 
-    async def room(self) -> None:
+    async def wait_for_capacity(self) -> None:
         """Waits until the uncommitted results are below their limits, so that handlers may continue."""
-        while self.full:
-            self._room.clear()
-            await self._room.wait()
+        while self.is_full:
+            self._capacity_freed.clear()
+            await self._capacity_freed.wait()
 
-    def idle(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether nothing waits to be committed."""
-        return not (self._sending or self.blocked or any(each.owned and each.dirty for each in self._dirty))
+        return not (self._sending or self.is_blocked or any(state.owned and state.is_dirty for state in self._dirty))
 
     @property
-    def blocked(self) -> bool:
+    def is_blocked(self) -> bool:
         """Whether a partition waits because the bus rejects its dead letters."""
-        return any(each.owned for each in self._refused)
+        return any(state.owned for state in self._rejected)
 
     async def flush(self, partitions: Collection[Partition]) -> None:
         """Waits until all results of `partitions` are committed, except those that the bus rejects."""
         states = {partition.state for partition in partitions}
-        while any(share.owner in states for share in self._sending) or any(
-            each in self._dirty and each.dirty for each in states
+        while any(batch.owner in states for batch in self._sending) or any(
+            state in self._dirty and state.is_dirty for state in states
         ):
-            self._go.set()
-            self._settled.clear()
-            await self._settled.wait()
+            self._commit_requested.set()
+            self._committed.clear()
+            await self._committed.wait()
 
-    async def settle_now(self) -> None:
+    async def commit_now(self) -> None:
         """Waits until everything finished so far is committed."""
-        until = self._begun + 1
-        while self._ended < until and not self.idle():
-            self._go.set()
-            self._settled.clear()
-            await self._settled.wait()
+        target_round = self._rounds_started + 1
+        while self._rounds_ended < target_round and not self.is_idle():
+            self._commit_requested.set()
+            self._committed.clear()
+            await self._committed.wait()
 
     async def run(self) -> None:
         """Commits until cancelled. Raises the errors of `Consumer.commit` that a retry cannot fix."""
         while True:
-            await self._go.wait()
-            self._go.clear()
+            await self._commit_requested.wait()
+            self._commit_requested.clear()
             if self._timer is not None:
                 self._timer.cancel()
                 self._timer = None
-            self._begun += 1
-            taken, self.unsettled = self.unsettled, 0
-            self._sending = [share for each in self._due for share in self._refused.pop(each)]
-            self._sending += [share for each in self._dirty if each.owned for share in each.take_shares()]
+            self._rounds_started += 1
+            record_count, self.uncommitted_records = self.uncommitted_records, 0
+            self._sending = [batch for state in self._due for batch in self._rejected.pop(state)]
+            self._sending += [batch for state in self._dirty if state.owned for batch in state.pop_batches()]
             self._due.clear()
             self._dirty.clear()
-            self.unsettled_bytes = sum(share.size_bytes for share in self._sending)
-            self.unsettled += taken
+            self.uncommitted_bytes = sum(batch.size_bytes for batch in self._sending)
+            self.uncommitted_records += record_count
             if self.atomic:
-                await self._settle_apart()
+                await self._commit_separately()
             while self._sending:
-                call = self._next_call()
-                await self._settle(call)
-                del self._sending[: len(call)]
-                self.unsettled_bytes -= sum(share.size_bytes for share in call)
-                self._room.set()
-            self.unsettled -= taken
-            self._room.set()
-            self._ended = self._begun
-            self._settled.set()
-            self.on_settled()
+                batches = self._next_batches()
+                await self._commit(batches)
+                del self._sending[: len(batches)]
+                self.uncommitted_bytes -= sum(batch.size_bytes for batch in batches)
+                self._capacity_freed.set()
+            self.uncommitted_records -= record_count
+            self._capacity_freed.set()
+            self._rounds_ended = self._rounds_started
+            self._committed.set()
+            self.on_committed()
 
-    async def _settle_apart(self) -> None:
+    async def _commit_separately(self) -> None:
         """Commits the pending results concurrently, with a separate transaction for each partition number.
 
         When a partition gets a new owner, Kafka fences (rejects) only the producer for that partition number. A
         transaction for several partition numbers could therefore still commit after one of them was revoked.
         """
         by_owner: dict[PartitionState, list[CommitBatch]] = {}
-        for share in self._sending:
-            by_owner.setdefault(share.owner, []).append(share)
+        for batch in self._sending:
+            by_owner.setdefault(batch.owner, []).append(batch)
 
-        async def settle(shares: list[CommitBatch]) -> None:
-            for share in shares:
-                await self._settle([share])
+        async def commit_in_order(batches: list[CommitBatch]) -> None:
+            for batch in batches:
+                await self._commit([batch])
 
-        for failure in await asyncio.gather(*map(settle, by_owner.values()), return_exceptions=True):
+        for failure in await asyncio.gather(*map(commit_in_order, by_owner.values()), return_exceptions=True):
             if isinstance(failure, BaseException):
                 raise failure
-        self.unsettled_bytes -= sum(share.size_bytes for share in self._sending)
+        self.uncommitted_bytes -= sum(batch.size_bytes for batch in self._sending)
         self._sending.clear()
 
-    def _next_call(self) -> list[CommitBatch]:
+    def _next_batches(self) -> list[CommitBatch]:
         """Returns the next pending batches of results that fit in one commit; at least one."""
         count, size = 1, self._sending[0].size_bytes
-        for share in islice(self._sending, 1, None):
-            size += share.size_bytes
-            if size > self.limits.settle_bytes_max:
+        for batch in islice(self._sending, 1, None):
+            size += batch.size_bytes
+            if size > self.settings.commit_bytes_max:
                 break
             count += 1
         return self._sending[:count]
 
-    async def _settle(self, call: Sequence[CommitBatch]) -> None:
+    async def _commit(self, pending: Sequence[CommitBatch]) -> None:
         """Commits batches of handler results together, and retries while the bus is unavailable.
 
-        `call` is the list of batches. If the bus rejects a dead letter, the results of its partition are set aside and
+        `pending` is the list of batches. If the bus rejects a dead letter, the results of its partition are set aside and
         tried again later.
         """
         waits, fenced = 0, 0
         log = structlog.get_logger().bind(function=self.function)
-        if self._refused:
-            call = [share for share in call if not self._queued(share)]
-        while shares := [share for share in call if share.owner.owned]:
+        if self._rejected:
+            pending = [batch for batch in pending if not self._queue_behind_rejected(batch)]
+        while batches := [batch for batch in pending if batch.owner.owned]:
             try:
-                for share in shares:
-                    if share.failures:
-                        await self.failures.store(share.failures)
+                for batch in batches:
+                    if batch.failures:
+                        await self.failures.store(batch.failures)
                 await self.consumer.commit(
-                    records=[output for share in shares for output in share.outputs],
-                    state=_state(shares),
-                    offsets=_offsets(shares),
-                    metadata=_notes(shares),
+                    records=[output for batch in batches for output in batch.outputs],
+                    state=_merge_state(batches),
+                    offsets=_merge_offsets(batches),
+                    metadata=_merge_offset_metadata(batches),
                     atomic=self.atomic,
                 )
             except FencedError as error:
                 self.counters.fenced += 1
-                self.settles += 1
+                self.commit_count += 1
                 fenced += 1
                 log.info(
-                    "a rebalance revoked a partition before its records were committed", action="fenced", why=str(error)
+                    "a rebalance revoked a partition before its records were committed",
+                    action="fenced",
+                    reason=str(error),
                 )
-                if fenced > self.limits.fenced_max:
+                if fenced > self.settings.fenced_max:
                     raise
-                held = self.consumer.assignment()
-                gone = [each for share in shares for each in share.owner.partitions if each.tp not in held]
-                for partition in gone:
+                assignment = self.consumer.assignment()
+                revoked = [
+                    partition
+                    for batch in batches
+                    for partition in batch.owner.partitions
+                    if partition.tp not in assignment
+                ]
+                for partition in revoked:
                     partition.accepting = partition.owned = False
-                if any(share.owner.owned and not held.issuperset(share.offsets) for share in shares):
+                if any(batch.owner.owned and not assignment.issuperset(batch.offsets) for batch in batches):
                     raise  # only some partitions of a number were revoked: restart from the committed offsets
-                if not gone:
-                    await self.clock.sleep(self._wait_s(fenced))
-            except REFUSED as error:
-                self.settles += 1
-                owners = list(dict.fromkeys(share.owner for share in shares))
+                if not revoked:
+                    await self.clock.sleep(self._backoff_s(fenced))
+            except REJECTION_ERRORS as error:
+                self.commit_count += 1
+                owners = list(dict.fromkeys(batch.owner for batch in batches))
                 if len(owners) > 1:  # commit them separately to find out which was rejected
                     for owner in owners:
-                        await self._settle([share for share in shares if share.owner is owner])
+                        await self._commit([batch for batch in batches if batch.owner is owner])
                     return
-                if self._set_apart(shares):
+                if self._set_aside(batches):
                     continue
-                if not any(share.failures for share in shares):
+                if not any(batch.failures for batch in batches):
                     raise
-                self._refuse(owners[0], shares, error)
+                self._reject(owners[0], batches, error)
                 return
             except (BusUnavailableError, DiskFullError) as error:
                 waits += 1
-                self.away = True
+                self.is_bus_unavailable = True
                 if waits == 1:
                     log.warning(
-                        "bus unavailable or full; commit will be retried", action="settle.waiting", why=str(error)
+                        "bus unavailable or full; commit will be retried", action="commit.waiting", reason=str(error)
                     )
-                await self.clock.sleep(self._wait_s(waits))
+                await self.clock.sleep(self._backoff_s(waits))
             else:
-                self.settles += 1
-                self.away = False
+                self.commit_count += 1
+                self.is_bus_unavailable = False
                 if waits:
-                    log.info("bus available again; commit succeeded", action="settle.resumed", attempts=waits + 1)
-                for share in shares:
-                    share.owner.tables.settled()
-                    self._taken(share)
+                    log.info("bus available again; commit succeeded", action="commit.resumed", attempts=waits + 1)
+                for batch in batches:
+                    batch.owner.tables.mark_committed()
+                    self._on_batch_committed(batch)
                 return
 
-    def _queued(self, share: CommitBatch) -> bool:
-        """Queues the batch `share` if the bus rejected earlier batches of its partition. Returns True if so."""
-        before = self._refused.get(share.owner)
-        if before is not None:
-            before.append(share)
-        return before is not None
+    def _queue_behind_rejected(self, batch: CommitBatch) -> bool:
+        """Queues the batch `batch` if the bus rejected earlier batches of its partition. Returns True if so."""
+        rejected_batches = self._rejected.get(batch.owner)
+        if rejected_batches is not None:
+            rejected_batches.append(batch)
+        return rejected_batches is not None
 
-    def _set_apart(self, shares: Sequence[CommitBatch]) -> bool:
-        """Moves the dead letters and retry records of each batch in `shares` from its field `outputs` to `failures`.
+    def _set_aside(self, batches: Sequence[CommitBatch]) -> bool:
+        """Moves the dead letters and retry records of each batch in `batches` from its field `outputs` to `failures`.
 
         Records in `failures` are stored one by one. Returns whether any record was moved.
         """
-        names, found = self.failures.names, False
-        for share in shares:
-            apart = [output for output in share.outputs if output.topic in names]
-            if apart:
-                found = True
-                share.failures.extend(apart)
-                share.outputs = [output for output in share.outputs if output.topic not in names]
-        return found
+        names, has_moved = self.failures.names, False
+        for batch in batches:
+            failure_records = [output for output in batch.outputs if output.topic in names]
+            if failure_records:
+                has_moved = True
+                batch.failures.extend(failure_records)
+                batch.outputs = [output for output in batch.outputs if output.topic not in names]
+        return has_moved
 
-    def _refuse(self, owner: PartitionState, shares: Sequence[CommitBatch], error: Exception) -> None:
-        """Schedules a later commit of the batches in `shares`, because the bus rejected a dead letter in them."""
-        owner.refusals += 1
-        self._refused[owner] = list(shares)
-        asyncio.get_running_loop().call_later(self._wait_s(owner.refusals), self._try_again, owner)
-        if owner.refusals % SAY_TRIES == 1:
+    def _reject(self, owner: PartitionState, batches: Sequence[CommitBatch], error: Exception) -> None:
+        """Schedules a later commit of the batches in `batches`, because the bus rejected a dead letter in them."""
+        owner.rejections += 1
+        self._rejected[owner] = list(batches)
+        asyncio.get_running_loop().call_later(self._backoff_s(owner.rejections), self._schedule_retry, owner)
+        if owner.rejections % LOG_EVERY_REJECTIONS == 1:
             structlog.get_logger().error(
                 "a partition waits because its dead letters cannot be stored; other partitions continue",
-                action="park.waiting",
+                action="dead_letter.waiting",
                 function=self.function,
-                partitions=", ".join(f"{each.tp.topic}:{each.tp.partition}" for each in owner.partitions),
-                why=str(error),
+                partitions=", ".join(
+                    f"{partition.tp.topic}:{partition.tp.partition}" for partition in owner.partitions
+                ),
+                reason=str(error),
             )
 
-    def _try_again(self, owner: PartitionState) -> None:
+    def _schedule_retry(self, owner: PartitionState) -> None:
         self._due.append(owner)
-        self._go.set()
+        self._commit_requested.set()
 
-    def _taken(self, share: CommitBatch) -> None:
-        """Runs the callbacks of the batch `share` after it was committed.
+    def _on_batch_committed(self, batch: CommitBatch) -> None:
+        """Runs the callbacks of the batch `batch` after it was committed.
 
         Also resets the count of how often the bus has rejected records of the batch's partition.
         """
-        if share.owner.refusals:
-            share.owner.refusals = 0
+        if batch.owner.rejections:
+            batch.owner.rejections = 0
             structlog.get_logger().info(
-                "dead letters stored; their partition continues", action="park.resumed", function=self.function
+                "dead letters stored; their partition continues", action="dead_letter.resumed", function=self.function
             )
-        for tell in share.on_stored:
-            tell()
+        for callback in batch.on_stored:
+            callback()
 
-    def _wait_s(self, attempt: int) -> float:
-        return min(self.limits.bus_backoff_s * 2.0 ** min(attempt - 1, 20), self.limits.bus_backoff_max_s)
-
-
-def _offsets(shares: Collection[CommitBatch]) -> dict[TopicPartition, int]:
-    """Merges the offsets of the commit batches `shares`. If a partition has several offsets, the last one is used."""
-    return {tp: offset for share in shares for tp, offset in share.offsets.items()}
+    def _backoff_s(self, attempt: int) -> float:
+        return min(self.settings.bus_backoff_s * 2.0 ** min(attempt - 1, 20), self.settings.bus_backoff_max_s)
 
 
-def _notes(shares: Collection[CommitBatch]) -> dict[TopicPartition, str]:
-    """Returns the note of each partition's last offset in `shares`. A note is valid only with its own offset."""
-    last = {tp: share.notes.get(tp) for share in shares for tp in share.offsets}
+def _merge_offsets(batches: Collection[CommitBatch]) -> dict[TopicPartition, int]:
+    """Merges the offsets of the commit batches `batches`. If a partition has several offsets, the last one is used."""
+    return {tp: offset for batch in batches for tp, offset in batch.offsets.items()}
+
+
+def _merge_offset_metadata(batches: Collection[CommitBatch]) -> dict[TopicPartition, str]:
+    """Returns the note of each partition's last offset in `batches`. A note is valid only with its own offset."""
+    last = {tp: batch.metadata.get(tp) for batch in batches for tp in batch.offsets}
     return {tp: note for tp, note in last.items() if note}
 
 
-def _state(shares: Collection[CommitBatch]) -> State:
-    """Merges the table writes of all batches in `shares` into the rows to store. The last write to a row wins."""
+def _merge_state(batches: Collection[CommitBatch]) -> State:
+    """Merges the table writes of all batches in `batches` into the rows to store. The last write to a row wins."""
     state: dict[tuple[str, int], Rows] = {}
-    for share in shares:
-        for place, rows in share.state.items():
-            state[place] = {**state[place], **rows} if place in state else rows
+    for batch in batches:
+        for table_partition, rows in batch.state.items():
+            state[table_partition] = {**state[table_partition], **rows} if table_partition in state else rows
     return state

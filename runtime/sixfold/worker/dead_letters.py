@@ -22,7 +22,7 @@ from sixfold.bus import offset_metadata, reader, validation
 from sixfold.bus.base import (
     EARLIEST,
     Bus,
-    BusRefusedError,
+    BusRejectedError,
     Consumer,
     Header,
     NewRecord,
@@ -36,7 +36,6 @@ from sixfold.telemetry.metrics import Counters
 from sixfold.worker import retry
 
 # The format: the original record with additional headers for its position and the error.
-#
 # Value, key and headers keep their original bytes, so a redrive publishes the same record. The header names follow
 # Spring's `kafka_dlt-…`. If a record fails again after a redrive, only the newest headers are kept. If a record is too
 # large, it is stored without its value, and a header says so. The value is then read from the original topic, as long
@@ -89,7 +88,7 @@ def to_dead_letter(
         "attempts": str(attempts),
         "redrives": str(redrives),
         "error-type": f"{type(error).__module__}.{type(error).__qualname__}",
-        "error-message": errors.message_of(error)[:MESSAGE_CHARS_MAX],
+        "error-message": errors.get_message(error)[:MESSAGE_CHARS_MAX],
         # Keep the end of the stack, because it names the line that raised.
         "error-stack": stack[-STACK_CHARS_MAX:],
     }
@@ -105,7 +104,7 @@ def to_dead_letter(
     )
 
 
-def read(record: Record) -> DeadLetter:
+def parse_dead_letter(record: Record) -> DeadLetter:
     """Decodes a record of the dead-letter topic. Missing details are empty or -1."""
     details = {
         name.removeprefix(PREFIX): value.decode(errors="replace")
@@ -114,12 +113,12 @@ def read(record: Record) -> DeadLetter:
     }
     return DeadLetter(
         topic=details.get("original-topic", ""),
-        partition=_number(details, "original-partition"),
-        offset=_number(details, "original-offset"),
-        timestamp_ms=_number(details, "original-timestamp"),
+        partition=_parse_int(details, "original-partition"),
+        offset=_parse_int(details, "original-offset"),
+        timestamp_ms=_parse_int(details, "original-timestamp"),
         function=details.get("function", ""),
-        attempts=_number(details, "attempts"),
-        redrives=max(0, _number(details, "redrives")),
+        attempts=_parse_int(details, "attempts"),
+        redrives=max(0, _parse_int(details, "redrives")),
         error_type=details.get("error-type", ""),
         error_message=details.get("error-message", ""),
         error_stack=details.get("error-stack", ""),
@@ -130,7 +129,7 @@ def read(record: Record) -> DeadLetter:
     )
 
 
-async def original_of(bus: Bus, letter: DeadLetter) -> Record | None:
+async def read_original(bus: Bus, letter: DeadLetter) -> Record | None:
     """Reads the original record of `letter` from its topic; None if it no longer exists."""
     spec = (await bus.topics()).get(letter.topic)
     if spec is None or not 0 <= letter.partition < spec.partitions:
@@ -140,7 +139,7 @@ async def original_of(bus: Bus, letter: DeadLetter) -> Record | None:
     return record if record is not None and record.timestamp_ms == letter.timestamp_ms else None
 
 
-def whole(letter: DeadLetter, original: Record) -> DeadLetter:
+def with_original_record(letter: DeadLetter, original: Record) -> DeadLetter:
     """Returns a copy of the dead letter `letter` with the key, value and headers of the `original` record."""
     headers = list(original.headers)
     return msgspec.structs.replace(letter, key=original.key, value=original.value, headers=headers, missing="")
@@ -151,7 +150,7 @@ def original_headers(headers: Iterable[Header]) -> list[Header]:
     return [header for header in headers if not header[0].startswith(PREFIX)]
 
 
-def _number(details: Mapping[str, str], name: str) -> int:
+def _parse_int(details: Mapping[str, str], name: str) -> int:
     text = details.get(name, "")
     return int(text) if text.isdecimal() else -1
 
@@ -163,22 +162,22 @@ LIMIT_WAIT_S = 0.1
 """Brokers learn of a new limit one after another, so a publish is retried this often with this wait."""
 
 
-async def make_room(bus: Bus, function: AnyFunction, names: Collection[str]) -> Mapping[str, TopicSpec]:
+async def ensure_failure_topics(bus: Bus, function: AnyFunction, names: Collection[str]) -> Mapping[str, TopicSpec]:
     """Increases the size limits of the function's dead-letter and retry topics, so that every input record fits.
 
     Only topics in `names` are changed. Missing topics are created. A limit stays as it is if this user may not change
     it. Returns the new settings of all topics.
     """
-    known = await bus.topics()
-    for spec in (topics.dead_letter_topic(function, known), topics.retry_topic(function, known)):
-        there = known.get(spec.name)
+    topic_specs = await bus.topics()
+    for spec in (topics.dead_letter_topic(function, topic_specs), topics.retry_topic(function, topic_specs)):
+        existing = topic_specs.get(spec.name)
         if spec.name not in names:
             continue
-        if there is None:
+        if existing is None:
             await bus.create_topics([spec])
-        elif there.record_bytes_max < spec.record_bytes_max:
-            with contextlib.suppress(errors.UsageError, BusRefusedError):
-                await bus.alter_topic(msgspec.structs.replace(there, record_bytes_max=spec.record_bytes_max))
+        elif existing.record_bytes_max < spec.record_bytes_max:
+            with contextlib.suppress(errors.UsageError, BusRejectedError):
+                await bus.alter_topic(msgspec.structs.replace(existing, record_bytes_max=spec.record_bytes_max))
     return await bus.topics()
 
 
@@ -203,42 +202,44 @@ class FailureTopics:
         the errors of `Bus.publish` if the bus also rejects the smaller record.
         """
         names = {self._function.dead_letter_topic, *(record.topic for record in records)}
-        known = await make_room(self._bus, self._function, names)
-        limits = {name: spec.record_bytes_max for name, spec in known.items()}
+        topic_specs = await ensure_failure_topics(self._bus, self._function, names)
+        limits = {name: spec.record_bytes_max for name, spec in topic_specs.items()}
         while records:
             await self._store(records[0], limits)
             records.popleft()
 
     async def _store(self, record: NewRecord, limits: dict[str, int]) -> None:
         log = structlog.get_logger().bind(function=self._function.name)
-        why = await self._publish(record, limits)
-        retry_why = why if record.topic == self._function.retry_topic else ""
-        if retry_why:
-            record = self._parked(record, f"its retry {why}")
-            why = await self._publish(record, limits)
-        without = []
+        reason = await self._publish(record, limits)
+        retry_reason = reason if record.topic == self._function.retry_topic else ""
+        if retry_reason:
+            record = self._retry_to_dead_letter(record, f"its retry {reason}")
+            reason = await self._publish(record, limits)
+        omitted = []
         for part in ("value", "key and headers"):
-            if why:
-                without.append(part)
-                record = _smaller(record, why)
-                why = await self._publish(record, limits)
-        if why:
-            raise RecordTooLargeError(f"a dead letter without value, key and headers {why}; raise the topic's limit")
-        if without:
-            log.warning("dead letter stored without all of its data", action="park.reduced", without=", ".join(without))
-        if retry_why:
+            if reason:
+                omitted.append(part)
+                record = _shrink(record, reason)
+                reason = await self._publish(record, limits)
+        if reason:
+            raise RecordTooLargeError(f"a dead letter without value, key and headers {reason}; raise the topic's limit")
+        if omitted:
+            log.warning(
+                "dead letter stored without all of its data", action="dead_letter.truncated", without=", ".join(omitted)
+            )
+        if retry_reason:
             self._counters.dead_letters += 1
             log.error(
                 "record sent to dead-letter topic: it is too large for the retry topic",
-                action="park",
-                why=f"it {retry_why}",
+                action="dead_letter.stored",
+                reason=f"it {retry_reason}",
             )
 
-    def _parked(self, record: NewRecord, why: str) -> NewRecord:
-        """Converts a record that is too large for the retry topic to a dead letter. `why` is the error message."""
-        came = Record(record.topic, 0, 0, 0, record.key, record.value, record.headers)
-        original, attempt, redrives = retry.read(came)
-        return to_dead_letter(self._function, original, attempt - 1, RecordTooLargeError(why), redrives)
+    def _retry_to_dead_letter(self, record: NewRecord, reason: str) -> NewRecord:
+        """Converts a record that is too large for the retry topic to a dead letter. `reason` is the error message."""
+        retry_record = Record(record.topic, 0, 0, 0, record.key, record.value, record.headers)
+        original, attempt, redrives = retry.parse_retry_record(retry_record)
+        return to_dead_letter(self._function, original, attempt - 1, RecordTooLargeError(reason), redrives)
 
     async def _publish(self, record: NewRecord, limits: dict[str, int]) -> str:
         """Publishes `record` and returns an empty string. If the record is too large, returns an error message."""
@@ -256,15 +257,15 @@ class FailureTopics:
         return f"has {size:,} bytes, and topic {topic} allows less"
 
 
-def _smaller(letter: NewRecord, why: str) -> NewRecord:
-    """Returns a smaller copy of a dead letter that is too large to store. The reason `why` is added as a header.
+def _shrink(letter: NewRecord, reason: str) -> NewRecord:
+    """Returns a smaller copy of a dead letter that is too large to store. The reason `reason` is added as a header.
 
     The copy omits the record's value. If `letter` already has no value, the copy omits the key and the original
     headers.
     """
     headers = list(letter.headers)
     if not any(name == MISSING for name, _ in headers):
-        headers.append((MISSING, why.encode()))
+        headers.append((MISSING, reason.encode()))
     if letter.value is not None:
         return msgspec.structs.replace(letter, value=None, headers=headers)
     headers = [header for header in headers if header[0].startswith(PREFIX)]
@@ -300,44 +301,44 @@ class RedriveResult:
     sent: list[int] = field(default_factory=list)
     looping: list[int] = field(default_factory=list)
     """Skipped because they were redriven `redrives_max` times before."""
-    gone: list[int] = field(default_factory=list)
+    missing: list[int] = field(default_factory=list)
     """Skipped because their value is missing and the original record no longer exists."""
 
 
-async def unknown_functions(bus: Bus, known: Collection[AnyFunction]) -> dict[str, AnyFunction]:
-    """Returns placeholders, by name, for functions that have dead letters but are not among `known`.
+async def unknown_functions(bus: Bus, functions: Collection[AnyFunction]) -> dict[str, AnyFunction]:
+    """Returns placeholders, by name, for functions that have dead letters but are not among `functions`.
 
     These are event source mappings, or functions of apps that the caller did not load. The name and the input topic of
     a placeholder come from its oldest dead letter.
     """
-    found: dict[str, AnyFunction] = {}
+    placeholders: dict[str, AnyFunction] = {}
     for topic in sorted(await bus.topics()):
-        users = {function.name for function in known if function.dead_letter_topic == topic}
+        users = {function.name for function in functions if function.dead_letter_topic == topic}
         # The default topic of a known function is its own, and reading all of it would take long.
         is_default = any(topic == f"{name}.dlq" for name in users)
         if (users or topic.endswith(".dlq")) and not is_default:
-            for name, source in (await _writers(bus, TopicPartition(topic, 0))).items():
+            for name, source in (await _read_writers(bus, TopicPartition(topic, 0))).items():
                 if name not in users and (name or not users):
                     name = name or topic.removesuffix(".dlq")
-                    found[name] = placeholder(name, (source,), topic)
-    return found
+                    placeholders[name] = create_placeholder(name, (source,), topic)
+    return placeholders
 
 
-def placeholder(name: str, topics: tuple[str, ...], dead_letter_topic: str | None) -> AnyFunction:
+def create_placeholder(name: str, topics: tuple[str, ...], dead_letter_topic: str | None) -> AnyFunction:
     """Returns a Sixfold function that does nothing. It stands in for the function `name`, whose code is not loaded."""
     return Function(name=name, handler=lambda event, ctx: None, on=(), raw_topics=topics, on_failure=dead_letter_topic)
 
 
-async def _writers(bus: Bus, partition: TopicPartition) -> dict[str, str]:
+async def _read_writers(bus: Bus, partition: TopicPartition) -> dict[str, str]:
     """Returns the names of the functions with dead letters in `partition`, each with the input topic of its oldest."""
-    found: dict[str, str] = {}
+    input_topics: dict[str, str] = {}
     start, end = await bus.offsets(partition)
     if start < end:
         async with bus.assign([partition], start=EARLIEST) as consumer:
             async for records in reader.read_to_end(consumer, {partition: end}):
-                for letter in map(read, records):
-                    found.setdefault(letter.function, letter.topic)
-    return found
+                for letter in map(parse_dead_letter, records):
+                    input_topics.setdefault(letter.function, letter.topic)
+    return input_topics
 
 
 class DeadLetters:
@@ -361,8 +362,8 @@ class DeadLetters:
             group = f"{self._tp.topic}.handled"
             self._consumer = await self._stack.enter_async_context(self._bus.assign([self._tp], group=group))
             self._base = (await self._bus.committed(group)).get(self._tp, 0)
-            found = offset_metadata.decode(self._base, await self._consumer.metadata(self._tp))
-            self._handled = {number for first, end in found for number in range(first, end)}
+            ranges = offset_metadata.decode(self._base, await self._consumer.metadata(self._tp))
+            self._handled = {number for first, end in ranges for number in range(first, end)}
         return self
 
     async def __aexit__(self, *details: object) -> None:
@@ -384,7 +385,7 @@ class DeadLetters:
                 self._handled.update(range(unread, record.offset))
                 unread = max(unread, record.offset + 1)
                 if handled or not self.is_handled(record.offset):
-                    letter = read(record)
+                    letter = parse_dead_letter(record)
                     if letter.function in ("", self._function.name):
                         yield ListedDeadLetter(record.offset, letter)
         self._handled.update(range(unread, end))
@@ -407,53 +408,53 @@ class DeadLetters:
         called with the count sent so far. Raises TooManyGapsError and errors of the bus; dead letters sent before the
         error are marked as handled.
         """
-        done = RedriveResult()
+        result = RedriveResult()
         chunk: list[ListedDeadLetter] = []
         retry_topic = self._function.retry_topic
-        partitions = (await make_room(self._bus, self._function, {retry_topic}))[retry_topic].partitions
+        partitions = (await ensure_failure_topics(self._bus, self._function, {retry_topic}))[retry_topic].partitions
         size = max(1, round(rate_per_s * CHUNK_S))
-        async for each in self._chosen(numbers):
-            if each.letter.redrives >= redrives_max:
-                done.looping.append(each.number)
+        async for listed in self._select(numbers):
+            if listed.letter.redrives >= redrives_max:
+                result.looping.append(listed.number)
                 continue
-            if each.letter.missing:
-                original = await original_of(self._bus, each.letter)
+            if listed.letter.missing:
+                original = await read_original(self._bus, listed.letter)
                 if original is None:
-                    done.gone.append(each.number)
+                    result.missing.append(listed.number)
                     continue
-                each = ListedDeadLetter(each.number, whole(each.letter, original))
-            chunk.append(each)
+                listed = ListedDeadLetter(listed.number, with_original_record(listed.letter, original))
+            chunk.append(listed)
             if len(chunk) >= size:
                 await self._send(chunk, partitions)
-                done.sent += [letter.number for letter in chunk]
-                progress(len(done.sent))
+                result.sent += [letter.number for letter in chunk]
+                progress(len(result.sent))
                 await self._clock.sleep(len(chunk) / rate_per_s)
                 chunk = []
         if chunk:
             await self._send(chunk, partitions)
-            done.sent += [letter.number for letter in chunk]
-            progress(len(done.sent))
-        return done
+            result.sent += [letter.number for letter in chunk]
+            progress(len(result.sent))
+        return result
 
     async def drop(self, numbers: Collection[int] | None) -> list[int]:
         """Marks the dead letters in `numbers` as handled, without sending them back to the function. None selects all.
 
         Their records stay in the dead-letter topic.
         """
-        dropped = [each.number async for each in self._chosen(numbers)]
+        dropped = [listed.number async for listed in self._select(numbers)]
         for start in range(0, len(dropped), DROP_CHUNK):
             await self._mark(dropped[start : start + DROP_CHUNK], [])
         return dropped
 
-    async def _chosen(self, numbers: Collection[int] | None) -> AsyncIterator[ListedDeadLetter]:
-        found = [each async for each in self.letters() if numbers is None or each.number in numbers]
-        for each in found:
-            yield each
+    async def _select(self, numbers: Collection[int] | None) -> AsyncIterator[ListedDeadLetter]:
+        selected = [listed async for listed in self.letters() if numbers is None or listed.number in numbers]
+        for listed in selected:
+            yield listed
 
     async def _send(self, letters: Sequence[ListedDeadLetter], partitions: int) -> None:
         records = []
-        for each in letters:
-            letter = each.letter
+        for listed in letters:
+            letter = listed.letter
             original = Record(
                 topic=letter.topic,
                 partition=letter.partition,
@@ -463,11 +464,11 @@ class DeadLetters:
                 value=letter.value,
                 headers=letter.headers,
             )
-            returned = retry.RetriedRecord(original, 1, letter.redrives + 1)
+            retried = retry.RetriedRecord(original, 1, letter.redrives + 1)
             # Use the partition with the original number, because the function's table rows for it are there.
             number = letter.partition if 0 <= letter.partition < partitions else None
-            records.append(retry.to_retry_record(self._function, returned, number))
-        await self._mark([each.number for each in letters], records)
+            records.append(retry.to_retry_record(self._function, retried, number))
+        await self._mark([listed.number for listed in letters], records)
 
     async def _mark(self, numbers: Sequence[int], records: Sequence[NewRecord]) -> None:
         assert self._consumer is not None
@@ -476,18 +477,20 @@ class DeadLetters:
         while base in handled:
             handled.discard(base)
             base += 1
-        ranges = _ranges(handled)
-        note = offset_metadata.encode(base, ranges)
-        if list(offset_metadata.decode(base, note)) != ranges:
+        ranges = _to_ranges(handled)
+        metadata = offset_metadata.encode(base, ranges)
+        if list(offset_metadata.decode(base, metadata)) != ranges:
             raise TooManyGapsError(
                 f"{self._tp.topic}: {len(ranges):,} separate dead letters were handled out of order; continue "
                 f"with the oldest, from number {base}. If functions share this topic, that one may be another's"
             )
-        await self._consumer.commit(records=records, offsets={self._tp: base}, metadata={self._tp: note}, atomic=True)
+        await self._consumer.commit(
+            records=records, offsets={self._tp: base}, metadata={self._tp: metadata}, atomic=True
+        )
         self._handled, self._base = handled, base
 
 
-def _ranges(numbers: Collection[int]) -> list[offset_metadata.Range]:
+def _to_ranges(numbers: Collection[int]) -> list[offset_metadata.Range]:
     ranges: list[offset_metadata.Range] = []
     for number in sorted(numbers):
         if ranges and ranges[-1][1] == number:

@@ -35,7 +35,7 @@ from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.system import ScheduleFired
 
 _TYPE_INDEX = 2
-"""Position of `ce_type` in headers written by Sixfold (cloudevents.headers_of). Others' headers are searched."""
+"""Position of `ce_type` in headers written by Sixfold (cloudevents.to_headers). Others' headers are searched."""
 
 
 class EventDecoder:
@@ -45,85 +45,92 @@ class EventDecoder:
         self._function = function
         self._registry = registry
         self._classes = {cls.__event__.type.encode(): cls for cls in function.on}
-        self._known = {name.encode() for name in registry.classes}
+        self._known_types = {name.encode() for name in registry.classes}
         by_topic: dict[str, set[str]] = {topic: set() for topic in function.topics}
         for cls in (*registry.classes.values(), *function.on):
             if cls.__event__.topic in by_topic:
                 by_topic[cls.__event__.topic].add(cls.__event__.type)
         self._filter = filters.Filter(function.filter) if function.filter else None
-        plain = self._filter is None and ScheduleFired not in function.on
-        self._plain: dict[bytes, avro.Codec | json_format.JsonCodec] = {
+        takes_all = self._filter is None and ScheduleFired not in function.on
+        self._codecs: dict[bytes, avro.Codec | json_format.JsonCodec] = {
             name: avro.codec(cls) if cls.__event__.format == "avro" else json_format.codec(cls)
             for name, cls in self._classes.items()
-            if plain and cls.__event__.format in ("avro", "json")
+            if takes_all and cls.__event__.format in ("avro", "json")
         }
         """Codecs by type, if the handler takes every event of these types."""
-        self._single = {topic: next(iter(types)).encode() for topic, types in by_topic.items() if len(types) == 1}
+        self._single_type_by_topic = {
+            topic: next(iter(types)).encode() for topic, types in by_topic.items() if len(types) == 1
+        }
         """The type of topics with one known type."""
-        own = [name for name, cls in self._classes.items() if cls is not ScheduleFired]
-        self._only = own[0] if len(own) == 1 else b""
+        own_types = [name for name, cls in self._classes.items() if cls is not ScheduleFired]
+        self._only_type = own_types[0] if len(own_types) == 1 else b""
         """The type of records without one in topics that only match a pattern."""
         self._topics = by_topic
 
-    def event(self, record: Record) -> Event | Tombstone | SkipReason:
+    def decode(self, record: Record) -> Event | Tombstone | SkipReason:
         """Decodes `record` and returns its event, or the reason why the worker skips the record. Raises DecodeError."""
         value = record.value
         if value is None:
-            return self._tombstone(record)
-        name = type_of(record) or self._type_without_header(record, value)
-        codec = self._plain.get(name)
+            return self._decode_tombstone(record)
+        name = get_event_type(record) or self._type_without_header(record, value)
+        codec = self._codecs.get(name)
         if codec is not None and value.startswith(codec.prefix):
-            return codec.decode_own(value)  # same result as `decode_as`, but faster
+            return codec.decode_current(value)  # same result as `decode_as`, but faster
         cls = self._classes.get(name)
         if cls is not None:
-            return self._chosen(cls, record, value)
-        if name in self._known:
+            return self._decode_or_skip(cls, record, value)
+        if name in self._known_types:
             return SkipReason.OTHER_TYPE
-        if name and record.topic not in self._single:
+        if name and record.topic not in self._single_type_by_topic:
             return SkipReason.UNKNOWN_TYPE
-        expected = ", ".join(each.__event__.type for each in self._function.on)
-        found = (
+        expected = ", ".join(event_class.__event__.type for event_class in self._function.on)
+        actual = (
             f"the unknown type {name.decode(errors='replace')!r}"
             if name
             else (
                 "a record without the header ce_type, which producers must set because the topic has several event types"
             )
         )
-        raise DecodeError(f"{self._function.name}: expected an event of {expected} on {record.topic}, found {found}")
+        raise DecodeError(f"{self._function.name}: expected an event of {expected} on {record.topic}, found {actual}")
 
-    def _tombstone(self, record: Record) -> Tombstone | SkipReason:
+    def _decode_tombstone(self, record: Record) -> Tombstone | SkipReason:
         if not self._function.tombstones or record.key is None:
             return SkipReason.TOMBSTONE
-        if name := type_of(record):
+        if name := get_event_type(record):
             cls = self._classes.get(name)
             if cls is None:
-                return SkipReason.OTHER_TYPE if name in self._known else SkipReason.UNKNOWN_TYPE
+                return SkipReason.OTHER_TYPE if name in self._known_types else SkipReason.UNKNOWN_TYPE
         else:
             types = self._topics.get(record.topic) or ()
-            cls = next((each for each in self._function.on if each.__event__.type in types), self._function.on[0])
+            cls = next(
+                (event_class for event_class in self._function.on if event_class.__event__.type in types),
+                self._function.on[0],
+            )
         if self._filter is not None and not self._filter.admits(record, lambda: None):
             return SkipReason.FILTER
         return Tombstone(cls, record.key.decode(errors="surrogateescape"))
 
     def _type_without_header(self, record: Record, value: bytes) -> bytes:
         """The event type of a record without the header `ce_type`; empty if it is unknown. Raises DecodeError."""
-        if record.headers and (event := cloudevents.structured_of(value, record.headers)) is not None:
+        if record.headers and (event := cloudevents.parse_structured(value, record.headers)) is not None:
             return event.type.encode()
         types = self._topics.get(record.topic)
         if not types:
-            return self._only
+            return self._only_type
         if len(types) == 1:
-            return self._single[record.topic]
+            return self._single_type_by_topic[record.topic]
         if value[:1] == b"{":
             return b""
         classes = {**self._registry.classes, **{cls.__event__.type: cls for cls in self._function.on}}
-        if any(classes[each].__event__.format == "protobuf" for each in types):
-            cls = protobuf_format.class_of((classes[each] for each in types), value, record.headers)
+        if any(classes[event_type].__event__.format == "protobuf" for event_type in types):
+            cls = protobuf_format.find_class((classes[event_type] for event_type in types), value, record.headers)
             return b"" if cls is None else cls.__event__.type.encode()
         name = self._registry.record_name(value, record.headers)
-        return next((each.encode() for each in types if classes[each].__name__ == name), name.encode())
+        return next(
+            (event_type.encode() for event_type in types if classes[event_type].__name__ == name), name.encode()
+        )
 
-    def _chosen(self, cls: type[Event], record: Record, value: bytes) -> Event | SkipReason:
+    def _decode_or_skip(self, cls: type[Event], record: Record, value: bytes) -> Event | SkipReason:
         """Decodes a record's event. Returns a `SkipReason` instead if the function must skip the event.
 
         An event is skipped if the function's filter rejects it, or if it is a schedule event for another function.
@@ -137,8 +144,8 @@ class EventDecoder:
 
         if cls is ScheduleFired:
             tick = decode()
-            ours = isinstance(tick, ScheduleFired) and tick.function == self._function.name
-            return tick if ours else SkipReason.OTHER_TYPE
+            is_own_schedule = isinstance(tick, ScheduleFired) and tick.function == self._function.name
+            return tick if is_own_schedule else SkipReason.OTHER_TYPE
         if self._filter is not None and not self._filter.admits(record, decode):
             return SkipReason.FILTER
         return decode()
@@ -153,14 +160,14 @@ class RawDecoder:
     def __init__(self, function: AnyFunction) -> None:
         self._filter = filters.Filter(function.filter) if function.filter else None
 
-    def event(self, record: Record) -> Any:
+    def decode(self, record: Record) -> Any:
         """Returns `record` unchanged, or `SkipReason.FILTER` if the function's filter rejects it."""
-        if self._filter is None or self._filter.admits(record, lambda: _plain(record.value)):
+        if self._filter is None or self._filter.admits(record, lambda: _parse_json_or_text(record.value)):
             return record
         return SkipReason.FILTER
 
 
-def _plain(value: bytes | None) -> Any:
+def _parse_json_or_text(value: bytes | None) -> Any:
     if value is None:
         return None
     try:
@@ -169,7 +176,7 @@ def _plain(value: bytes | None) -> Any:
         return value.decode(errors="replace")
 
 
-def type_of(record: Record) -> bytes:
+def get_event_type(record: Record) -> bytes:
     """Returns the event type in the record's CloudEvents header `ce_type`; empty if the header is missing."""
     headers = record.headers
     if len(headers) > _TYPE_INDEX and headers[_TYPE_INDEX][0] == "ce_type":

@@ -33,52 +33,52 @@ class Dispatcher:
         function: AnyFunction,
         process: Process,
         *,
-        returning: bool,
+        reads_retry_topic: bool,
         outputs: OutputValidator,
-        settler: Committer,
+        committer: Committer,
         counters: Counters,
-        limits: WorkerSettings,
+        settings: WorkerSettings,
         rng: random.Random,
-        progressed: Callable[[], None],
+        on_progress: Callable[[], None],
         on_change: Callable[[], None],
         journal: Journal | None = None,
     ) -> None:
         self._function = function
         self._process = process
-        self._settler = settler
-        self._progressed = progressed
+        self._committer = committer
+        self._on_progress = on_progress
         self._on_change = on_change
-        self._caller = executor.HandlerExecutor(function, threads_max=function.concurrency)
-        self._lanes = queues.QueueSet(
+        self._executor = executor.HandlerExecutor(function, threads_max=function.concurrency)
+        self._queues = queues.QueueSet(
             function.ordering,
             function.concurrency,
             function.batch,
-            gather=self._gather,
-            full=self._full,
+            on_batch_started=self._start_batch_window,
+            on_batch_full=self._on_batch_full,
             tables=bool(function.tables),
         )
-        self._runners = [executor.WorkerSlot(number) for number in range(function.concurrency)]
-        self._slow_s = limits.slow_s
+        self._slots = [executor.WorkerSlot(number) for number in range(function.concurrency)]
+        self._slow_s = settings.slow_s
         self._journal = journal
-        self._alone = asyncio.Lock()
+        self._exclusive = asyncio.Lock()
         """Held while a record is handled alone, because a process died while it handled this and other records."""
-        self._sliced = asyncio.Event()
+        self._slice_ended = asyncio.Event()
         self._idle: list[asyncio.Future[None]] = []
-        self._waits = DelayedQueues(process.clock, self._release)
-        self._quiet = asyncio.Event()
-        attempts = RecordProcessor if function.batch is None else BatchProcessor
-        self._attempts = attempts(
+        self._delayed = DelayedQueues(process.clock, self._release)
+        self._handler_ended = asyncio.Event()
+        processor_class = RecordProcessor if function.batch is None else BatchProcessor
+        self._processor = processor_class(
             function,
             process,
             outputs=outputs,
-            settler=settler,
+            committer=committer,
             counters=counters,
-            limits=limits,
+            settings=settings,
             rng=rng,
-            caller=self._caller,
-            returning=returning,
-            quiet=self._quiet.set,
-            all_lanes=self._lanes,
+            handler_executor=self._executor,
+            reads_retry_topic=reads_retry_topic,
+            on_partition_idle=self._handler_ended.set,
+            queue_set=self._queues,
             postpone=self._postpone,
             journal=journal,
         )
@@ -88,149 +88,153 @@ class Dispatcher:
 
         The tasks begin no new record once `stopping` is set. A task that ends before `stopping` is set has failed.
         """
-        self._attempts.stopped = stopping.is_set
-        for number, runner in enumerate(self._runners):
-            runner.task = asyncio.create_task(self._run(runner), name=f"{self._function.name} runner {number}")
-        watch = asyncio.create_task(self._watch(), name=f"{self._function.name} watch")
-        return [watch, *(runner.task for runner in self._runners if runner.task)]
+        self._processor.stopped = stopping.is_set
+        for number, slot in enumerate(self._slots):
+            slot.task = asyncio.create_task(self._run(slot), name=f"{self._function.name} runner {number}")
+        watch = asyncio.create_task(self._enforce_timeouts(), name=f"{self._function.name} watch")
+        return [watch, *(slot.task for slot in self._slots if slot.task)]
 
     def close(self) -> list[asyncio.Task[None]]:
         """Stops calling the handler. Returns the tasks that the caller must cancel.
 
         Each of these tasks waits until the delay of a record queue ends.
         """
-        self._caller.close()
-        return self._waits.tasks()
+        self._executor.close()
+        return self._delayed.tasks()
 
-    async def gone(self) -> None:
+    async def wait_closed(self) -> None:
         """Waits until the child processes that run the handler have ended.
 
         Call it after the method `close`, when all tasks have ended. It does not wait for threads.
         """
-        await self._caller.gone()
+        await self._executor.wait_closed()
 
-    def take_in(self, partition: Partition, records: Sequence[Record]) -> None:
+    def submit(self, partition: Partition, records: Sequence[Record]) -> None:
         """Adds fetched `records` of `partition` to the queues, and wakes idle tasks to handle them."""
-        self._lanes.add(partition, records)
+        self._queues.add(partition, records)
         self._wake()
 
     @property
     def running(self) -> int:
         """Number of running handlers."""
-        return sum(1 for runner in self._runners if runner.partitions)
+        return sum(1 for slot in self._slots if slot.partitions)
 
     @property
-    def busy(self) -> bool:
+    def is_busy(self) -> bool:
         """Whether a handler runs or a record waits for one. Records that wait for a retry do not count."""
-        return bool(self.running or self._lanes.ready)
+        return bool(self.running or self._queues.ready)
 
     @property
     def retrying(self) -> int:
         """Number of record queues that are waiting to retry the failed records at their front."""
-        return sum(1 for lane in self._waits.lanes() if lane.state is queues.State.WAITING)
+        return sum(1 for queue in self._delayed.queues() if queue.state is queues.QueueState.WAITING)
 
     @property
     def breaker(self) -> str:
         """State of the circuit breaker; empty if there is none."""
-        return self._attempts.breaker
+        return self._processor.breaker
 
     def calls(self) -> Sequence[tuple[float, executor.WorkerSlot]]:
         """Returns each running call of the handler: its start time, and the `WorkerSlot` whose task runs it."""
-        return [(each.started_s, each) for each in self._runners if each.started_s is not None]
+        return [(slot.started_s, slot) for slot in self._slots if slot.started_s is not None]
 
-    def waits(self, now_s: float) -> bool:
+    def is_waiting(self, now_s: float) -> bool:
         """Returns whether the worker has a valid reason to make no progress at `now_s`.
 
         Valid reasons are a running handler within its time limit, and a retry or batch that is not due yet.
         """
         timeout_s = self._function.timeout_s
-        within = any(each.started_s is not None and now_s - each.started_s <= timeout_s for each in self._runners)
-        return within or any(due_s > now_s for due_s in self._waits.due_s())
+        is_within_timeout = any(
+            slot.started_s is not None and now_s - slot.started_s <= timeout_s for slot in self._slots
+        )
+        return is_within_timeout or any(due_s > now_s for due_s in self._delayed.due_s())
 
     def due_s(self) -> tuple[float, ...]:
         """Returns the monotonic times at which the current waits end: waits for a retry, or for a batch to fill."""
-        return self._waits.due_s()
+        return self._delayed.due_s()
 
-    def give_up(self, partition: Partition) -> None:
+    def begin_revoke(self, partition: Partition) -> None:
         """Stops starting handlers for the records of `partition`, because the worker is releasing it.
 
         There is one exception: a record is still started if a later one was already handled. Otherwise the later
         record's offset could not be committed, and the next owner of the partition would handle it again.
         """
         partition.accepting = False
-        for lane in self._waits.lanes():
-            if lane.state is queues.State.WAITING:
-                self._strand(lane)
-        self._waits.skip_refused()
+        for queue in self._delayed.queues():
+            if queue.state is queues.QueueState.WAITING:
+                self._release_waiting(queue)
+        self._delayed.skip_rejected()
 
-    def _strand(self, lane: queues.RecordQueue) -> None:
+    def _release_waiting(self, queue: queues.RecordQueue) -> None:
         """Lets a rebalance take partitions from this worker, although some of their records still wait for a retry.
 
-        `lane` is the queue of the waiting records. The next owner of each partition handles these records.
+        `queue` is the queue of the waiting records. The next owner of each partition handles these records.
         """
-        for _, partition in lane.items:
+        for _, partition in queue.items:
             if not partition.accepting:
                 partition.abandon_gap()
-                self._quiet.set()
+                self._handler_ended.set()
 
-    def forget(self, partition: Partition) -> None:
+    def remove_partition(self, partition: Partition) -> None:
         """Drops all state of the revoked `partition`."""
-        self.give_up(partition)
+        self.begin_revoke(partition)
         partition.owned = False
         partition.abandon_gap()
-        self._lanes.remove(partition)
+        self._queues.remove(partition)
 
-    def end(self, partitions: Collection[Partition]) -> int:
+    def cancel_handlers(self, partitions: Collection[Partition]) -> int:
         """Cancels the handlers that run for `partitions`. Returns their number."""
-        late = [runner for runner in self._runners if any(each in partitions for each in runner.partitions)]
-        for runner in late:
-            runner.end(retry.AbandonedError("the worker releases the partition"))
-        return len(late)
+        slots = [slot for slot in self._slots if any(partition in partitions for partition in slot.partitions)]
+        for slot in slots:
+            slot.cancel_call(retry.AbandonedError("the worker releases the partition"))
+        return len(slots)
 
-    async def until_quiet(self, partitions: Collection[Partition], within_s: float) -> bool:
+    async def drain(self, partitions: Collection[Partition], timeout_s: float) -> bool:
         """Waits until no record of `partitions` is being processed any more.
 
-        Returns False if that takes longer than `within_s` seconds.
+        Returns False if that takes longer than `timeout_s` seconds.
         """
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + within_s
-        while any(partition.running or partition.gap for partition in partitions):
-            self._quiet.clear()
+        deadline = loop.time() + timeout_s
+        while any(partition.running or partition.has_gap for partition in partitions):
+            self._handler_ended.clear()
             try:
-                await asyncio.wait_for(self._quiet.wait(), deadline - loop.time())
+                await asyncio.wait_for(self._handler_ended.wait(), deadline - loop.time())
             except TimeoutError:
                 return False
         return True
 
     def _wake(self) -> None:
-        for _ in range(min(self._lanes.room, len(self._idle))):
-            waiting = self._idle.pop()
-            if not waiting.done():
-                waiting.set_result(None)
+        for _ in range(min(self._queues.runnable_count, len(self._idle))):
+            waiter = self._idle.pop()
+            if not waiter.done():
+                waiter.set_result(None)
 
-    def _postpone(self, lane: queues.RecordQueue, items: Sequence[queues.Item], at_s: float) -> queues.RecordQueue:
-        """Delays `items`, which were taken from the queue `lane`, until the time `at_s`.
+    def _postpone(
+        self, queue: queues.RecordQueue, items: Sequence[queues.QueuedRecord], at_s: float
+    ) -> queues.RecordQueue:
+        """Delays `items`, which were taken from `queue`, until the time `at_s`.
 
-        Returns the queue in which they wait: `lane`, or a new one.
+        Returns the queue in which they wait: `queue`, or a new one.
         """
-        postponed = self._lanes.delay(lane, items)
-        self._waits.add(postponed, at_s)
-        self._strand(postponed)
+        postponed = self._queues.delay(queue, items)
+        self._delayed.add(postponed, at_s)
+        self._release_waiting(postponed)
         return postponed
 
-    def _gather(self, lane: queues.RecordQueue) -> None:
-        """Starts a timer that limits how long the queue `lane` waits for more records to fill a batch."""
+    def _start_batch_window(self, queue: queues.RecordQueue) -> None:
+        """Starts a timer that limits how long `queue` waits for more records to fill a batch."""
         assert self._function.batch is not None
-        self._waits.add(lane, self._process.clock.monotonic() + self._function.batch.window_s)
+        self._delayed.add(queue, self._process.clock.monotonic() + self._function.batch.window_s)
 
-    def _full(self, lane: queues.RecordQueue) -> None:
-        self._waits.cancel(lane)
+    def _on_batch_full(self, queue: queues.RecordQueue) -> None:
+        self._delayed.cancel(queue)
 
-    def _release(self, lane: queues.RecordQueue) -> None:
-        self._lanes.resume(lane)
+    def _release(self, queue: queues.RecordQueue) -> None:
+        self._queues.resume(queue)
         self._wake()
 
-    async def _watch(self) -> None:
+    async def _enforce_timeouts(self) -> None:
         """Cancels handler calls that exceed the function's `timeout_s`. Runs until it is cancelled.
 
         It sleeps at most `timeout_s` between checks, so a call that begins meanwhile is not noticed too late.
@@ -239,58 +243,58 @@ class Dispatcher:
         while True:
             now = clock.monotonic()
             wait_s = timeout_s
-            for runner in self._runners:
-                if runner.started_s is not None:
-                    left_s = runner.started_s + timeout_s - now
-                    if left_s <= 0:
-                        runner.end(retry.AttemptTimeoutError(f"took longer than timeout_s={timeout_s:g}"))
+            for slot in self._slots:
+                if slot.started_s is not None:
+                    remaining_s = slot.started_s + timeout_s - now
+                    if remaining_s <= 0:
+                        slot.cancel_call(retry.AttemptTimeoutError(f"took longer than timeout_s={timeout_s:g}"))
                     else:
-                        wait_s = min(wait_s, left_s)
+                        wait_s = min(wait_s, remaining_s)
             await clock.sleep(wait_s)
 
-    async def _run(self, runner: executor.WorkerSlot) -> None:
+    async def _run(self, slot: executor.WorkerSlot) -> None:
         clock = self._process.clock
         while True:
-            if not self._lanes.ready:
-                waiting = asyncio.get_running_loop().create_future()
-                self._idle.append(waiting)
-                await waiting
+            if not self._queues.ready:
+                waiter = asyncio.get_running_loop().create_future()
+                self._idle.append(waiter)
+                await waiter
                 continue
-            if self._alone.locked():
-                async with self._alone:
+            if self._exclusive.locked():
+                async with self._exclusive:
                     continue
-            lane = self._lanes.next()
-            begun_s = clock.monotonic()
+            queue = self._queues.next()
+            started_s = clock.monotonic()
             try:
-                if lane.begins_with_suspect:
-                    await self._handle_alone(runner, lane)
+                if queue.starts_with_suspect:
+                    await self._handle_exclusively(slot, queue)
                 else:
-                    await self._attempts.slice(runner, lane)
+                    await self._processor.process_queue(slot, queue)
             finally:
                 if self._journal is not None:
-                    self._journal.end(runner.number)
-            if lane.state is not queues.State.WAITING:
-                self._lanes.resume(lane)
-            self._progressed()
+                    self._journal.end(slot.number)
+            if queue.state is not queues.QueueState.WAITING:
+                self._queues.resume(queue)
+            self._on_progress()
             self._on_change()
-            self._sliced.set()
-            self._quiet.set()  # a batch may finish some time after its handler
-            if self._settler.full:
-                await self._settler.room()
-            elif clock.monotonic() - begun_s > self._slow_s:
-                await self._settler.settle_now()
+            self._slice_ended.set()
+            self._handler_ended.set()  # a batch may finish some time after its handler
+            if self._committer.is_full:
+                await self._committer.wait_for_capacity()
+            elif clock.monotonic() - started_s > self._slow_s:
+                await self._committer.commit_now()
             else:
                 await asyncio.sleep(0)
 
-    async def _handle_alone(self, runner: executor.WorkerSlot, lane: queues.RecordQueue) -> None:
-        """Handles the first record of the queue `lane` while no other record is being handled.
+    async def _handle_exclusively(self, slot: executor.WorkerSlot, queue: queues.RecordQueue) -> None:
+        """Handles the first record of `queue` while no other record is being handled.
 
         This record may have crashed the previous process. Its attempt count is committed first. If the process dies
         again, this record must be the cause.
         """
-        async with self._alone:
-            while any(each.partitions for each in self._runners if each is not runner):
-                self._sliced.clear()
-                await self._sliced.wait()
-            await self._settler.settle_now()
-            await self._attempts.slice(runner, lane, alone=True)
+        async with self._exclusive:
+            while any(other_slot.partitions for other_slot in self._slots if other_slot is not slot):
+                self._slice_ended.clear()
+                await self._slice_ended.wait()
+            await self._committer.commit_now()
+            await self._processor.process_queue(slot, queue, exclusive=True)

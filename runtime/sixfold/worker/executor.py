@@ -40,7 +40,7 @@ LENGTH = struct.Struct(">I")
 
 
 @dataclass(frozen=True)
-class Handler:
+class HandlerRef:
     """Tells a child process how to import the function whose handler it must call."""
 
     name: str
@@ -50,7 +50,7 @@ class Handler:
     """The parent's `sys.path`."""
 
     @classmethod
-    def of(cls, function: AnyFunction) -> Handler:
+    def from_function(cls, function: AnyFunction) -> HandlerRef:
         """Returns the module, file and search path with which a child process can import `function`.
 
         The function must be defined at the top level of a module.
@@ -60,7 +60,7 @@ class Handler:
 
 
 @dataclass(frozen=True)
-class Call:
+class CallRequest:
     """The message that asks a child process to call the handler with an event or a batch."""
 
     events: Any
@@ -73,20 +73,20 @@ class Call:
 
 
 @dataclass(frozen=True)
-class Made:
+class HandlerOutput:
     """What a handler in a child process produced for one record: emitted events, their headers, timers, a reply."""
 
     emitted: list[Event | Tombstone]
     headers: dict[int, Headers]
     timers: dict[str, tuple[int, Event] | None]
-    answer: Event | None
+    reply: Event | None
 
 
 @dataclass(frozen=True)
-class Answer:
+class CallResponse:
     """A child process's reply to a handler call: the results of each record, or the handler's exception."""
 
-    made: list[Made]
+    outputs: list[HandlerOutput]
     failures: dict[int, BaseException]
     error: BaseException | None = None
 
@@ -114,14 +114,14 @@ class _NoRows:
 
 
 @dataclass(frozen=True)
-class _Home:
+class _PartitionStub:
     """Stands in for a `Partition` in a child process, with only the attributes that `BatchContext` needs."""
 
     tp: TopicPartition
     tables: _NoRows
 
 
-def find(handler: Handler) -> AnyFunction:
+def import_function(handler: HandlerRef) -> AnyFunction:
     """Imports the `@function` that `handler` names. Raises DeclarationError if its module does not define it."""
     sys.path[:] = handler.path
     try:
@@ -144,7 +144,7 @@ def find(handler: Handler) -> AnyFunction:
     )
 
 
-def answer(function: AnyFunction, call: Call) -> Answer:
+def call_handler(function: AnyFunction, call: CallRequest) -> CallResponse:
     """Calls the handler of `function`, and returns its outputs or its error. Runs in a worker's child process."""
     process = Process(name=call.name, data_dir=call.data_dir, registry=TypeRegistry(), parent_bus_url=call.bus_url)
     rows = _NoRows()
@@ -157,16 +157,28 @@ def answer(function: AnyFunction, call: Call) -> Answer:
                 contexts[0].reply(result)
             failures: dict[int, BaseException] = {}
         else:
-            items = [(each, _Home(TopicPartition(each.topic, each.partition), rows)) for each in call.records]
+            items = [
+                (record, _PartitionStub(TopicPartition(record.topic, record.partition), rows))
+                for record in call.records
+            ]
             batch = BatchContext(function, items, process, call.attempts)
             function.handler(call.events, batch)
-            contexts, failures = list(batch), {index: sendable(each) for index, each in batch.failures.items()}
+            contexts, failures = (
+                list(batch),
+                {index: to_picklable(failure) for index, failure in batch.failures.items()},
+            )
     except Exception as error:
-        return Answer([], {}, sendable(error))
-    return Answer([Made(list(each.emitted), each.headers, each.timers, each.answered) for each in contexts], failures)
+        return CallResponse([], {}, to_picklable(error))
+    return CallResponse(
+        [
+            HandlerOutput(list(context.emitted), context.headers, context.timers, context.reply_event)
+            for context in contexts
+        ],
+        failures,
+    )
 
 
-def sendable(error: BaseException) -> BaseException:
+def to_picklable(error: BaseException) -> BaseException:
     """Returns `error` with its traceback as a note, for the parent process; a RemoteError if it cannot be pickled."""
     stack = "".join(traceback.format_exception(error))
     try:
@@ -177,7 +189,7 @@ def sendable(error: BaseException) -> BaseException:
     return error
 
 
-def read(stream: BinaryIO) -> Any:
+def read_message(stream: BinaryIO) -> Any:
     """Reads one message of the parent process: a length of four bytes, then a pickle. None at the end of the stream."""
     head = stream.read(LENGTH.size)
     if len(head) < LENGTH.size:
@@ -194,46 +206,48 @@ def to_message(value: Any) -> bytes:
 def main() -> None:
     """Main function of a child process.
 
-    Answers requests to call the handler until the parent closes the socket or dies. The socket's file descriptor is the
+    Serves requests to call the handler until the parent closes the socket or dies. The socket's file descriptor is the
     first command-line argument.
     """
     platform.end_with_parent(os.getppid(), signal.SIGKILL)
     channel = socket.socket(fileno=int(sys.argv[1]))
     channel.set_inheritable(False)
     requests, replies = channel.makefile("rb"), channel.makefile("wb")
-    handler = read(requests)
+    handler = read_message(requests)
     try:
-        function = find(handler)
-        ready: BaseException | None = None
+        function = import_function(handler)
+        import_error: BaseException | None = None
     except Exception as error:
-        ready = sendable(error)
-    replies.write(to_message(ready))
+        import_error = to_picklable(error)
+    replies.write(to_message(import_error))
     replies.flush()
-    while ready is None and (call := read(requests)) is not None:
+    while import_error is None and (call := read_message(requests)) is not None:
         try:
-            reply = to_message(answer(function, call))
+            reply = to_message(call_handler(function, call))
         except Exception as error:  # the result cannot be pickled
-            reply = to_message(Answer([], {}, RemoteError(f"the result of the handler cannot be pickled: {error}")))
+            reply = to_message(
+                CallResponse([], {}, RemoteError(f"the result of the handler cannot be pickled: {error}"))
+            )
         replies.write(reply)
         replies.flush()
 
 
 # The parent's side of a child process.
 
-START_S = 60.0
+START_TIMEOUT_S = 60.0
 """Time for importing the handler's module, which may load a model."""
 
-PIPES_S = 1.0
+PIPE_DRAIN_TIMEOUT_S = 1.0
 """How long to wait for remaining output after the end of a child. Its own children may keep the pipes open longer."""
 
 
-class ChildGoneError(errors.TemporaryError):
+class ChildExitedError(errors.TemporaryError):
     """A child process ended during a call, for example by `sys.exit`, a crash or lack of memory."""
 
     def __init__(self, name: str, code: int) -> None:
         """`code` is the exit code, or the negative number of the signal that ended the process."""
-        how = f"by signal {-code}" if code < 0 else f"with exit code {code}"
-        super().__init__(f"the process of {name} ended {how} during a call")
+        cause = f"by signal {-code}" if code < 0 else f"with exit code {code}"
+        super().__init__(f"the process of {name} ended {cause} during a call")
         self.code = code
 
 
@@ -246,14 +260,14 @@ class ChildProcess(asyncio.SubprocessProtocol):
 
     pid: int
 
-    def __init__(self, name: str, printed: Callable[[int, bytes], None] | None = None) -> None:
+    def __init__(self, name: str, on_output: Callable[[int, bytes], None] | None = None) -> None:
         """Prepares a child process, without starting it. `name` is used in error messages.
 
-        `printed` is called with a file descriptor (1 or 2) and the bytes that the child wrote to it. Without
-        `printed`, the child writes to the parent's standard output and standard error.
+        `on_output` is called with a file descriptor (1 or 2) and the bytes that the child wrote to it. Without
+        `on_output`, the child writes to the parent's standard output and standard error.
         """
         self._name = name
-        self._printed = printed
+        self._on_output = on_output
         self.running = False
         self.closed = asyncio.Event()
         """Set when the process has ended and its pipes are closed. The event loop must not end earlier."""
@@ -264,28 +278,28 @@ class ChildProcess(asyncio.SubprocessProtocol):
     async def start(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
         """Starts the process. Call it once. Raises OSError."""
         try:
-            ours, theirs = socket.socketpair()
+            parent_socket, child_socket = socket.socketpair()
         except OSError:
             self.closed.set()
             raise
-        with theirs:
+        with child_socket:
             try:
-                self._reader, self._writer = await asyncio.open_connection(sock=ours)
+                self._reader, self._writer = await asyncio.open_connection(sock=parent_socket)
             except BaseException:
                 self.closed.set()
                 raise
-            output = None if self._printed is None else asyncio.subprocess.PIPE
+            output = None if self._on_output is None else asyncio.subprocess.PIPE
             try:
                 await asyncio.get_running_loop().subprocess_exec(
-                    lambda: self, *command, str(theirs.fileno()), pass_fds=(theirs.fileno(),), env=environment,
+                    lambda: self, *command, str(child_socket.fileno()), pass_fds=(child_socket.fileno(),), env=environment,
                     stdin=asyncio.subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True,
                 )  # fmt: skip
             except BaseException:
                 self.connection_lost(None)
                 raise
 
-    async def ask(self, message: bytes) -> bytes:
-        """Sends `message` and returns the reply. Raises ChildGoneError if the process ends first."""
+    async def request(self, message: bytes) -> bytes:
+        """Sends `message` and returns the reply. Raises ChildExitedError if the process ends first."""
         try:
             self._writer.write(LENGTH.pack(len(message)) + message)
             await self._writer.drain()
@@ -294,7 +308,7 @@ class ChildProcess(asyncio.SubprocessProtocol):
         except (asyncio.IncompleteReadError, ConnectionError) as error:
             await self.closed.wait()
             assert self._transport is not None
-            raise ChildGoneError(self._name, self._transport.get_returncode() or 0) from error
+            raise ChildExitedError(self._name, self._transport.get_returncode() or 0) from error
 
     def kill(self) -> None:
         """Kills the process and all its children."""
@@ -307,12 +321,12 @@ class ChildProcess(asyncio.SubprocessProtocol):
         self.pid, self.running = self._transport.get_pid(), True
 
     def pipe_data_received(self, fd: int, data: bytes) -> None:
-        if self._printed is not None:
-            self._printed(fd, data)
+        if self._on_output is not None:
+            self._on_output(fd, data)
 
     def process_exited(self) -> None:
         self.running = False
-        asyncio.get_running_loop().call_later(PIPES_S, self._close)
+        asyncio.get_running_loop().call_later(PIPE_DRAIN_TIMEOUT_S, self._close)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._close()
@@ -342,11 +356,11 @@ class HandlerProcess:
         Cancelling the call kills the process; the next call starts a new one.
         """
         try:
-            process = await self._started()
-            batch = isinstance(context, BatchContext)
-            answer: Answer = await self._ask(
+            process = await self._ensure_started()
+            is_batch = isinstance(context, BatchContext)
+            response: CallResponse = await self._request(
                 process,
-                Call(
+                CallRequest(
                     events=events,
                     records=context.records if isinstance(context, BatchContext) else [context.record],
                     attempts=context.attempts if isinstance(context, BatchContext) else [context.attempt],
@@ -358,26 +372,26 @@ class HandlerProcess:
         except BaseException:
             self.kill()
             raise
-        if answer.error is not None:
-            raise answer.error
-        for index, made in enumerate(answer.made):
-            one = context[index] if isinstance(context, BatchContext) else context
-            one.emit(*made.emitted)
-            one.headers.update(made.headers)
-            one.timers.update(made.timers)
-            if made.answer is not None:
-                one.reply(made.answer)
-        if batch:
-            for index, error in answer.failures.items():
+        if response.error is not None:
+            raise response.error
+        for index, output in enumerate(response.outputs):
+            record_context = context[index] if isinstance(context, BatchContext) else context
+            record_context.emit(*output.emitted)
+            record_context.headers.update(output.headers)
+            record_context.timers.update(output.timers)
+            if output.reply is not None:
+                record_context.reply(output.reply)
+        if is_batch:
+            for index, error in response.failures.items():
                 context.fail(index, error)  # type: ignore[union-attr]
 
     async def start(self) -> None:
         """Starts the process if it is not running.
 
-        Raises ChildGoneError, and exceptions from importing the handler's module.
+        Raises ChildExitedError, and exceptions from importing the handler's module.
         """
         try:
-            await self._started()
+            await self._ensure_started()
         except BaseException:
             self.kill()
             raise
@@ -386,11 +400,11 @@ class HandlerProcess:
         """Kills the process."""
         process, self._process = self._process, None
         if process is not None:
-            self._killed = [each for each in self._killed if not each.closed.is_set()]
+            self._killed = [child for child in self._killed if not child.closed.is_set()]
             self._killed.append(process)
             process.kill()
 
-    async def gone(self) -> None:
+    async def wait_closed(self) -> None:
         """Waits until all killed processes have ended and closed their pipes.
 
         The event loop must not end earlier.
@@ -399,26 +413,25 @@ class HandlerProcess:
         for process in killed:
             await process.closed.wait()
 
-    async def _started(self) -> ChildProcess:
+    async def _ensure_started(self) -> ChildProcess:
         if self._process is not None and self._process.running:
             return self._process
         process = ChildProcess(self._function.name)
-        path = os.pathsep.join(each for each in sys.path if each)
+        path = os.pathsep.join(directory for directory in sys.path if directory)
         await process.start((sys.executable, "-c", PROGRAM), {**os.environ, "PYTHONPATH": path})
         self._process = process
-        async with asyncio.timeout(START_S):
-            failure = await self._ask(process, Handler.of(self._function))
+        async with asyncio.timeout(START_TIMEOUT_S):
+            failure = await self._request(process, HandlerRef.from_function(self._function))
         if failure is not None:
             raise failure
         return process
 
-    async def _ask(self, process: ChildProcess, message: Any) -> Any:
-        answer = await process.ask(pickle.dumps(message, protocol=pickle.HIGHEST_PROTOCOL))
-        return pickle.loads(answer)  # noqa: S301 (from our own child, through a socket)
+    async def _request(self, process: ChildProcess, message: Any) -> Any:
+        response = await process.request(pickle.dumps(message, protocol=pickle.HIGHEST_PROTOCOL))
+        return pickle.loads(response)  # noqa: S301 (from our own child, through a socket)
 
 
 # Calls of a handler: async ones in the event loop, sync ones in a thread, both with a time limit.
-#
 # There is no task or timer per call. A `WorkerSlot` notes when its call began. One task per worker cancels the slots
 # whose calls take too long, which raises CancelledError at the handler's `await`.
 
@@ -440,7 +453,7 @@ class WorkerSlot:
         self.thread: futures.Future[Any] | None = None
         """The thread's future for the last call of a sync handler."""
 
-    def end(self, error: BaseException) -> None:
+    def cancel_call(self, error: BaseException) -> None:
         """Cancels the running call, which then fails with `error`.
 
         Must be called from another task of the event loop.
@@ -453,11 +466,11 @@ class WorkerSlot:
     def cancelled(self) -> bool:
         """Whether the task that calls the handler was cancelled and must stop.
 
-        A cancellation by the method `end` does not count: that method stops only the current handler call, not the
+        A cancellation by the method `cancel_call` does not count: that method stops only the current handler call, not the
         task.
         """
-        ended = 1 if self.interrupt is not None else 0
-        return self.task is not None and self.task.cancelling() > ended
+        own_cancellations = 1 if self.interrupt is not None else 0
+        return self.task is not None and self.task.cancelling() > own_cancellations
 
     def take_interrupt(self) -> BaseException:
         """Returns the error with which the handler call was cancelled. Undoes the cancellation of the task."""
@@ -468,7 +481,7 @@ class WorkerSlot:
         return error
 
 
-def in_thread(handler: Callable[[Any, Any], Any], event: Any, context: Any) -> Any:
+def call_in_thread(handler: Callable[[Any, Any], Any], event: Any, context: Any) -> Any:
     """Calls a sync handler.
 
     Raises RuntimeError in place of StopIteration. A future cannot hold StopIteration, so asyncio would wait forever.
@@ -490,50 +503,50 @@ class HandlerExecutor:
         self.inline: Callable[[Any, Any], Awaitable[Any]] | None = (
             function.handler if inspect.iscoroutinefunction(function.handler) else None
         )
-        """The async handler to await in the event loop; None for sync handlers, which use `plain`."""
+        """The async handler to await in the event loop; None for sync handlers, which use `call_sync`."""
         self._function = function
         self._threads_max = threads_max
         self._pool: futures.ThreadPoolExecutor | None = None
 
-    def bound(self, runner: WorkerSlot) -> Callable[[Any, Any], Awaitable[Any]]:
+    def bind(self, slot: WorkerSlot) -> Callable[[Any, Any], Awaitable[Any]]:
         """Wraps the synchronous handler in an async function that takes the events and the context.
 
-        `runner` is the worker task that makes these calls.
+        `slot` is the worker task that makes these calls.
         """
-        return lambda events, context: self.plain(runner, events, context)
+        return lambda events, context: self.call_sync(slot, events, context)
 
-    async def prepare(self, runner: WorkerSlot) -> None:
-        """Starts a child process for `runner` if the handler is CPU-bound.
+    async def prepare(self, slot: WorkerSlot) -> None:
+        """Starts a child process for `slot` if the handler is CPU-bound.
 
         The time for this start does not count toward the handler's time limit.
         """
         if self._function.cpu_bound:
-            await self._children.setdefault(runner, HandlerProcess(self._function)).start()
+            await self._children.setdefault(slot, HandlerProcess(self._function)).start()
 
-    async def plain(self, runner: WorkerSlot, event: Any, context: Any) -> Any:
-        """Calls a handler that is not async, in a thread. A CPU-bound handler runs in the child process of `runner`."""
+    async def call_sync(self, slot: WorkerSlot, event: Any, context: Any) -> Any:
+        """Calls a handler that is not async, in a thread. A CPU-bound handler runs in the child process of `slot`."""
         if self._function.cpu_bound:
-            return await self._children.setdefault(runner, HandlerProcess(self._function)).call(event, context)
+            return await self._children.setdefault(slot, HandlerProcess(self._function)).call(event, context)
         if self._pool is None:
             self._pool = futures.ThreadPoolExecutor(self._threads_max, thread_name_prefix=self._function.name)
         handler = self._function.handler
-        call = runner.thread = self._pool.submit(contextvars.copy_context().run, in_thread, handler, event, context)
+        call = slot.thread = self._pool.submit(contextvars.copy_context().run, call_in_thread, handler, event, context)
         result = await asyncio.wrap_future(call)
         return await result if inspect.isawaitable(result) else result
 
-    async def outlast(self, runner: WorkerSlot, context: Context) -> None:
+    async def wait_for_timed_out_thread(self, slot: WorkerSlot, context: Context) -> None:
         """Handles the timeout of a sync handler, whose thread cannot be cancelled.
 
         If possible, it requests a restart of the whole process. Otherwise it waits until the thread ends, which delays
         the record's next attempt.
         """
-        call, runner.thread = runner.thread, None
+        call, slot.thread = slot.thread, None
         if call is None or call.done():
             return
         replace = context.process.replace
-        then = "the queue waits for it" if replace is None else "the process will be replaced"
+        consequence = "the queue waits for it" if replace is None else "the process will be replaced"
         structlog.get_logger().error(
-            f"sync handler exceeded timeout_s and cannot be cancelled; {then}",
+            f"sync handler exceeded timeout_s and cannot be cancelled; {consequence}",
             action="handler.unstoppable",
             function=self._function.name,
             topic=context.record.topic,
@@ -543,14 +556,14 @@ class HandlerExecutor:
         if replace is not None:
             replace(f"{self._function.name} did not return within timeout_s={self._function.timeout_s:g}")
             return
-        ended, _ = await asyncio.wait([asyncio.wrap_future(call)])
-        for future in ended:
+        finished, _ = await asyncio.wait([asyncio.wrap_future(call)])
+        for future in finished:
             if not future.cancelled():
                 future.exception()
 
-    def abandon(self, runner: WorkerSlot) -> None:
-        """Gives later calls new threads if the cancelled call of `runner` still runs, because it may never end."""
-        call, runner.thread = runner.thread, None
+    def abandon(self, slot: WorkerSlot) -> None:
+        """Gives later calls new threads if the cancelled call of `slot` still runs, because it may never end."""
+        call, slot.thread = slot.thread, None
         if call is not None and not call.done() and self._pool is not None:
             self._pool.shutdown(wait=False)
             self._pool = None
@@ -562,10 +575,10 @@ class HandlerExecutor:
         if self._pool is not None:
             self._pool.shutdown(wait=False, cancel_futures=True)
 
-    async def gone(self) -> None:
+    async def wait_closed(self) -> None:
         """Waits until the child processes have ended.
 
         Call it after `close`, when no task calls the handler any more.
         """
         for child in self._children.values():
-            await child.gone()
+            await child.wait_closed()

@@ -25,15 +25,15 @@ from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker.partition import Partition
 from sixfold.worker.settings import WorkerSettings
 
-ROOM_WAIT_S = 0.05
+CAPACITY_WAIT_S = 0.05
 """A busy handler finishes records within this time. If not, it is slow or waits for a retry."""
 PAUSED_WAIT_S = 0.1
 """Maximum wait of a fetch while partitions are paused, because one may be resumed meanwhile."""
-SAY_S = 300.0
+LOG_INTERVAL_S = 300.0
 """Interval between log messages about a record that blocks a partition."""
-LOOK_S = 1.0
+POLL_INTERVAL_S = 1.0
 """Interval between checks of partitions that return no records while others do."""
-TRANSACTION_S = 5.0
+TRANSACTION_WARNING_S = 5.0
 """An open transaction is logged after this time. Most take a few milliseconds."""
 
 
@@ -50,7 +50,7 @@ class FetchLock:
 class TransactionLog:
     """Logs a warning when records cannot be read because a transaction in their partition is still open.
 
-    The first warning comes after `TRANSACTION_S` seconds. Another one follows whenever the waiting time has doubled.
+    The first warning comes after `TRANSACTION_WARNING_S` seconds. Another one follows whenever the waiting time has doubled.
     """
 
     def __init__(self, function: str) -> None:
@@ -58,18 +58,18 @@ class TransactionLog:
         self._due: dict[tuple[TopicPartition, int], tuple[float, float]] = {}
         """By read position: when the wait began, and after how many seconds it is logged next."""
 
-    def look(self, waiting: Mapping[tuple[TopicPartition, int], int], now_s: float) -> None:
+    def check(self, waiting: Mapping[tuple[TopicPartition, int], int], now_s: float) -> None:
         """Logs a warning for each partition whose records have waited too long for an open transaction to end.
 
         `waiting` maps (partition, offset of the reader) to the number of records that now wait there.
         """
-        self._due = {place: self._due.get(place, (now_s, TRANSACTION_S)) for place in waiting}
-        for place, (since_s, after_s) in self._due.items():
+        self._due = {position: self._due.get(position, (now_s, TRANSACTION_WARNING_S)) for position in waiting}
+        for position, (since_s, after_s) in self._due.items():
             if now_s - since_s >= after_s:
-                self._due[place] = since_s, after_s * 2
-                tp, offset = place
+                self._due[position] = since_s, after_s * 2
+                tp, offset = position
                 structlog.get_logger().warning(
-                    f"{waiting[place]} records wait for an open transaction",
+                    f"{waiting[position]} records wait for an open transaction",
                     action="fetch.transaction",
                     function=self._function,
                     topic=tp.topic,
@@ -90,130 +90,134 @@ class Fetcher:
         function: str,
         consumer: Consumer,
         clock: clocks.Clock,
-        limits: WorkerSettings,
+        settings: WorkerSettings,
         counters: Counters,
-        take_in: Callable[[Partition, Sequence[Record]], None],
+        on_fetched: Callable[[Partition, Sequence[Record]], None],
     ) -> None:
         self.partitions: dict[TopicPartition, Partition] = {}
         """The partitions that are assigned to the worker."""
-        self.began = False
+        self.started = False
         """Whether the first fetch has returned, so that the first assignment is known."""
-        self.returned = 0
+        self.fetch_count = 0
         """Number of fetches that returned, successful or not. It stops growing if a fetch hangs."""
-        self.away = False
+        self.is_bus_unavailable = False
         """Whether the last fetch failed because the bus is unavailable."""
         self._function = function
         self._consumer = consumer
         self._clock = clock
-        self._limits = limits
+        self._settings = settings
         self._counters = counters
-        self._take_in = take_in
+        self._on_fetched = on_fetched
         self._transactions = TransactionLog(function)
-        self._looked_s = float("-inf")
+        self._polled_s = float("-inf")
         self._progress = asyncio.Event()
         self._paused: set[Partition] = set()
-        self._empty = 0
+        self._empty_fetches = 0
         """Number of fetches in a row that returned nothing while no record was about to arrive."""
-        self._said_s: dict[Partition, float] = {}
+        self._logged_s: dict[Partition, float] = {}
         """When the log last named the record that blocks a partition."""
 
-    async def run(self, turn: FetchLock) -> None:
+    async def run(self, fetch_lock: FetchLock) -> None:
         """Fetches records from the bus until cancelled.
 
         Retries while the bus is unavailable. Other errors of the consumer's method `fetch` are raised.
         """
-        failures, more = 0, False
+        failures, has_more = 0, False
         log = structlog.get_logger().bind(function=self._function)
         while True:
             self._resume()
-            self._say()
-            if not self._room():
-                await self._wait_for_room()
+            self._log_blocked()
+            if not self._has_capacity():
+                await self._wait_for_capacity()
             try:
-                if more:
-                    async with turn.lock:
-                        more = await self._fetch(0.0)
+                if has_more:
+                    async with fetch_lock.lock:
+                        has_more = await self._fetch(0.0)
                         await asyncio.sleep(0)  # wakes the tasks that handle records
                         await asyncio.sleep(0)  # and lets them start
                 else:
-                    more = await self._fetch(PAUSED_WAIT_S if self._paused else self._limits.wait_s(self._empty))
+                    has_more = await self._fetch(
+                        PAUSED_WAIT_S if self._paused else self._settings.wait_s(self._empty_fetches)
+                    )
             except BusUnavailableError as error:
                 failures += 1
-                self.returned += 1
-                self.away = True
+                self.fetch_count += 1
+                self.is_bus_unavailable = True
                 if failures == 1:
-                    log.warning("bus unavailable; fetching will be retried", action="fetch.waiting", why=str(error))
-                wait_s = self._limits.bus_backoff_s * 2.0 ** min(failures - 1, 20)
-                await self._clock.sleep(min(wait_s, self._limits.bus_backoff_max_s))
+                    log.warning("bus unavailable; fetching will be retried", action="fetch.waiting", reason=str(error))
+                wait_s = self._settings.bus_backoff_s * 2.0 ** min(failures - 1, 20)
+                await self._clock.sleep(min(wait_s, self._settings.bus_backoff_max_s))
                 continue
-            self.began, self.away = True, False
-            self.returned += 1
+            self.started, self.is_bus_unavailable = True, False
+            self.fetch_count += 1
             if failures:
                 log.info("bus available again", action="fetch.resumed", attempts=failures + 1)
                 failures = 0
 
     async def _fetch(self, wait_s: float) -> bool:
         """Fetches once. Returns whether the fetch was full, so that more records are probably waiting."""
-        limit, count = self._limits.fetch_records_max, 0
-        found = await self._consumer.fetch(records_max=limit, wait_s=wait_s)
-        held = self._consumer.assignment()
-        for tp, records in found.items():
+        limit, count = self._settings.fetch_records_max, 0
+        fetched = await self._consumer.fetch(records_max=limit, wait_s=wait_s)
+        assignment = self._consumer.assignment()
+        for tp, records in fetched.items():
             count += len(records)
             partition = self.partitions.get(tp)
             if partition is not None and partition.accepting:
-                new = partition.take_in(records)
-                if len(new) < len(records):
+                new_records = partition.track(records)
+                if len(new_records) < len(records):
                     self._counters.skips.add(
-                        SkipReason.FINISHED, *tp, records[-1].offset, records=len(records) - len(new)
+                        SkipReason.FINISHED, *tp, records[-1].offset, records=len(records) - len(new_records)
                     )
-                if tp in held:
+                if tp in assignment:
                     partition.read_to(self._consumer.position(tp))
-                self._take_in(partition, new)
-        for tp, (start, end) in self._consumer.take_deleted().items():
+                self._on_fetched(partition, new_records)
+        for tp, (start, end) in self._consumer.pop_deleted_ranges().items():
             self._counters.skips.add_deleted(*tp, start, end)
         now_s, waiting = self._clock.monotonic(), False
-        if not found or now_s - self._looked_s >= LOOK_S:
-            self._looked_s = now_s
-            waiting = self._look(held, now_s)
-        self._empty = 0 if found or waiting or not held else self._empty + 1
+        if not fetched or now_s - self._polled_s >= POLL_INTERVAL_S:
+            self._polled_s = now_s
+            waiting = self._update_positions(assignment, now_s)
+        self._empty_fetches = 0 if fetched or waiting or not assignment else self._empty_fetches + 1
         return count >= limit
 
-    def _look(self, held: frozenset[TopicPartition], now_s: float) -> bool:
-        """Updates the read position of each partition in `held`. A position can advance even if no record was fetched.
+    def _update_positions(self, assignment: frozenset[TopicPartition], now_s: float) -> bool:
+        """Updates the read position of each partition in `assignment`. A position can advance even if no record was fetched.
 
         Returns True if some records cannot be read yet because their transaction is still open.
         """
         for tp, partition in self.partitions.items():
-            if tp in held and partition.accepting:
+            if tp in assignment and partition.accepting:
                 partition.read_to(self._consumer.position(tp))
-                self._take_in(partition, ())
+                self._on_fetched(partition, ())
         waiting = self._consumer.in_transaction()
-        self._transactions.look({(tp, self._consumer.position(tp)): waiting[tp] for tp in held & waiting.keys()}, now_s)
+        self._transactions.check(
+            {(tp, self._consumer.position(tp)): waiting[tp] for tp in assignment & waiting.keys()}, now_s
+        )
         return bool(waiting)
 
-    def progressed(self) -> None:
+    def notify_progress(self) -> None:
         """Notes that handlers have finished records.
 
         If the fetch loop is waiting for the backlog to shrink, this call wakes the loop.
         """
         self._progress.set()
 
-    def _room(self) -> bool:
+    def _has_capacity(self) -> bool:
         records = size = 0
         for partition in self.partitions.values():
             if not partition.paused:
                 records += partition.backlog_records
                 size += partition.backlog_bytes
-                if self._held_up(partition) or partition.state.refusals:
+                if self._is_blocked(partition) or partition.state.rejections:
                     return False
-        return records < self._records_max() and size < self._limits.backlog_bytes_max
+        return records < self._records_max() and size < self._settings.backlog_bytes_max
 
     def _records_max(self) -> int:
-        return self._limits.backlog_records_max + self._limits.gathering_records_max * len(self.partitions)
+        return self._settings.backlog_records_max + self._settings.batching_records_max * len(self.partitions)
 
-    async def _wait_for_room(self) -> None:
-        deadline = asyncio.get_running_loop().time() + ROOM_WAIT_S
-        while not self._room():
+    async def _wait_for_capacity(self) -> None:
+        deadline = asyncio.get_running_loop().time() + CAPACITY_WAIT_S
+        while not self._has_capacity():
             self._progress.clear()
             try:
                 await asyncio.wait_for(self._progress.wait(), deadline - asyncio.get_running_loop().time())
@@ -227,52 +231,56 @@ class Fetcher:
         If the worker has reached that limit, pauses at least one partition.
         """
         share = 1 / (len(self.partitions) + 1)
-        held = self._consumer.assignment()
+        assignment = self._consumer.assignment()
         for tp, partition in self.partitions.items():
-            if tp in held and not partition.paused and self._fill(partition) > share:
+            if tp in assignment and not partition.paused and self._backlog_fraction(partition) > share:
                 partition.paused = True
                 self._paused.add(partition)
                 self._consumer.pause([tp])
 
     def _resume(self) -> None:
-        held = self._consumer.assignment() if self._paused else frozenset()
+        assignment = self._consumer.assignment() if self._paused else frozenset()
         for partition in list(self._paused):
-            if not partition.accepting or self._fill(partition) <= 0.5 / (len(self.partitions) + 1):
+            if not partition.accepting or self._backlog_fraction(partition) <= 0.5 / (len(self.partitions) + 1):
                 partition.paused = False
                 self._paused.discard(partition)
-                if partition.accepting and partition.tp in held:
+                if partition.accepting and partition.tp in assignment:
                     self._consumer.resume([partition.tp])
                 elif not partition.accepting:
-                    self._said_s.pop(partition, None)
+                    self._logged_s.pop(partition, None)
 
-    def _fill(self, partition: Partition) -> float:
+    def _backlog_fraction(self, partition: Partition) -> float:
         """Returns the fraction of the worker's backlog limit that `partition` uses.
 
         It counts records or bytes, whichever gives the larger fraction. A blocked partition counts as 1.
         """
-        if self._held_up(partition) or partition.state.refusals:
+        if self._is_blocked(partition) or partition.state.rejections:
             return 1.0
         return max(
             partition.backlog_records / self._records_max(),
-            partition.backlog_bytes / self._limits.backlog_bytes_max,
+            partition.backlog_bytes / self._settings.backlog_bytes_max,
         )
 
-    def _held_up(self, partition: Partition) -> bool:
+    def _is_blocked(self, partition: Partition) -> bool:
         """Whether too many records cannot be committed because an earlier record of `partition` is unfinished."""
-        return partition.watermark.span >= self._limits.span_records_max
+        return partition.watermark.span >= self._settings.span_records_max
 
-    def _say(self) -> None:
+    def _log_blocked(self) -> None:
         """Logs a warning, from time to time, for each failing record that keeps its partition paused."""
         now_s = self._clock.monotonic()
         for partition in self._paused:
             offset = partition.watermark.lowest
-            if offset is None or not self._held_up(partition) or now_s < self._said_s.get(partition, -SAY_S) + SAY_S:
+            if (
+                offset is None
+                or not self._is_blocked(partition)
+                or now_s < self._logged_s.get(partition, -LOG_INTERVAL_S) + LOG_INTERVAL_S
+            ):
                 continue
-            self._said_s[partition] = now_s
+            self._logged_s[partition] = now_s
             structlog.get_logger().warning(
                 "a failing record blocks its partition: fix the cause, or send it to the dead-letter topic "
                 "with a smaller attempts_max",
-                action="fetch.held_up",
+                action="fetch.blocked",
                 function=self._function,
                 record=f"{partition.tp.topic}:{partition.tp.partition}:{offset}",
                 attempt=partition.attempts.get(offset, 0) + 1,

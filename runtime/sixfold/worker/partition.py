@@ -38,21 +38,21 @@ class OutputTooLargeError(errors.PermanentError):
 class OutputValidator:
     """Checks outputs and rows against the size limits of topics, and that outputs for compacted topics have keys."""
 
-    def __init__(self, places: Copartitioning, result_bytes_max: int = DEFAULT.result_bytes_max) -> None:
-        self.places = places
+    def __init__(self, copartitioning: Copartitioning, result_bytes_max: int = DEFAULT.result_bytes_max) -> None:
+        self.copartitioning = copartitioning
         """Checks that the rows of a key are stored in the partition of that key."""
         self._result_bytes_max = result_bytes_max
         self._limits: dict[str, int] = {}
         self._partitions: dict[str, int] = {}
         self._compacted: set[str] = set()
 
-    def learn(self, topics: Mapping[str, TopicSpec]) -> None:
+    def update_topics(self, topics: Mapping[str, TopicSpec]) -> None:
         """Remembers each topic's maximum record size, number of partitions and cleanup policy, as the bus reports them."""
         self._limits = {name: spec.record_bytes_max for name, spec in topics.items()}
         self._partitions = {name: spec.partitions for name, spec in topics.items()}
         self._compacted = {name for name, spec in topics.items() if spec.cleanup is Cleanup.COMPACT}
 
-    def partitions_of(self, topic: str) -> int:
+    def partition_count(self, topic: str) -> int:
         """Number of partitions of `topic` at the last update; 0 if it did not exist."""
         return self._partitions.get(topic, 0)
 
@@ -65,11 +65,11 @@ class OutputValidator:
         """
         total = 0
         for output in outputs:
-            total += self._checked(function, output) + OVERHEAD_BYTES
-        for (table, _), written in rows.items():
+            total += self._check_output(function, output) + OVERHEAD_BYTES
+        for (table, _), table_rows in rows.items():
             if table == timers.TABLE:
-                self._check_timers(function, written)
-            total += rows_bytes(written)
+                self._check_timers(function, table_rows)
+            total += rows_bytes(table_rows)
         if total > self._result_bytes_max:
             count = sum(map(len, rows.values()))
             raise OutputTooLargeError(
@@ -84,22 +84,22 @@ class OutputValidator:
             if value is None:
                 continue
             # Check now: when the timer is due, there is no record left that could fail.
-            self._checked(function, timers.decode(value).record())
+            self._check_output(function, timers.decode(value).record())
             if (size := len(key) + len(value)) > ROW_BYTES_MAX:
                 raise RowTooLargeError(
                     f"{function.name} scheduled an event of {size} bytes, a stored row may have "
                     f"{ROW_BYTES_MAX}; store large data elsewhere and schedule a reference to it"
                 )
 
-    def _checked(self, function: AnyFunction, output: NewRecord) -> int:
-        size, limit = bytes_of(output), self._limits.get(output.topic)
+    def _check_output(self, function: AnyFunction, output: NewRecord) -> int:
+        size, limit = record_bytes(output), self._limits.get(output.topic)
         if limit is not None and size > limit:
             raise OutputTooLargeError(
                 f"{function.name} emitted a record of {size} bytes to {output.topic}, which allows {limit}; "
                 "store large data elsewhere and emit a reference to it"
             )
         if output.key is None and output.topic in self._compacted:
-            raise errors.PermanentError(f"{function.name}: {validation.keyless(output.topic)}")
+            raise errors.PermanentError(f"{function.name}: {validation.missing_key_error(output.topic)}")
         return size
 
 
@@ -113,10 +113,10 @@ def rows_bytes(rows: Rows) -> int:
 
 def counted_bytes(record: NewRecord) -> int:
     """Returns the size of a record's key, value and headers in bytes, plus a fixed overhead."""
-    return bytes_of(record) + OVERHEAD_BYTES
+    return record_bytes(record) + OVERHEAD_BYTES
 
 
-def bytes_of(record: NewRecord) -> int:
+def record_bytes(record: NewRecord) -> int:
     """Size of a record's key, value and headers in bytes."""
     return validation.size_bytes(record.key, record.value, record.headers)
 
@@ -131,10 +131,10 @@ class OffsetTracker:
     compaction and transaction markers.
     """
 
-    __slots__ = ("_begun", "_finished", "_read_to", "position")
+    __slots__ = ("_finished", "_read_to", "_started", "position")
 
     def __init__(self) -> None:
-        self._begun: deque[int] = deque()
+        self._started: deque[int] = deque()
         self._finished: set[int] = set()
         self._read_to = 0
         self.position: int | None = None
@@ -146,15 +146,15 @@ class OffsetTracker:
 
         After a crash, these records would be delivered again.
         """
-        return len(self._begun)
+        return len(self._started)
 
     @property
     def lowest(self) -> int | None:
         """The lowest offset whose processing has started but not finished; None if there is none."""
-        return self._begun[0] if self._begun else None
+        return self._started[0] if self._started else None
 
     @property
-    def gapped(self) -> bool:
+    def has_gap(self) -> bool:
         """Whether some record has been handled completely while a record with a lower offset has not."""
         return bool(self._finished)
 
@@ -164,7 +164,7 @@ class OffsetTracker:
         Offsets without a record do not split a range.
         """
         first = last = None
-        for offset in self._begun:
+        for offset in self._started:
             if offset in self._finished:
                 first = offset if first is None else first
                 last = offset
@@ -174,22 +174,22 @@ class OffsetTracker:
         if first is not None and last is not None:
             yield first, last + 1
 
-    def begin(self, offsets: Iterable[int]) -> None:
+    def start(self, offsets: Iterable[int]) -> None:
         """Marks `offsets` as in progress. They must be in ascending order, and higher than all earlier offsets."""
-        self._begun.extend(offsets)
+        self._started.extend(offsets)
 
     def finish(self, offset: int) -> bool:
         """Marks the record at `offset` as finished. Returns whether the offset to commit has advanced."""
-        begun = self._begun
-        if begun[0] != offset:
+        started = self._started
+        if started[0] != offset:
             self._finished.add(offset)
             return False
-        begun.popleft()
+        started.popleft()
         finished = self._finished
-        while finished and begun[0] in finished:
-            offset = begun.popleft()
+        while finished and started[0] in finished:
+            offset = started.popleft()
             finished.remove(offset)
-        self.position = offset + 1 if begun or self._read_to <= offset else self._read_to
+        self.position = offset + 1 if started or self._read_to <= offset else self._read_to
         return True
 
     def read_to(self, offset: int) -> bool:
@@ -199,14 +199,13 @@ class OffsetTracker:
         aborted records, deleted records.
         """
         self._read_to = offset
-        if self._begun or (self.position is not None and self.position >= offset):
+        if self._started or (self.position is not None and self.position >= offset):
             return False
         self.position = offset
         return True
 
 
 # State of a partition number: rows, timers, and results to commit.
-#
 # A function that reads several topics always gets their partitions with the same number together. Tables belong to this
 # number, so these partitions share the rows: one cache, one order of writes, one series of commits. With one cache per
 # topic, a handler would not see rows written for another topic.
@@ -224,7 +223,7 @@ class CommitBatch:
     state: State = field(default_factory=dict)
     offsets: dict[TopicPartition, int] = field(default_factory=dict)
     """Offsets to commit. The results of all records below them are in this batch or an earlier one."""
-    notes: dict[TopicPartition, str] = field(default_factory=dict)
+    metadata: dict[TopicPartition, str] = field(default_factory=dict)
     """Offsets that are finished above the committed ones (`offset_metadata.encode`)."""
     size_bytes: int = 0
     failures: deque[NewRecord] = field(default_factory=deque)
@@ -244,29 +243,29 @@ class PartitionState:
         number: int,
         reader: TableReader,
         *,
-        share_bytes_max: int = DEFAULT.settle_bytes_max,
+        batch_bytes_max: int = DEFAULT.commit_bytes_max,
         on_timer: Callable[[], None] = lambda: None,
     ) -> None:
         """Creates the state of one partition number. Partition `number` of every input topic uses this state.
 
-        `share_bytes_max` limits the bytes of results that are committed together. One record's results are never split.
+        `batch_bytes_max` limits the bytes of results that are committed together. One record's results are never split.
         `on_timer` is called when a timer was set.
         """
         self.number = number
         self.reader = reader
         self.tables = Tables(reader)
         self.timers = timers.Timers()
-        self.seen: Deduplicator | None = None
+        self.deduplicator: Deduplicator | None = None
         """Ids of handled events, for delivery "effectively-once"."""
         self.partitions: list[Partition] = []
         """The partitions of this worker. The group assigns and revokes them together."""
-        self.refusals = 0
+        self.rejections = 0
         """How often in a row the bus rejected their dead letters. Until this succeeds, nothing is committed or fetched
         for them."""
-        self._share_bytes_max = share_bytes_max
+        self._batch_bytes_max = batch_bytes_max
         self._on_timer = on_timer
-        self._shares: list[CommitBatch] = []
-        self._share = CommitBatch(self)
+        self._closed_batches: list[CommitBatch] = []
+        self._open_batch = CommitBatch(self)
 
     @property
     def owned(self) -> bool:
@@ -276,66 +275,66 @@ class PartitionState:
         """
         return any(partition.owned for partition in self.partitions)
 
-    def made(
+    def add_outputs(
         self, outputs: Sequence[NewRecord], rows: State, size_bytes: int, on_stored: Callable[[], None] | None = None
     ) -> None:
         """Adds the outputs and table rows of one handled record to the next commit.
 
         Later handlers see the rows at once; `on_stored` is called after the commit.
         """
-        share = self._share
-        if share.size_bytes and share.size_bytes + size_bytes > self._share_bytes_max:
-            self._close()
-            share = self._share
-        share.size_bytes += size_bytes
-        share.outputs += outputs
+        batch = self._open_batch
+        if batch.size_bytes and batch.size_bytes + size_bytes > self._batch_bytes_max:
+            self._close_batch()
+            batch = self._open_batch
+        batch.size_bytes += size_bytes
+        batch.outputs += outputs
         if on_stored is not None:
-            share.on_stored.append(on_stored)
+            batch.on_stored.append(on_stored)
         if rows:
-            self.tables.wrote(rows)
+            self.tables.stage_writes(rows)
             if (timers.TABLE, self.number) in rows:
-                self.timers.wrote(rows[timers.TABLE, self.number])
+                self.timers.apply_writes(rows[timers.TABLE, self.number])
                 self._on_timer()
 
     @property
-    def dirty(self) -> bool:
+    def is_dirty(self) -> bool:
         """Whether results or offsets wait to be committed."""
-        share = self._share
+        batch = self._open_batch
         return bool(
-            self._shares
-            or share.outputs
-            or self.tables.written
-            or any(each.offset_advanced or each.is_note_outdated for each in self.partitions)
+            self._closed_batches
+            or batch.outputs
+            or self.tables.has_staged_writes
+            or any(partition.offset_advanced or partition.is_note_outdated for partition in self.partitions)
         )
 
-    def take_shares(self) -> list[CommitBatch]:
+    def pop_batches(self) -> list[CommitBatch]:
         """Removes and returns all results that wait to be committed, as batches in the order of their commits."""
-        if self.dirty:
-            self._close()
-        shares, self._shares = self._shares, []
-        return shares
+        if self.is_dirty:
+            self._close_batch()
+        batches, self._closed_batches = self._closed_batches, []
+        return batches
 
-    def _close(self) -> CommitBatch:
+    def _close_batch(self) -> CommitBatch:
         """Ends the current batch of handler results and returns it, with the offsets that are ready to be committed.
 
         A batch with table rows always gets an offset, because the bus stores rows only together with an offset.
         """
-        share = self._share
-        share.state = self.tables.take()
-        if self.seen is not None and (digests := self.seen.take()):
-            share.state = {**share.state, (SEEN_TABLE, self.number): digests}
-            share.size_bytes += rows_bytes(digests)
-        for each in self.partitions:
-            if note := each.note():
-                share.notes[each.tp] = note
-            if note or each.offset_advanced or each.is_note_outdated:
-                share.offsets[each.tp] = each.position
-                each.offset_advanced = each.is_note_outdated = False
-        if share.state and not share.offsets and self.partitions:
-            share.offsets[self.partitions[0].tp] = self.partitions[0].position
-        self._shares.append(share)
-        self._share = CommitBatch(self)
-        return share
+        batch = self._open_batch
+        batch.state = self.tables.pop_writes()
+        if self.deduplicator is not None and (digests := self.deduplicator.pop_writes()):
+            batch.state = {**batch.state, (SEEN_TABLE, self.number): digests}
+            batch.size_bytes += rows_bytes(digests)
+        for partition in self.partitions:
+            if metadata := partition.encode_metadata():
+                batch.metadata[partition.tp] = metadata
+            if metadata or partition.offset_advanced or partition.is_note_outdated:
+                batch.offsets[partition.tp] = partition.position
+                partition.offset_advanced = partition.is_note_outdated = False
+        if batch.state and not batch.offsets and self.partitions:
+            batch.offsets[self.partitions[0].tp] = self.partitions[0].position
+        self._closed_batches.append(batch)
+        self._open_batch = CommitBatch(self)
+        return batch
 
 
 RECORD_BYTES = 200
@@ -346,13 +345,14 @@ class Partition:
     """Tracks the fetched, finished and failed records of a partition while it is assigned to this worker."""
 
     __slots__ = (
-        "_done",
+        "_finished_ranges",
         "accepting",
-        "alone",
+        "as_tuple",
         "attempts",
         "backlog_bytes",
         "backlog_records",
         "base",
+        "deduplicator",
         "highest",
         "is_note_outdated",
         "journal_number",
@@ -361,7 +361,6 @@ class Partition:
         "owned",
         "paused",
         "running",
-        "seen",
         "state",
         "suspects",
         "tables",
@@ -376,25 +375,25 @@ class Partition:
         *,
         state: PartitionState | None = None,
         base: int = 0,
-        note: str = "",
+        metadata: str = "",
     ) -> None:
         """Creates the worker's state for the topic partition `tp`.
 
         Partitions of different topics that have the same partition number share one `state`. Reading starts at the
-        offset `base`; `note` is the metadata that was committed with this offset.
+        offset `base`; `metadata` is the metadata that was committed with this offset.
         """
         self.tp = tp
-        self.alone = (self,)
+        self.as_tuple = (self,)
         """This partition as a tuple, for functions that take several."""
         self.state = PartitionState(tp.partition, reader) if state is None else state
         self.state.partitions.append(self)
         self.tables = self.state.tables
-        self.seen = self.state.seen
-        self._done = deque(offset_metadata.decode(base, note))
+        self.deduplicator = self.state.deduplicator
+        self._finished_ranges = deque(offset_metadata.decode(base, metadata))
         self.base = base
         """Where reading started: the committed offset, or an offset that may be committed."""
         self.accepting = True
-        """False while the partition is being released. No further record is begun then."""
+        """False while the partition is being released. No further record is started then."""
         self.owned = True
         """False after the partition was revoked. Its results must not be committed then."""
         self.paused = False
@@ -410,14 +409,14 @@ class Partition:
         """Whether an offset can be committed although no result waits."""
         self.is_note_outdated = False
         """Whether records failed, or finished out of order, since the last commit was prepared."""
-        self.attempts = offset_metadata.decode_attempts(base, note)
+        self.attempts = offset_metadata.decode_attempts(base, metadata)
         """Number of failed attempts by offset, for unfinished records."""
         self.journal_number = 0
         """Number of this partition in the journal."""
         self.suspects: set[int] = set()
         """Offsets of records that were being handled when the previous process died."""
 
-    def take_in(self, records: Sequence[Record]) -> Sequence[Record]:
+    def track(self, records: Sequence[Record]) -> Sequence[Record]:
         """Adds fetched records to those in progress.
 
         Returns the records to handle, without those that were fetched before or finished by an earlier owner.
@@ -427,31 +426,31 @@ class Partition:
         if not records:
             return records
         self.next_offset = records[-1].offset + 1
-        self.watermark.begin([record.offset for record in records])
-        if self._done:
-            records = self._without_done(records)
+        self.watermark.start([record.offset for record in records])
+        if self._finished_ranges:
+            records = self._without_finished(records)
         self.backlog_records += len(records)
         self.backlog_bytes += RECORD_BYTES * len(records) + sum([len(record.value or b"") for record in records])
         return records
 
     def read_to(self, offset: int) -> None:
         """Notes that the worker has fetched all records of this partition below `offset`."""
-        if offset <= self.base or (self._done and self._done[-1][1] > offset):
+        if offset <= self.base or (self._finished_ranges and self._finished_ranges[-1][1] > offset):
             return  # nothing is new, or a commit without the metadata would forget records that finished out of order
         if self.watermark.read_to(offset):
             self.offset_advanced = True
 
-    def _without_done(self, records: Sequence[Record]) -> Sequence[Record]:
+    def _without_finished(self, records: Sequence[Record]) -> Sequence[Record]:
         """Returns the `records` that no earlier owner of the partition has handled. Marks the rest as finished."""
-        fresh = []
+        unfinished = []
         for record in records:
-            while self._done and self._done[0][1] <= record.offset:
-                self._done.popleft()
-            if self._done and self._done[0][0] <= record.offset:
+            while self._finished_ranges and self._finished_ranges[0][1] <= record.offset:
+                self._finished_ranges.popleft()
+            if self._finished_ranges and self._finished_ranges[0][0] <= record.offset:
                 self._finish(record.offset)
             else:
-                fresh.append(record)
-        return fresh
+                unfinished.append(record)
+        return unfinished
 
     def add_output(
         self, outputs: Sequence[NewRecord], rows: State, size_bytes: int, on_stored: Callable[[], None] | None = None
@@ -460,7 +459,7 @@ class Partition:
 
         `on_stored` is called after that commit.
         """
-        self.state.made(outputs, rows, size_bytes, on_stored)
+        self.state.add_outputs(outputs, rows, size_bytes, on_stored)
 
     def complete(self, record: Record) -> None:
         """Marks `record` as finished. Its offset can be committed once all earlier records are finished."""
@@ -482,27 +481,27 @@ class Partition:
         self.attempts[record.offset] = attempt
         self.is_note_outdated = True
 
-    def suspect(self, attempts: Mapping[int, int]) -> None:
+    def mark_suspects(self, attempts: Mapping[int, int]) -> None:
         """Marks the records that the previous process was handling when it died, and counts these attempts as failed.
 
         `attempts` maps the offset of each such record to the number of the attempt that was running.
         """
-        left = {offset: attempt for offset, attempt in attempts.items() if offset >= self.base}
-        self.suspects.update(left)
-        for offset, attempt in left.items():
+        uncommitted = {offset: attempt for offset, attempt in attempts.items() if offset >= self.base}
+        self.suspects.update(uncommitted)
+        for offset, attempt in uncommitted.items():
             self.attempts[offset] = max(attempt, self.attempts.get(offset, 0))
             self.is_note_outdated = True
 
-    def note(self) -> str:
+    def encode_metadata(self) -> str:
         """Returns the metadata text that is committed with the partition's offset.
 
         The text lists the records after that offset that are already finished, and the failed attempts of other
         records.
         """
-        if not (self.watermark.gapped or self.attempts or self._done):
+        if not (self.watermark.has_gap or self.attempts or self._finished_ranges):
             return ""
         unread = max(self.next_offset, self.position)
-        inherited = [(max(first, unread), end) for first, end in self._done if end > unread]
+        inherited = [(max(first, unread), end) for first, end in self._finished_ranges if end > unread]
         texts = (
             offset_metadata.encode(self.position, itertools.chain(self.watermark.ranges(), inherited)),
             offset_metadata.encode_attempts(self.position, self.attempts),
@@ -521,10 +520,10 @@ class Partition:
         return self.base if self.watermark.position is None else self.watermark.position
 
     @property
-    def gap(self) -> bool:
-        """Whether a record is still unfinished although its handling, or that of a later record, has begun.
+    def has_gap(self) -> bool:
+        """Whether a record is still unfinished although its handling, or that of a later record, has started.
 
-        If the worker gave up the partition now, the next worker might repeat records that have begun.
+        If the worker gave up the partition now, the next worker might repeat records that have started.
         """
         lowest = self.watermark.lowest
         return lowest is not None and lowest <= self.highest
@@ -532,7 +531,7 @@ class Partition:
     def fills_gap(self, record: Record, attempt: int) -> bool:
         """Whether this worker should still handle `record` while it hands the partition over to another worker.
 
-        True if the handling of a later record has begun: if `record` were left out, the next worker might repeat that
+        True if the handling of a later record has started: if `record` were left out, the next worker might repeat that
         later record. For a retry (`attempt` above 1) the result is False, and it stays False for this partition.
         """
         if attempt > 1:
@@ -548,7 +547,7 @@ class Partition:
         self.highest = -1
 
 
-def size_of(record: Record) -> int:
+def backlog_size_bytes(record: Record) -> int:
     """Size of a record in the backlog: the bytes of its value and an estimate of the rest."""
     value = record.value
     return RECORD_BYTES if value is None else len(value) + RECORD_BYTES

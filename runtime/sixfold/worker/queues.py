@@ -2,7 +2,7 @@
 
 Free of I/O and time.
 
-The records of a queue (a "lane" in the code) are handled one after another. With ordering "partition", each partition
+The records of a queue are handled one after another. With ordering "partition", each partition
 has a queue. With "key", the hash of the key selects one of many queues, so the records of a key stay in order. With
 "none", all concurrent handler calls share one queue. Queues that have work and are not being processed are `ready`, and
 are served in the order in which they became ready. If the handler takes batches, a queue with too few records for a
@@ -21,19 +21,19 @@ from collections.abc import Callable, Sequence
 from sixfold import clock as clocks
 from sixfold.bus.base import Record
 from sixfold.function import Batch, Ordering
-from sixfold.worker.partition import Partition, PartitionState, size_of
+from sixfold.worker.partition import Partition, PartitionState, backlog_size_bytes
 
-LANES_PER_RUNNER = 16
+QUEUES_PER_SLOT = 16
 """Queues per slot. With many queues, a key that waits for a retry blocks only a sixteenth of a slot's keys."""
 
-Item = tuple[Record, Partition]
+QueuedRecord = tuple[Record, Partition]
 
 
-class State(enum.Enum):
+class QueueState(enum.Enum):
     """Whether a queue of records is empty, fills a batch, is ready, is being handled, or waits for a retry."""
 
     IDLE = "idle"
-    GATHERING = "gathering"
+    BATCHING = "gathering"
     """Has fewer records than a batch, and its window has not ended."""
     READY = "ready"
     RUNNING = "running"
@@ -49,15 +49,15 @@ class RecordQueue:
     def __init__(self, key: bytes | None = None) -> None:
         self.key = key
         """The key of all its records, if a single key has its own queue."""
-        self.items: deque[Item] = deque()
+        self.items: deque[QueuedRecord] = deque()
         self.bytes = 0
         """Size of its records; counted for batches only."""
         self.chunks: deque[tuple[int, int]] = deque()
         """Batches to retry: number of records at the front of the queue, and number of the attempt."""
-        self.state = State.IDLE
+        self.state = QueueState.IDLE
 
     @property
-    def begins_with_suspect(self) -> bool:
+    def starts_with_suspect(self) -> bool:
         """Whether an earlier process died while it was handling the record that is now first in this queue."""
         if not self.items:
             return False
@@ -77,29 +77,29 @@ class QueueSet:
         ordering: Ordering,
         concurrency: int,
         batch: Batch | None = None,
-        gather: Callable[[RecordQueue], None] = lambda lane: None,
-        full: Callable[[RecordQueue], None] = lambda lane: None,
+        on_batch_started: Callable[[RecordQueue], None] = lambda queue: None,
+        on_batch_full: Callable[[RecordQueue], None] = lambda queue: None,
         *,
         tables: bool = False,
     ) -> None:
         """Creates the empty record queues of a function.
 
         Set `tables` if the function has tables. With ordering "partition", partitions with the same number then share
-        a queue, because they share table rows. The callback `gather` is called when a queue starts to fill a batch,
-        and the callback `full` when a batch is complete before its time window ends.
+        a queue, because they share table rows. The callback `on_batch_started` is called when a queue starts to fill a batch,
+        and the callback `on_batch_full` when a batch is complete before its time window ends.
         """
         self._ordering = ordering
         self._batch = batch
         self._tables = tables
-        self._gather = gather
-        self._full = full
+        self._on_batch_started = on_batch_started
+        self._on_batch_full = on_batch_full
         # With fewer queues, batches fill sooner.
-        per_runner = LANES_PER_RUNNER if batch is None else 1
-        self._keyed = [RecordQueue() for _ in range(concurrency * per_runner)] if ordering == "key" else []
+        queues_per_slot = QUEUES_PER_SLOT if batch is None else 1
+        self._keyed = [RecordQueue() for _ in range(concurrency * queues_per_slot)] if ordering == "key" else []
         self._keyless = itertools.cycle(self._keyed)
-        self._apart: dict[bytes, RecordQueue] = {}
+        self._isolated: dict[bytes, RecordQueue] = {}
         """Queues of single keys."""
-        self._open = RecordQueue()
+        self._shared = RecordQueue()
         """The single queue for ordering "none". Any number of slots process it at once."""
         self._by_partition: dict[Partition | PartitionState, RecordQueue] = {}
         self.ready: deque[RecordQueue] = deque()
@@ -109,141 +109,141 @@ class QueueSet:
         if self._ordering == "key":
             for record in records:
                 key = record.key
-                lane = next(self._keyless) if key is None else self._keyed[zlib.crc32(key) % len(self._keyed)]
-                if self._apart and key in self._apart:
-                    lane = self._apart[key]
-                lane.items.append((record, partition))
+                queue = next(self._keyless) if key is None else self._keyed[zlib.crc32(key) % len(self._keyed)]
+                if self._isolated and key in self._isolated:
+                    queue = self._isolated[key]
+                queue.items.append((record, partition))
                 if self._batch is not None:
-                    lane.bytes += size_of(record)
-                self._wake(lane)
+                    queue.bytes += backlog_size_bytes(record)
+                self._wake(queue)
             return
-        lane = self._open
+        queue = self._shared
         if self._ordering == "partition":
-            lane = self._by_partition.setdefault(partition.state if self._tables else partition, RecordQueue())
-        lane.items.extend(zip(records, itertools.repeat(partition)))
+            queue = self._by_partition.setdefault(partition.state if self._tables else partition, RecordQueue())
+        queue.items.extend(zip(records, itertools.repeat(partition)))
         if self._batch is not None:
-            lane.bytes += sum(map(size_of, records))
-        self._wake(lane)
+            queue.bytes += sum(map(backlog_size_bytes, records))
+        self._wake(queue)
 
     @property
-    def room(self) -> int:
+    def runnable_count(self) -> int:
         """An upper limit for the number of handler calls that could start now with the waiting records."""
-        return len(self.ready) + (0 if self._open.state is State.GATHERING else len(self._open.items))
+        return len(self.ready) + (0 if self._shared.state is QueueState.BATCHING else len(self._shared.items))
 
     def next(self) -> RecordQueue:
         """Returns the queue that has been ready for the longest time, and marks it as running.
 
         Call it only if at least one queue is ready.
         """
-        lane = self.ready.popleft()
-        if lane is not self._open:
-            lane.state = State.RUNNING
-            return lane
-        lane.state = State.IDLE
+        queue = self.ready.popleft()
+        if queue is not self._shared:
+            queue.state = QueueState.RUNNING
+            return queue
+        queue.state = QueueState.IDLE
         if self._batch is not None:
             # This batch gets its own queue; the shared queue keeps collecting for the other slots.
-            taken = RecordQueue()
-            taken.items.extend(self.take(lane, self._batch.size))
-            taken.chunks.append((len(taken.items), 1))
-            taken.state = State.RUNNING
-            self._wake(lane)
-            return taken
+            batch_queue = RecordQueue()
+            batch_queue.items.extend(self.take(queue, self._batch.size))
+            batch_queue.chunks.append((len(batch_queue.items), 1))
+            batch_queue.state = QueueState.RUNNING
+            self._wake(queue)
+            return batch_queue
         # The shared queue stays ready for other slots if it has more than one record, and for records added later.
-        if len(lane.items) > 1:
-            self._wake(lane)
-        return lane
+        if len(queue.items) > 1:
+            self._wake(queue)
+        return queue
 
-    def take(self, lane: RecordQueue, count: int) -> list[Item]:
-        """Removes the next batch of records from the queue `lane`, and returns it.
+    def take(self, queue: RecordQueue, count: int) -> list[QueuedRecord]:
+        """Removes the next batch of records from `queue`, and returns it.
 
         The batch has at least one record and at most `count`. Its size is limited by the batch setting `bytes_max`.
         """
         assert self._batch is not None
-        taken: list[Item] = []
+        batch: list[QueuedRecord] = []
         size = 0
-        items = lane.items
+        items = queue.items
         bytes_max = self._batch.bytes_max
-        while items and len(taken) < count:
-            more = size_of(items[0][0])
-            if taken and size + more > bytes_max:
+        while items and len(batch) < count:
+            record_bytes = backlog_size_bytes(items[0][0])
+            if batch and size + record_bytes > bytes_max:
                 break
-            size += more
-            taken.append(items.popleft())
-        lane.bytes -= size
-        return taken
+            size += record_bytes
+            batch.append(items.popleft())
+        queue.bytes -= size
+        return batch
 
-    def resume(self, lane: RecordQueue) -> None:
-        """Puts the queue `lane` back into use after a handler call or a delay.
+    def resume(self, queue: RecordQueue) -> None:
+        """Puts `queue` back into use after a handler call or a delay.
 
         A queue with records becomes ready, or first waits for its batch to fill. An empty queue becomes idle.
         """
-        if lane.state is State.GATHERING:
-            self._ready(lane)
+        if queue.state is QueueState.BATCHING:
+            self._mark_ready(queue)
             return
-        if lane is not self._open:
-            lane.state = State.IDLE
-        if lane.items:
-            self._wake(lane)
-        elif lane.key is not None:
-            self._apart.pop(lane.key, None)
+        if queue is not self._shared:
+            queue.state = QueueState.IDLE
+        if queue.items:
+            self._wake(queue)
+        elif queue.key is not None:
+            self._isolated.pop(queue.key, None)
 
-    def isolate(self, lane: RecordQueue, key: bytes | None) -> RecordQueue:
-        """Moves the records with `key` from the queue `lane` to a new queue, so that they do not delay other keys.
+    def isolate(self, queue: RecordQueue, key: bytes | None) -> RecordQueue:
+        """Moves the records with `key` from `queue` to a new queue, so that they do not delay other keys.
 
-        Returns the new queue, which exists until it is empty. Returns `lane` itself if the ordering is not "key", if
-        the handler takes batches, if `key` is None, or if `lane` already belongs to a single key.
+        Returns the new queue, which exists until it is empty. Returns `queue` itself if the ordering is not "key", if
+        the handler takes batches, if `key` is None, or if `queue` already belongs to a single key.
         """
-        if self._ordering != "key" or self._batch is not None or key is None or lane.key is not None:
-            return lane
-        own = self._apart[key] = RecordQueue(key)
-        items = list(lane.items)
-        lane.items.clear()
+        if self._ordering != "key" or self._batch is not None or key is None or queue.key is not None:
+            return queue
+        key_queue = self._isolated[key] = RecordQueue(key)
+        items = list(queue.items)
+        queue.items.clear()
         for item in items:
-            (own if item[0].key == key else lane).items.append(item)
-        return own
+            (key_queue if item[0].key == key else queue).items.append(item)
+        return key_queue
 
-    def delay(self, lane: RecordQueue, items: Sequence[Item]) -> RecordQueue:
+    def delay(self, queue: RecordQueue, items: Sequence[QueuedRecord]) -> RecordQueue:
         """Puts failed records (`items`) back into a queue, to wait for their next attempt. Returns that queue.
 
-        If records must stay in order, the queue is `lane`, from which they came. Otherwise a new queue is created.
+        If records must stay in order, the queue is `queue`, from which they came. Otherwise a new queue is created.
         """
-        waiting = RecordQueue() if self._ordering == "none" else lane
-        self.put_back(waiting, items)
-        waiting.state = State.WAITING
-        return waiting
+        delayed_queue = RecordQueue() if self._ordering == "none" else queue
+        self.put_back(delayed_queue, items)
+        delayed_queue.state = QueueState.WAITING
+        return delayed_queue
 
-    def put_back(self, lane: RecordQueue, items: Sequence[Item]) -> None:
-        """Puts `items`, which were taken from a queue, back at the front of the queue `lane`."""
-        lane.items.extendleft(reversed(items))
+    def put_back(self, queue: RecordQueue, items: Sequence[QueuedRecord]) -> None:
+        """Puts `items`, which were taken from a queue, back at the front of `queue`."""
+        queue.items.extendleft(reversed(items))
         if self._batch is not None:
-            lane.bytes += sum(size_of(record) for record, _ in items)
+            queue.bytes += sum(backlog_size_bytes(record) for record, _ in items)
 
     def remove(self, partition: Partition) -> None:
         """Removes the queue of a revoked partition. Its records in shared queues are skipped later."""
         self._by_partition.pop(partition, None)
-        if not any(each.owned for each in partition.state.partitions):
+        if not any(sibling.owned for sibling in partition.state.partitions):
             self._by_partition.pop(partition.state, None)
 
-    def _wake(self, lane: RecordQueue) -> None:
-        if lane.state is State.IDLE:
-            if lane.items and not self._has_batch(lane):
-                lane.state = State.GATHERING
-                self._gather(lane)
-            elif lane.items:
-                self._ready(lane)
-        elif lane.state is State.GATHERING and self._has_batch(lane):
-            self._ready(lane)
-            self._full(lane)
+    def _wake(self, queue: RecordQueue) -> None:
+        if queue.state is QueueState.IDLE:
+            if queue.items and not self._has_full_batch(queue):
+                queue.state = QueueState.BATCHING
+                self._on_batch_started(queue)
+            elif queue.items:
+                self._mark_ready(queue)
+        elif queue.state is QueueState.BATCHING and self._has_full_batch(queue):
+            self._mark_ready(queue)
+            self._on_batch_full(queue)
 
-    def _has_batch(self, lane: RecordQueue) -> bool:
+    def _has_full_batch(self, queue: RecordQueue) -> bool:
         batch = self._batch
-        if batch is None or lane.chunks or batch.window_s == 0:
+        if batch is None or queue.chunks or batch.window_s == 0:
             return True
-        return len(lane.items) >= batch.size or lane.bytes >= batch.bytes_max
+        return len(queue.items) >= batch.size or queue.bytes >= batch.bytes_max
 
-    def _ready(self, lane: RecordQueue) -> None:
-        lane.state = State.READY
-        self.ready.append(lane)
+    def _mark_ready(self, queue: RecordQueue) -> None:
+        queue.state = QueueState.READY
+        self.ready.append(queue)
 
 
 # Queues that wait for the time of a retry or for the end of a batch's window. They occupy no slot.
@@ -267,29 +267,29 @@ class DelayedQueues:
         """The times at which the delays of the waiting queues end, in seconds of the monotonic clock."""
         return tuple(due_s for due_s, _ in self._waits.values())
 
-    def add(self, lane: RecordQueue, due_s: float) -> None:
-        """Delays the queue `lane` until the monotonic time `due_s`, then passes the queue to this object's callback."""
-        self._waits[lane] = (due_s, asyncio.create_task(self._wait(lane, due_s), name="delayed queue"))
+    def add(self, queue: RecordQueue, due_s: float) -> None:
+        """Delays `queue` until the monotonic time `due_s`, then passes the queue to this object's callback."""
+        self._waits[queue] = (due_s, asyncio.create_task(self._wait(queue, due_s), name="delayed queue"))
 
-    async def _wait(self, lane: RecordQueue, due_s: float) -> None:
+    async def _wait(self, queue: RecordQueue, due_s: float) -> None:
         await self._clock.sleep(due_s - self._clock.monotonic())
-        del self._waits[lane]
-        self._release(lane)
+        del self._waits[queue]
+        self._release(queue)
 
-    def cancel(self, lane: RecordQueue) -> None:
-        """Cancels the timer of the delayed queue `lane`. The callback for the end of the delay is not called."""
-        _, task = self._waits.pop(lane)
+    def cancel(self, queue: RecordQueue) -> None:
+        """Cancels the timer of the delayed `queue`. The callback for the end of the delay is not called."""
+        _, task = self._waits.pop(queue)
         task.cancel()
 
-    def skip_refused(self) -> None:
+    def skip_rejected(self) -> None:
         """Ends the delay of each queue that is empty, or whose first record's partition is leaving this worker."""
-        for lane, (_, task) in list(self._waits.items()):
-            if not lane.items or not lane.items[0][1].accepting:
+        for queue, (_, task) in list(self._waits.items()):
+            if not queue.items or not queue.items[0][1].accepting:
                 task.cancel()
-                del self._waits[lane]
-                self._release(lane)
+                del self._waits[queue]
+                self._release(queue)
 
-    def lanes(self) -> list[RecordQueue]:
+    def queues(self) -> list[RecordQueue]:
         return list(self._waits)
 
     def tasks(self) -> list[asyncio.Task[None]]:

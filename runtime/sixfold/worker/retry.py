@@ -35,25 +35,27 @@ class RetriedRecord(NamedTuple):
     """How often the record was redriven from the dead-letter topic."""
 
 
-def timer_of(function: AnyFunction, returned: RetriedRecord, *, due_ms: int, partitions: int) -> timers.Timer:
+def create_retry_timer(function: AnyFunction, retried: RetriedRecord, *, due_ms: int, partitions: int) -> timers.Timer:
     """Returns a timer that publishes a failed record to the function's retry topic at `due_ms`.
 
     `partitions` is the partition count of that topic. The record goes to the partition with the same number as its
     original one, if that exists.
     """
-    number = returned.record.partition
-    return timers.of(to_retry_record(function, returned, number if number < partitions else None), due_ms=due_ms)
+    partition = retried.record.partition
+    return timers.create_timer(
+        to_retry_record(function, retried, partition if partition < partitions else None), due_ms=due_ms
+    )
 
 
-def to_retry_record(function: AnyFunction, returned: RetriedRecord, partition: int | None = None) -> NewRecord:
-    """Builds the record that puts the failed record `returned` into the function's retry topic.
+def to_retry_record(function: AnyFunction, retried: RetriedRecord, partition: int | None = None) -> NewRecord:
+    """Builds the record that puts the failed record `retried` into the function's retry topic.
 
     If `partition` is None, the record's key selects the partition.
     """
-    record = returned.record
+    record = retried.record
     details = {
-        "attempt": returned.attempt,
-        "redrives": returned.redrives,
+        "attempt": retried.attempt,
+        "redrives": retried.redrives,
         "topic": record.topic,
         "partition": record.partition,
         "offset": record.offset,
@@ -65,7 +67,7 @@ def to_retry_record(function: AnyFunction, returned: RetriedRecord, partition: i
     )
 
 
-def name_of(record: Record) -> str:
+def timer_name(record: Record) -> str:
     """Returns the name for the timer that later publishes `record` to the retry topic.
 
     Each record has its own name. So if a record is delivered again, its new timer replaces its old one.
@@ -73,15 +75,15 @@ def name_of(record: Record) -> str:
     return f"retry/{record.topic}/{record.partition}/{record.offset}"
 
 
-def read(record: Record) -> RetriedRecord:
+def parse_retry_record(record: Record) -> RetriedRecord:
     """Restores the original record from a record of the retry topic.
 
     If `record` lacks the headers that describe a retry, it is returned unchanged, with attempt number 1.
     """
-    found = {name: value for name, value in record.headers if name.startswith(PREFIX) and value is not None}
+    retry_headers = {name: value for name, value in record.headers if name.startswith(PREFIX) and value is not None}
     headers = [(name, value) for name, value in record.headers if not name.startswith(PREFIX)]
     try:
-        details = {name.removeprefix(PREFIX): value.decode() for name, value in found.items()}
+        details = {name.removeprefix(PREFIX): value.decode() for name, value in retry_headers.items()}
         return RetriedRecord(
             Record(
                 topic=details["topic"],
@@ -99,15 +101,15 @@ def read(record: Record) -> RetriedRecord:
         return RetriedRecord(record, 1)
 
 
-class State(enum.Enum):
-    """The states of a circuit breaker. The class `Circuit` moves between them."""
+class BreakerState(enum.Enum):
+    """The states of a circuit breaker. The class `CircuitBreaker` moves between them."""
 
     CLOSED = "closed"
     OPEN = "open"
     HALF_OPEN = "half-open"
 
 
-class Circuit:
+class CircuitBreaker:
     """A circuit breaker: stops calling a handler while a dependency is down. Times are monotonic seconds.
 
     ========== ============================== =========== ===========================================================
@@ -128,60 +130,58 @@ class Circuit:
         self._breaker = breaker
         self._failures = 0
         self._pause_s = breaker.reset_timeout_s
-        self._trial = False
-        self.state = State.CLOSED
+        self._is_trial_running = False
+        self.state = BreakerState.CLOSED
         self.until_s = 0.0
         """While OPEN: when the trial may begin."""
 
     def may_call(self, now_s: float) -> bool:
         """Returns whether the circuit breaker lets a call begin now. While half-open, it allows only one trial call."""
-        if self.state is State.OPEN and now_s >= self.until_s:
-            self.state, self._trial = State.HALF_OPEN, False
-        if self.state is State.HALF_OPEN and not self._trial:
-            self._trial = True
+        if self.state is BreakerState.OPEN and now_s >= self.until_s:
+            self.state, self._is_trial_running = BreakerState.HALF_OPEN, False
+        if self.state is BreakerState.HALF_OPEN and not self._is_trial_running:
+            self._is_trial_running = True
             return True
-        return self.state is State.CLOSED
+        return self.state is BreakerState.CLOSED
 
-    def unused(self) -> None:
+    def cancel_call(self) -> None:
         """Tells the circuit breaker that an allowed call was not made, for example because a filter skipped the record.
 
         A half-open breaker can now allow another trial call.
         """
-        self._trial = False
+        self._is_trial_running = False
 
-    def ended(self, error: BaseException | None, now_s: float) -> bool:
+    def record_result(self, error: BaseException | None, now_s: float) -> bool:
         """Tells the circuit breaker that a call has ended, with `error` if it failed.
 
         Returns whether the breaker's state changed.
         """
         if error is None:
             self._failures = 0
-            changed = self.state is not State.CLOSED
-            self.state, self._pause_s = State.CLOSED, self._breaker.reset_timeout_s
+            changed = self.state is not BreakerState.CLOSED
+            self.state, self._pause_s = BreakerState.CLOSED, self._breaker.reset_timeout_s
             return changed
         if not isinstance(error, self._breaker.on):
-            if self.state is State.HALF_OPEN:
-                self._trial = False  # says nothing about the dependency: the next call is the trial
+            if self.state is BreakerState.HALF_OPEN:
+                self._is_trial_running = False  # says nothing about the dependency: the next call is the trial
             return False
         self._failures += 1
-        if self.state is State.HALF_OPEN:
+        if self.state is BreakerState.HALF_OPEN:
             self._open(now_s)
             return True
-        if self.state is State.CLOSED and self._failures >= self._breaker.failure_threshold:
+        if self.state is BreakerState.CLOSED and self._failures >= self._breaker.failure_threshold:
             self._open(now_s)
             return True
         return False
 
     def _open(self, now_s: float) -> None:
-        self.state, self.until_s = State.OPEN, now_s + self._pause_s
+        self.state, self.until_s = BreakerState.OPEN, now_s + self._pause_s
         self._pause_s = min(self._pause_s * 2, self._breaker.pause_max_s)
         self._failures = 0
 
 
 # The decision after each attempt. Free of I/O; `processor.py` carries it out.
-#
 # The first row of `RULES` whose error class matches decides:
-#
 # ==========================  ================================================================================
 # attempt                     decision
 # ==========================  ================================================================================
@@ -194,7 +194,6 @@ class Circuit:
 # took longer than timeout_s  `RetryAt`; `SendToDeadLetters` after the last attempt
 # raised anything else        `RetryAt`; `SendToDeadLetters` after the last attempt
 # ==========================  ================================================================================
-#
 # With `bisect`, a batch is split in halves where a single record would be retried or dead-lettered. A record is stored
 # in the dead-letter topic before its offset is committed. The number of attempts survives restarts and rebalances: it
 # is stored in the metadata of the committed offset (`partition.py`) and, for attempts that end the process, in the
@@ -213,7 +212,7 @@ class HandlerExitedError(errors.TemporaryError):
     """A handler called `sys.exit`. This ends only the attempt, not the process."""
 
 
-def exited(error: SystemExit) -> HandlerExitedError:
+def error_from_exit(error: SystemExit) -> HandlerExitedError:
     """Converts a handler's SystemExit to a failed attempt."""
     return HandlerExitedError(f"the handler called sys.exit({error.code!r})").with_traceback(error.__traceback__)
 
@@ -274,28 +273,28 @@ class Rule(enum.Enum):
 
     ABANDON = "abandon"
     HALT = "halt"
-    PARK = "park"
+    DEAD_LETTER = "dead_letter"
     RETRY = "retry"
 
 
-class Row(NamedTuple):
+class ErrorRule(NamedTuple):
     """One row of the table of retry rules: an exception class, and how its exceptions are treated."""
 
     error: type[BaseException]
     rule: Rule
 
 
-RULES: tuple[Row, ...] = (
-    Row(AbandonedError, Rule.ABANDON),
-    Row(errors.DeclarationError, Rule.HALT),
-    Row(errors.PermanentError, Rule.PARK),
-    Row(DecodeError, Rule.PARK),
-    Row(errors.TemporaryError, Rule.RETRY),
-    Row(BaseException, Rule.RETRY),
+RULES: tuple[ErrorRule, ...] = (
+    ErrorRule(AbandonedError, Rule.ABANDON),
+    ErrorRule(errors.DeclarationError, Rule.HALT),
+    ErrorRule(errors.PermanentError, Rule.DEAD_LETTER),
+    ErrorRule(DecodeError, Rule.DEAD_LETTER),
+    ErrorRule(errors.TemporaryError, Rule.RETRY),
+    ErrorRule(BaseException, Rule.RETRY),
 )
 
 
-def rule_of(error: BaseException) -> Rule:
+def get_rule(error: BaseException) -> Rule:
     """Returns how `error` is treated: the rule of the first entry of `RULES` whose exception class matches."""
     return next(row.rule for row in RULES if isinstance(error, row.error))
 
@@ -319,12 +318,12 @@ def decide_after_attempt(
     """
     if error is None:
         return ACK
-    rule = rule_of(error)
+    rule = get_rule(error)
     if rule is Rule.ABANDON:
         return ABANDON
     if rule is Rule.HALT:
         return StopFunction(describe(error))
-    if rule is Rule.PARK:
+    if rule is Rule.DEAD_LETTER:
         return SplitBatch(now_s) if bisect else SendToDeadLetters(describe(error))
     if attempt >= retry.attempts_max and not bisect:
         return SendToDeadLetters(f"attempt {attempt} of {retry.attempts_max} failed: {describe(error)}")
@@ -353,5 +352,5 @@ def backoff_s(retry: Retry, attempt: int, rng: random.Random) -> float:
 
 def describe(error: BaseException) -> str:
     """Class and message of `error` in one line."""
-    message = errors.message_of(error).strip()
+    message = errors.get_message(error).strip()
     return f"{type(error).__name__}: {message}" if message else type(error).__name__

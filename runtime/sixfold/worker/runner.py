@@ -23,103 +23,105 @@ from sixfold import errors, publisher, topics
 from sixfold.bus.base import Bus, BusError, TopicSpec
 from sixfold.files import zones
 from sixfold.function import AnyFunction
-from sixfold.process import REPLACED_CODE, Process, spare
+from sixfold.process import REPLACED_CODE, Process, tune_gc
 from sixfold.schema_registry.resolver import open_schemas
 from sixfold.state import journal
 from sixfold.state.journal import Journal
 from sixfold.telemetry.metrics import BATCH_BOUNDS, BOUNDS_S, HEARTBEAT_S, INTERVAL_S, Counters
 from sixfold.worker import retry
 from sixfold.worker.settings import DEFAULT, WorkerSettings
-from sixfold.worker.worker import LOOKS, StuckError, Watchdog, Worker
+from sixfold.worker.worker import STUCK_CHECKS, StuckError, Watchdog, Worker
 from sixfold_events.types.system import CountReport, ProcessMetricsReported
 
 # Watchdog: cancels a stuck worker even if parts of it no longer respond.
 
-LEAVE_S = 10.0
+LEAVE_TIMEOUT_S = 10.0
 """Time for a stuck worker to leave its group, in addition to the time of a normal stop."""
 
 
 async def run_with_watchdog(
-    worker: Worker, stopping: asyncio.Event, clock: clocks.Clock, limits: WorkerSettings
+    worker: Worker, stopping: asyncio.Event, clock: clocks.Clock, settings: WorkerSettings
 ) -> None:
     """Runs `worker` until `stopping` is set, and raises the worker's errors.
 
     If the worker is stuck, cancels it and raises StuckError.
 
-    A cancelled worker has `limits.stop_s` plus ten seconds to end; after that it is abandoned. The bus rejects its
+    A cancelled worker has `settings.stop_s` plus ten seconds to end; after that it is abandoned. The bus rejects its
     commits as soon as its partitions have a new owner.
     """
-    working = asyncio.create_task(worker.run(stopping), name=f"{worker.function.name} worker")
-    watching = asyncio.create_task(_watch(worker, stopping, clock, limits), name=f"{worker.function.name} watchdog")
+    worker_task = asyncio.create_task(worker.run(stopping), name=f"{worker.function.name} worker")
+    watchdog_task = asyncio.create_task(
+        _watch(worker, stopping, clock, settings), name=f"{worker.function.name} watchdog"
+    )
     try:
-        await asyncio.wait([working, watching], return_when=asyncio.FIRST_COMPLETED)
-        if not working.done():
-            working.cancel()
-            ended, _ = await asyncio.wait([working], timeout=limits.stop_s + LEAVE_S)
-            if not ended:
+        await asyncio.wait([worker_task, watchdog_task], return_when=asyncio.FIRST_COMPLETED)
+        if not worker_task.done():
+            worker_task.cancel()
+            finished, _ = await asyncio.wait([worker_task], timeout=settings.stop_s + LEAVE_TIMEOUT_S)
+            if not finished:
                 structlog.get_logger().error(
                     "stuck worker did not exit; abandoned",
                     action="stuck.abandoned",
                     function=worker.function.name,
                 )
-                working.add_done_callback(_forget)
-            elif not working.cancelled() and (error := working.exception()) is not None:
-                _note(worker, error)
-            await watching
+                worker_task.add_done_callback(_discard_result)
+            elif not worker_task.cancelled() and (error := worker_task.exception()) is not None:
+                _log_stuck_error(worker, error)
+            await watchdog_task
         else:
-            await working
+            await worker_task
     except asyncio.CancelledError:
-        working.cancel()
-        await asyncio.wait([working])
+        worker_task.cancel()
+        await asyncio.wait([worker_task])
         raise
     finally:
-        watching.cancel()
+        watchdog_task.cancel()
         with contextlib.suppress(asyncio.CancelledError, StuckError):
-            await watching
+            await watchdog_task
 
 
-async def _watch(worker: Worker, stopping: asyncio.Event, clock: clocks.Clock, limits: WorkerSettings) -> None:
+async def _watch(worker: Worker, stopping: asyncio.Event, clock: clocks.Clock, settings: WorkerSettings) -> None:
     """Raises StuckError once `worker` is stuck.
 
     Raises nothing once `stopping` is set, because a stop has its own timeouts.
     """
-    dog = Watchdog()
+    watchdog = Watchdog()
     while True:
-        await clock.sleep(limits.stuck_s / LOOKS)
-        what = dog.look(worker.sight())
-        if not what or stopping.is_set():
+        await clock.sleep(settings.stuck_s / STUCK_CHECKS)
+        symptom = watchdog.check(worker.snapshot())
+        if not symptom or stopping.is_set():
             continue
-        lag, answers = await worker.unread()
-        sight = worker.sight()
-        if dog.confirm(lag=lag, answers=answers) and not stopping.is_set():
+        lag, is_bus_responding = await worker.count_unread()
+        snapshot = worker.snapshot()
+        if watchdog.confirm(lag=lag, is_bus_responding=is_bus_responding) and not stopping.is_set():
             raise StuckError(
-                f"{worker.function.name} is stuck: {what}, for {limits.stuck_s:g} s or more, although the bus "
-                f"responds; {lag} records to fetch, {sight.backlog} fetched and unfinished, "
-                f"{'some' if sight.settling else 'none'} to commit"
+                f"{worker.function.name} is stuck: {symptom}, for {settings.stuck_s:g} s or more, although the bus "
+                f"responds; {lag} records to fetch, {snapshot.backlog} fetched and unfinished, "
+                f"{'some' if snapshot.has_uncommitted else 'none'} to commit"
             )
 
 
-def _note(worker: Worker, error: BaseException) -> None:
+def _log_stuck_error(worker: Worker, error: BaseException) -> None:
     structlog.get_logger().warning(
         "stuck worker ended with an error",
         action="stuck.ended",
         function=worker.function.name,
-        why=f"{type(error).__name__}: {error}",
+        reason=f"{type(error).__name__}: {error}",
     )
 
 
-def _forget(task: asyncio.Task[None]) -> None:
+def _discard_result(task: asyncio.Task[None]) -> None:
     if not task.cancelled():
         task.exception()
 
 
 # Event loop monitor: a thread that detects handlers that block the event loop.
 
-LOOK_S = 1.0
-HELD_UP_S = 1.0
+POLL_INTERVAL_S = 1.0
+BLOCKED_S = 1.0
 """A handler that blocks the event loop for this long is logged, at most once a minute."""
-WARN_S = 60.0
-INTERPRETER_S = 45.0
+WARNING_INTERVAL_S = 60.0
+INTERPRETER_TIMEOUT_S = 45.0
 """Kafka's session timeout. After it, the group removes a process in which no thread can run."""
 
 
@@ -130,70 +132,70 @@ class LoopMonitor:
     the call as a failed attempt (`journal.py`).
     """
 
-    def __init__(self, runs: Collection[FunctionRunner]) -> None:
-        self._runs = runs
+    def __init__(self, function_runners: Collection[FunctionRunner]) -> None:
+        self._runners = function_runners
         self._loop = asyncio.get_running_loop()
         self._loop_thread = threading.get_ident()
-        self._over = threading.Event()
-        self._answered = threading.Event()
-        self._warned: dict[str, float] = {}
+        self._stopped = threading.Event()
+        self._loop_responded = threading.Event()
+        self._warned_s: dict[str, float] = {}
 
     def __enter__(self) -> Self:
         threading.Thread(target=self._watch, name="loop monitor", daemon=True).start()
         return self
 
     def __exit__(self, *error: object) -> None:
-        self._over.set()
+        self._stopped.set()
         faulthandler.cancel_dump_traceback_later()
 
     def _watch(self) -> None:
         clock = clocks.SystemClock()
-        asked_s, armed_s = clock.monotonic(), -INTERPRETER_S
-        self._answered.set()
-        while not self._over.wait(LOOK_S):
+        pinged_s, armed_s = clock.monotonic(), -INTERPRETER_TIMEOUT_S
+        self._loop_responded.set()
+        while not self._stopped.wait(POLL_INTERVAL_S):
             now = clock.monotonic()
-            if now - armed_s > INTERPRETER_S / 10:
+            if now - armed_s > INTERPRETER_TIMEOUT_S / 10:
                 # For a call that never releases the interpreter lock: this timer needs no Python thread.
-                faulthandler.dump_traceback_later(INTERPRETER_S, exit=True)
+                faulthandler.dump_traceback_later(INTERPRETER_TIMEOUT_S, exit=True)
                 armed_s = now
-            if self._answered.is_set():
-                self._answered.clear()
-                asked_s = now
+            if self._loop_responded.is_set():
+                self._loop_responded.clear()
+                pinged_s = now
                 with contextlib.suppress(RuntimeError):  # the event loop has ended
-                    self._loop.call_soon_threadsafe(self._answered.set)
-            elif now - asked_s >= HELD_UP_S:
-                self._blame(now)
+                    self._loop.call_soon_threadsafe(self._loop_responded.set)
+            elif now - pinged_s >= BLOCKED_S:
+                self._report_blocking_handler(now)
 
-    def _blame(self, now_s: float) -> None:
+    def _report_blocking_handler(self, now_s: float) -> None:
         task = asyncio.current_task(self._loop)
         calls = [
             (started_s, run, slot)
-            for run in self._runs
+            for run in self._runners
             if run.worker is not None
             for started_s, slot in run.worker.calls()
         ]
-        blocking = [each for each in calls if each[2].task is task]
+        blocking = [call for call in calls if call[2].task is task]
         if task is not None and calls and not blocking:
             # Handlers are tasks of the same event loop. The call whose time limit ends first is held responsible.
-            blocking = [min(calls, key=lambda each: each[0] + each[1].function.timeout_s)]
+            blocking = [min(calls, key=lambda call: call[0] + call[1].function.timeout_s)]
         for started_s, run, slot in blocking:
             function, since_s = run.function, now_s - started_s
-            held = [] if run.journal is None else run.journal.in_hand(slot.number)
+            in_flight = [] if run.journal is None else run.journal.in_flight(slot.number)
             log = structlog.get_logger().bind(
                 function=function.name,
-                record=":".join(map(str, (*held[0].partition, held[0].offset))) if held else "",
+                record=":".join(map(str, (*in_flight[0].partition, in_flight[0].offset))) if in_flight else "",
                 for_s=round(since_s, 1),
                 where=errors.running_user_code(self._loop_thread),
             )
-            if since_s > function.timeout_s + HELD_UP_S:
+            if since_s > function.timeout_s + BLOCKED_S:
                 log.error(
                     "handler blocks the event loop and exceeded timeout_s; its process will be replaced",
                     action="handler.ended",
                     timeout_s=function.timeout_s,
                 )
                 os._exit(REPLACED_CODE)
-            if now_s - self._warned.get(function.name, -WARN_S) >= WARN_S:
-                self._warned[function.name] = now_s
+            if now_s - self._warned_s.get(function.name, -WARNING_INTERVAL_S) >= WARNING_INTERVAL_S:
+                self._warned_s[function.name] = now_s
                 log.warning(
                     "async handler blocks the event loop, so other events wait; use a plain `def`, which "
                     "runs in a thread, or await its I/O",
@@ -202,7 +204,6 @@ class LoopMonitor:
 
 
 # Metrics reports: each process publishes its counters to a compacted topic, keyed by its name.
-#
 # Each gateway reads the newest report of every process for its metrics page. So processes need no port for metrics, and
 # every gateway knows all counters.
 
@@ -252,7 +253,7 @@ class Reporter:
             await asyncio.wait_for(self.report(stopped=True), within_s)
         except (TimeoutError, BusError) as error:
             structlog.get_logger().info(
-                "the last metrics report could not be published", action="report.missed", why=str(error)
+                "the last metrics report could not be published", action="report.missed", reason=str(error)
             )
 
     async def report(self, *, stopped: bool = False) -> None:
@@ -262,12 +263,12 @@ class Reporter:
 
     async def _report(self, *, stopped: bool) -> None:
         self._refresh()
-        functions = [each.report() for each in self._counters]
-        counts = [*self._counts(), *(count for each in self._counters for count in each.skips.report())]
+        functions = [counters.report() for counters in self._counters]
+        counts = [*self._counts(), *(count for counters in self._counters for count in counters.skips.report())]
         now = self._process.clock.monotonic()
         last = self.last
-        same = last is not None and (last.functions, last.counts, last.stopped) == (functions, counts, stopped)
-        if same and now - self._last_s < HEARTBEAT_S:
+        is_unchanged = last is not None and (last.functions, last.counts, last.stopped) == (functions, counts, stopped)
+        if is_unchanged and now - self._last_s < HEARTBEAT_S:
             return
         event = ProcessMetricsReported(
             process=self._name,
@@ -284,9 +285,9 @@ class Reporter:
         self.last, self._last_s = event, now
 
 
-RESTART_S = 1.0
+RESTART_DELAY_S = 1.0
 """Wait before the first restart of a worker. Doubles with each further crash."""
-RESTART_MAX_S = 60.0
+RESTART_DELAY_MAX_S = 60.0
 HEALTHY_S = 60.0
 """A worker that ran this long resets the wait before restarts."""
 
@@ -297,7 +298,7 @@ async def run_functions(
     *,
     stopping: asyncio.Event,
     topics: Iterable[TopicSpec] = (),
-    limits: WorkerSettings = DEFAULT,
+    settings: WorkerSettings = DEFAULT,
     ready: Callable[[], None] = lambda: None,
 ) -> None:
     """Runs `functions` until `stopping` is set, then finishes their current work.
@@ -309,16 +310,16 @@ async def run_functions(
     await create_topics(process.require_bus(), functions, topics)
     schemas = await process.resources.get(open_schemas)
     await schemas.register(cls for function in functions for cls in (*function.emits, *function.replies))
-    spare()
-    limits = limits.shared_by(len(functions))
-    runs = [FunctionRunner(function, process, limits=limits) for function in functions]
-    reported = await process.resources.get(RunningFunctions)
-    for run in runs:
-        reported.add(run)
-    reporter = Reporter(process, reported.counters, refresh=reported.refresh)
+    tune_gc()
+    settings = settings.shared_by(len(functions))
+    function_runners = [FunctionRunner(function, process, settings=settings) for function in functions]
+    running_functions = await process.resources.get(RunningFunctions)
+    for run in function_runners:
+        running_functions.add(run)
+    reporter = Reporter(process, running_functions.counters, refresh=running_functions.refresh)
     reports = asyncio.create_task(reporter.run(), name="report")
-    monitor = contextlib.nullcontext() if process.replace is None else LoopMonitor(runs)
-    tasks = [asyncio.create_task(run.run(stopping), name=run.function.name) for run in runs]
+    monitor = contextlib.nullcontext() if process.replace is None else LoopMonitor(function_runners)
+    tasks = [asyncio.create_task(run.run(stopping), name=run.function.name) for run in function_runners]
     ready()
     try:
         with monitor:
@@ -328,9 +329,9 @@ async def run_functions(
             task.cancel()
         await asyncio.gather(*tasks, reports, return_exceptions=True)
         await reporter.finish()
-        for run in runs:
-            reported.remove(run)
-    for run in runs:
+        for run in function_runners:
+            running_functions.remove(run)
+    for run in function_runners:
         if run.bug is not None:
             raise run.bug
 
@@ -340,9 +341,9 @@ async def create_topics(bus: Bus, functions: Sequence[AnyFunction], declared: It
 
     Existing topics are not changed.
     """
-    known = await bus.topics()
-    required = topics.required_topics(functions, {spec.name: spec for spec in declared}, known)
-    missing = [spec for name, spec in required.items() if name not in known]
+    existing = await bus.topics()
+    required = topics.required_topics(functions, {spec.name: spec for spec in declared}, existing)
+    missing = [spec for name, spec in required.items() if name not in existing]
     if missing:
         await bus.create_topics(missing)
     for spec in missing:
@@ -362,11 +363,11 @@ class FunctionRunner:
         function: AnyFunction,
         process: Process,
         *,
-        limits: WorkerSettings = DEFAULT,
+        settings: WorkerSettings = DEFAULT,
         rng: random.Random | None = None,
         bus_clock: clocks.Clock | None = None,
         on_change: Callable[[], None] = lambda: None,
-        restart_s: float = RESTART_S,
+        restart_s: float = RESTART_DELAY_S,
     ) -> None:
         """Creates the runner of `function`. `restart_s` is the first delay before a crashed worker is restarted.
 
@@ -381,7 +382,7 @@ class FunctionRunner:
             dead_letter_topic=function.dead_letter_topic,
             start=function.start.at,
             timeout_s=function.timeout_s,
-            breaker="" if function.breaker is None else retry.State.CLOSED.value,
+            breaker="" if function.breaker is None else retry.BreakerState.CLOSED.value,
         )
         self.worker: Worker | None = None
         """The current worker."""
@@ -396,7 +397,7 @@ class FunctionRunner:
         self._existing: frozenset[str] | None = None
         """Topics that existed when the function first looked for its topics."""
         self._process = process
-        self._limits = limits
+        self._settings = settings
         self._rng = rng
         self._bus_clock = bus_clock or clocks.SystemClock()
         self._on_change = on_change
@@ -411,17 +412,17 @@ class FunctionRunner:
         if process.replace is None:
             await self._run(stopping)
             return
-        folder = process.data_dir / journal.FOLDER
-        with Journal(folder, process.member or process.name, function.name, function.concurrency) as self.journal:
+        directory = process.data_dir / journal.DIRECTORY
+        with Journal(directory, process.member or process.name, function.name, function.concurrency) as self.journal:
             await self._run(stopping)
 
     async def _run(self, stopping: asyncio.Event) -> None:
         log = structlog.get_logger().bind(function=self.function.name)
         clock, crashes = self._process.clock, 0
         while not stopping.is_set():
-            begun, self.worker = clock.monotonic(), None
+            started_s, self.worker = clock.monotonic(), None
             try:
-                topics = await self._sources(stopping)
+                topics = await self._wait_for_sources(stopping)
                 if stopping.is_set():
                     return
                 self.counters.topics = list(topics)
@@ -429,45 +430,47 @@ class FunctionRunner:
                     self.function,
                     self._process,
                     topics=topics,
-                    whole=self._made_since(topics),
+                    from_beginning=self._topics_created_since_start(topics),
                     counters=self.counters,
-                    limits=self._limits,
+                    settings=self._settings,
                     rng=self._rng,
                     bus_clock=self._bus_clock,
                     on_change=self._on_change,
                     journal=self.journal,
                 )
                 self.started.set()
-                await run_with_watchdog(self.worker, stopping, self._bus_clock, self._limits)
+                await run_with_watchdog(self.worker, stopping, self._bus_clock, self._settings)
             except errors.DeclarationError as bug:
                 self.bug, self.counters.halted = bug, str(bug)
                 log.error(
                     "function stopped: its code contradicts its declaration; fix it and restart",
                     action="halt",
-                    why=str(bug),
+                    reason=str(bug),
                 )
                 self._on_change()
                 return
             except Exception as error:
                 self.crash = error
-                crashes = 1 if clock.monotonic() - begun >= HEALTHY_S else crashes + 1
-                wait_s = min(self._restart_s * 2.0 ** min(crashes - 1, 20), RESTART_MAX_S)
+                crashes = 1 if clock.monotonic() - started_s >= HEALTHY_S else crashes + 1
+                wait_s = min(self._restart_s * 2.0 ** min(crashes - 1, 20), RESTART_DELAY_MAX_S)
                 self.counters.restarts += 1
                 unexpected = not isinstance(error, BusError)
                 if isinstance(error, StuckError):
-                    log.error("a worker is stuck and will be restarted", action="stuck", wait_s=wait_s, why=str(error))
+                    log.error(
+                        "a worker is stuck and will be restarted", action="stuck", wait_s=wait_s, reason=str(error)
+                    )
                 else:
                     log.error(
                         "a worker crashed and will be restarted",
                         action="restart",
                         wait_s=wait_s,
-                        why=str(error),
+                        reason=str(error),
                         exc_info=unexpected,
                     )
                 self._on_change()
                 await _sleep(clock.sleep(wait_s), stopping)
 
-    def _made_since(self, topics: Sequence[str]) -> Sequence[str]:
+    def _topics_created_since_start(self, topics: Sequence[str]) -> Sequence[str]:
         """Returns those of `topics` that were created after the function started.
 
         Returns an empty sequence unless the function is set to start reading at the latest offset.
@@ -476,30 +479,30 @@ class FunctionRunner:
             return ()
         return [name for name in topics if name not in self._existing]
 
-    async def _sources(self, stopping: asyncio.Event) -> Sequence[str]:
+    async def _wait_for_sources(self, stopping: asyncio.Event) -> Sequence[str]:
         """Returns the function's input topics. Waits until there is at least one, and until all of them exist.
 
         A function selects topics by name or by pattern. Those selected by name were created when the function started.
         So a missing one was deleted, and may be created again.
         """
-        told = False
+        has_warned = False
         while not stopping.is_set():
             topics = await self._process.require_bus().topics()
             if self._existing is None:
                 self._existing = frozenset(topics)
-            found = self.function.sources_among(topics)
-            missing = sorted(set(found) - topics.keys())
-            if found and not missing:
-                return found
-            if missing and not told:
-                told = True
+            sources = self.function.sources_among(topics)
+            missing = sorted(set(sources) - topics.keys())
+            if sources and not missing:
+                return sources
+            if missing and not has_warned:
+                has_warned = True
                 structlog.get_logger().warning(
                     "the function waits for missing topics; create them",
                     action="topics.waiting",
                     function=self.function.name,
                     topics=missing,
                 )
-            await _sleep(self._process.clock.sleep(self._limits.topics_s), stopping)
+            await _sleep(self._process.clock.sleep(self._settings.topics_s), stopping)
         return ()
 
 
@@ -511,23 +514,23 @@ class RunningFunctions:
 
     def __init__(self, process: Process) -> None:
         self.counters: list[Counters] = []
-        self._runs: list[FunctionRunner] = []
+        self._runners: list[FunctionRunner] = []
 
     def add(self, run: FunctionRunner) -> None:
         """Adds a function that is about to start."""
-        self._runs.append(run)
+        self._runners.append(run)
         self.counters.append(run.counters)
 
     def remove(self, run: FunctionRunner) -> None:
         """Removes a function that has ended while the process continues."""
-        self._runs.remove(run)
+        self._runners.remove(run)
         self.counters.remove(run.counters)
 
     def refresh(self) -> None:
         """Updates the metrics that show each function's current state, such as its number of running handlers."""
-        for run in self._runs:
+        for run in self._runners:
             if run.worker is not None:
-                run.worker.count()
+                run.worker.update_gauges()
 
 
 async def _sleep(sleep: Coroutine[object, object, None], stopping: asyncio.Event) -> None:

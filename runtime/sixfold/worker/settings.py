@@ -32,9 +32,9 @@ class DrainTimeouts(NamedTuple):
 
     handlers_s: float
     """Time for running handlers to finish."""
-    ended_s: float
+    cleanup_s: float
     """Time for cancelled handlers to clean up."""
-    settle_s: float
+    commit_timeout_s: float
     """Time for the commit of finished records."""
 
     @classmethod
@@ -46,7 +46,7 @@ class DrainTimeouts(NamedTuple):
 REVOKE_SHARE = 0.8
 """Share of the time for releasing partitions that running handlers get."""
 
-LINGER_EACH_S = 0.02
+LINGER_PER_FUNCTION_S = 0.02
 """Commit interval per function of a process. A commit costs the client 0.2 ms of CPU time and the broker some more;
 with this value, a process with up to fifty functions commits at most 50 times a second."""
 LINGER_MAX_S = 1.0
@@ -59,7 +59,7 @@ class WorkerSettings:
     """Limits and intervals of one worker."""
 
     fetch_records_max: int = 100
-    """Records per fetch. Equal to `slice_records`, so that they are handled at once. Further records of a Kafka
+    """Records per fetch. Equal to `time_slice_records`, so that they are handled at once. Further records of a Kafka
     response stay encoded."""
     fetch_wait_s: float = 0.5
     """How long a fetch waits for the first record. Each empty fetch doubles it, up to `idle_wait_s`."""
@@ -69,19 +69,19 @@ class WorkerSettings:
     backlog_records_max: int = 2_000
     """Maximum number of fetched, unfinished records over all partitions. Large enough to keep concurrent queues
     supplied."""
-    gathering_records_max: int = 0
+    batching_records_max: int = 0
     """Added to `backlog_records_max` for each partition, so that one partition's growing batch does not block the
     others."""
     backlog_bytes_max: int = 16 * 1024 * 1024
     """As `backlog_records_max`, in bytes: sixteen records of the default maximum size."""
     span_records_max: int = 50_000
     """A partition is paused if this many records follow its first unfinished one. A crash would repeat all of them."""
-    unsettled_records_max: int = 5_000
+    uncommitted_records_max: int = 5_000
     """Handlers wait if this many results are uncommitted. Bounds the memory while the bus is unavailable."""
-    unsettled_bytes_max: int = 64 * 1024 * 1024
-    """As `unsettled_records_max`, in bytes of outputs and rows. Each running handler may exceed it by one record's
+    uncommitted_bytes_max: int = 64 * 1024 * 1024
+    """As `uncommitted_records_max`, in bytes of outputs and rows. Each running handler may exceed it by one record's
     results."""
-    settle_bytes_max: int = 8 * 1024 * 1024
+    commit_bytes_max: int = 8 * 1024 * 1024
     """Outputs and rows per commit, about ten milliseconds of disk time. The results of one record are never split."""
     result_bytes_max: int = 32 * 1024 * 1024
     """Maximum size of one record's outputs and rows. A record with more goes to the dead-letter topic: its results must
@@ -94,10 +94,10 @@ class WorkerSettings:
     twenty times, because the client's thread needs the interpreter's lock."""
     linger_records: int = 4_000
     """Commit earlier after this many records. Most handlers finish fewer during the delay."""
-    slice_s: float = 0.005
+    time_slice_s: float = 0.005
     """How long the records of one queue are handled before the next queue. A running handler is not interrupted."""
-    slice_records: int = 100
-    """As `slice_s`, as a number of records, so that a very fast handler does not block the event loop."""
+    time_slice_records: int = 100
+    """As `time_slice_s`, as a number of records, so that a very fast handler does not block the event loop."""
     slow_s: float = 0.25
     """If handling records of one queue took this long, they are committed before the next queue, which may also be
     slow."""
@@ -114,18 +114,18 @@ class WorkerSettings:
     """The worker is restarted after this many commits in a row were fenced although the bus reports its partitions as
     assigned."""
 
-    def for_batches(self, batch: Batch, lanes: int, *, by_partition: bool) -> WorkerSettings:
+    def for_batches(self, batch: Batch, batch_count: int, *, by_partition: bool) -> WorkerSettings:
         """Returns a copy of these settings, with limits that are large enough to fill a batch handler's batches.
 
-        `lanes` is the number of full batches that the backlog of fetched records must hold. With `by_partition`, the
+        `batch_count` is the number of full batches that the backlog of fetched records must hold. With `by_partition`, the
         backlog can hold one more batch for each partition.
         """
         return dataclasses.replace(
             self,
             fetch_records_max=max(self.fetch_records_max, min(batch.size, FETCH_RECORDS)),
-            backlog_records_max=max(self.backlog_records_max, batch.size * lanes),
-            gathering_records_max=batch.size if by_partition else 0,
-            backlog_bytes_max=max(self.backlog_bytes_max, batch.bytes_max * lanes),
+            backlog_records_max=max(self.backlog_records_max, batch.size * batch_count),
+            batching_records_max=batch.size if by_partition else 0,
+            backlog_bytes_max=max(self.backlog_bytes_max, batch.bytes_max * batch_count),
         )
 
     def shared_by(self, functions: int) -> WorkerSettings:
@@ -134,14 +134,16 @@ class WorkerSettings:
         A function that has no outputs waits a little before it commits its offsets. This wait grows with the number of
         functions, so that a process with up to 50 functions commits at most 50 times a second.
         """
-        return dataclasses.replace(self, linger_s=max(self.linger_s, min(LINGER_EACH_S * functions, LINGER_MAX_S)))
+        return dataclasses.replace(
+            self, linger_s=max(self.linger_s, min(LINGER_PER_FUNCTION_S * functions, LINGER_MAX_S))
+        )
 
-    def wait_s(self, empty: int) -> float:
+    def wait_s(self, empty_fetches: int) -> float:
         """Returns how many seconds the next fetch may wait for records.
 
-        `empty` is the number of fetches in a row that returned no record.
+        `empty_fetches` is the number of fetches in a row that returned no record.
         """
-        return min(self.fetch_wait_s * 2.0 ** min(empty, 20), self.idle_wait_s)
+        return min(self.fetch_wait_s * 2.0 ** min(empty_fetches, 20), self.idle_wait_s)
 
     @property
     def stop_s(self) -> float:
@@ -149,23 +151,23 @@ class WorkerSettings:
         return sum(DrainTimeouts.within(self.drain_s))
 
 
-def read(environ: Mapping[str, str]) -> WorkerSettings:
+def read_settings(environ: Mapping[str, str]) -> WorkerSettings:
     """Returns the default worker settings, with the stop timeout from `SIXFOLD_STOP_TIMEOUT` if that is set.
 
     Raises UsageError if the value is invalid.
     """
-    found = environ.get(STOP_VARIABLE, "").strip()
-    if not found:
+    text = environ.get(STOP_VARIABLE, "").strip()
+    if not text:
         return WorkerSettings()
     try:
-        stop_s = float(found)
+        stop_s = float(text)
     except ValueError:
         stop_s = 0.0
     if not 0 < stop_s <= STOP_MAX_S:
         raise errors.UsageError(
-            f"{STOP_VARIABLE}={found[:64]}: expected seconds, more than 0 and at most {STOP_MAX_S:g}, for example 90"
+            f"{STOP_VARIABLE}={text[:64]}: expected seconds, more than 0 and at most {STOP_MAX_S:g}, for example 90"
         )
     return WorkerSettings(drain_s=stop_s, revoke_s=max(WorkerSettings.revoke_s, stop_s / REVOKE_SHARE))
 
 
-DEFAULT = read(os.environ)
+DEFAULT = read_settings(os.environ)

@@ -34,17 +34,17 @@ class TimerService:
         function: AnyFunction,
         clock: clocks.Clock,
         partitions: Mapping[TopicPartition, Partition],
-        settler: Committer,
+        committer: Committer,
         counters: Counters,
     ) -> None:
         self._function = function
         self._clock = clock
         self._partitions = partitions
-        self._settler = settler
+        self._committer = committer
         self._counters = counters
         self._changed = asyncio.Event()
 
-    async def take(self, partition: Partition) -> None:
+    async def load_partition(self, partition: Partition) -> None:
         """Loads the timers of a newly assigned partition.
 
         If the function runs on a schedule, also sets the timer for its next run, unless that timer exists.
@@ -54,17 +54,17 @@ class TimerService:
             state.timers.load(await state.reader.scan_rows(timers.TABLE, state.number))
         every = self._function.every
         if every is not None and partition.tp == TopicPartition(topics.TICKS.name, 0):
-            known = state.timers.get(TICK.encode())
-            if known is None or dict(known.headers).get(CADENCE) != str(every).encode():
-                self._settle(partition, [], TICK, self._tick(every, clocks.now_ms(self._clock)))
-        self.changed()
+            stored_tick = state.timers.get(TICK.encode())
+            if stored_tick is None or dict(stored_tick.headers).get(CADENCE) != str(every).encode():
+                self._add_to_commit(partition, [], TICK, self._create_tick_timer(every, clocks.now_ms(self._clock)))
+        self.wake()
 
-    def changed(self) -> None:
+    def wake(self) -> None:
         """Wakes the timer loop to find the next due timer. Call this after setting a timer or getting partitions."""
         self._changed.set()
 
     @property
-    def overdue(self) -> bool:
+    def is_overdue(self) -> bool:
         """Whether a timer is due and not published yet."""
         next_ms = self._next_ms()
         return next_ms is not None and next_ms <= clocks.now_ms(self._clock)
@@ -88,7 +88,7 @@ class TimerService:
             now_ms = clocks.now_ms(self._clock)
             if next_ms is not None and next_ms <= now_ms:
                 self._fire(now_ms)
-                await self._settler.room()
+                await self._committer.wait_for_capacity()
                 continue
             wait_s = WAIT_S_MAX if next_ms is None else min((next_ms - now_ms) / 1000, WAIT_S_MAX)
             waits = [asyncio.ensure_future(self._clock.sleep(wait_s)), asyncio.ensure_future(self._changed.wait())]
@@ -104,7 +104,7 @@ class TimerService:
         Partitions that the worker is handing over to another worker are left out.
         """
         states = dict.fromkeys(partition.state for partition in self._partitions.values())
-        return [state for state in states if all(each.accepting for each in state.partitions)]
+        return [state for state in states if all(sibling.accepting for sibling in state.partitions)]
 
     def _next_ms(self) -> int | None:
         times = [state.timers.next_ms for state in self._states()]
@@ -112,30 +112,32 @@ class TimerService:
 
     def _fire(self, now_ms: int) -> None:
         for state in self._states():
-            partition = next(each for each in state.partitions if each.accepting)
-            for key, timer in state.timers.due(now_ms):
-                following = None
+            partition = next(sibling for sibling in state.partitions if sibling.accepting)
+            for key, timer in state.timers.pop_due(now_ms):
+                next_timer = None
                 if self._function.every is not None and key == TICK.encode():
-                    following = self._tick(self._function.every, max(now_ms, timer.due_ms))
-                self._settle(partition, [timer.record()], key.decode(), following)
-                if self._settler.full:
+                    next_timer = self._create_tick_timer(self._function.every, max(now_ms, timer.due_ms))
+                self._add_to_commit(partition, [timer.record()], key.decode(), next_timer)
+                if self._committer.is_full:
                     return
 
-    def _settle(self, partition: Partition, outputs: list[NewRecord], name: str, timer: timers.Timer | None) -> None:
-        rows = timers.state(partition.state.number, {name: timer})
+    def _add_to_commit(
+        self, partition: Partition, outputs: list[NewRecord], name: str, timer: timers.Timer | None
+    ) -> None:
+        rows = timers.to_writes(partition.state.number, {name: timer})
         size = sum(map(counted_bytes, outputs)) + sum(map(rows_bytes, rows.values()))
         partition.add_output(outputs, rows, size)
         self._counters.emitted += len(outputs)
-        self._settler.add(partition, size, records=0)
+        self._committer.add(partition, size, records=0)
 
-    def _tick(self, every: schedule.Cadence, after_ms: int) -> timers.Timer | None:
+    def _create_tick_timer(self, every: schedule.Schedule, after_ms: int) -> timers.Timer | None:
         """Returns the timer for a scheduled function's first run after `after_ms`; None if there is no further run."""
         name, topic = self._function.name, topics.TICKS.name
         try:
             due_ms = every.next_ms(after_ms)
-        except schedule.CadenceError as error:
+        except schedule.ScheduleError as error:
             structlog.get_logger().error(
-                "the schedule has no further tick", action="tick.none", function=name, why=str(error)
+                "the schedule has no further tick", action="tick.none", function=name, reason=str(error)
             )
             return None
         attributes = cloudevents.Attributes(
@@ -144,6 +146,8 @@ class TimerService:
             source=f"/functions/{name}",
             time_ms=due_ms,
         )
-        timer = timers.of(publisher.to_record(ScheduleFired(function=name, at_ms=due_ms), attributes), due_ms=due_ms)
+        timer = timers.create_timer(
+            publisher.to_record(ScheduleFired(function=name, at_ms=due_ms), attributes), due_ms=due_ms
+        )
         timer.headers.append((CADENCE, str(every).encode()))
         return timer

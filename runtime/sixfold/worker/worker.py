@@ -22,7 +22,7 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.bus import keeps_places
+from sixfold.bus import supports_static_membership
 from sixfold.bus.base import BusUnavailableError, FencedError, Record, TopicPartition
 from sixfold.function import AnyFunction
 from sixfold.process import Process
@@ -40,19 +40,17 @@ from sixfold.worker.settings import DEFAULT, EXACTLY_ONCE_BACKLOG, REVOKE_SHARE,
 from sixfold.worker.timer_service import TimerService
 
 # Detection of stuck workers: there is work, the bus responds, and nothing moves. Free of I/O and time.
-#
 # `runner.py` checks each worker regularly and replaces a stuck one. The watchdog counts checks, not seconds. So a
 # suspended machine or a blocked event loop causes no false alarm.
-#
 # A worker is not stuck while it waits for an event that will come: the end of a handler within its time limit, the time
 # of a retry or of a batch's window, the pause of a circuit breaker, or a bus that is unavailable or has a full disk. A
 # fetch that never returns always counts as stuck, because no new records could arrive.
 
-LOOKS = 4
+STUCK_CHECKS = 4
 """Checks without progress, including the first, until a worker counts as stuck."""
-LAG_LOOKS = 3
+LAG_CHECKS = 3
 """Checks without progress until the bus is asked for unread records. Most functions are idle most of the time."""
-JOINING_LOOKS = 12
+JOINING_CHECKS = 12
 """The same while a worker joins its group. A rebalance may wait for the slowest member, and tables are restored
 then."""
 
@@ -68,14 +66,14 @@ class ProgressSnapshot(NamedTuple):
     """Whether the worker is a member of its group."""
     fetches: int
     """Number of fetches that returned, successful or not."""
-    moved: tuple[int, ...]
+    progress_counters: tuple[int, ...]
     """Counters that change when a record is fetched, tried, finished or committed, and at each rebalance."""
-    waits: bool
+    is_waiting: bool
     """Whether the worker waits for something that will happen, such as the end of a handler; see the comment above
-    `LOOKS`."""
+    `STUCK_CHECKS`."""
     backlog: int
     """Number of fetched, unfinished records."""
-    settling: bool
+    has_uncommitted: bool
     """Whether results wait to be committed."""
 
 
@@ -84,43 +82,43 @@ class Watchdog:
 
     def __init__(self) -> None:
         self._last: ProgressSnapshot | None = None
-        self._still = 0
-        self._hanging = 0
+        self._stalled_checks = 0
+        self._hanging_checks = 0
 
-    def look(self, sight: ProgressSnapshot) -> str:
-        """Compares the worker's progress `sight` with the previous one. Returns why the worker seems stuck, or "".
+    def check(self, snapshot: ProgressSnapshot) -> str:
+        """Compares the worker's progress `snapshot` with the previous one. Returns why the worker seems stuck, or "".
 
         If a reason is returned, the caller must ask the bus for the consumer lag and pass it to the method `confirm`.
         """
-        last, self._last = self._last, sight
-        if last is None or not (last.joined or sight.joined):
-            self._hanging = self._hanging + 1 if last is not None else 0
+        last, self._last = self._last, snapshot
+        if last is None or not (last.joined or snapshot.joined):
+            self._hanging_checks = self._hanging_checks + 1 if last is not None else 0
             return "" if last is None else "joining the group does not finish"
-        hanging = last.joined and sight.fetches == last.fetches
-        self._hanging = self._hanging + 1 if hanging else 0
-        still = sight.moved == last.moved and not sight.waits
-        self._still = self._still + 1 if still else 0
-        if self._hanging >= LAG_LOOKS:
+        is_hanging = last.joined and snapshot.fetches == last.fetches
+        self._hanging_checks = self._hanging_checks + 1 if is_hanging else 0
+        is_stalled = snapshot.progress_counters == last.progress_counters and not snapshot.is_waiting
+        self._stalled_checks = self._stalled_checks + 1 if is_stalled else 0
+        if self._hanging_checks >= LAG_CHECKS:
             return "a fetch does not return"
-        return "no record makes progress" if self._still >= LAG_LOOKS else ""
+        return "no record makes progress" if self._stalled_checks >= LAG_CHECKS else ""
 
-    def confirm(self, *, lag: int, answers: bool) -> bool:
+    def confirm(self, *, lag: int, is_bus_responding: bool) -> bool:
         """Returns whether the worker is stuck, judged by its recent progress.
 
-        `lag` is the number of records that it has not read yet. `answers` is True if the bus responded.
+        `lag` is the number of records that it has not read yet. `is_bus_responding` is True if the bus responded.
         """
-        sight = self._last
-        if sight is None or not answers:
-            self._still = self._hanging = 0
+        snapshot = self._last
+        if snapshot is None or not is_bus_responding:
+            self._stalled_checks = self._hanging_checks = 0
             return False
-        if not (lag or sight.backlog or sight.settling):
-            self._still = 0
-        if not sight.joined:
-            return self._hanging >= JOINING_LOOKS
-        return self._hanging >= LOOKS or self._still >= LOOKS
+        if not (lag or snapshot.backlog or snapshot.has_uncommitted):
+            self._stalled_checks = 0
+        if not snapshot.joined:
+            return self._hanging_checks >= JOINING_CHECKS
+        return self._hanging_checks >= STUCK_CHECKS or self._stalled_checks >= STUCK_CHECKS
 
 
-ASK_S = 10.0
+LAG_TIMEOUT_S = 10.0
 """If the bus does not report the lag within this time, it counts as unavailable."""
 
 
@@ -142,9 +140,9 @@ class Worker:
         process: Process,
         *,
         topics: Sequence[str] | None = None,
-        whole: Sequence[str] = (),
+        from_beginning: Sequence[str] = (),
         counters: Counters | None = None,
-        limits: WorkerSettings = DEFAULT,
+        settings: WorkerSettings = DEFAULT,
         rng: random.Random | None = None,
         bus_clock: clocks.Clock | None = None,
         on_change: Callable[[], None] = lambda: None,
@@ -152,21 +150,21 @@ class Worker:
     ) -> None:
         """Creates a worker that runs `function` on `topics`, by default on the function's own input topics.
 
-        The topics listed in `whole` are read from the beginning. `bus_clock` measures waits for the bus. By default it
+        The topics listed in `from_beginning` are read from the beginning. `bus_clock` measures waits for the bus. By default it
         is the machine's clock, because a test that controls `process.clock` does not control the bus.
         """
         self.function = function
         self.counters = counters or Counters(function.name)
         if function.delivery == "exactly-once" and function.ordering != "partition":
-            backlog = min(limits.backlog_records_max, EXACTLY_ONCE_BACKLOG)
-            limits = dataclasses.replace(limits, backlog_records_max=backlog)
+            backlog = min(settings.backlog_records_max, EXACTLY_ONCE_BACKLOG)
+            settings = dataclasses.replace(settings, backlog_records_max=backlog)
         if function.batch is not None:
-            held = function.concurrency + 1  # one batch that each slot handles, and one that fills up
-            limits = limits.for_batches(function.batch, held, by_partition=function.ordering == "partition")
+            batch_count = function.concurrency + 1  # one batch that each slot handles, and one that fills up
+            settings = settings.for_batches(function.batch, batch_count, by_partition=function.ordering == "partition")
         bus = process.require_bus()
-        if keeps_places(bus.url):  # Kafka: only a fetch reports errors of the group
-            limits = dataclasses.replace(limits, idle_wait_s=limits.fetch_wait_s)
-        self._limits = limits
+        if supports_static_membership(bus.url):  # Kafka: only a fetch reports errors of the group
+            settings = dataclasses.replace(settings, idle_wait_s=settings.fetch_wait_s)
+        self._settings = settings
         self._log = structlog.get_logger().bind(function=function.name)
         self._bus_clock = bus_clock = bus_clock or clocks.SystemClock()
         self._process = process
@@ -179,43 +177,45 @@ class Worker:
             function.name,
             self.topics,
             # The retry topic may contain redriven records before this worker finds the topic.
-            start=function.start._replace(whole=(function.retry_topic, *whole)),
+            start=function.start._replace(from_beginning=(function.retry_topic, *from_beginning)),
             listener=self,
             member=process.member,
-            revoke_timeout_s=limits.revoke_s,
+            revoke_timeout_s=settings.revoke_s,
             standby=function.standby,
         )
-        self._settler = Committer(
+        self._committer = Committer(
             function.name,
             self._consumer,
             FailureTopics(bus, function, bus_clock, self.counters),
             bus_clock,
-            limits,
+            settings,
             self.counters,
             on_change,
         )
-        self._settler.atomic = function.delivery == "exactly-once"
+        self._committer.atomic = function.delivery == "exactly-once"
         self._fetcher = Fetcher(
             function.name,
             self._consumer,
             bus_clock,
-            limits,
+            settings,
             self.counters,
-            self._take_in,
+            self._on_fetched,
         )
-        self._alarms = TimerService(function, process.clock, self._fetcher.partitions, self._settler, self.counters)
-        self._places = Copartitioning(function, bus, self.topics)
-        self._outputs = OutputValidator(self._places, limits.result_bytes_max)
-        self._handling = Dispatcher(
+        self._timer_service = TimerService(
+            function, process.clock, self._fetcher.partitions, self._committer, self.counters
+        )
+        self._copartitioning = Copartitioning(function, bus, self.topics)
+        self._outputs = OutputValidator(self._copartitioning, settings.result_bytes_max)
+        self._dispatcher = Dispatcher(
             function,
             process,
-            returning=function.retry_topic in self.topics,
+            reads_retry_topic=function.retry_topic in self.topics,
             outputs=self._outputs,
-            settler=self._settler,
+            committer=self._committer,
             counters=self.counters,
-            limits=limits,
+            settings=settings,
             rng=rng or random.Random(),  # noqa: S311 (spreads retries, guards nothing)
-            progressed=self._fetcher.progressed,
+            on_progress=self._fetcher.notify_progress,
             on_change=on_change,
             journal=journal,
         )
@@ -228,137 +228,141 @@ class Worker:
         DeclarationError if the function's code contradicts its declaration, and errors of the bus that a retry cannot
         fix. Nothing is lost then: the next worker continues after the committed offsets.
         """
-        known = await self._bus.topics()
-        self._outputs.learn(known)
-        await self._places.begin(known)
+        topic_specs = await self._bus.topics()
+        self._outputs.update_topics(topic_specs)
+        await self._copartitioning.start(topic_specs)
         tasks: list[asyncio.Task[Any]] = []
         try:
             async with self._consumer:
                 self._opened = True
-                turn = await self._process.resources.get(FetchLock)
-                fetching = asyncio.create_task(self._fetcher.run(turn), name=f"{self.function.name} fetch")
-                settling = asyncio.create_task(self._settler.run(), name=f"{self.function.name} settle")
-                alarms = asyncio.create_task(self._alarms.run(), name=f"{self.function.name} alarms")
-                tasks += [fetching, settling, alarms, *self._handling.start(stopping)]
-                over: list[asyncio.Task[Any]] = [
+                fetch_lock = await self._process.resources.get(FetchLock)
+                fetch_task = asyncio.create_task(self._fetcher.run(fetch_lock), name=f"{self.function.name} fetch")
+                commit_task = asyncio.create_task(self._committer.run(), name=f"{self.function.name} commit")
+                timer_task = asyncio.create_task(self._timer_service.run(), name=f"{self.function.name} timers")
+                tasks += [fetch_task, commit_task, timer_task, *self._dispatcher.start(stopping)]
+                stop_tasks: list[asyncio.Task[Any]] = [
                     asyncio.create_task(stopping.wait(), name=f"{self.function.name} stop")
                 ]
                 if self.function.topic_patterns or not self.function.uses_retry_topic:
-                    over.append(asyncio.create_task(self._outdated(), name=f"{self.function.name} topics"))
+                    stop_tasks.append(
+                        asyncio.create_task(self._wait_for_topic_change(), name=f"{self.function.name} topics")
+                    )
                 try:
-                    await _until(over, tasks)
+                    await _wait_for_first(stop_tasks, tasks)
                 except BaseException:
                     for partition in self._fetcher.partitions.values():
                         partition.abandon_gap()  # the slot that would have closed it may be gone
                     raise
                 finally:
-                    await _cancel([fetching])
-                    if not settling.done():
-                        await self._drain(self._fetcher.partitions.values(), self._limits.drain_s)
+                    await _cancel([fetch_task])
+                    if not commit_task.done():
+                        await self._drain(self._fetcher.partitions.values(), self._settings.drain_s)
         except CopartitioningError:
-            await self._places.explain()
+            await self._copartitioning.explain()
             raise
         finally:
-            await _cancel([*tasks, *self._handling.close()])
-            await self._handling.gone()
+            await _cancel([*tasks, *self._dispatcher.close()])
+            await self._dispatcher.wait_closed()
 
-    async def _outdated(self) -> None:
+    async def _wait_for_topic_change(self) -> None:
         """Waits until the set of topics that the function must read changes.
 
         This happens when its topic patterns match different topics, or when its retry topic is created.
         """
         while True:
             # All functions of the process do this at the same moment, so that they can share the response.
-            await self._bus_clock.sleep(clocks.until_tick_s(self._bus_clock.monotonic(), self._limits.topics_s))
+            await self._bus_clock.sleep(clocks.until_tick_s(self._bus_clock.monotonic(), self._settings.topics_s))
             with contextlib.suppress(BusUnavailableError):
                 if self.function.sources_among(await self._bus.topics()) != self.topics:
                     return
 
     def activity(self) -> Activity:
         """What the worker is doing now."""
-        joining = not self._joined and not self._fetcher.began
-        busy = joining or self._handling.busy or not self._settler.idle() or self._alarms.overdue
-        return Activity(busy, (*self._handling.due_s(), *self._alarms.retries_s()))
+        joining = not self._joined and not self._fetcher.started
+        busy = joining or self._dispatcher.is_busy or not self._committer.is_idle() or self._timer_service.is_overdue
+        return Activity(busy, (*self._dispatcher.due_s(), *self._timer_service.retries_s()))
 
-    def sight(self) -> ProgressSnapshot:
+    def snapshot(self) -> ProgressSnapshot:
         """Returns a snapshot of the worker's progress, from which the watchdog decides whether the worker is stuck."""
         counters, partitions = self.counters, self._fetcher.partitions.values()
         return ProgressSnapshot(
             joined=self._opened,
-            fetches=self._fetcher.returned,
-            moved=(
+            fetches=self._fetcher.fetch_count,
+            progress_counters=(
                 counters.records,
                 counters.attempts,
                 counters.failures,
-                self._settler.settles,
+                self._committer.commit_count,
                 self._assignments,
-                sum(each.next_offset for each in partitions),
+                sum(partition.next_offset for partition in partitions),
             ),
-            waits=self._settler.away
-            or self._settler.blocked
-            or self._fetcher.away
-            or self._handling.waits(self._process.clock.monotonic()),
-            backlog=sum(each.backlog_records for each in partitions),
-            settling=not self._settler.idle(),
+            is_waiting=self._committer.is_bus_unavailable
+            or self._committer.is_blocked
+            or self._fetcher.is_bus_unavailable
+            or self._dispatcher.is_waiting(self._process.clock.monotonic()),
+            backlog=sum(partition.backlog_records for partition in partitions),
+            has_uncommitted=not self._committer.is_idle(),
         )
 
-    async def unread(self) -> tuple[int, bool]:
+    async def count_unread(self) -> tuple[int, bool]:
         """Number of unread records in the worker's partitions, and whether the bus responded."""
         try:
-            async with asyncio.timeout(ASK_S):
+            async with asyncio.timeout(LAG_TIMEOUT_S):
                 lag = await self._bus.lag(self.function.name, self.topics)
                 behind = [tp for tp in self._fetcher.partitions if lag.get(tp)]
                 ends = {tp: (await self._bus.offsets(tp)).end for tp in behind}
         except (errors.SixfoldError, TimeoutError):
             return 0, False
-        held = self._consumer.assignment()
+        assignment = self._consumer.assignment()
         # Not the lag itself: records of an open transaction cannot be read yet.
-        return sum(max(0, end - self._consumer.position(tp)) for tp, end in ends.items() if tp in held), True
+        return sum(max(0, end - self._consumer.position(tp)) for tp, end in ends.items() if tp in assignment), True
 
     def backlog(self) -> dict[TopicPartition, int]:
         """Number of fetched, unfinished records by partition."""
         return {tp: partition.backlog_records for tp, partition in self._fetcher.partitions.items()}
 
-    def count(self) -> None:
+    def update_gauges(self) -> None:
         """Updates the worker's gauge metrics: running handlers, circuit breaker, standby lag and pending retries."""
-        self.counters.running = self._handling.running
-        self.counters.breaker = self._handling.breaker
+        self.counters.running = self._dispatcher.running
+        self.counters.breaker = self._dispatcher.breaker
         self.counters.standby_lag = self._consumer.standby_lag
-        self.counters.retrying = self._handling.retrying + len(self._alarms.retries_s())
+        self.counters.retrying = self._dispatcher.retrying + len(self._timer_service.retries_s())
 
     async def on_assigned(self, partitions: Sequence[TopicPartition]) -> None:
         """Starts to handle newly assigned partitions. The bus calls this during a rebalance."""
         bases = {tp: self._consumer.position(tp) for tp in partitions}
         numbers = {} if self._journal is None else self._journal.numbers(partitions)
-        taken = []
+        assigned = []
         for tp, base in bases.items():
-            note = await self._consumer.metadata(tp)
-            partition = Partition(tp, self._consumer, state=self._state(tp.partition), base=base, note=note)
+            metadata = await self._consumer.metadata(tp)
+            partition = Partition(
+                tp, self._consumer, state=self._get_or_create_state(tp.partition), base=base, metadata=metadata
+            )
             self._fetcher.partitions[tp] = partition
-            taken.append(partition)
-            if self.function.start.at == "latest" and not note:
+            assigned.append(partition)
+            if self.function.start.at == "latest" and not metadata:
                 # Otherwise reading would start at the end again, and skip records that arrived meanwhile.
                 partition.offset_advanced = True
-                self._settler.add(partition, 0, records=0)
+                self._committer.add(partition, 0, records=0)
             if self._journal is not None:
                 partition.journal_number = numbers[tp]
-                self._suspect(partition, self._journal.died.pop(tp, {}))
-        for partition in taken:
+                self._mark_suspects(partition, self._journal.interrupted_attempts.pop(tp, {}))
+        for partition in assigned:
             with contextlib.suppress(FencedError):  # revoked meanwhile; the listener will be called
-                await self._alarms.take(partition)
+                await self._timer_service.load_partition(partition)
         self._joined = True
         self._assignments += 1
-        self._log.info("partitions assigned", action="assigned", partitions=_names(partitions))
+        self._log.info("partitions assigned", action="assigned", partitions=_format_partitions(partitions))
 
-    def _suspect(self, partition: Partition, attempts: Mapping[int, int]) -> None:
+    def _mark_suspects(self, partition: Partition, attempts: Mapping[int, int]) -> None:
         """Marks the records that the previous process was handling when it died, so that each is retried alone.
 
         `attempts` maps the offset of each such record to the number of the interrupted attempt.
         """
         if not attempts:
             return
-        partition.suspect(attempts)
-        self._settler.add(partition, 0, records=0)
+        partition.mark_suspects(attempts)
+        self._committer.add(partition, 0, records=0)
         self._log.error(
             "the previous process ended while it handled these records; each is now retried alone, and the "
             "attempt counts",
@@ -372,9 +376,9 @@ class Worker:
 
     def calls(self) -> Sequence[tuple[float, WorkerSlot]]:
         """The running calls of the handler, each with its start time."""
-        return self._handling.calls()
+        return self._dispatcher.calls()
 
-    def _state(self, number: int) -> PartitionState:
+    def _get_or_create_state(self, number: int) -> PartitionState:
         """Returns the state that partition `number` of all input topics shares. Creates the state if necessary."""
         for partition in self._fetcher.partitions.values():
             if partition.tp.partition == number and partition.owned:
@@ -382,11 +386,11 @@ class Worker:
         state = PartitionState(
             number,
             self._consumer,
-            share_bytes_max=self._limits.settle_bytes_max,
-            on_timer=self._alarms.changed,
+            batch_bytes_max=self._settings.commit_bytes_max,
+            on_timer=self._timer_service.wake,
         )
         if self.function.delivery == "effectively-once":
-            state.seen = Deduplicator(number, state.tables, self.function.dedupe_s)
+            state.deduplicator = Deduplicator(number, state.tables, self.function.dedupe_s)
         return state
 
     async def on_revoked(self, partitions: Sequence[TopicPartition]) -> None:
@@ -394,8 +398,8 @@ class Worker:
 
         The bus calls this method during a rebalance, before it gives the partitions to another member of the group.
         """
-        held = [self._fetcher.partitions[tp] for tp in partitions if tp in self._fetcher.partitions]
-        await self._drain(held, self._limits.revoke_s * REVOKE_SHARE)
+        revoked = [self._fetcher.partitions[tp] for tp in partitions if tp in self._fetcher.partitions]
+        await self._drain(revoked, self._settings.revoke_s * REVOKE_SHARE)
         await self.on_lost(partitions)
 
     async def on_lost(self, partitions: Sequence[TopicPartition]) -> None:
@@ -404,45 +408,45 @@ class Worker:
         for tp in partitions:
             partition = self._fetcher.partitions.pop(tp, None)
             if partition is not None:
-                self._handling.forget(partition)
+                self._dispatcher.remove_partition(partition)
                 partition.state.partitions.remove(partition)
-        self._log.info("partitions released", action="gone", partitions=_names(partitions))
+        self._log.info("partitions released", action="gone", partitions=_format_partitions(partitions))
 
-    def _take_in(self, partition: Partition, records: Sequence[Record]) -> None:
+    def _on_fetched(self, partition: Partition, records: Sequence[Record]) -> None:
         if records:
-            self._handling.take_in(partition, records)
-        if partition.state.dirty:  # records finished by an earlier owner, or offsets without a record
-            self._settler.add(partition, 0, records=0)
+            self._dispatcher.submit(partition, records)
+        if partition.state.is_dirty:  # records finished by an earlier owner, or offsets without a record
+            self._committer.add(partition, 0, records=0)
 
     async def _drain(self, partitions: Iterable[Partition], within_s: float) -> None:
         """Waits up to `within_s` for running handlers of `partitions`, cancels the rest, and commits."""
         draining, deadlines = list(partitions), DrainTimeouts.within(within_s)
         for partition in draining:
-            self._handling.give_up(partition)
-        if not await self._handling.until_quiet(draining, deadlines.handlers_s):
+            self._dispatcher.begin_revoke(partition)
+        if not await self._dispatcher.drain(draining, deadlines.handlers_s):
             self._log.warning(
                 "handlers cancelled after the drain timeout; their records will be redelivered",
                 action="drain.abandoned",
-                handlers=self._handling.end(draining),
+                handlers=self._dispatcher.cancel_handlers(draining),
                 within_s=within_s,
             )
-            await self._handling.until_quiet(draining, deadlines.ended_s)
+            await self._dispatcher.drain(draining, deadlines.cleanup_s)
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._settler.flush(draining), deadlines.settle_s)
+            await asyncio.wait_for(self._committer.flush(draining), deadlines.commit_timeout_s)
 
 
-async def _until(over: Sequence[asyncio.Task[Any]], tasks: Sequence[asyncio.Task[Any]]) -> None:
-    """Waits until a task in either list ends. Then cancels all tasks in the list `over`, but none in `tasks`.
+async def _wait_for_first(stop_tasks: Sequence[asyncio.Task[Any]], tasks: Sequence[asyncio.Task[Any]]) -> None:
+    """Waits until a task in either list ends. Then cancels all tasks in the list `stop_tasks`, but none in `tasks`.
 
     If the task that ended has failed, raises its exception.
     """
     try:
-        ended, _ = await asyncio.wait([*over, *tasks], return_when=asyncio.FIRST_COMPLETED)
-        failures = [task.exception() for task in ended if not task.cancelled()]
-        for failure in sorted(filter(None, failures), key=lambda each: not isinstance(each, errors.DeclarationError)):
+        finished, _ = await asyncio.wait([*stop_tasks, *tasks], return_when=asyncio.FIRST_COMPLETED)
+        failures = [task.exception() for task in finished if not task.cancelled()]
+        for failure in sorted(filter(None, failures), key=lambda error: not isinstance(error, errors.DeclarationError)):
             raise failure
     finally:
-        await _cancel(over)
+        await _cancel(stop_tasks)
 
 
 async def _cancel(tasks: Sequence[asyncio.Task[Any]]) -> None:
@@ -456,5 +460,5 @@ async def _cancel(tasks: Sequence[asyncio.Task[Any]]) -> None:
             task.exception()
 
 
-def _names(partitions: Sequence[TopicPartition]) -> str:
+def _format_partitions(partitions: Sequence[TopicPartition]) -> str:
     return ", ".join(f"{topic}:{partition}" for topic, partition in sorted(partitions))

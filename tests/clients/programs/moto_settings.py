@@ -1,7 +1,7 @@
 """What moto's own tests need to run against a server that means it: a plugin of their pytest.
 
 They sign with the credentials of the environment, not with invented ones; and where they give a key a policy that is no
-policy ("my policy"), which AWS and this system refuse, the key gets the default one, so that the rest is tested.
+policy ("my policy"), which AWS and this system reject, the key gets the default one, so that the rest is tested.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The backup of a system, step by step: a real bus, real repositories and a folder as the store."""
+"""The backup of a system, step by step: a real bus, real repositories and a directory as the store."""
 
 from __future__ import annotations
 
@@ -62,13 +62,13 @@ AUTHOR = ("-c", "user.name=Test", "-c", "user.email=test@example.com")
 
 @dataclasses.dataclass
 class System:
-    """A data folder with its bus and its backup service, which a test drives by hand."""
+    """A data directory with its bus and its backup service, which a test drives by hand."""
 
     process: Process
     clock: ShiftedClock
     store: Path
     url: str = ""
-    """Of the store; by default that folder."""
+    """Of the store; by default that directory."""
     backup: service.BackupService = dataclasses.field(init=False)
 
     def __post_init__(self) -> None:
@@ -96,66 +96,68 @@ class System:
         (self.data_dir / path).parent.mkdir(parents=True, exist_ok=True)
         (self.data_dir / path).write_bytes(content)
 
-    def opened(self, passphrase: str = PASSPHRASE) -> restore.Backup:
+    def open_backup(self, passphrase: str = PASSPHRASE) -> restore.Backup:
         return restore.open_backup(self.url or self.store.as_uri(), lambda _: UnsealSecret(passphrase=passphrase))
 
-    async def restored(self, at_ms: int | None = None, **how: Any) -> Path:
+    async def run_restore(self, at_ms: int | None = None, **options: Any) -> Path:
         target = self.store.with_name(f"restored-{os.urandom(4).hex()}")
-        await restore.restore(self.opened(), at_ms, target, registry=self.process.registry, clock=self.clock, **how)
+        await restore.restore(
+            self.open_backup(), at_ms, target, registry=self.process.registry, clock=self.clock, **options
+        )
         return target
 
-    def objects(self, folder: str = "") -> list[Path]:
-        return sorted(path for path in (self.store / "system" / folder).rglob("*") if path.is_file())
+    def objects(self, directory: str = "") -> list[Path]:
+        return sorted(path for path in (self.store / "system" / directory).rglob("*") if path.is_file())
 
 
 @contextlib.asynccontextmanager
 async def running(data_dir: Path, store: Path, clock: ShiftedClock) -> AsyncIterator[System]:
     quick = BusSettings(housekeeping_s=0.02, dirty_age_max_ms=0)
     async with EmbeddedBus(data_dir / "bus", clock=clocks.SystemClock(), settings=quick) as bus:
-        made = System(Process(name="test", data_dir=data_dir, registry=REGISTRY, bus=bus, clock=clock), clock, store)
+        system = System(Process(name="test", data_dir=data_dir, registry=REGISTRY, bus=bus, clock=clock), clock, store)
         try:
-            yield made
+            yield system
         finally:
-            await made.backup.close()
+            await system.backup.close()
 
 
 def set_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Makes a data folder with a sealed root key, whose backup goes to `store` beside it."""
+    """Makes a data directory with a sealed root key, whose backup goes to `store` beside it."""
     data_dir, store, secret = tmp_path / "data", tmp_path / "store", tmp_path / "passphrase"
     secret.touch(0o600)
     secret.write_text(PASSPHRASE)
     monkeypatch.setenv(root_key.PASSPHRASE_FILE, str(secret))
     root_key.create(data_dir, passphrase=PASSPHRASE, cost=root_key.Cost(memory_kib=64, iterations=1, lanes=1))
-    settings.write(data_dir, settings.Settings(url=store.as_uri(), started_ms=0, retention_days=2))
+    settings.write(data_dir, settings.SystemBackupSettings(url=store.as_uri(), started_ms=0, retention_days=2))
     return data_dir
 
 
 @pytest.fixture
 async def system(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[System]:
-    async with running(set_up(tmp_path, monkeypatch), tmp_path / "store", ShiftedClock()) as made:
-        await made.bus.create_topics([TopicSpec(name=ORDERS.topic, partitions=1), KEYS, TopicSpec(name="git.pushed")])
-        yield made
+    async with running(set_up(tmp_path, monkeypatch), tmp_path / "store", ShiftedClock()) as system:
+        await system.bus.create_topics([TopicSpec(name=ORDERS.topic, partitions=1), KEYS, TopicSpec(name="git.pushed")])
+        yield system
 
 
 async def records(bus: Bus, topic: str) -> list[Any]:
     partitions = [TopicPartition(topic, number) for number in range((await bus.topics())[topic].partitions)]
     async with bus.assign(partitions) as consumer:
         ends = await reader.end_offsets(bus, partitions)
-        found = [record async for batch in reader.read_to_end(consumer, ends) for record in batch]
-    return sorted(found, key=lambda record: (record.partition, record.offset))
+        topic_records = [record async for batch in reader.read_to_end(consumer, ends) for record in batch]
+    return sorted(topic_records, key=lambda record: (record.partition, record.offset))
 
 
 async def content(data_dir: Path) -> dict[str, object]:
     """Everything that a restore must bring back."""
     files = (path for path in (data_dir / "app").rglob("*"))
-    found: dict[str, object] = {str(p.relative_to(data_dir)): p.is_dir() or p.read_bytes() for p in files}
+    state: dict[str, object] = {str(path.relative_to(data_dir)): path.is_dir() or path.read_bytes() for path in files}
     async with open_bus(data_dir=data_dir) as bus, bus.assign([ORDERS], group="billing") as consumer:
         for name, spec in (await bus.topics()).items():
-            found[name] = spec, await bus.offsets(TopicPartition(name, 0)), await records(bus, name)
-        return found | {"commits": await bus.committed("billing"), "rows": await consumer.scan_rows("totals", 0)}
+            state[name] = spec, await bus.offsets(TopicPartition(name, 0)), await records(bus, name)
+        return state | {"commits": await bus.committed("billing"), "rows": await consumer.scan_rows("totals", 0)}
 
 
-async def test_every_backed_up_second_comes_back_as_it_was(system: System, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_every_backed_up_second_is_restored_exactly(system: System, monkeypatch: pytest.MonkeyPatch) -> None:
     """Through restarts of the service, and with pages, chunks and packs so small that each change needs several."""
     monkeypatch.setattr(changes, "PAGE_BYTES", 500)
     monkeypatch.setattr(scanner, "CHUNK_BYTES", 100)
@@ -173,17 +175,19 @@ async def test_every_backed_up_second_comes_back_as_it_was(system: System, monke
         await system.bus.alter_topic(TopicSpec(name="other", partitions=1 + round_))
         await system.bus.publish([NewRecord("other", b"last", partition=round_)])
         if round_ % 3 == 2:
-            shutil.rmtree(system.data_dir / "app" / "folder")
-        system.write(f"app/folder/{rng.randrange(3)}", rng.randbytes(rng.choice([0, 100, 250])))
+            shutil.rmtree(system.data_dir / "app" / "directory")
+        system.write(f"app/directory/{rng.randrange(3)}", rng.randbytes(rng.choice([0, 100, 250])))
         system.write("app/\udcff", b"%d" % round_)
         if round_ % 2:
             await system.restart()
         expected[await system.step()] = await content(system.data_dir)
-    for at_ms, then in expected.items():
-        assert await content(await system.restored(at_ms + 999)) == then
-    assert {each.base for each in system.opened().archive.points(1, 8)} == {1}, "a restart needs no full copy"
+    for at_ms, expected_state in expected.items():
+        assert await content(await system.run_restore(at_ms + 999)) == expected_state
+    assert {point.base for point in system.open_backup().archive.read_points(1, 8)} == {1}, (
+        "a restart needs no full copy"
+    )
     with pytest.raises(BackupError, match="expected a time from"):
-        await system.restored(min(expected) - 1)
+        await system.run_restore(min(expected) - 1)
 
 
 async def test_commits_between_the_pages_of_an_export_come_back_whole(
@@ -206,7 +210,7 @@ async def test_commits_between_the_pages_of_an_export_come_back_whole(
     monkeypatch.setattr(changes, "PAGE_BYTES", 1000)
     monkeypatch.setattr(EmbeddedExporter, "read", read)
     await system.step()
-    assert await content(await system.restored()) == await content(system.data_dir)
+    assert await content(await system.run_restore()) == await content(system.data_dir)
 
 
 async def test_compaction_and_retention_between_two_points_keep_the_offsets(system: System) -> None:
@@ -221,7 +225,7 @@ async def test_compaction_and_retention_between_two_points_keep_the_offsets(syst
 
     await eventually(is_cleaned, "the log is cleaned")
     await system.step()
-    async with open_bus(data_dir=await system.restored()) as bus:
+    async with open_bus(data_dir=await system.run_restore()) as bus:
         newest = {record.key: record.offset for record in await records(bus, KEYS.name)}
         assert newest == {b"a": 0, b"b": 2, b"c": 3}
         assert (await bus.offsets(log), await bus.offsets(ORDERS)) == ((0, 4), (1, 1))
@@ -233,40 +237,44 @@ async def test_a_push_and_a_repack_during_the_backup_leave_a_whole_repository_wi
 ) -> None:
     repositories = GitRepositories(system.data_dir)
     path = await repositories.create("web")
-    at, loop, commits = ("-C", str(path), *AUTHOR), asyncio.get_running_loop(), list[str]()
+    git_args, loop, commits = ("-C", str(path), *AUTHOR), asyncio.get_running_loop(), list[str]()
 
     async def push() -> None:
-        tree = (await git(*at, "hash-object", "-w", "-t", "tree", os.devnull)).strip()
+        tree = (await git(*git_args, "hash-object", "-w", "-t", "tree", os.devnull)).strip()
         parent = ("-p", commits[-1]) if commits else ()
-        commits.append((await git(*at, "commit-tree", *parent, "-m", "change", tree)).strip())
-        await git(*at, "update-ref", "refs/heads/main", commits[-1])
+        commits.append((await git(*git_args, "commit-tree", *parent, "-m", "change", tree)).strip())
+        await git(*git_args, "update-ref", "refs/heads/main", commits[-1])
         await PushEventPublisher(repositories, system.bus, system.clock).publish("web")
 
     async def push_and_repack() -> None:
         await push()
-        await git(*at, "repack", "-q", "-a", "-d", "-n", "--keep-unreachable")
-        await git(*at, "pack-refs", "--all")
+        await git(*git_args, "repack", "-q", "-a", "-d", "-n", "--keep-unreachable")
+        await git(*git_args, "pack-refs", "--all")
 
-    def ordered(folder: str, names: set[str], real: Callable[..., list[str]] = inventory.ordered) -> list[str]:
-        if folder == f"git/web.git/{moment}" and len(commits) == 2:
+    def sort_after_repack(
+        directory: str, names: set[str], real: Callable[..., list[str]] = inventory.sort_for_reading
+    ) -> list[str]:
+        if directory == f"git/web.git/{moment}" and len(commits) == 2:
             asyncio.run_coroutine_threadsafe(push_and_repack(), loop).result()
-        return real(folder, names)
+        return real(directory, names)
 
-    monkeypatch.setattr(inventory, "changes_by_renames_only", lambda _: False)  # so that each folder is listed
+    monkeypatch.setattr(inventory, "changes_by_renames_only", lambda _: False)  # so that each directory is listed
     await push()
-    await git(*at, "repack", "-q", "-d", "-n")
+    await git(*git_args, "repack", "-q", "-d", "-n")
     await system.step()
     await push()
-    monkeypatch.setattr(inventory, "ordered", ordered)
+    monkeypatch.setattr(inventory, "sort_for_reading", sort_after_repack)
     await system.step()
     assert len(commits) == 3
-    restored = GitRepositories(target := await system.restored())
+    restored = GitRepositories(target := await system.run_restore())
     await git("-C", str(restored.path("web")), "fsck", "--full")
     head = restored.refs("web")["refs/heads/main"]
     assert head in commits[1:]
     async with open_bus(data_dir=target) as bus:
         await PushEventPublisher(restored, bus, system.clock).sweep()  # as the gateway does at its start
-        events: list[Any] = [REGISTRY.decode(each.value, each.headers) for each in await records(bus, "git.pushed")]
+        events: list[Any] = [
+            REGISTRY.decode(record.value, record.headers) for record in await records(bus, "git.pushed")
+        ]
     assert [event.new for event in events] == commits[: commits.index(head) + 1]
 
 
@@ -282,46 +290,51 @@ async def test_the_store_shows_no_secret_and_every_damaged_object_is_noticed(sys
     seconds = [await system.step() for _ in range(3)]
     stored = b"".join(os.fsencode(path) + path.read_bytes() for path in system.objects())
     assert not [
-        each for each in (secret, b"private-name", root_key.open_root(system.data_dir).master) if each in stored
+        plaintext
+        for plaintext in (secret, b"private-name", root_key.open_root(system.data_dir).master)
+        if plaintext in stored
     ]
-    verified = await restore.verify(system.opened())
-    assert (verified.findings, verified.restorable) == ([], [(clocks.text(seconds[0]), clocks.text(seconds[2]))])
+    verified = await restore.verify(system.open_backup())
+    assert (verified.findings, verified.restorable) == (
+        [],
+        [(clocks.format_ms(seconds[0]), clocks.format_ms(seconds[2]))],
+    )
     points, other = system.objects("points"), system.objects("points")[0].read_bytes()
     damages: list[Callable[[Path], object]] = [flip, lambda path: os.truncate(path, 30), Path.unlink]
     damages.append(functools.partial(Path.write_bytes, data=other))
     for path in system.objects():
-        whole = path.read_bytes()
+        original = path.read_bytes()
         for damage in damages:
             if (path, damage) in ((points[-1], Path.unlink), (points[0], damages[-1])):
                 continue  # nothing can show that there was a newer point; the other is no change
             damage(path)
             with contextlib.suppress(DamagedError):
-                assert (await restore.verify(system.opened())).findings, path
+                assert (await restore.verify(system.open_backup())).findings, path
             with pytest.raises(DamagedError):
-                await system.restored()
-            path.write_bytes(whole)
+                await system.run_restore()
+            path.write_bytes(original)
     flip(points[-1])
-    assert (await system.restored(seconds[1]) / "credentials" / "private-name").read_bytes().startswith(secret)
+    assert (await system.run_restore(seconds[1]) / "credentials" / "private-name").read_bytes().startswith(secret)
     with pytest.raises(root_key.RootKeyError, match="wrong passphrase"):
-        system.opened("not the right passphrase")
+        system.open_backup("not the right passphrase")
 
 
 async def test_a_destroyed_domain_key_leaves_the_store_and_old_seconds_get_the_keys_that_remain(system: System) -> None:
     await system.bus.publish([NewRecord(KEYS.name, b"under epoch 1", key=b"kept")])
     then_ms = await system.step()
-    root_key.edit(system.data_dir, lambda root, clear: (file_format.begun(root, os.urandom), clear))
+    root_key.edit(system.data_dir, lambda root, clear: (file_format.start_epoch(root, os.urandom), clear))
     await system.bus.publish([NewRecord(KEYS.name, b"under epoch 2", key=b"kept"), NewRecord(ORDERS.topic, b"later")])
     await system.step()
 
     async def state_then() -> tuple[list[int], bytes, list[Any]]:
-        async with open_bus(data_dir=(target := await system.restored(then_ms))) as bus:
-            found = await records(bus, KEYS.name)
-            return list(root_key.open_root(target).epochs), found[-1].value, await records(bus, ORDERS.topic)
+        async with open_bus(data_dir=(target := await system.run_restore(then_ms))) as bus:
+            topic_records = await records(bus, KEYS.name)
+            return list(root_key.open_root(target).epochs), topic_records[-1].value, await records(bus, ORDERS.topic)
 
     assert await state_then() == ([1, 2], b"under epoch 2", [])
     root_key.edit(system.data_dir, lambda root, clear: (file_format.without_old_epochs(root), clear))
     await system.step()
-    assert [path.read_bytes() for path in system.objects("roots")] == [root_key.path_of(system.data_dir).read_bytes()]
+    assert [path.read_bytes() for path in system.objects("roots")] == [root_key.file_path(system.data_dir).read_bytes()]
     assert await state_then() == ([2], b"under epoch 2", [])
 
 
@@ -337,22 +350,22 @@ async def test_going_back_in_time_costs_no_later_restore_a_key(system: System, p
     system.clock.ahead_s += pause_s
     await system.bus.publish([NewRecord(KEYS.name, b"epoch 1", key=b"late")])
     late_ms = await system.step()
-    async with running(await system.restored(early_ms), system.store, system.clock) as heir:
-        async with heir.bus.assign([ORDERS], group=group) as consumer:
+    async with running(await system.run_restore(early_ms), system.store, system.clock) as successor:
+        async with successor.bus.assign([ORDERS], group=group) as consumer:
             assert await consumer.scan_rows(table, 0) == []
-        root_key.edit(heir.data_dir, lambda root, clear: (file_format.begun(root, os.urandom), clear))
-        await heir.bus.publish(
-            [NewRecord(KEYS.name, b"epoch 2", each.key) for each in await records(heir.bus, KEYS.name)]
+        root_key.edit(successor.data_dir, lambda root, clear: (file_format.start_epoch(root, os.urandom), clear))
+        await successor.bus.publish(
+            [NewRecord(KEYS.name, b"epoch 2", record.key) for record in await records(successor.bus, KEYS.name)]
         )
-        root_key.edit(heir.data_dir, lambda root, clear: (file_format.without_old_epochs(root), clear))
-        await heir.step()
-    async with open_bus(data_dir=await system.restored(late_ms)) as bus:
-        found = {each.key: each.value for each in await records(bus, KEYS.name)}
-    assert found == {b"early": b"epoch 2", b"late": b"epoch 2"}
+        root_key.edit(successor.data_dir, lambda root, clear: (file_format.without_old_epochs(root), clear))
+        await successor.step()
+    async with open_bus(data_dir=await system.run_restore(late_ms)) as bus:
+        values = {record.key: record.value for record in await records(bus, KEYS.name)}
+    assert values == {b"early": b"epoch 2", b"late": b"epoch 2"}
 
 
 async def test_an_unprotected_root_key_never_reaches_the_store(system: System) -> None:
-    root_key.path_of(system.data_dir).unlink()
+    root_key.file_path(system.data_dir).unlink()
     root_key.create(system.data_dir)
     assert not await system.backup.step()
     assert "kms rotate-root" in settings.read_status(system.data_dir).problem
@@ -383,8 +396,8 @@ async def test_the_retention_deletes_old_generations_and_keeps_its_days(system: 
 
     await eventually(has_expired, "the first generation is deleted")
     await system.backup.close()
-    assert not (await restore.verify(system.opened())).findings
-    assert (await system.restored(seconds[-1] - 2 * DAY_S * 1000) / "app").exists()
+    assert not (await restore.verify(system.open_backup())).findings
+    assert (await system.run_restore(seconds[-1] - 2 * DAY_S * 1000) / "app").exists()
 
 
 async def test_a_second_writer_is_noticed_and_a_restored_system_takes_over(system: System, tmp_path: Path) -> None:
@@ -394,41 +407,43 @@ async def test_a_second_writer_is_noticed_and_a_restored_system_takes_over(syste
     async with running(copy, system.store, system.clock) as other:
         assert not await other.backup.step()
         assert "another system" in other.backup.status.problem
-    opened = system.opened()
+    backup = system.open_backup()
     system.clock.ahead_s += 60
     last_own_ms = await system.step()
     system.clock.ahead_s += 60
     with pytest.raises(BackupError, match="a running system writes"):
-        await restore.wait_for_silence(opened, system.clock)
-    async with running(await system.restored(), system.store, system.clock) as heir:
-        await heir.step()
+        await restore.check_no_writer(backup, system.clock)
+    async with running(await system.run_restore(), system.store, system.clock) as successor:
+        await successor.step()
         for _ in ("while it runs", "after it has looked at the store again"):
             assert not await system.backup.step()
             assert "another system" in system.backup.status.problem
-        latest_ms = await heir.step()
-    assert not (await restore.verify(system.opened())).findings
+        latest_ms = await successor.step()
+    assert not (await restore.verify(system.open_backup())).findings
     [age] = await metrics.samples(system.process)
     assert age.value >= (latest_ms - last_own_ms) / 1000 >= 60, "the age of the backup that stopped grows"
     system.clock.ahead_s -= DAY_S
     assert (await metrics.samples(system.process))[0].value > 60, "also if the clock is set back"
 
 
-async def test_a_restored_folder_that_starts_late_leaves_the_newer_root_key_in_the_store(system: System) -> None:
+async def test_a_restored_directory_that_starts_late_leaves_the_newer_root_key_in_the_store(system: System) -> None:
     await system.step()
-    late = await system.restored()
-    root_key.edit(system.data_dir, lambda root, clear: (file_format.begun(root, os.urandom), clear))
+    late = await system.run_restore()
+    root_key.edit(system.data_dir, lambda root, clear: (file_format.start_epoch(root, os.urandom), clear))
     await system.step()
     async with running(late, system.store, system.clock) as other:
         assert not await other.backup.step()
         assert "another system" in other.backup.status.problem
-    assert [path.read_bytes() for path in system.objects("roots")] == [root_key.path_of(system.data_dir).read_bytes()]
+    assert [path.read_bytes() for path in system.objects("roots")] == [root_key.file_path(system.data_dir).read_bytes()]
 
 
 @pytest.mark.parametrize("is_stored", [False, True])
 async def test_a_failed_upload_loses_nothing(system: System, monkeypatch: pytest.MonkeyPatch, is_stored: bool) -> None:
-    def fail(kept: archive.Archive, sequence: int, data: bytes, real: Any = archive.Archive.add_point) -> bool:
+    def fail(
+        backup_archive: archive.Archive, sequence: int, data: bytes, real: Any = archive.Archive.add_point
+    ) -> bool:
         if is_stored:
-            real(kept, sequence, data)
+            real(backup_archive, sequence, data)
         raise OSError("no reply")
 
     await system.step()
@@ -442,27 +457,27 @@ async def test_a_failed_upload_loses_nothing(system: System, monkeypatch: pytest
     await system.step()
     await system.restart()
     await system.step()
-    assert await content(await system.restored()) == await content(system.data_dir)
+    assert await content(await system.run_restore()) == await content(system.data_dir)
 
 
-async def test_a_restore_needs_an_empty_folder_or_its_own_remains(system: System) -> None:
+async def test_a_restore_needs_an_empty_directory_or_its_own_remains(system: System) -> None:
     await system.step()
-    target = await system.restored()
-    with pytest.raises(errors.UsageError, match="needs an empty data folder"):
-        await restore.restore(system.opened(), None, target, registry=REGISTRY, clock=system.clock)
+    target = await system.run_restore()
+    with pytest.raises(errors.UsageError, match="needs an empty data directory"):
+        await restore.restore(system.open_backup(), None, target, registry=REGISTRY, clock=system.clock)
     (target / system_file.RESTORING_FILE).touch()
     with pytest.raises(StepError, match="has not finished"):
         await Shell(target, "embedded:", target).call("up", "--port", "0")
-    await restore.restore(system.opened(), None, target, registry=REGISTRY, clock=system.clock)
+    await restore.restore(system.open_backup(), None, target, registry=REGISTRY, clock=system.clock)
     assert await content(target) == await content(system.data_dir)
 
 
-async def test_only_what_is_made_anew_is_left_out(system: System) -> None:
-    assert all(re.fullmatch("|".join(volumes.LEFT_OUT), each) for each in placement.topics("mysql-db"))
+async def test_only_rebuildable_data_is_excluded(system: System) -> None:
+    assert all(re.fullmatch("|".join(volumes.EXCLUDED_PATTERNS), topic) for topic in placement.topics("mysql-db"))
     users = {"volume.statuses", "volume.redone", "volume.node.added", "volume.trackers", "volume.changed"}
     await system.bus.create_topics([TopicSpec(name=name) for name in (*users, *placement.topics("default"))])
     system.write("mysql/shop/servers/a/data/ibdata1", b"content")
     await system.step()
-    async with open_bus(data_dir=(target := await system.restored())) as bus:
+    async with open_bus(data_dir=(target := await system.run_restore())) as bus:
         assert {name for name in await bus.topics() if name.startswith("volume.")} == users
     assert not (target / "mysql").exists()

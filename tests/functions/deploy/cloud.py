@@ -33,13 +33,15 @@ SAMPLE = {"revisionType": "S3", "s3Location": {"bucket": "samples", "key": "app.
 
 
 def policy(*statements: Json) -> str:
-    return json.dumps({"Version": "2012-10-17", "Statement": [{"Effect": "Allow", **each} for each in statements]})
+    return json.dumps(
+        {"Version": "2012-10-17", "Statement": [{"Effect": "Allow", **statement} for statement in statements]}
+    )
 
 
-def refusal(call: Callable[..., object], **given: Any) -> tuple[str, str]:
+def rejection(call: Callable[..., object], **parameters: Any) -> tuple[str, str]:
     """Code and message of the error with which a call ends."""
     with pytest.raises(ClientError) as raised:
-        call(**given)
+        call(**parameters)
     return raised.value.response["Error"]["Code"], raised.value.response["Error"]["Message"]
 
 
@@ -59,7 +61,7 @@ class Cloud:
 
     def __post_init__(self) -> None:
         self.api, self.iam, self.cloudwatch = (
-            self.account.client(each, "", REGION) for each in ("codedeploy", "iam", "cloudwatch")
+            self.account.client(service, "", REGION) for service in ("codedeploy", "iam", "cloudwatch")
         )
         self.role = self.new_role({"Service": "codedeploy.amazonaws.com"})
 
@@ -80,8 +82,8 @@ class Cloud:
         name = unique("group")
         names = {"applicationName": unique("app"), "deploymentGroupName": name}
         self.api.create_application(applicationName=names["applicationName"])
-        for number in range(agents):
-            self.loop.call(self.system.start_agent, f"{name}-{number}", name)
+        for index in range(agents):
+            self.loop.call(self.system.start_agent, f"{name}-{index}", name)
         if silent:
             self.api.register_on_premises_instance(instanceName=name, iamUserArn=f"arn:aws:iam::{'0' * 12}:user/{name}")
             self.api.add_tags_to_on_premises_instances(instanceNames=[name], tags=[{"Key": name}])
@@ -93,27 +95,31 @@ class Cloud:
         """The id of a new deployment, by default of the sample."""
         revision = SAMPLE
         if files:
-            place = {"bucket": sources.OWN_BUCKET, "key": self.loop.call(self.system.store, files), "bundleType": "tgz"}
-            revision = {"revisionType": "S3", "s3Location": place}
+            location = {
+                "bucket": sources.OWN_BUCKET,
+                "key": self.loop.call(self.system.store, files),
+                "bundleType": "tgz",
+            }
+            revision = {"revisionType": "S3", "s3Location": location}
         return str(self.api.create_deployment(**names, revision=revision, **options)["deploymentId"])
 
     def deploy(self, names: Mapping[str, str], files: Mapping[str, str], **options: Any) -> Json:
         """A new deployment after its end."""
-        return self.reached(self.create(names, files, **options), *model.ENDED)
+        return self.wait_for_status(self.create(names, files, **options), *model.ENDED)
 
-    def reached(self, deployment_id: str, *statuses: str) -> Json:
+    def wait_for_status(self, deployment_id: str, *statuses: str) -> Json:
         """A deployment once it has one of these statuses. Fails if it ends with another."""
 
-        def look() -> Json:
+        def poll() -> Json:
             info: Json = self.api.get_deployment(deploymentId=deployment_id)["deploymentInfo"]
             assert info["status"] in statuses or info["status"] not in model.ENDED, info["deploymentStatusMessages"]
             return info if info["status"] in statuses else {}
 
-        return self.until(look, f"{deployment_id} is {' or '.join(statuses)}")
+        return self.wait_until(poll, f"{deployment_id} is {' or '.join(statuses)}")
 
-    def until(self, check: Callable[[], T], what: str) -> T:
-        found: T = self.loop.call(eventually, lambda: asyncio.to_thread(check), what, 60.0)
-        return found
+    def wait_until(self, check: Callable[[], T], description: str) -> T:
+        outcome: T = self.loop.call(eventually, lambda: asyncio.to_thread(check), description, 60.0)
+        return outcome
 
 
 class _Store(http.server.BaseHTTPRequestHandler):
@@ -144,8 +150,10 @@ def running_cloud(data_dir: Path) -> Iterator[Cloud]:
         port = store.server_port
         patch = stack.enter_context(pytest.MonkeyPatch.context())
         patch.setenv(sources.S3_ENDPOINT, f"http://127.0.0.1:{port}")
-        patch.setenv(settings.ANSWER, "3600")  # a deployment to an instance without an agent stays in progress
+        patch.setenv(
+            settings.AGENT_TIMEOUT_VARIABLE, "3600"
+        )  # a deployment to an instance without an agent stays in progress
         loop = stack.enter_context(start_blocking_portal())
         system = stack.enter_context(loop.wrap_async_context_manager(running_system(data_dir, identity)))
-        account = Account(system.url, credentials.token(credentials.bootstrap(data_dir)))
+        account = Account(system.url, credentials.read_token(credentials.bootstrap(data_dir)))
         yield Cloud(system, loop, account, port)

@@ -18,7 +18,7 @@ from sixfold_functions.deploy.traffic import service
 def needs_haproxy() -> None:
     """Fetches HAProxy if the machine lacks it, or skips the test if that is not possible."""
     try:
-        service.programs()
+        service.find_programs()
     except UsageError as error:
         missing(str(error))
 

@@ -18,11 +18,11 @@ from typing import Any, TypeVar
 
 import httpx
 import uvicorn
-from tests.functions.kms.local_system import quick
+from tests.functions.kms.local_system import with_short_window
 from tests.support.waiting import eventually
 
 from sixfold.bus import open_bus
-from sixfold.capability import Capability, Catalog, functions_of
+from sixfold.capability import Capability, Catalog, load_functions
 from sixfold.files import content_store, credentials, system_file
 from sixfold.gateway.app import create_app
 from sixfold.process import Process
@@ -46,14 +46,14 @@ class _Server(uvicorn.Server):
         yield
 
 
-class Door:
+class GatewayServer:
     """The gateway: it may be stopped and started again on the same port."""
 
     def __init__(self, process: Process, served: Sequence[Capability]) -> None:
         self._process = process
         self._served = served
-        with socket.create_server(("127.0.0.1", 0)) as chosen:
-            self._port: int = chosen.getsockname()[1]
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            self._port: int = listener.getsockname()[1]
         self.url = f"http://127.0.0.1:{self._port}"
 
     async def open(self) -> None:
@@ -81,7 +81,7 @@ class System:
 
     process: Process
     """That of the functions."""
-    gateway: Door
+    gateway: GatewayServer
     data_dir: Path
     agents: dict[str, asyncio.subprocess.Process] = dataclasses.field(default_factory=dict)
 
@@ -91,11 +91,11 @@ class System:
 
     def client(self, instance: str, fleet: str = "production") -> httpx.AsyncClient:
         """A client that shows an instance's credential. The instance joins `fleet` with its first poll."""
-        token = credentials.token(registration.credential_of(self.data_dir, instance, fleet))
+        token = credentials.read_token(registration.ensure_credential(self.data_dir, instance, fleet))
         headers = {"Authorization": f"Bearer {token}"}
         return httpx.AsyncClient(base_url=self.url, trust_env=False, headers=headers, timeout=40)
 
-    def folder(self, instance: str) -> Path:
+    def directory(self, instance: str) -> Path:
         return self.data_dir / "deploy" / "instances" / instance
 
     async def start_agent(self, instance: str, fleet: str = "production", *, local: bool = False) -> None:
@@ -107,8 +107,8 @@ class System:
         # fmt: off
         command = [
             sys.executable, "-P", "-m", "sixfold_functions.deploy.agent", "--instance", instance,
-            "--gateway", self.url, "--folder", str(self.folder(instance)), "--credential", str(credential),
-            "--public-key", str(signed_command.ensure(self.data_dir)),
+            "--gateway", self.url, "--directory", str(self.directory(instance)), "--credential", str(credential),
+            "--public-key", str(signed_command.ensure_key_pair(self.data_dir)),
         ]
         # fmt: on
         if local:
@@ -131,73 +131,75 @@ class System:
         """What the instance's agent wrote since it was started last."""
         return (self.data_dir / f"{instance}.log").read_text()
 
-    async def kill_agent(self, instance: str, number: int = signal.SIGKILL) -> None:
+    async def kill_agent(self, instance: str, signal_number: int = signal.SIGKILL) -> None:
         agent = self.agents.pop(instance)
-        agent.send_signal(number)
+        agent.send_signal(signal_number)
         await agent.wait()
 
     async def store(self, files: Mapping[str, str]) -> str:
         """The artifact of a revision with these files."""
-        folder, packed = self.data_dir / "packing", self.data_dir / "packed.tar.gz"
-        shutil.rmtree(folder, ignore_errors=True)
-        bundle.pack(written(folder, files), packed)
-        return await content_store.FolderObjects(self.data_dir / "artifacts").put(packed)
+        directory, packed = self.data_dir / "packing", self.data_dir / "packed.tar.gz"
+        shutil.rmtree(directory, ignore_errors=True)
+        bundle.pack(write_files(directory, files), packed)
+        return await content_store.DirectoryObjects(self.data_dir / "artifacts").put(packed)
 
-    async def request(self, name: str, files: Mapping[str, str], **more: Any) -> None:
-        wanted = requested(name, await self.store(files), **more)
-        await Publisher(self.process.require_bus(), source="/test").publish(wanted)
+    async def request(self, name: str, files: Mapping[str, str], **changes: Any) -> None:
+        request = build_request(name, await self.store(files), **changes)
+        await Publisher(self.process.require_bus(), source="/test").publish(request)
 
-    async def state(self, name: str, wanted: Callable[[DeploymentChanged], object] = bool) -> DeploymentChanged:
+    async def wait_for_state(
+        self, name: str, predicate: Callable[[DeploymentChanged], object] = bool
+    ) -> DeploymentChanged:
         """The state of a deployment, once it is as wanted."""
 
-        async def look() -> DeploymentChanged | None:
-            found = (await client.history(self.process)).deployments.get(name)
-            return found if found and wanted(found) else None
+        async def poll() -> DeploymentChanged | None:
+            deployment = (await client.read_history(self.process)).deployments.get(name)
+            return deployment if deployment and predicate(deployment) else None
 
-        found = await eventually(look, f"deployment {name} is as wanted", 60.0)
-        assert found is not None
-        return found
+        deployment = await eventually(poll, f"deployment {name} is as wanted", 60.0)
+        assert deployment is not None
+        return deployment
 
-    async def finished(self, name: str) -> DeploymentFinished:
-        return (await self.eventually(DeploymentFinished, lambda each: each.deployment_id == name))[0]
+    async def wait_for_finish(self, name: str) -> DeploymentFinished:
+        return (await self.wait_for_events(DeploymentFinished, lambda event: event.deployment_id == name))[0]
 
-    async def commanded(self, name: str) -> AgentCommandIssued:
+    async def wait_for_command(self, name: str) -> AgentCommandIssued:
         """The first command of a deployment."""
-        return (await self.eventually(AgentCommandIssued, lambda each: each.deployment_id == name))[0]
+        return (await self.wait_for_events(AgentCommandIssued, lambda event: event.deployment_id == name))[0]
 
-    async def eventually(self, cls: type[E], wanted: Callable[[E], bool], deadline_s: float = 60.0) -> list[E]:
+    async def wait_for_events(self, cls: type[E], predicate: Callable[[E], bool], deadline_s: float = 60.0) -> list[E]:
         """The events of a type that are wanted, once there is one."""
 
-        async def look() -> list[E]:
-            return [each for each in await self.events(cls) if wanted(each)]
+        async def poll() -> list[E]:
+            return [event for event in await self.events(cls) if predicate(event)]
 
-        check: Callable[[], Awaitable[list[E]]] = look
+        check: Callable[[], Awaitable[list[E]]] = poll
         return await eventually(check, f"a {cls.__name__} that is wanted", deadline_s)
 
     async def deploy(self, name: str, files: Mapping[str, str], **options: Any) -> DeploymentFinished:
         await self.request(name, files, **options)
-        return await self.finished(name)
+        return await self.wait_for_finish(name)
 
     async def events(self, cls: type[E]) -> list[E]:
         return [event async for event in client.read(self.process, cls)]
 
 
-def requested(name: str, artifact: str, **changes: Any) -> DeploymentRequested:
-    usual = {"application": "web", "group": "production", "revision": f"revision-{name}", "creator": "user"}
-    return DeploymentRequested(deployment_id=name, artifact=artifact, **usual | changes)
+def build_request(name: str, artifact: str, **changes: Any) -> DeploymentRequested:
+    defaults = {"application": "web", "group": "production", "revision": f"revision-{name}", "creator": "user"}
+    return DeploymentRequested(deployment_id=name, artifact=artifact, **defaults | changes)
 
 
-def written(folder: Path, files: Mapping[str, str]) -> Path:
-    """The folder, with these files in it. Scripts are executable."""
+def write_files(directory: Path, files: Mapping[str, str]) -> Path:
+    """The directory, with these files in it. Scripts are executable."""
     for name, text in files.items():
-        path = folder / name
+        path = directory / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
         path.chmod(0o755 if name.endswith(".sh") else 0o644)
-    return folder
+    return directory
 
 
-async def pid_in(path: Path) -> int:
+async def wait_for_pid(path: Path) -> int:
     return int(await eventually(lambda: path.exists() and path.read_text().strip(), f"{path} has a process id"))
 
 
@@ -213,18 +215,18 @@ def hooks(timeout_s: int = 600, /, **scripts: str) -> dict[str, str]:
 
 @contextlib.asynccontextmanager
 async def running_system(data_dir: Path, *others: Capability) -> AsyncIterator[System]:
-    """A system on a new data folder, with other capabilities if wanted; what it started is gone afterwards."""
-    logs.to_terminal(level=logging.WARNING, everything=False)  # not to the standard output of a command under test
+    """A system on a new data directory, with other capabilities if wanted; what it started is gone afterwards."""
+    logs.to_terminal(level=logging.WARNING, include_stdlib=False)  # not to the standard output of a command under test
     credentials.bootstrap(data_dir)
-    catalogue = Catalog((capability, identity, *others))  # where instances have roles is read with every command
+    catalog = Catalog((capability, identity, *others))  # where instances have roles is read with every command
     async with open_bus("embedded:", data_dir=data_dir) as bus:
-        await bus.create_topics(catalogue.topics)
-        process = Process(name="test", data_dir=data_dir, registry=catalogue.registry, bus=bus)
-        wanted = [quick(each) for served in (capability, *others) for each in functions_of(served)]
+        await bus.create_topics(catalog.topics)
+        process = Process(name="test", data_dir=data_dir, registry=catalog.registry, bus=bus)
+        specs = [with_short_window(spec) for served in (capability, *others) for spec in load_functions(served)]
         functions = asyncio.create_task(
-            runner.run_functions(process, wanted, stopping=process.stopping, topics=catalogue.topics)
+            runner.run_functions(process, specs, stopping=process.stopping, topics=catalog.topics)
         )
-        gateway = Door(process, (capability, *others))
+        gateway = GatewayServer(process, (capability, *others))
         await gateway.open()
         system = System(process, gateway, data_dir)
         try:

@@ -12,7 +12,7 @@ from sixfold_functions.deploy import catalog, model, plan, rollout
 from sixfold_functions.deploy.model import AgentCommand
 
 T = TypeVar("T")
-LIMITS = model.Limits(answer_ms=60_000, grace_ms=1_000)
+LIMITS = model.Limits(agent_timeout_ms=60_000, grace_ms=1_000)
 FOUR = ("i-1", "i-2", "i-3", "i-4")
 GREEN = ("g-1", "g-2")
 AWS: dict[str, Any] = {"sixfold": {}}
@@ -50,7 +50,7 @@ class World:
         self.effects: list[rollout.Effect] = []
         self.work: dict[str, tuple[str, str, list[str]]] = {}
         """By instance: the deployment, the command, and its lifecycle events that are left."""
-        self.done: list[tuple[str, str]] = []
+        self.completed: list[tuple[str, str]] = []
         self.traffic: dict[str, int] = {}
         """Weights of the instances that get requests."""
         self.halfway = set[str]()
@@ -61,8 +61,11 @@ class World:
         self.group, effects = rollout.decide(self.group, event, self.now_ms, LIMITS)
         self.group = msgspec.msgpack.decode(msgspec.msgpack.encode(self.group), type=model.Group)
         if self.twice and not isinstance(event, events.DeploymentSignalled | events.GroupMembershipChanged):
-            again, more = rollout.decide(self.group, event, self.now_ms, LIMITS)
-            assert (again, [each for each in more if not isinstance(each, model.Timer)]) == (self.group, [])
+            again, repeated_effects = rollout.decide(self.group, event, self.now_ms, LIMITS)
+            assert (again, [effect for effect in repeated_effects if not isinstance(effect, model.Timer)]) == (
+                self.group,
+                [],
+            )
         self.effects += effects
         for effect in effects:
             self._execute(effect)
@@ -86,18 +89,18 @@ class World:
 
     def prepare(self, spec: DeploymentSpec) -> None:
         prepared = events.DeploymentPrepared(group_id="g", deployment_id=spec.deployment_id, artifact=spec.artifact)
-        chosen = plan.settings_of(self.settings, spec)
+        group_settings = plan.effective_settings(self.settings, spec)
         try:
-            config = plan.config_of(spec.config or chosen["deploymentConfigName"], self.configs)
-            outline = plan.outline(chosen, spec, config)
-            if not any(not spec.only or each in spec.only for each in self.zones):
-                raise plan.CannotBeginError("NO_INSTANCES", "none")
-            if plan.is_blue_green(chosen, spec):
-                planned = plan.blue_green(outline, chosen, config, list(self.zones), GREEN, {"new": True})
+            config = plan.resolve_config(spec.config or group_settings["deploymentConfigName"], self.configs)
+            outline = plan.outline(group_settings, spec, config)
+            if not any(not spec.only or instance in spec.only for instance in self.zones):
+                raise plan.PlanError("NO_INSTANCES", "none")
+            if plan.is_blue_green(group_settings, spec):
+                planned = plan.blue_green(outline, group_settings, config, list(self.zones), GREEN, {"new": True})
             else:
-                planned = plan.in_place(outline, chosen, spec, config, self.zones)
+                planned = plan.in_place(outline, group_settings, spec, config, self.zones)
             self.send(msgspec.structs.replace(prepared, plan=planned))
-        except plan.CannotBeginError as error:
+        except plan.PlanError as error:
             self.send(msgspec.structs.replace(prepared, error_code=error.code, problem=str(error)))
 
     def request(self, name: str, config: str = "", problem: str = "") -> None:
@@ -107,12 +110,12 @@ class World:
         )  # fmt: skip
         self.send(events.DeploymentAccepted(group_id="g", spec=spec, problem=problem))
 
-    def report(self, instance: str, name: str, status: str, *, like: str = "", **more: Any) -> None:
+    def report(self, instance: str, name: str, status: str, *, like: str = "", **fields: Any) -> None:
         """A report of `instance` on its own command, or on that of the instance `like`. No name: a heartbeat."""
         deployment, command, _ = self.work[like or instance]
         step = Step(lifecycle_event=name, status=status, message="no good") if name else None
         ids: dict[str, Any] = {"group_id": "g", "deployment_id": deployment, "command_id": command}
-        self.send(events.DeploymentStepReported(**ids, instance=instance, step=step, **more))
+        self.send(events.DeploymentStepReported(**ids, instance=instance, step=step, **fields))
 
     def step(self, instance: str, *, fails: bool = False) -> str:
         """Does the next lifecycle event of an instance, and returns its name."""
@@ -121,12 +124,14 @@ class World:
         if name == "ApplicationStop":
             self.halfway.add(instance)
         if not fails:
-            self.done.append((instance, name))
+            self.completed.append((instance, name))
             self.halfway -= {instance} if name == "ValidateService" else set()
             if name == "BlockTraffic":
                 self.traffic.pop(instance, None)
             elif name == "AllowTraffic":
-                allows = [each for each in self.of(TrafficChangeRequested) if each.command_id == work[1]]
+                allows = [
+                    request for request in self.effects_of_type(TrafficChangeRequested) if request.command_id == work[1]
+                ]
                 self.traffic[instance] = allows[0].weight
         self.report(instance, name, "Failed" if fails else "Succeeded")
         if self.work.get(instance) is work and (fails or not work[2]):
@@ -135,17 +140,17 @@ class World:
 
     def run(self, *failing: str, until: str = "", at: str = "ValidateService") -> None:
         """Works until nothing is left, or until the event `until` is next. `failing` instances fail once, `at`."""
-        left = set(failing)
+        pending_failures = set(failing)
         while self.work:
             instance, (_, _, names) = next(iter(self.work.items()))
             if names[0] == until:
                 return
-            fails = instance in left and names[0] == at
-            left -= {instance} if fails else set()
+            fails = instance in pending_failures and names[0] == at
+            pending_failures -= {instance} if fails else set()
             self.step(instance, fails=fails)
 
     def deploy(self, name: str, *failing: str, config: str = "", **options: str) -> DeploymentChanged:
-        self.done.clear()
+        self.completed.clear()
         self.request(name, config)
         self.run(*failing, **options)
         return self.state(name)
@@ -168,26 +173,27 @@ class World:
             self.send(events.DeploymentTimerFired(group_id="g", due_at_ms=due_ms))
         self.now_ms = end_ms
 
-    def of(self, cls: type[T]) -> list[T]:
-        return [each for each in self.effects if isinstance(each, cls)]
+    def effects_of_type(self, cls: type[T]) -> list[T]:
+        return [effect for effect in self.effects if isinstance(effect, cls)]
 
     def state(self, name: str) -> DeploymentChanged:
-        return [each for each in self.of(DeploymentChanged) if each.deployment_id == name][-1]
+        return [event for event in self.effects_of_type(DeploymentChanged) if event.deployment_id == name][-1]
 
     def targets(self, name: str) -> dict[str, str]:
-        found = self.of(events.DeploymentTargetChanged)
-        return {each.instance: each.status for each in found if each.deployment_id == name}
+        changes = self.effects_of_type(events.DeploymentTargetChanged)
+        return {event.instance: event.status for event in changes if event.deployment_id == name}
 
-    def did(self, name: str) -> list[str]:
-        return [instance for instance, each in self.done if each == name]
+    def instances_that_ran(self, name: str) -> list[str]:
+        return [instance for instance, event_name in self.completed if event_name == name]
 
-    def retired(self) -> list[tuple[list[str], bool]]:
+    def retirements(self) -> list[tuple[list[str], bool]]:
         return [
-            (each.retirement.instances, bool(each.retirement.selection)) for each in self.of(events.RetirementRequested)
+            (event.retirement.instances, bool(event.retirement.selection))
+            for event in self.effects_of_type(events.RetirementRequested)
         ]
 
 
-def released(*instances: str, **options: Any) -> World:
+def released_world(*instances: str, **options: Any) -> World:
     """A world in which the deployment `good` has succeeded in place."""
     later = {name: options.pop(name) for name in ("blueGreenDeploymentConfiguration",) if name in options}
     style = {"deploymentStyle": options["deploymentStyle"], **later} if later else {}

@@ -22,9 +22,9 @@ import msgspec
 import pytest
 import pytest_asyncio
 from tests.conftest import missing
-from tests.functions.deploy.local_system import System, hooks, pid_in
-from tests.support.leftovers import lives
-from tests.support.patience import PATIENCE
+from tests.functions.deploy.local_system import System, hooks, wait_for_pid
+from tests.support.leftovers import is_alive
+from tests.support.timeouts import TIMEOUT_FACTOR
 from tests.support.waiting import CLOCK, eventually
 
 from sixfold import clock as clocks
@@ -35,7 +35,7 @@ from sixfold_events.types.deploy import AgentCommandIssued, DeploymentStepReport
 from sixfold_functions.deploy import model, routes, signed_command
 from sixfold_functions.deploy.agent import agent
 from sixfold_functions.deploy.agent.gateway_client import UnreachableError
-from sixfold_functions.deploy.agent.state_folder import REVISIONS_MAX
+from sixfold_functions.deploy.agent.state_directory import REVISIONS_MAX
 from sixfold_functions.deploy.capability import capability
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -50,7 +50,7 @@ _NUMBERS = itertools.count()
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def one(system: System) -> System:
+async def deployed_system(system: System) -> System:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("AGENT_SECRET", "hidden")
         await system.start_agent("i-1")
@@ -59,55 +59,59 @@ async def one(system: System) -> System:
 
 
 @dataclasses.dataclass
-class Sent:
-    """A command that a test has sent in the place of the rollout."""
+class SentCommand:
+    """A command that a test has sent instead of the rollout."""
 
     system: System
     command: signed_command.Command
 
     @property
     def root(self) -> Path:
-        return self.system.folder(self.command.instance) / "root"
+        return self.system.directory(self.command.instance) / "root"
 
     async def reports(self) -> list[DeploymentStepReported]:
-        found = await self.system.events(DeploymentStepReported)
-        return [each for each in found if each.command_id == self.command.command_id]
+        events = await self.system.events(DeploymentStepReported)
+        return [report for report in events if report.command_id == self.command.command_id]
 
     async def steps(self) -> list[Step]:
         """The ends of its lifecycle events, once the command has ended."""
 
-        async def look() -> list[Step]:
-            steps = dict.fromkeys(each.step for each in await self.reports())
-            ended = [each for each in steps if each and each.status != "InProgress"]
-            over = ended and (ended[-1].status == "Failed" or ended[-1].lifecycle_event == self.command.events[-1])
-            return ended if over else []
+        async def poll() -> list[Step]:
+            steps = dict.fromkeys(report.step for report in await self.reports())
+            ended = [step for step in steps if step and step.status != "InProgress"]
+            has_ended = ended and (ended[-1].status == "Failed" or ended[-1].lifecycle_event == self.command.events[-1])
+            return ended if has_ended else []
 
-        return await eventually(look, f"{self.command.command_id} has ended", 90)
+        return await eventually(poll, f"{self.command.command_id} has ended", 90)
 
     async def end(self) -> Step:
         return (await self.steps())[-1]
 
-    async def succeeds(self) -> None:
+    async def assert_succeeds(self) -> None:
         assert (await self.end()).status != "Failed", await self.end()
 
     async def script(self) -> int:
         """The process id of its script `HANGS` or `WAITS`."""
-        return await pid_in(self.root / self.command.deployment_id)
+        return await wait_for_pid(self.root / self.command.deployment_id)
 
-    async def then(self, events: Sequence[str], **more: Any) -> Sent:
+    async def send_next(self, events: Sequence[str], **changes: Any) -> SentCommand:
         """Sends another command of the same deployment."""
-        changed = {**msgspec.structs.asdict(self.command), "events": tuple(events), **more}
+        changed = {**msgspec.structs.asdict(self.command), "events": tuple(events), **changes}
         command = signed_command.Command(**{**changed, "command_id": f"command-{next(_NUMBERS)}"})
         payload, signature = signed_command.sign(command, signed_command.open_signer(self.system.process))
-        named = {name: getattr(command, name) for name in ("instance", "command_id", "deployment_id", "artifact")}
+        shared_fields = {
+            name: getattr(command, name) for name in ("instance", "command_id", "deployment_id", "artifact")
+        }
         issued = AgentCommandIssued(
-            **named, stops=not events, payload=payload, signature=signature, expires_at_ms=command.expires_at_ms
+            **shared_fields, stops=not events, payload=payload, signature=signature, expires_at_ms=command.expires_at_ms
         )
         await Publisher(self.system.process.require_bus(), source="/test").publish(issued)
-        return Sent(self.system, command)
+        return SentCommand(self.system, command)
 
 
-async def send(system: System, files: Mapping[str, str], events: Sequence[str] = model.INSTALL, **more: Any) -> Sent:
+async def send(
+    system: System, files: Mapping[str, str], events: Sequence[str] = model.INSTALL, **changes: Any
+) -> SentCommand:
     """Sends the first command of a new deployment: by default to i-1, and in a group of its own."""
     name = f"d-{next(_NUMBERS)}"
     command = signed_command.Command(
@@ -123,21 +127,23 @@ async def send(system: System, files: Mapping[str, str], events: Sequence[str] =
         events=(),
         expires_at_ms=clocks.now_ms(CLOCK) + 3_600_000,
     )
-    return await Sent(system, command).then(events, **more)
+    return await SentCommand(system, command).send_next(events, **changes)
 
 
-def parent_of(pid: int) -> int:
+def read_parent_pid(pid: int) -> int:
     return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
 
 
-async def test_a_hook_gets_exactly_the_environment_that_codedeploy_gives_and_the_instance(one: System) -> None:
+async def test_a_hook_gets_exactly_the_environment_that_codedeploy_gives_and_the_instance(
+    deployed_system: System,
+) -> None:
     """Nothing of the agent's own environment reaches a script but PATH."""
     files = hooks(AfterInstall='env > "$INSTANCE_ROOT/environment"')
-    sent = await send(one, files, group_id="g-1", environment={"BUNDLE_KEY": "web.zip"})
-    assert [each.lifecycle_event for each in await sent.steps()] == list(model.INSTALL)
-    found = dict(line.split("=", 1) for line in (sent.root / "environment").read_text().splitlines())
+    sent = await send(deployed_system, files, group_id="g-1", environment={"BUNDLE_KEY": "web.zip"})
+    assert [step.lifecycle_event for step in await sent.steps()] == list(model.INSTALL)
+    environment = dict(line.split("=", 1) for line in (sent.root / "environment").read_text().splitlines())
     shell = {"PWD", "OLDPWD", "SHLVL", "_"}
-    assert {name: value for name, value in found.items() if name not in shell | {"PATH", "LANG"}} == {
+    assert {name: value for name, value in environment.items() if name not in shell | {"PATH", "LANG"}} == {
         "LIFECYCLE_EVENT": "AfterInstall",
         "DEPLOYMENT_ID": sent.command.deployment_id,
         "APPLICATION_NAME": "web",
@@ -150,24 +156,26 @@ async def test_a_hook_gets_exactly_the_environment_that_codedeploy_gives_and_the
     }
 
 
-async def test_scripts_come_from_the_installed_revision_until_the_new_one_is_downloaded(one: System) -> None:
+async def test_scripts_come_from_the_installed_revision_until_the_new_one_is_downloaded(
+    deployed_system: System,
+) -> None:
     def revision(name: str) -> dict[str, str]:
         script = f'echo {name} $LIFECYCLE_EVENT >> "$INSTANCE_ROOT/order"'
         return hooks(**dict.fromkeys((*BLOCK, "ApplicationStop", "AfterInstall", *ALLOW), script))
 
     for name in ("old", "new"):
-        sent = await send(one, revision(name), BLOCK[:1], group_id="order")
-        await sent.then((BLOCK[1], *model.INSTALL, ALLOW[0]))
-        await (await sent.then(ALLOW[1:])).succeeds()
-    await (await send(one, revision("never-downloaded"), ALLOW, group_id="order")).succeeds()
+        sent = await send(deployed_system, revision(name), BLOCK[:1], group_id="order")
+        await sent.send_next((BLOCK[1], *model.INSTALL, ALLOW[0]))
+        await (await sent.send_next(ALLOW[1:])).assert_succeeds()
+    await (await send(deployed_system, revision("never-downloaded"), ALLOW, group_id="order")).assert_succeeds()
     assert (sent.root / "order").read_text().splitlines() == [
-        *(f"old {each}" for each in ("AfterInstall", *ALLOW, *BLOCK, "ApplicationStop")),
-        *(f"new {each}" for each in ("AfterInstall", *ALLOW, *ALLOW)),
+        *(f"old {event}" for event in ("AfterInstall", *ALLOW, *BLOCK, "ApplicationStop")),
+        *(f"new {event}" for event in ("AfterInstall", *ALLOW, *ALLOW)),
     ]
 
 
 @pytest.mark.parametrize(
-    ("before", "after", "code", "said"),
+    ("before", "after", "code", "message"),
     [
         ("true", "echo no good >&2; exit 7", "ScriptFailed", "failed with exit code 7: no good"),
         ("rm AfterInstall.sh", "true", "ScriptMissing", "is missing in the revision"),
@@ -175,17 +183,17 @@ async def test_scripts_come_from_the_installed_revision_until_the_new_one_is_dow
     ],
 )
 async def test_a_failure_names_its_script_and_has_codedeploys_code(
-    one: System, before: str, after: str, code: str, said: str
+    deployed_system: System, before: str, after: str, code: str, message: str
 ) -> None:
-    end = await (await send(one, hooks(BeforeInstall=before, AfterInstall=after))).end()
+    end = await (await send(deployed_system, hooks(BeforeInstall=before, AfterInstall=after))).end()
     assert (end.lifecycle_event, end.status, end.error_code) == ("AfterInstall", "Failed", code)
-    assert (end.script, end.message) == ("AfterInstall.sh", f"script AfterInstall.sh {said}")
-    assert said in end.log_tail
+    assert (end.script, end.message) == ("AfterInstall.sh", f"script AfterInstall.sh {message}")
+    assert message in end.log_tail
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("instance", "script", "said"),
+    ("instance", "script", "message"),
     [
         pytest.param("i-1", 'trap "" TERM; sleep 300 & wait; sleep 300', "ran longer than", id="too long"),
         pytest.param("s-1", 'trap "" TERM; sleep 300 & wait; sleep 300', "ran longer than", id="too long in a sandbox"),
@@ -193,11 +201,11 @@ async def test_a_failure_names_its_script_and_has_codedeploys_code(
     ],
 )
 async def test_a_hook_that_does_not_end_is_stopped_with_all_that_it_started(
-    one: System, instance: str, script: str, said: str
+    deployed_system: System, instance: str, script: str, message: str
 ) -> None:
-    sent = await send(one, hooks(round(1 + PATIENCE), AfterInstall=script), instance=instance)
+    sent = await send(deployed_system, hooks(round(1 + TIMEOUT_FACTOR), AfterInstall=script), instance=instance)
     end = await sent.end()
-    assert (end.error_code, said in end.message) == ("ScriptTimedOut", True), end
+    assert (end.error_code, message in end.message) == ("ScriptTimedOut", True), end
     mark = f"DEPLOYMENT_ID={sent.command.deployment_id}\0".encode()
 
     def is_left(path: Path) -> bool:
@@ -208,9 +216,9 @@ async def test_a_hook_that_does_not_end_is_stopped_with_all_that_it_started(
     await eventually(lambda: not any(map(is_left, Path("/proc").glob("[0-9]*/environ"))), "what it started is gone")
 
 
-async def test_the_deployment_decides_about_existing_files_unless_the_appspec_does(one: System) -> None:
+async def test_the_deployment_decides_about_existing_files_unless_the_appspec_does(deployed_system: System) -> None:
     spec = "version: 0.0\nos: linux\nfiles:\n  - source: conf\n    destination: /\n"
-    path = one.folder("i-1") / "root" / "conf"
+    path = deployed_system.directory("i-1") / "root" / "conf"
     path.parent.mkdir(exist_ok=True)
     for in_spec, in_command, status, content in (
         ("", "DISALLOW", "Failed", "mine"),
@@ -218,108 +226,122 @@ async def test_the_deployment_decides_about_existing_files_unless_the_appspec_do
         ("", "OVERWRITE", "Skipped", "deployed"),
     ):
         path.write_text("mine")
-        sent = await send(one, {"appspec.yml": spec + in_spec, "conf": "deployed"}, file_exists_behavior=in_command)
+        sent = await send(
+            deployed_system, {"appspec.yml": spec + in_spec, "conf": "deployed"}, file_exists_behavior=in_command
+        )
         assert ((await sent.end()).status, path.read_text()) == (status, content)
 
 
 @pytest.mark.slow
-async def test_an_artifact_is_downloaded_once_unless_it_is_damaged_and_five_revisions_are_kept(one: System) -> None:
+async def test_an_artifact_is_downloaded_once_unless_it_is_damaged_and_five_revisions_are_kept(
+    deployed_system: System,
+) -> None:
     files = hooks(AfterInstall="true # downloaded once")
-    sent = [await send(one, files, group_id="kept")]
-    await sent[0].succeeds()
-    stored = one.data_dir / "artifacts" / sent[0].command.artifact
+    sent = [await send(deployed_system, files, group_id="kept")]
+    await sent[0].assert_succeeds()
+    stored = deployed_system.data_dir / "artifacts" / sent[0].command.artifact
     content = stored.read_bytes()
     stored.unlink()
-    for number in range(REVISIONS_MAX):
-        sent.append(await sent[0].then(model.INSTALL, deployment_id=f"kept-{number}"))
-        await sent[-1].succeeds()
-    kept = one.folder("i-1") / "revisions" / "kept"
-    assert sorted(each.name for each in kept.iterdir()) == [each.command.deployment_id for each in sent[1:]]
-    next(kept.glob("*/*.tar.gz")).write_bytes(b"damaged")
-    end = await (await sent[0].then(model.INSTALL, deployment_id="kept-gone")).end()
+    for index in range(REVISIONS_MAX):
+        sent.append(await sent[0].send_next(model.INSTALL, deployment_id=f"kept-{index}"))
+        await sent[-1].assert_succeeds()
+    revisions = deployed_system.directory("i-1") / "revisions" / "kept"
+    assert sorted(revision.name for revision in revisions.iterdir()) == [
+        revision.command.deployment_id for revision in sent[1:]
+    ]
+    next(revisions.glob("*/*.tar.gz")).write_bytes(b"damaged")
+    end = await (await sent[0].send_next(model.INSTALL, deployment_id="kept-gone")).end()
     assert (end.lifecycle_event, end.error_code, "404" in end.message) == ("DownloadBundle", "UnknownError", True)
     stored.write_bytes(content)
-    await (await sent[0].then(model.INSTALL, deployment_id="kept-again")).succeeds()
+    await (await sent[0].send_next(model.INSTALL, deployment_id="kept-again")).assert_succeeds()
 
 
-async def test_a_download_is_repeated_while_the_gateway_is_busy(one: System, monkeypatch: pytest.MonkeyPatch) -> None:
-    asked: list[None] = []
-    answer = routes._Download.__call__
+async def test_a_download_is_repeated_while_the_gateway_is_busy(
+    deployed_system: System, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    attempts: list[None] = []
+    original_call = routes._Download.__call__
 
     async def busy_at_first(self: Any, *arguments: Any) -> None:
-        asked.append(None)
-        self.turns = (asyncio.Semaphore(len(asked) > 2),)
-        await answer(self, *arguments)
+        attempts.append(None)
+        self.semaphores = (asyncio.Semaphore(len(attempts) > 2),)
+        await original_call(self, *arguments)
 
     monkeypatch.setattr(routes, "DOWNLOAD_WAIT_S", 0.01)
     monkeypatch.setattr(routes._Download, "__call__", busy_at_first)
-    await (await send(one, hooks(AfterInstall="true # busy"))).succeeds()
-    assert len(asked) == 3
+    await (await send(deployed_system, hooks(AfterInstall="true # busy"))).assert_succeeds()
+    assert len(attempts) == 3
 
 
 @either
-async def test_commands_run_one_at_a_time_have_heartbeats_and_can_be_stopped(one: System, instance: str) -> None:
-    running = await send(one, hooks(AfterInstall=HANGS), instance=instance, heartbeat_ms=100)
+async def test_commands_run_one_at_a_time_have_heartbeats_and_can_be_stopped(
+    deployed_system: System, instance: str
+) -> None:
+    running = await send(deployed_system, hooks(AfterInstall=HANGS), instance=instance, heartbeat_ms=100)
     script = await running.script()
-    stopped, last = [await send(one, hooks(AfterInstall="true"), instance=instance, heartbeat_ms=100) for _ in "12"]
+    stopped, last = [
+        await send(deployed_system, hooks(AfterInstall="true"), instance=instance, heartbeat_ms=100) for _ in "12"
+    ]
     for sent, waits_for in ((running, ""), (stopped, running.command.deployment_id)):
 
-        async def has_heartbeats(sent: Sent = sent, waits_for: str = waits_for) -> bool:
-            return [each.waits_for for each in await sent.reports() if each.step is None][:2] == [waits_for] * 2
+        async def has_heartbeats(sent: SentCommand = sent, waits_for: str = waits_for) -> bool:
+            return [report.waits_for for report in await sent.reports() if report.step is None][:2] == [waits_for] * 2
 
         await eventually(has_heartbeats, "two heartbeats")
-    await stopped.then(())
-    assert [(each.lifecycle_event, each.status) for each in await stopped.steps()] == [("ApplicationStop", "Failed")]
-    assert lives(script)
-    assert not any(each.step for each in await last.reports())
-    await running.then(())
+    await stopped.send_next(())
+    assert [(step.lifecycle_event, step.status) for step in await stopped.steps()] == [("ApplicationStop", "Failed")]
+    assert is_alive(script)
+    assert not any(report.step for report in await last.reports())
+    await running.send_next(())
     assert (await running.end()).message == "the deployment was stopped"
-    assert not lives(script)
-    await last.succeeds()
+    assert not is_alive(script)
+    await last.assert_succeeds()
 
 
 @either
 @pytest.mark.parametrize("victims", ["agent", "child", "agent child", "terminated"])
 async def test_whatever_process_of_the_agent_ends_its_script_ends_and_the_failure_is_reported(
-    one: System, instance: str, victims: str
+    deployed_system: System, instance: str, victims: str
 ) -> None:
-    sent = await send(one, hooks(ApplicationStart=HANGS), instance=instance)
+    sent = await send(deployed_system, hooks(ApplicationStart=HANGS), instance=instance)
     child = script = await sent.script()
-    await one.eventually(
+    await deployed_system.wait_for_events(
         DeploymentStepReported,
-        lambda each: each.command_id == sent.command.command_id and "ApplicationStart" in repr(each.step),
+        lambda report: report.command_id == sent.command.command_id and "ApplicationStart" in repr(report.step),
     )
-    while parent_of(child) != one.agents[instance].pid:
-        child = parent_of(child)
+    while read_parent_pid(child) != deployed_system.agents[instance].pid:
+        child = read_parent_pid(child)
     if victims == "agent child":
-        one.agents[instance].send_signal(signal.SIGSTOP)  # or it would notice the end of its child
+        deployed_system.agents[instance].send_signal(signal.SIGSTOP)  # or it would notice the end of its child
     if "child" in victims:
         os.kill(child, signal.SIGKILL)
     if victims != "child":
-        await one.kill_agent(instance, signal.SIGTERM if victims == "terminated" else signal.SIGKILL)
-    await eventually(lambda: not lives(script) and not lives(child), "the script has ended")
+        await deployed_system.kill_agent(instance, signal.SIGTERM if victims == "terminated" else signal.SIGKILL)
+    await eventually(lambda: not is_alive(script) and not is_alive(child), "the script has ended")
     if victims != "child":
-        await one.start_agent(instance, "sandboxed" if instance == "s-1" else "production", local=instance == "s-1")
+        await deployed_system.start_agent(
+            instance, "sandboxed" if instance == "s-1" else "production", local=instance == "s-1"
+        )
     end = await sent.end()
     assert (end.lifecycle_event, end.status, end.error_code) == ("ApplicationStart", "Failed", "UnknownError")
     assert ("ended with code -9" if victims == "child" else "agent restart") in end.message
-    await (await send(one, hooks(AfterInstall="true"), instance=instance)).succeeds()
+    await (await send(deployed_system, hooks(AfterInstall="true"), instance=instance)).assert_succeeds()
     assert await sent.script() == script, "the command does not run again"
 
 
-async def test_no_report_is_lost_while_the_gateway_is_away_and_the_agent_is_killed(one: System) -> None:
-    sent = await send(one, hooks(AfterInstall=WAITS))
+async def test_no_report_is_lost_while_the_gateway_is_away_and_the_agent_is_killed(deployed_system: System) -> None:
+    sent = await send(deployed_system, hooks(AfterInstall=WAITS))
     await sent.script()
-    await one.gateway.close()
+    await deployed_system.gateway.close()
     try:
         (sent.root / f"{sent.command.deployment_id}.go").touch()
         ended = f'ended", "command": "{sent.command.group_id}/{sent.command.command_id}"'
-        await eventually(lambda: ended in one.log("i-1"), "the command has ended")
-        await one.kill_agent("i-1")
+        await eventually(lambda: ended in deployed_system.log("i-1"), "the command has ended")
+        await deployed_system.kill_agent("i-1")
     finally:
-        await one.gateway.open()
-    await one.start_agent("i-1")
-    assert [each.lifecycle_event for each in await sent.steps() if each.status != "Failed"] == list(model.INSTALL)
+        await deployed_system.gateway.open()
+    await deployed_system.start_agent("i-1")
+    assert [step.lifecycle_event for step in await sent.steps() if step.status != "Failed"] == list(model.INSTALL)
 
 
 PLAYBOOK = """\
@@ -347,45 +369,51 @@ ANSIBLE_FILES = {"appspec.yml": ANSIBLE, "setup/site.yml": PLAYBOOK, "setup/file
 
 
 @pytest.mark.slow
-async def test_a_playbook_runs_in_the_sandbox_with_its_files_and_variables(one: System) -> None:
-    sent = await send(one, ANSIBLE_FILES, instance="s-1")
-    await sent.succeeds()
+async def test_a_playbook_runs_in_the_sandbox_with_its_files_and_variables(deployed_system: System) -> None:
+    sent = await send(deployed_system, ANSIBLE_FILES, instance="s-1")
+    await sent.assert_succeeds()
     assert (sent.root / "from-ansible").read_text() == f"it's: here 8 2 noted {os.geteuid()}"
 
 
 @pytest.mark.slow
-async def test_a_playbook_runs_as_another_user(one: System) -> None:
+async def test_a_playbook_runs_as_another_user(deployed_system: System) -> None:
     if os.geteuid() != 0:
         missing("scripts run as another user only where the agent is root")
     if shutil.which("ansible-playbook", path=os.defpath) is None:  # the one in .venv may be closed to other users
         missing("ansible-playbook is not installed for all users; install the package ansible-core")
-    with tempfile.TemporaryDirectory(prefix="sixfold-ansible-test-") as folder:
-        os.chmod(folder, 0o777)
-        spec = f"{ANSIBLE}        target: {folder}\n      runas: nobody\n"
-        await (await send(one, {**ANSIBLE_FILES, "appspec.yml": spec})).succeeds()
-        assert (Path(folder) / "from-ansible").owner() == "nobody"
+    with tempfile.TemporaryDirectory(prefix="sixfold-ansible-test-") as directory:
+        os.chmod(directory, 0o777)
+        spec = f"{ANSIBLE}        target: {directory}\n      runas: nobody\n"
+        await (await send(deployed_system, {**ANSIBLE_FILES, "appspec.yml": spec})).assert_succeeds()
+        assert (Path(directory) / "from-ansible").owner() == "nobody"
 
 
-async def test_a_second_agent_does_not_start_in_the_folder_of_another(one: System) -> None:
-    command = [sys.executable, "-m", "sixfold_functions.deploy.agent", "--instance=i-1", f"--gateway={one.url}"]
-    command += [
-        f"--folder={one.folder('i-1')}",
-        "--credential=x",
-        f"--public-key={signed_command.ensure(one.data_dir)}",
+async def test_a_second_agent_does_not_start_in_the_directory_of_another(deployed_system: System) -> None:
+    command = [
+        sys.executable,
+        "-m",
+        "sixfold_functions.deploy.agent",
+        "--instance=i-1",
+        f"--gateway={deployed_system.url}",
     ]
-    done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
-    assert done.returncode == 1
-    assert done.stderr.startswith(f"error: another agent (pid {one.agents['i-1'].pid}) uses ")
+    command += [
+        f"--directory={deployed_system.directory('i-1')}",
+        "--credential=x",
+        f"--public-key={signed_command.ensure_key_pair(deployed_system.data_dir)}",
+    ]
+    completed = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
+    assert completed.returncode == 1
+    assert completed.stderr.startswith(f"error: another agent (pid {deployed_system.agents['i-1'].pid}) uses ")
 
 
-async def test_after_a_failed_poll_the_agent_asks_for_all_commands_because_a_restore_lowers_offsets() -> None:
-    answers = [([{"position": 7}], False), UnreachableError("away"), EOFError]
+async def test_after_a_failed_poll_the_agent_requests_all_commands_because_a_restore_lowers_offsets() -> None:
+    responses = [([{"position": 7}], False), UnreachableError("away"), EOFError]
     with mock.patch.object(agent, "Connection") as connection, mock.patch.object(agent, "backoff_s", return_value=0):
-        (poll := connection.return_value.commands).side_effect = answers
+        (poll := connection.return_value.poll_commands).side_effect = responses
         polling = agent.Agent(mock.Mock(), log=mock.Mock(), ready=mock.Mock())
         with mock.patch.object(polling, "_receive"), pytest.raises(EOFError):
             polling._poll()
-    assert [each.args[0] for each in poll.call_args_list] == [-1, 7, -1]
+    assert [call.args[0] for call in poll.call_args_list] == [-1, 7, -1]
 
 
 async def test_the_agent_waits_with_a_small_part_of_the_standard_library_alone() -> None:
@@ -397,9 +425,16 @@ async def test_the_agent_waits_with_a_small_part_of_the_standard_library_alone()
     assert {name.partition(".")[0] for name in loaded if not name.startswith("_")} - small == {"sixfold_functions"}
 
 
-async def test_a_supervised_agent_ends_with_its_supervisor(one: System) -> None:
-    system_file.write(one.data_dir, system_file.System(pid=os.getpid(), bus_url="embedded:", gateway_url=one.url))
-    (spec,) = [each for each in plan.plan([capability], plan.Settings(data_dir=one.data_dir)) if "i-3" in each.name]
+async def test_a_supervised_agent_ends_with_its_supervisor(deployed_system: System) -> None:
+    system_file.write(
+        deployed_system.data_dir,
+        system_file.System(pid=os.getpid(), bus_url="embedded:", gateway_url=deployed_system.url),
+    )
+    (spec,) = [
+        child
+        for child in plan.plan([capability], plan.Settings(data_dir=deployed_system.data_dir))
+        if "i-3" in child.name
+    ]
     ours, theirs = socket.socketpair()
     with ours, theirs:
         variables = {entrypoint.VARIABLE: str(theirs.fileno()), entrypoint.NAME_VARIABLE: spec.name}

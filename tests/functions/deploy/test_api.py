@@ -1,4 +1,4 @@
-"""CodeDeploy's API where AWS's recorded answers are silent: permissions, limits, queues, blue/green, and other clients."""
+"""CodeDeploy's API where AWS's recorded responses do not cover it: permissions, limits, queues, blue/green, and other clients."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ import pytest
 from botocore import xform_name
 from botocore.exceptions import ClientError
 from tests.clients import aws_cli
-from tests.functions.deploy.cloud import SAMPLE, Cloud, Json, refusal, unique
+from tests.functions.deploy.cloud import SAMPLE, Cloud, Json, rejection, unique
 from tests.functions.deploy.local_system import hooks
 from tests.functions.deploy.test_balancer import ADDRESSES, running_site
 from tests.support.pages import ROOT, Page
-from tests.support.waiting import passed
+from tests.support.waiting import wait_for_next_ms
 
 from sixfold.files import credentials
 from sixfold.gateway.aws import service as models
@@ -39,17 +39,17 @@ def group(cloud: Cloud) -> dict[str, str]:
     return cloud.group()
 
 
-def stored(cloud: Cloud, names: dict[str, str]) -> Json:
-    found = cloud.loop.call(catalog.read, cloud.system.process).group(*names.values())
-    assert found is not None
-    return found
+def read_stored_group(cloud: Cloud, names: dict[str, str]) -> Json:
+    group = cloud.loop.call(catalog.read, cloud.system.process).group(*names.values())
+    assert group is not None
+    return group
 
 
 def test_every_operation_exists_and_is_denied_to_a_caller_without_permissions(
     cloud: Cloud, group: dict[str, str]
 ) -> None:
     """The calls are valid and name things that exist."""
-    model, nobody = models.service("codedeploy"), cloud.caller()
+    model, unprivileged = models.load_model("codedeploy"), cloud.caller()
     assert set(service.CODEDEPLOY) == set(model.operation_names)
     deployment, (application, name) = cloud.create(group), group.values()
     values = {
@@ -69,55 +69,64 @@ def test_every_operation_exists_and_is_denied_to_a_caller_without_permissions(
         "ResourceArn": f"{ARN}application:{application}",
     }
     for operation in model.operation_names:
-        given = {each: values[each] for each in model.operation_model(operation).input_shape.members if each in values}
-        code, message = refusal(getattr(nobody, xform_name(operation)), **given)
+        parameters = {
+            member: values[member]
+            for member in model.operation_model(operation).input_shape.members
+            if member in values
+        }
+        code, message = rejection(getattr(unprivileged, xform_name(operation)), **parameters)
         assert (code, f"perform: codedeploy:{operation} on" in message) == ("AccessDeniedException", True), operation
-    cloud.reached(deployment, "Failed")
+    cloud.wait_for_status(deployment, "Failed")
 
 
 def test_the_documented_policy_deploys_to_its_group_and_no_more(cloud: Cloud) -> None:
     """A Deny holds in whatever region the caller signs. A renamed group takes its deployments with it."""
     own, other = cloud.group(), cloud.group()
-    [text] = [each.text for each in PAGE.blocks if each.kind == "json"]
+    [text] = [block.text for block in PAGE.blocks if block.kind == "json"]
     text = text.replace("web/production", "/".join(own.values())).replace(":web", f":{own['applicationName']}")
     api = cloud.caller(*json.loads(text)["Statement"])
     created = api.create_deployment(**own, revision=SAMPLE)["deploymentId"]
-    cloud.reached(created, "Failed")
+    cloud.wait_for_status(created, "Failed")
     assert api.get_deployment(deploymentId=created)["deploymentInfo"]["creator"] == "user"
-    for more in ({"overrideAlarmConfiguration": {"enabled": False}}, {"targetInstances": {"autoScalingGroups": ["a"]}}):
-        assert "codedeploy:UpdateDeploymentGroup" in refusal(api.create_deployment, **own, revision=SAMPLE, **more)[1]
-    assert refusal(api.create_deployment, **other, revision=SAMPLE)[0] == "AccessDeniedException"
-    assert refusal(api.get_deployment, deploymentId=cloud.create(other))[0] == "AccessDeniedException"
+    for options in (
+        {"overrideAlarmConfiguration": {"enabled": False}},
+        {"targetInstances": {"autoScalingGroups": ["a"]}},
+    ):
+        assert (
+            "codedeploy:UpdateDeploymentGroup" in rejection(api.create_deployment, **own, revision=SAMPLE, **options)[1]
+        )
+    assert rejection(api.create_deployment, **other, revision=SAMPLE)[0] == "AccessDeniedException"
+    assert rejection(api.get_deployment, deploymentId=cloud.create(other))[0] == "AccessDeniedException"
     application, name = own.values()
     cloud.api.update_deployment_group(
         applicationName=application, currentDeploymentGroupName=name, newDeploymentGroupName="new"
     )
-    assert "/new because" in refusal(api.get_deployment, deploymentId=created)[1]
+    assert "/new because" in rejection(api.get_deployment, deploymentId=created)[1]
     deny = {"Effect": "Deny", "Action": "*", "Resource": f"{ARN}application:{application}"}
     elsewhere = cloud.caller({"Action": "codedeploy:*", "Resource": "*"}, deny, region="eu-north-1")
-    assert "explicit deny" in refusal(elsewhere.delete_application, applicationName=application)[1]
+    assert "explicit deny" in rejection(elsewhere.delete_application, applicationName=application)[1]
 
 
 def test_a_role_needs_permission_to_be_passed_and_tags_need_their_own(cloud: Cloud, group: dict[str, str]) -> None:
     """Tags of a resource decide conditions, so creating one is not enough to choose them."""
-    wanted = {**group, "deploymentGroupName": unique("passed"), "serviceRoleArn": cloud.role}
+    parameters = {**group, "deploymentGroupName": unique("passed"), "serviceRoleArn": cloud.role}
     create = {"Action": "codedeploy:Create*", "Resource": "*"}
-    assert "iam:PassRole" in refusal(cloud.caller(create).create_deployment_group, **wanted)[1]
+    assert "iam:PassRole" in rejection(cloud.caller(create).create_deployment_group, **parameters)[1]
     only = {"StringEquals": {"iam:PassedToService": "codedeploy.amazonaws.com"}}
     tagged = {"Action": "codedeploy:Get*", "Resource": "*", "Condition": {"StringEquals": {"aws:ResourceTag/a": "b"}}}
     api = cloud.caller(create, tagged, {"Action": "iam:PassRole", "Resource": "*", "Condition": only})
     tags = [{"Key": "a", "Value": "b"}]
-    assert "codedeploy:TagResource" in refusal(api.create_deployment_group, **wanted, tags=tags)[1]
-    untrusting = {**wanted, "serviceRoleArn": cloud.new_role({"Service": "ec2.amazonaws.com"})}
-    assert refusal(api.create_deployment_group, **untrusting)[0] == "InvalidRoleException"
-    api.create_deployment_group(**wanted)
-    del wanted["serviceRoleArn"]
-    assert refusal(api.get_deployment_group, **wanted)[0] == "AccessDeniedException"
-    arn = f"{ARN}deploymentgroup:{'/'.join(wanted.values())}"
+    assert "codedeploy:TagResource" in rejection(api.create_deployment_group, **parameters, tags=tags)[1]
+    untrusting = {**parameters, "serviceRoleArn": cloud.new_role({"Service": "ec2.amazonaws.com"})}
+    assert rejection(api.create_deployment_group, **untrusting)[0] == "InvalidRoleException"
+    api.create_deployment_group(**parameters)
+    del parameters["serviceRoleArn"]
+    assert rejection(api.get_deployment_group, **parameters)[0] == "AccessDeniedException"
+    arn = f"{ARN}deploymentgroup:{'/'.join(parameters.values())}"
     cloud.api.tag_resource(ResourceArn=arn, Tags=[*tags, {"Key": "c"}])
     cloud.api.untag_resource(ResourceArn=arn, TagKeys=["c"])
     assert cloud.api.list_tags_for_resource(ResourceArn=arn)["Tags"] == tags
-    assert api.get_deployment_group(**wanted)["deploymentGroupInfo"]["serviceRoleArn"] == cloud.role
+    assert api.get_deployment_group(**parameters)["deploymentGroupInfo"]["serviceRoleArn"] == cloud.role
 
 
 def test_changes_and_denied_calls_are_recorded_for_the_audit_trail(cloud: Cloud) -> None:
@@ -125,11 +134,11 @@ def test_changes_and_denied_calls_are_recorded_for_the_audit_trail(cloud: Cloud)
     name = unique("audited")
     cloud.api.create_application(applicationName=name)
     cloud.api.get_application(applicationName=name)
-    refusal(cloud.api.create_application, applicationName=name)
-    refusal(cloud.caller().get_application, applicationName=name)
+    rejection(cloud.api.create_application, applicationName=name)
+    rejection(cloud.caller().get_application, applicationName=name)
     calls = cloud.loop.call(cloud.system.events, IamCallRecorded)
-    found = [(each.service, each.action, each.error_code) for each in calls if name in each.parameters.values()]
-    assert sorted(found) == [
+    actions = [(call.service, call.action, call.error_code) for call in calls if name in call.parameters.values()]
+    assert sorted(actions) == [
         ("codedeploy", "CreateApplication", ""),
         ("codedeploy", "CreateApplication", "ApplicationAlreadyExistsException"),
         ("codedeploy", "GetApplication", "AccessDeniedException"),
@@ -137,7 +146,7 @@ def test_changes_and_denied_calls_are_recorded_for_the_audit_trail(cloud: Cloud)
 
 
 @pytest.mark.parametrize(
-    ("given", "code"),
+    ("parameters", "code"),
     [
         ({"triggerConfigurations": [{"triggerName": "a"}]}, "InvalidTriggerConfig"),
         ({"terminationHookEnabled": True}, "InvalidInput"),
@@ -156,19 +165,19 @@ def test_changes_and_denied_calls_are_recorded_for_the_audit_trail(cloud: Cloud)
         ({"alarmConfiguration": {"enabled": True}}, "InvalidAlarmConfig"),
     ],
 )
-def test_a_wrong_update_of_a_group_is_refused_with_its_code_and_changes_nothing(
-    given: Json, code: str, cloud: Cloud, group: dict[str, str]
+def test_a_wrong_update_of_a_group_is_rejected_with_its_code_and_changes_nothing(
+    parameters: Json, code: str, cloud: Cloud, group: dict[str, str]
 ) -> None:
-    before, (application, name) = stored(cloud, group), group.values()
-    named = {"applicationName": application, "currentDeploymentGroupName": name}
-    assert refusal(cloud.api.update_deployment_group, **named, **given)[0] == f"{code}Exception"
-    assert stored(cloud, group) == before
+    before, (application, name) = read_stored_group(cloud, group), group.values()
+    names = {"applicationName": application, "currentDeploymentGroupName": name}
+    assert rejection(cloud.api.update_deployment_group, **names, **parameters)[0] == f"{code}Exception"
+    assert read_stored_group(cloud, group) == before
 
 
-def test_a_wrong_call_about_deployments_is_refused_with_its_code(cloud: Cloud, group: dict[str, str]) -> None:
+def test_a_wrong_call_about_deployments_is_rejected_with_its_code(cloud: Cloud, group: dict[str, str]) -> None:
     """Nothing is accepted and then ignored."""
     create, listing = cloud.api.create_deployment, cloud.api.list_deployments
-    for call, given, code in (
+    for call, parameters, code in (
         (create, {"updateOutdatedInstancesOnly": True}, "InvalidUpdateOutdatedInstancesOnlyValue"),
         (create, {"deploymentMode": "RESTART"}, "InvalidInput"),
         (create, {"fileExistsBehavior": "ASK"}, "InvalidFileExistsBehavior"),
@@ -180,7 +189,7 @@ def test_a_wrong_call_about_deployments_is_refused_with_its_code(cloud: Cloud, g
         (listing, {"nextToken": "é"}, "InvalidNextToken"),
         (listing, {"createTimeRange": {"start": 2, "end": 1}}, "InvalidTimeRange"),
     ):
-        assert refusal(call, **group, **given)[0] == f"{code}Exception", given
+        assert rejection(call, **group, **parameters)[0] == f"{code}Exception", parameters
 
 
 def test_a_deployment_of_a_pipeline_and_its_group_read_back_and_keep_their_own_settings(cloud: Cloud) -> None:
@@ -189,13 +198,13 @@ def test_a_deployment_of_a_pipeline_and_its_group_read_back_and_keep_their_own_s
     names = {"applicationName": "web", "deploymentGroupName": name}
     cloud.loop.call(cloud.system.start_agent, name, name)
     cloud.loop.call(lambda: cloud.system.deploy(f"{name}:1", hooks(AfterInstall="true"), group=name))
-    first = cloud.reached(f"{name}:1", "Succeeded")
+    first = cloud.wait_for_status(f"{name}:1", "Succeeded")
     assert first["revision"]["s3Location"]["bucket"] == sources.OWN_BUCKET
     info = cloud.api.batch_get_deployment_groups(applicationName="web", deploymentGroupNames=[name, "none"])
-    assert [each["autoScalingGroups"] for each in info["deploymentGroupsInfo"]] == [[{"name": name}]]
+    assert [group["autoScalingGroups"] for group in info["deploymentGroupsInfo"]] == [[{"name": name}]]
     cloud.api.update_deployment_group(applicationName="web", currentDeploymentGroupName=name, serviceRoleArn=cloud.role)
-    assert stored(cloud, names)["sixfold"] == {"stopOnFailure": True}
-    again = cloud.reached(cloud.api.create_deployment(**names)["deploymentId"], "Succeeded")
+    assert read_stored_group(cloud, names)["sixfold"] == {"stopOnFailure": True}
+    again = cloud.wait_for_status(cloud.api.create_deployment(**names)["deploymentId"], "Succeeded")
     assert again["revision"] == again["previousRevision"] == first["revision"]
     used = cloud.api.get_application_revision(applicationName="web", revision=first["revision"])["revisionInfo"]
     assert (used["deploymentGroups"], used["lastUsedTime"]) == ([name], again["createTime"])
@@ -205,39 +214,39 @@ def test_a_deployment_of_a_pipeline_and_its_group_read_back_and_keep_their_own_s
         ({"createTimeRange": {"start": again["createTime"]}}, [again]),
     ):
         listed = cloud.api.list_deployments(**names, **filters)["deployments"]
-        assert listed == [each["deploymentId"] for each in expected]
+        assert listed == [deployment["deploymentId"] for deployment in expected]
 
 
 def test_of_concurrent_calls_one_creates_the_application_and_one_the_deployment(cloud: Cloud) -> None:
     """The others get the error of a call that comes later."""
     names, name = cloud.group(silent=True), unique("raced")
 
-    def code_of(operation: str, given: Json) -> str:
+    def get_error_code(operation: str, parameters: Json) -> str:
         try:
-            getattr(cloud.api, operation)(**given)
+            getattr(cloud.api, operation)(**parameters)
         except ClientError as error:
             return str(error.response["Error"]["Code"])
         return ""
 
-    for operation, given, code in (
+    for operation, parameters, code in (
         ("create_application", {"applicationName": name}, "ApplicationAlreadyExistsException"),
         ("create_deployment", {**names, "revision": SAMPLE}, "DeploymentLimitExceededException"),
     ):
         with concurrent.futures.ThreadPoolExecutor(6) as pool:
-            assert sorted(pool.map(code_of, [operation] * 6, [given] * 6)) == ["", *[code] * 5]
+            assert sorted(pool.map(get_error_code, [operation] * 6, [parameters] * 6)) == ["", *[code] * 5]
 
 
 def test_a_queue_has_one_place_and_the_deletion_of_the_application_ends_its_deployments(cloud: Cloud) -> None:
     """An expedited deployment takes the place. The metrics count them."""
     names = cloud.group(silent=True, deploymentQueue={"status": "ENABLED"})
     running, waiting = cloud.create(names), cloud.create(names)
-    cloud.reached(running, "InProgress")
-    assert cloud.reached(waiting, "Queued")["waitInfo"]["waitingBehindDeploymentId"] == running
-    assert refusal(cloud.api.create_deployment, **names, revision=SAMPLE)[0] == "DeploymentLimitExceededException"
-    assert refusal(cloud.api.list_deployment_targets, deploymentId=waiting)[0] == "DeploymentNotStartedException"
+    cloud.wait_for_status(running, "InProgress")
+    assert cloud.wait_for_status(waiting, "Queued")["waitInfo"]["waitingBehindDeploymentId"] == running
+    assert rejection(cloud.api.create_deployment, **names, revision=SAMPLE)[0] == "DeploymentLimitExceededException"
+    assert rejection(cloud.api.list_deployment_targets, deploymentId=waiting)[0] == "DeploymentNotStartedException"
     urgent = cloud.create(names, priority="EXPEDITED")
-    assert cloud.reached(waiting, "Stopped")["errorInformation"]["code"] == "DEPLOYMENT_PREEMPTED"
-    token = credentials.token(credentials.bootstrap(cloud.system.data_dir))
+    assert cloud.wait_for_status(waiting, "Stopped")["errorInformation"]["code"] == "DEPLOYMENT_PREEMPTED"
+    token = credentials.read_token(credentials.bootstrap(cloud.system.data_dir))
     expected = (
         r'^sixfold_deployments\{status="Queued"\} 1$',
         r'^sixfold_deployment_instances\{status="InProgress"\} [1-9]',
@@ -245,10 +254,10 @@ def test_a_queue_has_one_place_and_the_deletion_of_the_application_ends_its_depl
     )
     with httpx.Client(headers={"Authorization": f"Bearer {token}"}, trust_env=False, timeout=60) as http:
         for line in expected:
-            cloud.until(lambda: re.search(line, http.get(f"{cloud.system.url}/metrics").text, re.MULTILINE), line)  # noqa: B023
+            cloud.wait_until(lambda: re.search(line, http.get(f"{cloud.system.url}/metrics").text, re.MULTILINE), line)  # noqa: B023
     cloud.api.delete_application(applicationName=names["applicationName"])
-    for each in (running, urgent):
-        assert "group was deleted" in cloud.reached(each, "Stopped")["deploymentStatusMessages"][0]
+    for deployment_id in (running, urgent):
+        assert "group was deleted" in cloud.wait_for_status(deployment_id, "Stopped")["deploymentStatusMessages"][0]
     assert cloud.loop.call(catalog.read, cloud.system.process).application(names["applicationName"]) is None
 
 
@@ -257,22 +266,26 @@ def test_pages_have_each_item_once_and_the_oldest_revision_makes_room(
 ) -> None:
     """boto3's paginator follows the tokens."""
     tag, name = unique("many"), unique("app")
-    many = [{**catalog.new_instance(f"{tag}-{number}", "", 0), "tags": [{"Key": tag}]} for number in range(201)]
-    cloud.loop.call(catalog.write, cloud.system.process, *(("instance", each["instanceName"], each) for each in many))
+    instances = [{**catalog.new_instance(f"{tag}-{index}", "", 0), "tags": [{"Key": tag}]} for index in range(201)]
+    cloud.loop.call(
+        catalog.write,
+        cloud.system.process,
+        *(("instance", instance["instanceName"], instance) for instance in instances),
+    )
     pages = cloud.api.get_paginator("list_on_premises_instances").paginate(
         tagFilters=[{"Key": tag, "Type": "KEY_ONLY"}]
     )
-    names = sorted(each["instanceName"] for each in many)
+    names = sorted(instance["instanceName"] for instance in instances)
     assert [page["instanceNames"] for page in pages] == [names[:100], names[100:200], names[200:]]
     monkeypatch.setattr(revisions, "REVISIONS_MAX", 2)
     cloud.api.create_application(applicationName=name)
     for commit in "abc":
-        place = {"revisionType": "GitHub", "gitHubLocation": {"repository": "a/b", "commitId": commit}}
-        cloud.api.register_application_revision(applicationName=name, revision=place)
+        location = {"revisionType": "GitHub", "gitHubLocation": {"repository": "a/b", "commitId": commit}}
+        cloud.api.register_application_revision(applicationName=name, revision=location)
         for _ in range(2):  # times are rounded to milliseconds
-            cloud.loop.call(passed)
-    found = cloud.api.list_application_revisions(applicationName=name, sortBy="registerTime", sortOrder="descending")
-    assert [each["gitHubLocation"]["commitId"] for each in found["revisions"]] == ["c", "b"]
+            cloud.loop.call(wait_for_next_ms)
+    response = cloud.api.list_application_revisions(applicationName=name, sortBy="registerTime", sortOrder="descending")
+    assert [revision["gitHubLocation"]["commitId"] for revision in response["revisions"]] == ["c", "b"]
 
 
 def test_an_instances_address_is_checked_and_its_deregistration_revokes_its_credential(cloud: Cloud) -> None:
@@ -280,15 +293,15 @@ def test_an_instances_address_is_checked_and_its_deregistration_revokes_its_cred
     name, process = unique("host"), cloud.system.process
     cloud.loop.call(lambda: registration.register(process, name, fleet="own"))
     add = cloud.api.add_tags_to_on_premises_instances
-    assert refusal(add, instanceNames=[name], tags=[{"Key": "Address", "Value": "a b"}])[0] == "InvalidTagException"
-    eleven = [{"Key": str(each)} for each in range(11)]
-    assert refusal(add, instanceNames=[name], tags=eleven)[0] == "TagLimitExceededException"
+    assert rejection(add, instanceNames=[name], tags=[{"Key": "Address", "Value": "a b"}])[0] == "InvalidTagException"
+    eleven = [{"Key": str(index)} for index in range(11)]
+    assert rejection(add, instanceNames=[name], tags=eleven)[0] == "TagLimitExceededException"
     add(instanceNames=[name], tags=[{"Key": "Address", "Value": "10.0.0.7"}, {"Key": "fleet", "Value": "other"}])
     stored = cloud.loop.call(catalog.read, process).all("instance")[name]
     assert stored["fleet"] == "own"
     cloud.loop.call(lambda: catalog.write(process, ("instance", name, {**stored, "launchedFor": "d-1"})))
     remove = cloud.api.remove_tags_from_on_premises_instances
-    assert refusal(remove, instanceNames=[name], tags=[{"Key": "Address"}])[0] == "InvalidTagException"
+    assert rejection(remove, instanceNames=[name], tags=[{"Key": "Address"}])[0] == "InvalidTagException"
     cloud.loop.call(lambda: catalog.write(process, ("instance", name, stored)))
     cloud.api.deregister_on_premises_instance(instanceName=name)
     assert credentials.find(cloud.system.data_dir, kind=registration.KIND, name=name) is None
@@ -317,18 +330,24 @@ def test_a_blue_green_deployment_waits_twice_and_is_continued(cloud: Cloud, bala
     cloud.loop.call(cloud.system.start_agent, green, green)
     for name, address in ((blue, ADDRESSES["b"]), (green, ADDRESSES["c"])):
         api.add_tags_to_on_premises_instances(instanceNames=[name], tags=[{"Key": "Address", "Value": address}])
-    it = {"deploymentId": cloud.create(names, targetInstances={"autoScalingGroups": [green]})}
-    assert cloud.reached(it["deploymentId"], "Ready")["deploymentStyle"]["deploymentType"] == "BLUE_GREEN"
-    assert api.list_deployment_targets(**it, targetFilters={"ServerInstanceLabel": ["Green"]})["targetIds"] == [green]
-    assert api.list_deployment_instances(**it, instanceTypeFilter=["Blue"])["instancesList"] == [blue]
-    assert refusal(api.skip_wait_time_for_instance_termination, **it)[0] == "DeploymentNotStartedException"
-    api.continue_deployment(**it)
-    assert cloud.reached(it["deploymentId"], "Baking")["instanceTerminationWaitTimeStarted"]
-    assert refusal(api.continue_deployment, **it)[0] == "DeploymentIsNotInReadyStateException"
-    api.continue_deployment(**it, deploymentWaitType="TERMINATION_WAIT")
-    api.get_waiter("deployment_successful").wait(**it, WaiterConfig={"Delay": 0.1, "MaxAttempts": 1000})
+    deployment = {"deploymentId": cloud.create(names, targetInstances={"autoScalingGroups": [green]})}
+    assert (
+        cloud.wait_for_status(deployment["deploymentId"], "Ready")["deploymentStyle"]["deploymentType"] == "BLUE_GREEN"
+    )
+    assert api.list_deployment_targets(**deployment, targetFilters={"ServerInstanceLabel": ["Green"]})["targetIds"] == [
+        green
+    ]
+    assert api.list_deployment_instances(**deployment, instanceTypeFilter=["Blue"])["instancesList"] == [blue]
+    assert rejection(api.skip_wait_time_for_instance_termination, **deployment)[0] == "DeploymentNotStartedException"
+    api.continue_deployment(**deployment)
+    assert cloud.wait_for_status(deployment["deploymentId"], "Baking")["instanceTerminationWaitTimeStarted"]
+    assert rejection(api.continue_deployment, **deployment)[0] == "DeploymentIsNotInReadyStateException"
+    api.continue_deployment(**deployment, deploymentWaitType="TERMINATION_WAIT")
+    api.get_waiter("deployment_successful").wait(**deployment, WaiterConfig={"Delay": 0.1, "MaxAttempts": 1000})
     fleets = [{"name": green}]
-    cloud.until(lambda: api.get_deployment_group(**names)["deploymentGroupInfo"]["autoScalingGroups"] == fleets, green)
+    cloud.wait_until(
+        lambda: api.get_deployment_group(**names)["deploymentGroupInfo"]["autoScalingGroups"] == fleets, green
+    )
 
 
 @pytest.mark.slow
@@ -336,6 +355,6 @@ def test_a_blue_green_deployment_waits_twice_and_is_continued(cloud: Cloud, bala
 def test_the_documented_session_works_with_the_aws_command_line(cloud: Cloud, tmp_path: Path) -> None:
     """Line by line, in a shell. Its waiter looks every 15 seconds."""
     cloud.loop.call(cloud.system.start_agent, "i-1", "production")
-    shown = aws_cli.run(aws_cli.session_of(PAGE), cloud.system.url, cloud.system.data_dir, tmp_path)
-    assert re.search(r"^AfterInstall\s+Succeeded$", shown, re.MULTILINE)
+    output = aws_cli.run(aws_cli.extract_session(PAGE), cloud.system.url, cloud.system.data_dir, tmp_path)
+    assert re.search(r"^AfterInstall\s+Succeeded$", output, re.MULTILINE)
     assert cloud.cloudwatch.describe_alarms(AlarmNames=["freeze"])["MetricAlarms"][0]["StateValue"] == "ALARM"

@@ -9,7 +9,7 @@ import tarfile
 from pathlib import Path
 
 import pytest
-from tests.functions.deploy.local_system import written
+from tests.functions.deploy.local_system import write_files
 from tests.support.pages import ROOT, Page
 
 from sixfold.errors import SixfoldError
@@ -17,7 +17,7 @@ from sixfold.files import yaml_document
 from sixfold.files.archive import UNPACKED_BYTES_MAX, ArchiveError, unpack
 from sixfold_functions.deploy.revision import appspec, bundle
 
-WHOLE = b"""\
+COMPLETE = b"""\
 version: 0.0
 os: linux
 files:
@@ -45,9 +45,9 @@ hooks:
 """
 
 
-def test_everything_in_a_whole_appspec_is_understood() -> None:
-    spec = appspec.parse(WHOLE)
-    files = [(each.source, each.destination) for each in spec.files]
+def test_every_field_of_a_complete_appspec_is_parsed() -> None:
+    spec = appspec.parse(COMPLETE)
+    files = [(mapping.source, mapping.destination) for mapping in spec.files]
     assert files == [("", "/srv/web"), ("config/web.conf", "/etc/web")]
     assert spec.file_exists is appspec.FileExists.RETAIN
     (permission,) = spec.permissions
@@ -62,7 +62,7 @@ HEAD = b"version: 0.0\nos: linux\n"
 
 
 @pytest.mark.parametrize(
-    ("text", "line", "said"),
+    ("text", "line", "message"),
     [
         (b"", 1, "the file is empty"),
         (b"os: linux\n", 1, "version is missing"),
@@ -96,28 +96,31 @@ HEAD = b"version: 0.0\nos: linux\n"
         (b"#" * 70_000, 1, "70000 bytes; expected at most 65536"),
     ],
 )
-def test_every_error_names_file_and_line(text: bytes, line: int, said: str) -> None:
+def test_every_error_names_file_and_line(text: bytes, line: int, message: str) -> None:
     with pytest.raises(yaml_document.DocumentError) as caught:
         appspec.parse(text, "deploy/appspec.yml")
     assert str(caught.value).startswith(f"deploy/appspec.yml:{line}: ")
-    assert said in str(caught.value)
+    assert message in str(caught.value)
 
 
 def test_the_appspecs_on_the_page_of_configuration_tools_are_valid() -> None:
-    texts = [each.text for each in Page(ROOT / "docs/services/configuration-tools.md").blocks if "hooks:" in each.text]
+    texts = [
+        block.text for block in Page(ROOT / "docs/services/configuration-tools.md").blocks if "hooks:" in block.text
+    ]
     scripts = [appspec.parse(text.encode()).hooks["AfterInstall"][0] for text in texts]
-    assert [each.variables for each in scripts] == ["{workers: 4, features: [search, export]}", None]
+    assert [script.variables for script in scripts] == ["{workers: 4, features: [search, export]}", None]
 
 
 @pytest.mark.parametrize(
-    ("gone", "said"), [("config/web.conf", ":6: files: source 'config"), ("scripts/validate.sh", ":23: hooks.Validate")]
+    ("missing_path", "message"),
+    [("config/web.conf", ":6: files: source 'config"), ("scripts/validate.sh", ":23: hooks.Validate")],
 )
 def test_a_file_that_the_revision_lacks_is_found_before_any_instance_is_touched(
-    tmp_path: Path, gone: str, said: str
+    tmp_path: Path, missing_path: str, message: str
 ) -> None:
-    present = {"config/web.conf", "scripts/stop.sh", "scripts/validate.sh"} - {gone}
-    path = packed(tmp_path / "a.tar.gz", member("whole.yml", WHOLE), *map(member, present))
-    with pytest.raises(yaml_document.DocumentError, match=f"whole.yml{said}"):
+    present = {"config/web.conf", "scripts/stop.sh", "scripts/validate.sh"} - {missing_path}
+    path = pack(tmp_path / "a.tar.gz", member("whole.yml", COMPLETE), *map(member, present))
+    with pytest.raises(yaml_document.DocumentError, match=f"whole.yml{message}"):
         bundle.inspect(path, "whole.yml")
 
 
@@ -133,7 +136,7 @@ def link(name: str, target: str) -> tuple[tarfile.TarInfo, bytes]:
     return member(name, type=tarfile.SYMTYPE, linkname=target)
 
 
-def packed(path: Path, *members: tuple[tarfile.TarInfo, bytes], spec: str = "appspec.yml") -> Path:
+def pack(path: Path, *members: tuple[tarfile.TarInfo, bytes], spec: str = "appspec.yml") -> Path:
     """A .tar.gz with these members and an AppSpec."""
     with tarfile.open(path, "w:gz") as tar:
         for info, data in (member(spec, HEAD), *members):
@@ -141,9 +144,9 @@ def packed(path: Path, *members: tuple[tarfile.TarInfo, bytes], spec: str = "app
     return path
 
 
-def test_a_revision_is_unpacked_without_its_one_outer_folder_and_without_setuid(tmp_path: Path) -> None:
+def test_a_revision_is_unpacked_without_its_one_outer_directory_and_without_setuid(tmp_path: Path) -> None:
     members = member("web-1/bin/run.sh", mode=0o4775), member("web-1/empty", type=tarfile.DIRTYPE)
-    path = packed(tmp_path / "a.tar.gz", *members, link("web-1/bin/link", "run.sh"), spec="web-1/appspec.yml")
+    path = pack(tmp_path / "a.tar.gz", *members, link("web-1/bin/link", "run.sh"), spec="web-1/appspec.yml")
     contents = bundle.inspect(path, "appspec.yml")
     assert contents.paths == {"appspec.yml", "bin", "bin/run.sh", "bin/link", "empty"}
     unpack(path, tmp_path / "out", contents.prefix)
@@ -154,26 +157,26 @@ def test_a_revision_is_unpacked_without_its_one_outer_folder_and_without_setuid(
 
 
 @pytest.mark.parametrize(
-    ("present", "wanted"),
+    ("present", "requested"),
     [("appspec.yml", "appspec.yml"), ("deploy/spec.yml", "deploy/spec.yml"), ("appspec.yaml", "missing.yml")],
 )
-def test_the_appspec_is_the_named_one_else_one_of_the_usual_names(tmp_path: Path, present: str, wanted: str) -> None:
-    path = packed(tmp_path / "a.tar.gz", spec=present)
-    assert bundle.inspect(path, wanted).spec.file == present
+def test_the_appspec_is_the_named_one_else_one_of_the_usual_names(tmp_path: Path, present: str, requested: str) -> None:
+    path = pack(tmp_path / "a.tar.gz", spec=present)
+    assert bundle.inspect(path, requested).spec.file == present
 
 
 def test_the_named_appspec_is_found_among_many(tmp_path: Path) -> None:
-    path = packed(tmp_path / "a.tar.gz", *(member(f"{each}/appspec.yml", HEAD) for each in range(10)))
+    path = pack(tmp_path / "a.tar.gz", *(member(f"{index}/appspec.yml", HEAD) for index in range(10)))
     assert bundle.inspect(path, "9/appspec.yml").spec.file == "9/appspec.yml"
 
 
-REFUSED = [
+REJECTED = [
     ([member("../evil", b"x")], "path '../evil'"),
     ([member("/etc/evil", b"x")], "path '/etc/evil'"),
     ([member("a\nb", b"x")], "control characters"),
-    ([member("dev", type=tarfile.CHRTYPE)], "expected a file, a folder or a symbolic link"),
-    ([member("fifo", type=tarfile.FIFOTYPE)], "expected a file, a folder or a symbolic link"),
-    ([member("hard", type=tarfile.LNKTYPE, linkname="appspec.yml")], "expected a file, a folder or a symbolic link"),
+    ([member("dev", type=tarfile.CHRTYPE)], "expected a file, a directory or a symbolic link"),
+    ([member("fifo", type=tarfile.FIFOTYPE)], "expected a file, a directory or a symbolic link"),
+    ([member("hard", type=tarfile.LNKTYPE, linkname="appspec.yml")], "expected a file, a directory or a symbolic link"),
     ([link("out", "../../etc/passwd")], "points outside the artifact"),
     ([link("out", "/etc/passwd")], "points outside the artifact"),
     ([link("d", "/tmp"), member("d/evil", b"x")], "goes through a link"),
@@ -182,12 +185,12 @@ REFUSED = [
 ]
 
 
-@pytest.mark.parametrize(("members", "said"), REFUSED, ids=[said for _, said in REFUSED])
-def test_what_leads_out_of_the_archive_is_refused(
-    tmp_path: Path, members: list[tuple[tarfile.TarInfo, bytes]], said: str
+@pytest.mark.parametrize(("members", "message"), REJECTED, ids=[message for _, message in REJECTED])
+def test_what_leads_out_of_the_archive_is_rejected(
+    tmp_path: Path, members: list[tuple[tarfile.TarInfo, bytes]], message: str
 ) -> None:
-    path = packed(tmp_path / "a.tar.gz", *members)
-    with pytest.raises(ArchiveError, match=said):
+    path = pack(tmp_path / "a.tar.gz", *members)
+    with pytest.raises(ArchiveError, match=message):
         unpack(path, tmp_path / "deep" / "out", bundle.inspect(path, "appspec.yml").prefix)
     assert not (tmp_path / "deep" / "out").exists()
     assert not list(tmp_path.rglob("evil"))
@@ -195,13 +198,13 @@ def test_what_leads_out_of_the_archive_is_refused(
 
 @pytest.mark.parametrize("cut", [0, 5, 30, -3000])
 def test_a_damaged_artifact_is_a_clear_error(tmp_path: Path, cut: int) -> None:
-    path = packed(tmp_path / "a.tar.gz", member("a", os.urandom(5_000)))
+    path = pack(tmp_path / "a.tar.gz", member("a", os.urandom(5_000)))
     path.write_bytes(path.read_bytes()[:cut])
     with pytest.raises(SixfoldError, match="artifact"):
         bundle.inspect(path, "appspec.yml")
 
 
-def test_a_bomb_is_refused_before_it_fills_memory_or_disk(tmp_path: Path) -> None:
+def test_a_bomb_is_rejected_before_it_fills_memory_or_disk(tmp_path: Path) -> None:
     claims = member("big")[0]
     claims.size = UNPACKED_BYTES_MAX + 1
     extension = tarfile.TarInfo("ext")
@@ -216,6 +219,6 @@ def test_a_bomb_is_refused_before_it_fills_memory_or_disk(tmp_path: Path) -> Non
 
 def test_a_revision_is_packed_without_what_tools_left(tmp_path: Path) -> None:
     names = ".git/HEAD", "__pycache__/a.pyc", "bin/__pycache__/b.pyc", "bin/run", "appspec.yml"
-    written(tmp_path / "web", dict.fromkeys(names, HEAD.decode()))
+    write_files(tmp_path / "web", dict.fromkeys(names, HEAD.decode()))
     assert bundle.pack(tmp_path / "web", tmp_path / "a.tar.gz") == 2
     assert bundle.inspect(tmp_path / "a.tar.gz", "appspec.yml").paths == {"appspec.yml", "bin", "bin/run"}

@@ -34,56 +34,56 @@ class Site:
     """An HAProxy whose configuration has the server `a`, and the instances `a`, `b` and `c`."""
 
     system: System
-    folder: Path
+    directory: Path
     balancer: Balancer
     sockets: dict[str, socket.socket]
     """Listening sockets: `front` and `admin` of HAProxy, and one for each instance."""
-    sick: set[str] = dataclasses.field(default_factory=set)
+    unhealthy: set[str] = dataclasses.field(default_factory=set)
     holding: set[str] = dataclasses.field(default_factory=set)
     processes: list[asyncio.subprocess.Process] = dataclasses.field(default_factory=list)
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        name = next(name for name, each in ADDRESSES.items() if each == writer.get_extra_info("sockname")[0])
+        name = next(name for name, address in ADDRESSES.items() if address == writer.get_extra_info("sockname")[0])
         with contextlib.closing(writer), contextlib.suppress(OSError, asyncio.IncompleteReadError):
             if (await reader.readuntil(b"\r\n\r\n")).startswith(b"POST"):
                 self.holding.add(name)
                 await reader.readexactly(1)
-            status = 503 if name in self.sick else 200
+            status = 503 if name in self.unhealthy else 200
             writer.write(f"HTTP/1.1 {status} X\r\nContent-Length: 0\r\nConnection: close\r\n\r\n".encode())
 
     async def start(self) -> None:
         """Starts HAProxy, or reloads it."""
         front, admin = self.sockets["front"].fileno(), self.sockets["admin"].fileno()
-        (self.folder / "haproxy.cfg").write_text(
+        (self.directory / "haproxy.cfg").write_text(
             f"global\n stats socket fd@{admin} level admin\n"
             f"listen app\n mode http\n bind fd@{front}\n timeout client 5m\n timeout server 5m\n timeout connect 1m\n"
             " timeout check 1m\n balance roundrobin\n option httpchk\n"
             f" server a {ADDRESSES['a']}:{self.balancer.instance_port} check\n"
         )
-        old = [str(each.pid) for each in self.processes if each.returncode is None]
-        programs = service.programs()
-        words = [
+        old = [str(process.pid) for process in self.processes if process.returncode is None]
+        programs = service.find_programs()
+        argv = [
             programs.path("haproxy"),
             "-db",
             "-f",
-            str(self.folder / "haproxy.cfg"),
+            str(self.directory / "haproxy.cfg"),
             *(["-sf", *old] if old else []),
         ]
-        started = await asyncio.create_subprocess_exec(*words, pass_fds=[front, admin], env=programs.environment)
+        started = await asyncio.create_subprocess_exec(*argv, pass_fds=[front, admin], env=programs.environment)
         self.processes.append(started)
 
-        async def answers() -> bool:
+        async def is_responding() -> bool:
             with contextlib.suppress(haproxy.HAProxyError):
-                return (await self.balancer.read(self.folder)).pid == started.pid
+                return (await self.balancer.read(self.directory)).pid == started.pid
             return False
 
-        await eventually(answers, "the new HAProxy answers")
+        await eventually(is_responding, "the new HAProxy answers")
 
     async def set(self, **settings: Any) -> None:
         self.balancer = msgspec.structs.replace(self.balancer, **settings)
         await catalog.write(self.system.process, ("balancer", self.balancer.name, msgspec.to_builtins(self.balancer)))
 
-    async def ask(self, action: str, instance: str, **fields: Any) -> str:
+    async def request_change(self, action: str, instance: str, **fields: Any) -> str:
         command_id = f"command-{next(NUMBERS)}"
         request = TrafficChangeRequested(
             balancer=self.balancer.name, instance=instance, action=action, group_id="g", command_id=command_id, **fields
@@ -91,23 +91,25 @@ class Site:
         await balancers.publish(self.system.process, request)
         return command_id
 
-    async def answer(self, command_id: str) -> Step:
-        found = await self.system.eventually(DeploymentStepReported, lambda each: each.command_id == command_id)
-        assert found[0].step is not None
-        return found[0].step
+    async def wait_for_step(self, command_id: str) -> Step:
+        reports = await self.system.wait_for_events(
+            DeploymentStepReported, lambda report: report.command_id == command_id
+        )
+        assert reports[0].step is not None
+        return reports[0].step
 
-    async def do(self, action: str, instance: str, **fields: Any) -> tuple[str, str]:
-        step = await self.answer(await self.ask(action, instance, **fields))
+    async def change(self, action: str, instance: str, **fields: Any) -> tuple[str, str]:
+        step = await self.wait_for_step(await self.request_change(action, instance, **fields))
         return step.status, step.message
 
-    async def shows(self, **expected: tuple[str, int]) -> None:
+    async def wait_for_servers(self, **expected: tuple[str, int]) -> None:
         """Waits until HAProxy has exactly these servers, with these statuses and weights."""
 
-        async def same() -> bool:
-            live = (await self.balancer.read(self.folder)).servers
-            return {name: (each.status, each.weight) for name, each in live.items()} == expected
+        async def matches() -> bool:
+            live = (await self.balancer.read(self.directory)).servers
+            return {name: (server.status, server.weight) for name, server in live.items()} == expected
 
-        await eventually(same, f"HAProxy shows {expected}")
+        await eventually(matches, f"HAProxy shows {expected}")
 
     @contextlib.asynccontextmanager
     async def request_at_a(self) -> AsyncIterator[None]:
@@ -131,17 +133,17 @@ async def running_site(system: System, tmp_path: Path, *, unix: bool = False) ->
             address = str(tmp_path / "s")
             sockets["admin"] = stack.enter_context(socket.create_server(address, family=socket.AF_UNIX))
         balancer = Balancer(name=f"own-{next(NUMBERS)}", id="1", backend="app", instance_port=port, socket=address)
-        made = Site(system, tmp_path, balancer, sockets)
-        for each in ADDRESSES.values():
-            stack.callback((await asyncio.start_server(made.serve, each, port)).close)
+        site = Site(system, tmp_path, balancer, sockets)
+        for instance_address in ADDRESSES.values():
+            stack.callback((await asyncio.start_server(site.serve, instance_address, port)).close)
         try:
-            await made.start()
-            await made.set(drain_s=600, health_s=600)
-            await made.shows(a=("UP", 1))
-            yield made
+            await site.start()
+            await site.set(drain_s=600, health_s=600)
+            await site.wait_for_servers(a=("UP", 1))
+            yield site
         finally:
             await catalog.write(system.process, ("balancer", balancer.name, None))
-            for process in made.processes:
+            for process in site.processes:
                 with contextlib.suppress(ProcessLookupError):
                     process.kill()
                 await process.wait()
@@ -161,52 +163,55 @@ async def site(
 async def test_a_server_is_not_drained_while_the_process_before_a_reload_has_a_request_at_it(site: Site) -> None:
     async with site.request_at_a():
         await site.start()
-        blocking = await site.ask("block", "a")
-        await site.shows(a=("MAINT", 1))
-        assert await site.do("allow", "b") == ("Succeeded", "")  # others do not wait, and several checks have passed
-        assert blocking not in [each.command_id for each in await site.system.events(DeploymentStepReported)]
-    step = await site.answer(blocking)
+        blocking = await site.request_change("block", "a")
+        await site.wait_for_servers(a=("MAINT", 1))
+        assert await site.change("allow", "b") == (
+            "Succeeded",
+            "",
+        )  # others do not wait, and several checks have passed
+        assert blocking not in [report.command_id for report in await site.system.events(DeploymentStepReported)]
+    step = await site.wait_for_step(blocking)
     assert (step.lifecycle_event, step.status, step.message) == ("BlockTraffic", "Succeeded", "")
 
 
 @pytest.mark.slow
 async def test_servers_states_and_weights_return_after_a_reload_and_a_crash(site: Site) -> None:
-    await site.ask("weigh", "c", weight=9)
-    await site.ask("weigh", "a", weight=5)
-    await site.shows(a=("UP", 5))
-    assert await site.do("allow", "b", weight=30) == await site.do("block", "a", up_min=1) == ("Succeeded", "")
-    await site.ask("weigh", "a", weight=6)
-    await site.ask("weigh", "b", weight=40)
-    await site.shows(a=("MAINT", 5), b=("UP", 40))
+    await site.request_change("weigh", "c", weight=9)
+    await site.request_change("weigh", "a", weight=5)
+    await site.wait_for_servers(a=("UP", 5))
+    assert await site.change("allow", "b", weight=30) == await site.change("block", "a", up_min=1) == ("Succeeded", "")
+    await site.request_change("weigh", "a", weight=6)
+    await site.request_change("weigh", "b", weight=40)
+    await site.wait_for_servers(a=("MAINT", 5), b=("UP", 40))
     await site.start()
-    await site.shows(a=("MAINT", 1), b=("UP", 40))
+    await site.wait_for_servers(a=("MAINT", 1), b=("UP", 40))
     await registration.deregister(site.system.process, "a")
-    await site.shows(b=("UP", 40))
+    await site.wait_for_servers(b=("UP", 40))
     site.processes[-1].kill()
     await site.processes[-1].wait()
     await site.start()
-    await site.shows(b=("UP", 40))
+    await site.wait_for_servers(b=("UP", 40))
 
 
 @pytest.mark.slow
 async def test_an_instance_gets_traffic_at_its_current_address_only_when_it_is_healthy(site: Site) -> None:
-    site.sick.add("b")
-    replaced = await site.ask("allow", "b")
-    assert await site.do("block", "b") == ("Succeeded", "")
-    assert (await site.answer(replaced)).message == "replaced by a request to block it"
-    allowing = await site.ask("allow", "b")
-    assert await site.do("allow", "c") == ("Succeeded", "")
-    await site.shows(a=("UP", 1), c=("UP", 100))
-    site.sick.clear()
-    assert (await site.answer(allowing)).status == "Succeeded"
+    site.unhealthy.add("b")
+    replaced = await site.request_change("allow", "b")
+    assert await site.change("block", "b") == ("Succeeded", "")
+    assert (await site.wait_for_step(replaced)).message == "replaced by a request to block it"
+    allowing = await site.request_change("allow", "b")
+    assert await site.change("allow", "c") == ("Succeeded", "")
+    await site.wait_for_servers(a=("UP", 1), c=("UP", 100))
+    site.unhealthy.clear()
+    assert (await site.wait_for_step(allowing)).status == "Succeeded"
     await registration.register(site.system.process, "c", tags={"Address": ADDRESSES["b"]})
-    assert await site.do("allow", "c") == ("Succeeded", "")
-    assert (await site.balancer.read(site.folder)).servers["c"].address.startswith(ADDRESSES["b"])
+    assert await site.change("allow", "c") == ("Succeeded", "")
+    assert (await site.balancer.read(site.directory)).servers["c"].address.startswith(ADDRESSES["b"])
 
 
-async def test_every_request_is_answered_in_time_with_the_reason(site: Site) -> None:
+async def test_every_request_is_reported_in_time_with_the_reason(site: Site) -> None:
     await site.set(drain_s=0.3, health_s=0.3)
-    site.sick.add("b")
+    site.unhealthy.add("b")
     await registration.register(site.system.process, "nowhere")
     await registration.register(site.system.process, "twin", tags={"Address": ADDRESSES["a"]})
     for action, instance, up_min, reason in (
@@ -216,20 +221,20 @@ async def test_every_request_is_answered_in_time_with_the_reason(site: Site) -> 
         ("allow", "nowhere", 0, "has no tag Address"),
         ("allow", "two words", 0, "expected a name of letters"),
     ):
-        status, message = await site.do(action, instance, up_min=up_min)
+        status, message = await site.change(action, instance, up_min=up_min)
         assert (status, reason in message) == ("Failed", True), message
-    await site.shows(a=("UP", 1))
+    await site.wait_for_servers(a=("UP", 1))
     async with site.request_at_a():
-        status, message = await site.do("block", "a")
+        status, message = await site.change("block", "a")
         assert (status, message) == ("Succeeded", "continues after the drain limit of 0.3 s; open connections: 1")
     await site.set(backend="other")
-    assert "expected the backend 'other'" in (await site.do("block", "b"))[1]
-    await site.set(socket=str(site.folder / "missing"))
-    assert "HAProxy does not answer" in (await site.do("block", "b"))[1]
+    assert "expected the backend 'other'" in (await site.change("block", "b"))[1]
+    await site.set(socket=str(site.directory / "missing"))
+    assert "HAProxy does not respond" in (await site.change("block", "b"))[1]
     await site.set(health_s=600)
-    waiting = await site.ask("allow", "b")
+    waiting = await site.request_change("allow", "b")
     await catalog.write(site.system.process, ("balancer", site.balancer.name, None))
-    assert (await site.answer(waiting)).status == "Failed"
+    assert (await site.wait_for_step(waiting)).status == "Failed"
 
 
 @pytest.mark.parametrize(
@@ -246,7 +251,7 @@ async def test_every_request_is_answered_in_time_with_the_reason(site: Site) -> 
     ],
     ids=str,
 )
-async def test_invalid_settings_are_refused(wrong: dict[str, Any]) -> None:
+async def test_invalid_settings_are_rejected(wrong: dict[str, Any]) -> None:
     valid: dict[str, Any] = {"name": "web", "id": "1", "backend": "web", "instance_port": 80}
     with pytest.raises(UsageError, match="; expected "):
         Balancer(**{**valid, **wrong})

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 import pytest
 from rich.console import Console
-from tests.functions.deploy.local_system import System, hooks, pid_in, written
+from tests.functions.deploy.local_system import System, hooks, wait_for_pid, write_files
 from tests.runtime.cli.commands import Sixfold, running
 from tests.support.checkout import Checkout
 from tests.support.waiting import eventually
@@ -28,68 +28,74 @@ pytestmark = pytest.mark.asyncio(loop_scope="module")
 CREATE = ("create", "--group", "production", "--application", "web", "--directory")
 
 
-async def good(system: System, *words: str | Path) -> str:
-    return await asyncio.to_thread(Sixfold(system.data_dir).good, "deploy", *map(str, words))
+async def run_ok(system: System, *args: str | Path) -> str:
+    return await asyncio.to_thread(Sixfold(system.data_dir).run_ok, "deploy", *map(str, args))
 
 
-async def told(system: System, *words: str) -> Any:
-    return await asyncio.to_thread(Sixfold(system.data_dir).json, "deploy", *words)
+async def run_json(system: System, *args: str) -> Any:
+    return await asyncio.to_thread(Sixfold(system.data_dir).json, "deploy", *args)
 
 
-async def bad(system: System, *words: str) -> str:
-    return await asyncio.to_thread(lambda: Sixfold(system.data_dir).bad("deploy", *words, code=2))
+async def run_failing(system: System, *args: str) -> str:
+    return await asyncio.to_thread(lambda: Sixfold(system.data_dir).run_failing("deploy", *args, code=2))
 
 
-async def polled(system: System, instance: str, fleet: str, deployment: str) -> Command:
+async def issue_command(system: System, instance: str, fleet: str, deployment: str) -> Command:
     """The command of a new deployment to an instance that has polled once, and has no agent."""
     async with system.client(instance, fleet) as client:
         await client.get(f"/deploy/agents/{instance}/commands")
     await system.request(deployment, hooks(AfterInstall="true"), group=fleet)
-    return msgspec.json.decode((await system.commanded(deployment)).payload, type=Command)
+    return msgspec.json.decode((await system.wait_for_command(deployment)).payload, type=Command)
 
 
-async def test_a_folder_is_deployed_and_its_deployment_listed_and_shown(
+async def test_a_directory_is_deployed_and_its_deployment_listed_and_shown(
     system: System, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await system.start_agent("i-1")
     run = Sixfold(system.data_dir).run
-    folder = str(written(tmp_path / "web", hooks(AfterInstall="echo installed")))
-    done = await asyncio.to_thread(run, "deploy", *CREATE, folder, "--revision", "abc", "--config=AllAtOnce", "--wait")
-    assert done.returncode == 0
-    assert "succeeded" in done.stdout
-    assert "i-1  AfterInstall  Succeeded" in done.stderr
-    listed = await told(system, "list", "--group", "production")
-    assert [(each["application"], each["revision"], each["status"]) for each in listed] == [("web", "abc", "Succeeded")]
-    assert await told(system, "list", "--group", "other") == []
-    [target] = (await told(system, "show", listed[0]["deployment_id"]))["targets"]
+    directory = str(write_files(tmp_path / "web", hooks(AfterInstall="echo installed")))
+    completed = await asyncio.to_thread(
+        run, "deploy", *CREATE, directory, "--revision", "abc", "--config=AllAtOnce", "--wait"
+    )
+    assert completed.returncode == 0
+    assert "succeeded" in completed.stdout
+    assert "i-1  AfterInstall  Succeeded" in completed.stderr
+    listed = await run_json(system, "list", "--group", "production")
+    assert [(deployment["application"], deployment["revision"], deployment["status"]) for deployment in listed] == [
+        ("web", "abc", "Succeeded")
+    ]
+    assert await run_json(system, "list", "--group", "other") == []
+    [target] = (await run_json(system, "show", listed[0]["deployment_id"]))["targets"]
     assert target["status"] == "Succeeded"
     assert "[stdout]installed" in target["steps"]["AfterInstall"]["log_tail"]
 
-    folder = str(written(tmp_path / "broken", hooks(AfterInstall="echo 'no disk' >&2; exit 3")))
-    done = await asyncio.to_thread(run, "deploy", *CREATE, folder, "--wait")
-    assert done.returncode == 1
+    directory = str(write_files(tmp_path / "broken", hooks(AfterInstall="echo 'no disk' >&2; exit 3")))
+    completed = await asyncio.to_thread(run, "deploy", *CREATE, directory, "--wait")
+    assert completed.returncode == 1
     reason = "failed: i-1: AfterInstall failed: script AfterInstall.sh failed with exit code 3: no disk"
-    assert reason in " ".join(done.stdout.split())
+    assert reason in " ".join(completed.stdout.split())
 
-    failed = next(each for each in await told(system, "list") if each["status"] == "Failed")
-    done = await asyncio.to_thread(run, "deploy", "watch", failed["deployment_id"])
-    assert (done.returncode, "  [stderr]no disk" in done.stderr) == (1, True)
-    assert f"Deployment {failed['rollback_id']} succeeded" in done.stdout, "watch follows the rollback to its end"
+    failed = next(deployment for deployment in await run_json(system, "list") if deployment["status"] == "Failed")
+    completed = await asyncio.to_thread(run, "deploy", "watch", failed["deployment_id"])
+    assert (completed.returncode, "  [stderr]no disk" in completed.stderr) == (1, True)
+    assert f"Deployment {failed['rollback_id']} succeeded" in completed.stdout, "watch follows the rollback to its end"
 
     monkeypatch.setenv("COLUMNS", "80")
     table = (await asyncio.to_thread(Sixfold(system.data_dir).spawn, "deploy", "list")).stdout
     rows = [[cell.strip() for cell in line.split("│")[1:-1]] for line in table.splitlines() if line.startswith("│")]
-    found = {row[0]: row[1] for row in rows if row[0]}
-    assert found == {each["deployment_id"]: each["status"] for each in await told(system, "list")}
+    statuses = {row[0]: row[1] for row in rows if row[0]}
+    assert statuses == {
+        deployment["deployment_id"]: deployment["status"] for deployment in await run_json(system, "list")
+    }
     assert "failed with exit code 3: no disk" in " ".join(row[-1] for row in rows), "a long reason is folded, not cut"
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("command_line", "message"),
     [
         ("show d-none", "list them with `sixfold deploy list`"),
-        ("forget i-9", "there is no instance 'i-9'; registered instances: "),
-        (f"{' '.join(CREATE)} gone", "is not a folder"),
+        ("deregister i-9", "there is no instance 'i-9'; registered instances: "),
+        (f"{' '.join(CREATE)} gone", "is not a directory"),
         (f"{' '.join(CREATE)} . --config some", "expected OneAtATime, HalfAtATime, AllAtOnce, "),
         (f"{' '.join(CREATE)} . --s3 s3://a/b.zip", "expected exactly one of"),
         (f"{' '.join(CREATE[:-1])} --s3 s3://a/b.rar", "expected s3://BUCKET/KEY that ends with .zip"),
@@ -103,19 +109,19 @@ async def test_a_folder_is_deployed_and_its_deployment_listed_and_shown(
         ("group delete web g", "has no group 'g'"),
     ],
 )
-async def test_wrong_use_ends_with_2_and_says_what_to_do(system: System, words: str, said: str) -> None:
-    assert said in await bad(system, *words.split())
+async def test_wrong_use_ends_with_2_and_says_what_to_do(system: System, command_line: str, message: str) -> None:
+    assert message in await run_failing(system, *command_line.split())
 
 
-async def test_a_forgotten_instance_is_deployed_to_no_more(system: System) -> None:
+async def test_a_deregistered_instance_gets_no_deployments(system: System) -> None:
     await system.start_agent("f-1", "forgetful")
     await system.start_agent("f-2", "forgetful")
     await system.kill_agent("f-1")
-    assert await told(system, "forget", "f-1") == {"instance": "f-1", "forgotten": True}
+    assert await run_json(system, "deregister", "f-1") == {"instance": "f-1", "deregistered": True}
     finished = await system.deploy("forgotten", hooks(AfterInstall="true"), group="forgetful")
     assert finished.status == "Succeeded"
-    left = [each["instance"] for each in await told(system, "instances") if each["fleet"] == "forgetful"]
-    assert left == ["f-2"]
+    remaining = [row["instance"] for row in await run_json(system, "instances") if row["fleet"] == "forgetful"]
+    assert remaining == ["f-2"]
 
 
 @pytest.mark.slow
@@ -123,32 +129,32 @@ async def test_a_commit_is_deployed_by_tags_and_paused_continued_and_undone(syst
     for name in ("p-1", "p-2", "p-3"):
         await system.start_agent(name, "paused")
         await registration.register(system.process, name, tags={"tier": "web" if name != "p-3" else "db"})
-    assert (await told(system, "group", "set", "web", "tagged", "--tag", "tier=web"))["instances"] == ["p-1", "p-2"]
+    assert (await run_json(system, "group", "set", "web", "tagged", "--tag", "tier=web"))["instances"] == ["p-1", "p-2"]
     wait = f"echo $BUNDLE_COMMIT > $INSTANCE_ROOT/has; until [ -f {tmp_path}/$BUNDLE_COMMIT ]; do sleep 0.05; done"
     (tmp_path / "first").touch()
     first = await system.deploy("first", hooks(AfterInstall=wait), group="tagged", revision="first")
     assert first.status == "Succeeded"
 
-    checkout = Checkout(written(tmp_path / "copy", {**hooks(AfterInstall=wait), "new": ""}))
+    checkout = Checkout(write_files(tmp_path / "copy", {**hooks(AfterInstall=wait), "new": ""}))
     await checkout.git("init", "--quiet", "--initial-branch", "main")
     commit = await checkout.commit("Second")
     await checkout.git("push", "--quiet", str(await GitRepositories(system.data_dir).create("web")), "main")
     create = ("create", "--group", "tagged", "--application", "web", "--repository", "web")
-    name = (await told(system, *create))["deployment_id"]
-    await system.state(name, lambda each: each.status == "InProgress")
-    await good(system, "pause", name)
-    await system.state(name, lambda each: each.paused)
+    name = (await run_json(system, *create))["deployment_id"]
+    await system.wait_for_state(name, lambda deployment: deployment.status == "InProgress")
+    await run_ok(system, "pause", name)
+    await system.wait_for_state(name, lambda deployment: deployment.paused)
     (tmp_path / commit).touch()
-    await system.state(name, lambda each: each.targets == {"Succeeded": 1, "Pending": 1})
-    assert "a deployment is InProgress" in await bad(system, "group", "delete", "web", "tagged")
-    await good(system, "continue", name)
-    changes = [json.loads(line) for line in (await good(system, "watch", name, "--json")).splitlines()]
+    await system.wait_for_state(name, lambda deployment: deployment.targets == {"Succeeded": 1, "Pending": 1})
+    assert "a deployment is InProgress" in await run_failing(system, "group", "delete", "web", "tagged")
+    await run_ok(system, "continue", name)
+    changes = [json.loads(line) for line in (await run_ok(system, "watch", name, "--json")).splitlines()]
     assert (changes[-1]["revision"], changes[-1]["targets"]) == (commit, {"Succeeded": 2})
 
-    assert (await told(system, "rollback", name, "--wait"))["revision"] == "first"
-    assert [(system.folder(each) / "root" / "has").read_text() for each in ("p-1", "p-2")] == ["first\n"] * 2
-    await good(system, "group", "delete", "web", "tagged")
-    assert "tagged" not in await good(system, "group", "list")
+    assert (await run_json(system, "rollback", name, "--wait"))["revision"] == "first"
+    assert [(system.directory(instance) / "root" / "has").read_text() for instance in ("p-1", "p-2")] == ["first\n"] * 2
+    await run_ok(system, "group", "delete", "web", "tagged")
+    assert "tagged" not in await run_ok(system, "group", "list")
 
 
 async def test_a_stopped_deployment_ends_its_script_and_the_next_one_begins(system: System, tmp_path: Path) -> None:
@@ -157,54 +163,60 @@ async def test_a_stopped_deployment_ends_its_script_and_the_next_one_begins(syst
     files = hooks(
         ApplicationStart='echo $$ > "$INSTANCE_ROOT/pid"; sleep 300', ApplicationStop="echo stuck >&2; exit 1"
     )
-    started = json.loads(await good(system, *group, written(tmp_path / "hangs", files), "--json"))
-    pid = await pid_in(system.folder("h-1") / "root" / "pid")
-    await good(system, "stop", started["deployment_id"])
-    assert (await system.finished(started["deployment_id"])).status == "Stopped"
+    started = json.loads(await run_ok(system, *group, write_files(tmp_path / "hangs", files), "--json"))
+    pid = await wait_for_pid(system.directory("h-1") / "root" / "pid")
+    await run_ok(system, "stop", started["deployment_id"])
+    assert (await system.wait_for_finish(started["deployment_id"])).status == "Stopped"
     await eventually(lambda: not Path(f"/proc/{pid}").exists(), "the script was ended")
-    assert "has already ended: Stopped" in await bad(system, "stop", started["deployment_id"])
+    assert "has already ended: Stopped" in await run_failing(system, "stop", started["deployment_id"])
 
-    folder = str(written(tmp_path / "next", hooks(AfterInstall="true")))
-    done = await asyncio.to_thread(run, "deploy", *group, folder, "--wait")
-    assert (done.returncode, "\n  [stderr]stuck\n" in done.stderr) == (1, True), "the old revision cannot stop"
-    done = await asyncio.to_thread(run, "deploy", *group, folder, "--wait", "--ignore-application-stop-failures")
-    assert done.returncode == 0, done.stdout
+    directory = str(write_files(tmp_path / "next", hooks(AfterInstall="true")))
+    completed = await asyncio.to_thread(run, "deploy", *group, directory, "--wait")
+    assert (completed.returncode, "\n  [stderr]stuck\n" in completed.stderr) == (1, True), (
+        "the old revision cannot stop"
+    )
+    completed = await asyncio.to_thread(
+        run, "deploy", *group, directory, "--wait", "--ignore-application-stop-failures"
+    )
+    assert completed.returncode == 0, completed.stdout
     await system.start_agent("h-2", "hanging")
-    joined = await system.eventually(DeploymentFinished, lambda each: (each.creator, each.group) == ("join", "hanging"))
+    joined = await system.wait_for_events(
+        DeploymentFinished, lambda event: (event.creator, event.group) == ("join", "hanging")
+    )
     assert joined[0].status == "Succeeded", "a new instance gets the last good revision"
 
 
 async def test_create_says_for_which_deployment_it_waits(system: System, tmp_path: Path) -> None:
-    await polled(system, "w-1", "waiting", "ahead")
+    await issue_command(system, "w-1", "waiting", "ahead")
     create = ("deploy", "create", "--group", "waiting", "--application", "web", "--wait", "--directory")
 
-    def told() -> None:
+    def wait_for_notice() -> None:
         with running(Sixfold(system.data_dir), *create, str(tmp_path), ready="waits until ahead ends"):
             pass
 
     (tmp_path / "appspec.yml").write_text("version: 0.0\nos: linux\n")
-    await asyncio.to_thread(told)
-    await good(system, "forget", "w-1")
+    await asyncio.to_thread(wait_for_notice)
+    await run_ok(system, "deregister", "w-1")
 
 
 async def test_what_an_instance_reports_is_text_and_nothing_else_at_the_operators_terminal(system: System) -> None:
     """Neither brackets, which would be markup, nor control characters of a message are obeyed."""
-    command = await polled(system, "t-1", "terminal", "text")
+    command = await issue_command(system, "t-1", "terminal", "text")
     report = {name: getattr(command, name) for name in ("group_id", "deployment_id", "command_id")}
     async with system.client("t-1") as client:
         await client.post("/deploy/agents/t-1/reports", json=[{**report, "status": "Failed", "message": "[/x]\x1b[1m"}])
-    await system.finished("text")
-    for words in (("show", "text"), ("list",)):
-        assert "[/x]\\u001b[1m" in await good(system, *words)
+    await system.wait_for_finish("text")
+    for args in (("show", "text"), ("list",)):
+        assert "[/x]\\u001b[1m" in await run_ok(system, *args)
 
 
 async def test_an_operator_registers_an_instance_and_moves_it_to_another_fleet(system: System) -> None:
-    made = await told(system, "register", "m-1", "--fleet", "staging", "--tag", "Zone=a")
-    token = credentials.token(Path(made["credential"]))
-    assert "is in fleet payroll" in " ".join((await good(system, "register", "m-1", "--fleet", "payroll")).split())
-    assert credentials.token(registration.local_credential(system.data_dir, "m-1")) == token
+    summary = await run_json(system, "register", "m-1", "--fleet", "staging", "--tag", "Zone=a")
+    token = credentials.read_token(Path(summary["credential"]))
+    assert "is in fleet payroll" in " ".join((await run_ok(system, "register", "m-1", "--fleet", "payroll")).split())
+    assert credentials.read_token(registration.local_credential(system.data_dir, "m-1")) == token
     instance = (await catalog.read(system.process)).all("instance")["m-1"]
-    assert (instance["fleet"], catalog.tag_of(instance, "Zone")) == ("payroll", "a")
+    assert (instance["fleet"], catalog.get_tag(instance, "Zone")) == ("payroll", "a")
 
 
 async def test_the_live_table_shows_each_instance_with_its_lifecycle_event_and_a_failed_scripts_output(
@@ -213,8 +225,8 @@ async def test_the_live_table_shows_each_instance_with_its_lifecycle_event_and_a
     for name in ("l-1", "l-2"):
         await system.start_agent(name, "live")
     await system.request("live", hooks(AfterInstall="echo no disk; exit 1"), group="live")
-    begun = await system.state("live")
-    board, frames = main.Board(begun), list[str]()
+    deployment = await system.wait_for_state("live")
+    board, frames = main.ProgressTable(deployment), list[str]()
 
     def draw(change: main.Change) -> None:
         board(change)
@@ -222,6 +234,6 @@ async def test_the_live_table_shows_each_instance_with_its_lifecycle_event_and_a
         console.print(board)
         frames.append(console.export_text())
 
-    await main.follow_changes(system.process, begun, draw)
-    assert any(re.search(r"l-1 +│ InProgress +│ \S*▸·+ +│ AfterInstall", each) for each in frames)
+    await main.follow_changes(system.process, deployment, draw)
+    assert any(re.search(r"l-1 +│ InProgress +│ \S*▸·+ +│ AfterInstall", frame) for frame in frames)
     assert re.search(r"l-1 +│ Failed .*✗.*\[stdout\]no disk.*l-2 +│ Skipped", frames[-1], re.DOTALL)

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from tests.functions.deploy.local_system import hooks, requested, written
+from tests.functions.deploy.local_system import build_request, hooks, write_files
 from tests.support import disks
 
 from sixfold.errors import UsageError
@@ -24,7 +24,7 @@ FUNCTIONS = (handlers.start, handlers.step, handlers.task)
 
 
 @contextlib.asynccontextmanager
-async def group_of(data_dir: Path, *instances: str) -> AsyncIterator[Harness]:
+async def running_group(data_dir: Path, *instances: str) -> AsyncIterator[Harness]:
     """The deploy functions, and a fleet with these instances."""
     async with Harness(*FUNCTIONS, data_dir=data_dir, topics=TOPICS) as harness:
         for instance in instances:
@@ -34,27 +34,27 @@ async def group_of(data_dir: Path, *instances: str) -> AsyncIterator[Harness]:
         yield harness
 
 
-async def request(harness: Harness, name: str, folder: Path, **changes: str) -> None:
-    bundle.pack(written(folder, hooks(ApplicationStart="true")), packed := folder.with_suffix(".tar.gz"))
-    artifact = await content_store.FolderObjects(harness.data_dir / "artifacts").put(packed)
-    await harness.publish(requested(name, artifact, **changes))
+async def request(harness: Harness, name: str, directory: Path, **changes: str) -> None:
+    bundle.pack(write_files(directory, hooks(ApplicationStart="true")), packed := directory.with_suffix(".tar.gz"))
+    artifact = await content_store.DirectoryObjects(harness.data_dir / "artifacts").put(packed)
+    await harness.publish(build_request(name, artifact, **changes))
 
 
-async def ended(harness: Harness) -> list[tuple[str, str, str]]:
-    """(deployment, status, reason) of what has ended; nothing was parked."""
+async def wait_for_finished(harness: Harness) -> list[tuple[str, str, str]]:
+    """(deployment, status, reason) of what has ended; there are no dead letters."""
     await harness.until_idle()
-    for each in FUNCTIONS:
-        assert await harness.dead_letters(each) == []
+    for function in FUNCTIONS:
+        assert await harness.dead_letters(function) == []
     return [(e.deployment_id, e.status, e.reason) for e in await harness.emitted(DeploymentFinished)]
 
 
 async def test_a_full_disk_is_the_reason_of_the_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with disks.small(tmp_path / "full", size="64k") as full:
         monkeypatch.setattr(tempfile, "tempdir", str(full))
-        async with group_of(tmp_path / "data", "i-1") as harness:
+        async with running_group(tmp_path / "data", "i-1") as harness:
             disks.fill(full / "ballast")
             await request(harness, "d1", tmp_path / "revision")
-            [(name, status, reason)] = await ended(harness)
+            [(name, status, reason)] = await wait_for_finished(harness)
             assert (name, status) == ("d1", "Failed")
             assert " in 10 attempts: " in reason
             assert "No space left on device" in reason
@@ -66,20 +66,20 @@ async def test_a_full_disk_is_the_reason_of_the_failure(tmp_path: Path, monkeypa
 
 
 async def test_a_command_that_cannot_be_signed_fails_the_deployment_with_the_reason(tmp_path: Path) -> None:
-    async with group_of(tmp_path / "data", "i-1", "i-2") as harness:
+    async with running_group(tmp_path / "data", "i-1", "i-2") as harness:
         (harness.data_dir / "deploy").write_text("in the way")
         for name in ("d1", "d2"):
             await request(harness, name, tmp_path / "revision")
-        found = await ended(harness)
-        assert [(name, status) for name, status, _ in found] == [("d1", "Failed"), ("d2", "Failed")]
-        assert all(reason.startswith("could not sign the commands to the instances: ") for _, _, reason in found)
-        statuses = {each.deployment_id: each.status for each in await harness.emitted(DeploymentChanged)}
+        finished = await wait_for_finished(harness)
+        assert [(name, status) for name, status, _ in finished] == [("d1", "Failed"), ("d2", "Failed")]
+        assert all(reason.startswith("could not sign the commands to the instances: ") for _, _, reason in finished)
+        statuses = {event.deployment_id: event.status for event in await harness.emitted(DeploymentChanged)}
         assert statuses == {"d1": "Failed", "d2": "Failed"}
 
 
 async def test_a_deployment_whose_time_ends_while_the_system_is_down_fails_after_the_restart(tmp_path: Path) -> None:
     """Not at once: agents have half a minute to reconnect."""
-    async with group_of(tmp_path / "data", "i-1") as harness:
+    async with running_group(tmp_path / "data", "i-1") as harness:
         await request(harness, "d1", tmp_path / "revision")
         await harness.until_idle()
         await harness.stop()
@@ -88,9 +88,9 @@ async def test_a_deployment_whose_time_ends_while_the_system_is_down_fails_after
         harness.start()
         await harness.until_idle()
         await harness.advance(29)
-        assert await ended(harness) == []
+        assert await wait_for_finished(harness) == []
         await harness.advance(1)
-        [(name, status, reason)] = await ended(harness)
+        [(name, status, reason)] = await wait_for_finished(harness)
         assert (name, status) == ("d1", "Failed")
         assert "i-1: ApplicationStop failed: no report in time" in reason
 
@@ -105,16 +105,16 @@ async def test_a_request_that_makes_no_sense_fails_with_what_was_expected(tmp_pa
         "could not be prepared": {"options": '{"autoRollbackConfiguration": 1}'},
         "expected DISALLOW, OVERWRITE or RETAIN": {"options": '{"fileExistsBehavior": 1}'},
     }
-    async with group_of(tmp_path / "data", "i-1") as harness:
-        for number, (said, changes) in enumerate(cases.items()):
-            await request(harness, f"d{number}", tmp_path / "revision", **changes)
-            name, status, reason = next(each for each in await ended(harness) if each[0] == f"d{number}")
-            assert (status, said in reason) == ("Failed", True), (name, reason)
+    async with running_group(tmp_path / "data", "i-1") as harness:
+        for index, (message, changes) in enumerate(cases.items()):
+            await request(harness, f"d{index}", tmp_path / "revision", **changes)
+            name, status, reason = next(row for row in await wait_for_finished(harness) if row[0] == f"d{index}")
+            assert (status, message in reason) == ("Failed", True), (name, reason)
 
 
-def test_settings_come_from_the_environment_and_nonsense_is_refused() -> None:
+def test_settings_come_from_the_environment_and_nonsense_is_rejected() -> None:
     assert settings.read({}) == settings.Settings()
-    assert settings.read({"SIXFOLD_DEPLOY_ANSWER_S": "2.5"}).limits.answer_ms == 2_500
+    assert settings.read({"SIXFOLD_DEPLOY_AGENT_TIMEOUT_S": "2.5"}).limits.agent_timeout_ms == 2_500
     for value in ("soon", "-1", "0", "nan"):
-        with pytest.raises(UsageError, match="SIXFOLD_DEPLOY_ANSWER_S is"):
-            settings.read({"SIXFOLD_DEPLOY_ANSWER_S": value})
+        with pytest.raises(UsageError, match="SIXFOLD_DEPLOY_AGENT_TIMEOUT_S is"):
+            settings.read({"SIXFOLD_DEPLOY_AGENT_TIMEOUT_S": value})

@@ -12,15 +12,15 @@ from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
-from tests.functions.deploy.local_system import System, hooks, pid_in, running_system, written
+from tests.functions.deploy.local_system import System, hooks, running_system, wait_for_pid, write_files
 from tests.support import leftovers, users
 from tests.support.waiting import eventually
 
 from sixfold.errors import SixfoldError
 from sixfold_functions import sandbox
 from sixfold_functions.deploy.agent import hook_script
-from sixfold_functions.deploy.agent.service import folder_of
-from sixfold_functions.deploy.agent.state_folder import Folder
+from sixfold_functions.deploy.agent.service import instance_directory
+from sixfold_functions.deploy.agent.state_directory import StateDirectory
 
 pytestmark = pytest.mark.needs("bwrap")
 
@@ -37,65 +37,69 @@ async def system(tmp_path: Path) -> AsyncIterator[System]:
 def data_dir(user: str) -> Iterator[Path]:
     """Of `user`, with secrets, a socket, a repository and another instance."""
     with tempfile.TemporaryDirectory(prefix="sixfold-hooks-") as name, socket.socket(socket.AF_UNIX) as listening:
-        folder = Path(name)
+        directory = Path(name)
         secrets = "credentials/bootstrap.token", "kms/root.key", "git/web.git/HEAD", "bus/log.db"
-        written(folder, dict.fromkeys(secrets, SECRET))
-        listening.bind(str(folder / "bus" / "bus.sock"))
-        Folder(folder_of(folder, "i-2")).make()
-        users.give(folder, user)
-        yield folder
+        write_files(directory, dict.fromkeys(secrets, SECRET))
+        listening.bind(str(directory / "bus" / "bus.sock"))
+        StateDirectory(instance_directory(directory, "i-2")).create()
+        users.chown_tree(directory, user)
+        yield directory
 
 
 def run_hook(data_dir: Path, script: str) -> str:
     """What `script` prints as a hook on i-1."""
-    sandbox.missing.cache_clear()
-    folder = Folder(folder_of(data_dir, "i-1"))
-    folder.make()
-    archive = written(folder.revision("group", "deployment") / "archive", {"hook.sh": f"#!/bin/sh\n{script}\n"})
-    wrapper = hook_script.sandbox_of(data_dir, folder, archive, {})
-    assert wrapper, sandbox.missing()
+    sandbox.unavailable_reason.cache_clear()
+    directory = StateDirectory(instance_directory(data_dir, "i-1"))
+    directory.create()
+    archive = write_files(directory.revision("group", "deployment") / "archive", {"hook.sh": f"#!/bin/sh\n{script}\n"})
+    wrapper = hook_script.build_sandbox(data_dir, directory, archive, {})
+    assert wrapper, sandbox.unavailable_reason()
     command = [*wrapper, str(archive / "hook.sh")]
-    done = subprocess.run(command, cwd=archive, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False)
-    return done.stdout.decode()
+    completed = subprocess.run(command, cwd=archive, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False)
+    return completed.stdout.decode()
 
 
 def test_a_hook_sees_its_own_files_and_no_others(user: str, data_dir: Path) -> None:
-    said = users.run_as(user, lambda: run_hook(data_dir, f"find {data_dir}; touch {data_dir}/made; cat /etc/shadow"))
-    seen = {Path(line) for line in said.splitlines() if line.startswith("/")}
-    instance = folder_of(data_dir, "i-1")
+    output = users.run_as(user, lambda: run_hook(data_dir, f"find {data_dir}; touch {data_dir}/made; cat /etc/shadow"))
+    visible = {Path(line) for line in output.splitlines() if line.startswith("/")}
+    instance = instance_directory(data_dir, "i-1")
     own = [instance / name for name in ("root", "home", "tmp", "revisions/group/deployment/archive/hook.sh")]
-    seen = {each for each in seen if instance / "tmp" not in each.parents}  # mount points of what lies in /tmp
-    assert seen == {each for path in own for each in (path, *path.parents) if each.is_relative_to(data_dir)}
-    assert "Read-only file system" in said
-    assert "/etc/shadow: Permission denied" in said
+    visible = {path for path in visible if instance / "tmp" not in path.parents}  # mount points of what lies in /tmp
+    assert visible == {
+        ancestor for path in own for ancestor in (path, *path.parents) if ancestor.is_relative_to(data_dir)
+    }
+    assert "Read-only file system" in output
+    assert "/etc/shadow: Permission denied" in output
 
 
 def test_a_hook_reaches_nothing_through_another_process(user: str, data_dir: Path) -> None:
     token = data_dir / "credentials" / "bootstrap.token"
 
     def run() -> str:
-        with token.open() as held:
-            other = subprocess.Popen(["sleep", "60"], env={"TOKEN": SECRET}, cwd=token.parent, stdin=held)
+        with token.open() as token_file:
+            other = subprocess.Popen(["sleep", "60"], env={"TOKEN": SECRET}, cwd=token.parent, stdin=token_file)
         try:
-            ways = [f"/proc/{other.pid}/{each}" for each in ("environ", f"cwd/{token.name}", "fd/0", f"root{token}")]
-            look = f"for way in {shlex.join(ways)} /proc/[0-9]*/root{token}; do cat $way; echo; done; echo looked"
-            outside = subprocess.run(["/bin/sh", "-c", look], capture_output=True, text=True, check=False).stdout
-            assert outside.count(SECRET) > len(ways), outside
-            return run_hook(data_dir, look)
+            paths = [
+                f"/proc/{other.pid}/{suffix}" for suffix in ("environ", f"cwd/{token.name}", "fd/0", f"root{token}")
+            ]
+            script = f"for way in {shlex.join(paths)} /proc/[0-9]*/root{token}; do cat $way; echo; done; echo looked"
+            outside = subprocess.run(["/bin/sh", "-c", script], capture_output=True, text=True, check=False).stdout
+            assert outside.count(SECRET) > len(paths), outside
+            return run_hook(data_dir, script)
         finally:
             other.kill()
             other.wait()
 
-    said = users.run_as(user, run)
-    assert "looked" in said
-    assert SECRET not in said
+    output = users.run_as(user, run)
+    assert "looked" in output
+    assert SECRET not in output
 
 
 async def test_what_a_hook_starts_goes_on_after_the_deployment_and_is_as_confined(system: System) -> None:
     await system.start_agent("i-1", local=True)
-    secrets = [system.data_dir / each for each in ("credentials/bootstrap.token", "deploy/signing.key")]
-    assert all(each.is_file() for each in secrets)
-    root = system.folder("i-1") / "root"
+    secrets = [system.data_dir / name for name in ("credentials/bootstrap.token", "deploy/signing.key")]
+    assert all(path.is_file() for path in secrets)
+    root = system.directory("i-1") / "root"
     service = f"""#!/bin/sh
 until [ -e "$INSTANCE_ROOT/go" ]; do sleep 0.05; done
 cat {shlex.join(map(str, secrets))} >"$INSTANCE_ROOT/seen"
@@ -108,11 +112,11 @@ exec sleep 300
     )
     assert (await system.deploy("d1", {**files, "service.sh": service})).status == "Succeeded"
     (root / "go").touch()
-    pid = await pid_in(root / "pid")
-    assert leftovers.lives(pid)
+    pid = await wait_for_pid(root / "pid")
+    assert leftovers.is_alive(pid)
     assert (root / "seen").read_bytes() == b""
     assert (await system.deploy("d2", hooks(AfterInstall="true"))).status == "Succeeded"
-    await eventually(lambda: not leftovers.lives(pid), "the next deployment has stopped it")
+    await eventually(lambda: not leftovers.is_alive(pid), "the next deployment has stopped it")
 
 
 @pytest.mark.slow
@@ -122,13 +126,13 @@ async def test_a_hook_that_takes_too_long_may_end_by_itself(system: System) -> N
         3, AfterInstall='trap "sleep 0.5; touch \\$INSTANCE_ROOT/ended; exit" TERM; while :; do sleep 0.1; done'
     )
     assert "ran longer than 3 s and was stopped" in (await system.deploy("d1", files)).reason
-    assert (system.folder("i-1") / "root" / "ended").exists()
+    assert (system.directory("i-1") / "root" / "ended").exists()
 
 
 async def test_a_failing_hook_says_what_the_likely_cause_is(system: System) -> None:
     await system.start_agent("i-1", local=True)
     missing = await system.deploy("d1", hooks(AfterInstall="no-such-program"))
-    assert "127: a program is not in the sandbox; name its folder in SIXFOLD_SANDBOX_TOOLS" in missing.reason
+    assert "127: a program is not in the sandbox; name its directory in SIXFOLD_SANDBOX_TOOLS" in missing.reason
     files = {**hooks(AfterInstall=""), "AfterInstall.sh": "#!/bin/sh\r\ntrue\r\n"}
     assert "its lines end with CRLF" in (await system.deploy("d2", files)).reason
 
@@ -146,7 +150,7 @@ async def test_no_link_that_a_hook_leaves_leads_the_agent_out(system: System) ->
     files = hooks(AfterInstall=f"ln -sf {token} appspec.yml", ApplicationStop='touch "$INSTANCE_ROOT/stopped"')
     assert (await system.deploy("d3", files)).status == "Succeeded"
     assert (await system.deploy("d4", hooks(AfterInstall="true"))).status == "Succeeded"
-    root = system.folder("i-1") / "root"
+    root = system.directory("i-1") / "root"
     assert [path.name for path in root.rglob("*") if path.is_file()] == ["stopped"]
     assert token.stat().st_mode == mode
 
@@ -161,13 +165,13 @@ def test_no_hook_runs_without_the_sandbox_that_an_earlier_one_had(
 ) -> None:
     run_hook(tmp_path, "true")
     request.getfixturevalue("bubblewrap_fails")
-    request.addfinalizer(sandbox.missing.cache_clear)
+    request.addfinalizer(sandbox.unavailable_reason.cache_clear)
     with pytest.raises(SixfoldError, match="earlier scripts had a sandbox"):
         run_hook(tmp_path, "true")
 
 
 async def test_runas_leads_no_hook_out_of_the_sandbox(system: System, tmp_path: Path) -> None:
-    """Also if a link names the data folder."""
+    """Also if a link names the data directory."""
     (tmp_path / "link").symlink_to(system.data_dir)
     await dataclasses.replace(system, data_dir=tmp_path / "link").start_agent("i-1", local=True)
     files = hooks(
@@ -175,7 +179,7 @@ async def test_runas_leads_no_hook_out_of_the_sandbox(system: System, tmp_path: 
     )
     files["appspec.yml"] += "      runas: nobody\n"
     assert (await system.deploy("d1", files)).status == "Succeeded"
-    (log,) = system.folder("i-1").glob("revisions/*/d1/logs/scripts.log")
-    said = log.read_text()
-    assert f"[stdout]{os.geteuid()}\n[stdout]hidden\n" in said
-    assert "[agent]runas: nobody has no effect" in said
+    (log,) = system.directory("i-1").glob("revisions/*/d1/logs/scripts.log")
+    output = log.read_text()
+    assert f"[stdout]{os.geteuid()}\n[stdout]hidden\n" in output
+    assert "[agent]runas: nobody has no effect" in output

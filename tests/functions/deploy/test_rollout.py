@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.functions.deploy.rollout_driver import AWS, BALANCED, FOUR, GREEN, LIMITS, World, blue_green, released
+from tests.functions.deploy.rollout_driver import AWS, BALANCED, FOUR, GREEN, LIMITS, World, blue_green, released_world
 
 from sixfold_events.types import deploy as events
 from sixfold_events.types.deploy import DeploymentChanged, TrafficChangeRequested
@@ -23,22 +23,22 @@ from sixfold_functions.deploy.model import AgentCommand
 def test_one_instance_after_the_other_runs_the_lifecycle_events(group: dict[str, Any], order: tuple[str, ...]) -> None:
     world = World("i-1", "i-2", **group)
     assert world.deploy("d").targets == {"Succeeded": 2}
-    assert world.done == [(instance, name) for instance in ("i-1", "i-2") for name in order]
+    assert world.completed == [(instance, name) for instance in ("i-1", "i-2") for name in order]
     assert world.timer_ms == 0
 
 
 @pytest.mark.parametrize(
-    ("config", "instances", "at_once"),
+    ("config", "instances", "concurrency"),
     [
         *(("OneAtATime", 200, 1), ("HalfAtATime", 9, 4), ("HalfAtATime", 1, 1), ("AllAtOnce", 5, 5)),
         *(("4", 6, 2), ("75%", 10, 2), ("95%", 10, 0), ("3", 3, 0)),
     ],
 )
-def test_a_configuration_keeps_instances_in_service(config: str, instances: int, at_once: int) -> None:
-    world = World(*(f"i-{number}" for number in range(instances)))
+def test_a_configuration_keeps_instances_in_service(config: str, instances: int, concurrency: int) -> None:
+    world = World(*(f"i-{index}" for index in range(instances)))
     world.request("d", config)
-    assert len(world.work) == at_once
-    assert world.state("d").error_code == ("" if at_once else "HEALTH_CONSTRAINTS")
+    assert len(world.work) == concurrency
+    assert world.state("d").error_code == ("" if concurrency else "HEALTH_CONSTRAINTS")
 
 
 @pytest.mark.parametrize(
@@ -76,34 +76,41 @@ def test_zones_follow_each_other_with_a_wait_between_them() -> None:
         assert not world.work
         world.wait(1)
     world.run()
-    assert (world.did("Install"), world.state("d").status) == (["a1", "a2", "b1", "b2", "c1", "c2"], "Succeeded")
+    assert (world.instances_that_ran("Install"), world.state("d").status) == (
+        ["a1", "a2", "b1", "b2", "c1", "c2"],
+        "Succeeded",
+    )
 
 
 def test_a_failure_rolls_the_touched_instances_back_and_the_failed_one_comes_first() -> None:
-    world = released(*FOUR, **BALANCED)
+    world = released_world(*FOUR, **BALANCED)
     world.request("bad")
     world.request("next")
     world.run("i-2")
-    undo = world.state(world.state("bad").rollback_id)
-    assert (undo.status, undo.revision, undo.creator) == ("Succeeded", "r-good", "rollback:bad")
-    assert list(world.targets(undo.deployment_id)) == ["i-2", "i-1"]
-    finished = [each.deployment_id for each in world.of(events.DeploymentFinished)]
-    assert finished == ["good", "bad", undo.deployment_id, "next"]
-    ignored = {each.ignore_failures for each in world.of(AgentCommand) if each.spec.creator == "rollback:bad"}
+    rollback = world.state(world.state("bad").rollback_id)
+    assert (rollback.status, rollback.revision, rollback.creator) == ("Succeeded", "r-good", "rollback:bad")
+    assert list(world.targets(rollback.deployment_id)) == ["i-2", "i-1"]
+    finished = [event.deployment_id for event in world.effects_of_type(events.DeploymentFinished)]
+    assert finished == ["good", "bad", rollback.deployment_id, "next"]
+    ignored = {
+        command.ignore_failures
+        for command in world.effects_of_type(AgentCommand)
+        if command.spec.creator == "rollback:bad"
+    }
     assert ignored == {model.OLD_SCRIPTS}, "the bad revision's scripts cannot block its own rollback"
 
 
 def test_a_rollback_goes_on_where_an_instance_fails_and_is_not_rolled_back_itself() -> None:
-    world = released(*FOUR)
+    world = released_world(*FOUR)
     world.request("bad", "AllAtOnce")
     world.step("i-1", fails=True)
     world.run("i-1")
-    undo = world.state(world.state("bad").rollback_id)
-    assert (undo.status, undo.targets, undo.rollback_id) == ("Failed", {"Failed": 1, "Succeeded": 3}, "")
+    rollback = world.state(world.state("bad").rollback_id)
+    assert (rollback.status, rollback.targets, rollback.rollback_id) == ("Failed", {"Failed": 1, "Succeeded": 3}, "")
 
 
 @pytest.mark.parametrize(
-    ("rollback_on", "signal", "asked", "undone"),
+    ("rollback_on", "signal", "requested", "undone"),
     [
         ([], "stop", True, True),
         (["DEPLOYMENT_STOP_ON_REQUEST"], "stop", False, False),
@@ -113,12 +120,12 @@ def test_a_rollback_goes_on_where_an_instance_fails_and_is_not_rolled_back_itsel
         (["DEPLOYMENT_FAILURE"], "alarm", None, False),
     ],
 )
-def test_a_stop_ends_the_work_and_rolls_back_as_asked(
-    rollback_on: list[str], signal: str, asked: bool | None, undone: bool
+def test_a_stop_ends_the_work_and_rolls_back_as_requested(
+    rollback_on: list[str], signal: str, requested: bool | None, undone: bool
 ) -> None:
-    world = released(*FOUR, autoRollbackConfiguration={"enabled": True, "events": rollback_on})
+    world = released_world(*FOUR, autoRollbackConfiguration={"enabled": True, "events": rollback_on})
     world.request("d")
-    world.signal("d", signal, rollback=asked)
+    world.signal("d", signal, rollback=requested)
     ended = world.state("d")
     assert (ended.status, bool(ended.rollback_id), ended.targets) == ("Stopped", undone, {"Failed": 1, "Skipped": 3})
     assert ended.error_code == {"stop": "MANUAL_STOP", "alarm": "ALARM_ACTIVE"}[signal]
@@ -132,7 +139,7 @@ def test_a_paused_deployment_begins_no_instance_but_its_alarms_are_read() -> Non
     world.run()
     world.wait(600)
     assert (world.state("d").paused, world.state("d").targets) == (True, {"Succeeded": 1, "Pending": 3})
-    assert [each.alarms for each in world.of(events.AlarmCheckRequested)] == [["errors"]] * 300
+    assert [event.alarms for event in world.effects_of_type(events.AlarmCheckRequested)] == [["errors"]] * 300
     world.signal("d", "resume")
     world.run()
     assert (world.state("d").status, world.timer_ms) == ("Succeeded", 0)
@@ -140,51 +147,54 @@ def test_a_paused_deployment_begins_no_instance_but_its_alarms_are_read() -> Non
 
 def test_deployments_wait_in_a_queue_of_limited_length_and_can_be_stopped_there() -> None:
     world = World("i-1")
-    for number in range(model.QUEUE_MAX + 2):
-        world.request(f"d{number}")
+    for index in range(model.QUEUE_MAX + 2):
+        world.request(f"d{index}")
     assert (world.state("d1").status, world.state("d101").error_code) == ("Queued", "THROTTLED")
     assert "waits until d0 ends" in world.state("d1").reason
     world.signal("d1", "stop")
     world.run()
-    assert (world.state("d1").status, len(world.did("Install"))) == ("Stopped", model.QUEUE_MAX)
+    assert (world.state("d1").status, len(world.instances_that_ran("Install"))) == ("Stopped", model.QUEUE_MAX)
 
 
 def test_instances_that_join_get_the_newest_good_revision_before_any_traffic() -> None:
-    world = released("i-1", **BALANCED)
+    world = released_world("i-1", **BALANCED)
     world.wait(1)
     world.request("newer")
     for instance in ("i-2", "i-3"):
         world.member(instance, joined=True)
     world.run()
-    [join] = [each for each in world.of(events.DeploymentFinished) if each.creator == "join"]
+    [join] = [event for event in world.effects_of_type(events.DeploymentFinished) if event.creator == "join"]
     assert (join.revision, list(world.targets(join.deployment_id))) == ("r-newer", ["i-2", "i-3"])
-    assert world.done.index(("i-2", "ValidateService")) < world.done.index(("i-2", "AllowTraffic"))
+    assert world.completed.index(("i-2", "ValidateService")) < world.completed.index(("i-2", "AllowTraffic"))
     world.member("i-1", joined=True, ago_ms=1)
     assert not world.work, "news from before the last deployment"
 
 
 def test_an_instance_that_joined_gets_the_last_good_revision_if_the_next_deployment_never_reaches_it() -> None:
-    world = released("i-1")
+    world = released_world("i-1")
     world.request("running")
     world.request("bad")
     world.member("i-9", joined=True)
     while world.state("running").status != "Succeeded":
         world.step("i-1")
     world.run("i-1")
-    last = world.of(events.DeploymentFinished)[-1]
+    last = world.effects_of_type(events.DeploymentFinished)[-1]
     assert (last.revision, world.targets(last.deployment_id)) == ("r-running", {"i-9": "Succeeded"})
 
 
 def test_an_instance_that_is_being_taken_out_keeps_its_traffic_if_the_deployment_is_stopped() -> None:
-    world = released("i-1", "i-2", **BALANCED)
+    world = released_world("i-1", "i-2", **BALANCED)
     world.deploy("d", until="BlockTraffic")
     world.signal("d", "stop", rollback=False)
-    assert [(each.instance, each.action) for each in world.of(TrafficChangeRequested)][-1] == ("i-1", "allow")
+    assert [(event.instance, event.action) for event in world.effects_of_type(TrafficChangeRequested)][-1] == (
+        "i-1",
+        "allow",
+    )
 
 
 def test_a_failure_in_one_zone_does_not_count_against_the_next() -> None:
-    one = {"type": "HOST_COUNT", "value": 1}
-    config = {"minimumHealthyHosts": one, "zonalConfig": {"minimumHealthyHostsPerZone": one}}
+    one_host = {"type": "HOST_COUNT", "value": 1}
+    config = {"minimumHealthyHosts": one_host, "zonalConfig": {"minimumHealthyHostsPerZone": one_host}}
     world = World(*FOUR, zones="aabb", configs={"zonal": config}, **AWS)
     assert world.deploy("d", "i-2", config="zonal").targets == {"Succeeded": 3, "Failed": 1}
 
@@ -202,10 +212,10 @@ def test_an_instance_that_leaves_the_group_is_left_out_or_stopped() -> None:
 
 
 def test_new_instances_take_over_in_steps_and_the_old_ones_wait_before_they_end() -> None:
-    world = released(*FOUR, **blue_green(manual=True, keep_minutes=5, steps=(10, 50)))
+    world = released_world(*FOUR, **blue_green(manual=True, keep_minutes=5, steps=(10, 50)))
 
     def share() -> float:
-        return round(sum(world.traffic.get(each, 0) for each in GREEN) / sum(world.traffic.values()), 2)
+        return round(sum(world.traffic.get(instance, 0) for instance in GREEN) / sum(world.traffic.values()), 2)
 
     assert (world.deploy("d").status, share()) == ("Ready", 0)
     assert world.targets("d") == dict.fromkeys(GREEN, "Ready") | dict.fromkeys(FOUR, "Pending")
@@ -214,33 +224,33 @@ def test_new_instances_take_over_in_steps_and_the_old_ones_wait_before_they_end(
         world.run()
         assert share() == expected
         world.wait(10)
-    assert (world.state("d").status, world.traffic, world.retired()) == ("Baking", dict.fromkeys(GREEN, 100), [])
+    assert (world.state("d").status, world.traffic, world.retirements()) == ("Baking", dict.fromkeys(GREEN, 100), [])
     world.wait(290)
-    assert (world.state("d").status, world.retired()) == ("Succeeded", [([*FOUR], True)])
-    assert set(world.did("Install")) == set(GREEN)
+    assert (world.state("d").status, world.retirements()) == ("Succeeded", [([*FOUR], True)])
+    assert set(world.instances_that_ran("Install")) == set(GREEN)
 
 
 @pytest.mark.parametrize("until", ["ValidateService", "AfterAllowTraffic", "AfterBlockTraffic", "the end"])
 def test_a_stopped_blue_green_deployment_leaves_the_traffic_with_the_old_instances(until: str) -> None:
-    world = released(*FOUR, **blue_green(keep_minutes=5))
+    world = released_world(*FOUR, **blue_green(keep_minutes=5))
     world.deploy("d", until=until)
     world.signal("d", "stop", rollback=False)
     while world.work:
         world.step(next(iter(world.work)))
         assert world.traffic
-    assert (world.traffic, world.retired()) == (dict.fromkeys(FOUR, 100), [([*GREEN], False)])
-    assert set(world.did("ApplicationStop")) <= set(GREEN), "the old instances were never stopped"
+    assert (world.traffic, world.retirements()) == (dict.fromkeys(FOUR, 100), [([*GREEN], False)])
+    assert set(world.instances_that_ran("ApplicationStop")) <= set(GREEN), "the old instances were never stopped"
 
 
-def test_new_instances_that_nobody_switches_to_are_ended() -> None:
-    world = released("i-1", **blue_green(manual=True))
+def test_new_instances_are_terminated_if_the_switch_times_out() -> None:
+    world = released_world("i-1", **blue_green(manual=True))
     world.deploy("d")
     world.wait(plan.READY_MINUTES * 60)
-    assert (world.state("d").error_code, world.retired()) == ("TIMEOUT", [([*GREEN], False)])
+    assert (world.state("d").error_code, world.retirements()) == ("TIMEOUT", [([*GREEN], False)])
 
 
 def test_an_old_instance_without_a_living_agent_is_replaced_all_the_same() -> None:
-    world = released("i-1", **blue_green())
+    world = released_world("i-1", **blue_green())
     world.deploy("d", until="BeforeBlockTraffic")
     world.wait(60)
     assert world.step("i-1") == "BlockTraffic"
@@ -249,26 +259,28 @@ def test_an_old_instance_without_a_living_agent_is_replaced_all_the_same() -> No
 
 
 def test_a_new_instance_that_cannot_be_taken_out_again_is_not_ended() -> None:
-    world = released("i-1", **blue_green(keep_minutes=5))
+    world = released_world("i-1", **blue_green(keep_minutes=5))
     world.deploy("d")
     world.signal("d", "stop")
     world.run("g-1", at="BlockTraffic")
-    assert world.retired() == [(["g-2"], False)]
+    assert world.retirements() == [(["g-2"], False)]
     assert "may still get traffic: g-1. Remove them" in world.state(world.state("d").rollback_id).reason
 
 
 def test_the_way_back_cannot_be_stopped_and_never_takes_out_the_last_healthy_server() -> None:
-    world = released("i-1", **blue_green(steps=(10,)))
+    world = released_world("i-1", **blue_green(steps=(10,)))
     world.deploy("d")
     world.signal("d", "alarm")
     world.signal(world.state("d").rollback_id, "stop")
     world.run()
     assert set(world.traffic) == {"i-1"}
-    assert [each.up_min for each in world.of(TrafficChangeRequested) if each.action == "block"][-2:] == [1, 1]
+    assert [event.up_min for event in world.effects_of_type(TrafficChangeRequested) if event.action == "block"][
+        -2:
+    ] == [1, 1]
 
 
-def test_an_old_instance_that_is_forgotten_does_not_undo_the_release() -> None:
-    world = released("i-1", "i-2", **blue_green())
+def test_a_deregistered_old_instance_does_not_undo_the_release() -> None:
+    world = released_world("i-1", "i-2", **blue_green())
     world.deploy("d", until="BeforeBlockTraffic")
     world.member("i-1", joined=False)
     world.run()
@@ -282,8 +294,8 @@ def test_instances_that_start_after_the_end_of_their_deployment_are_ended(stoppe
     world.request("d")
     world.signal("d", "stop") if stopped else world.wait(LIMITS.prepare_ms / 1000)
     assert world.state("d").error_code == ("MANUAL_STOP" if stopped else "TIMEOUT")
-    world.prepare(world.of(events.PreparationRequested)[0].spec)
-    assert (world.retired(), world.work) == ([([*GREEN], False)], {})
+    world.prepare(world.effects_of_type(events.PreparationRequested)[0].spec)
+    assert (world.retirements(), world.work) == ([([*GREEN], False)], {})
 
 
 # Time and trust.
@@ -334,7 +346,7 @@ def test_a_lifecycle_event_counts_only_after_all_before_it(name: str) -> None:
 
 
 ANY_INSTANCE, ANY_NAME = st.sampled_from([*FOUR, *GREEN]), st.sampled_from(["d1", "d2", "d3"])
-HAPPENINGS = st.one_of(
+ACTIONS = st.one_of(
     st.tuples(st.just("request"), ANY_NAME, st.sampled_from(["", "HalfAtATime", "1"])),
     st.tuples(st.just("work"), st.integers(1, 40)),
     st.tuples(st.just("work"), st.integers(1, 40)),
@@ -345,14 +357,14 @@ HAPPENINGS = st.one_of(
 )
 
 
-def apply(world: World, happening: tuple[object, ...]) -> None:
-    match happening:
+def apply(world: World, action: tuple[object, ...]) -> None:
+    match action:
         case ("request", str(name), str(config)):
             world.request(name, config)
         case ("work", int(count)):
-            for number in range(count):
+            for index in range(count):
                 if world.work:
-                    world.step(list(world.work)[number % len(world.work)])
+                    world.step(list(world.work)[index % len(world.work)])
                 assert not world.halfway & set(world.traffic), "no instance is half installed and in traffic"
         case ("fail", str(instance)) if instance in world.work:
             world.step(instance, fails=True)
@@ -365,7 +377,7 @@ def apply(world: World, happening: tuple[object, ...]) -> None:
 
 
 @settings(max_examples=200, deadline=None)
-@given(st.sampled_from(["strict", "aws", "blue/green"]), st.lists(HAPPENINGS, max_size=25))
+@given(st.sampled_from(["strict", "aws", "blue/green"]), st.lists(ACTIONS, max_size=25))
 def test_every_history_ends_and_an_event_that_comes_twice_changes_nothing(
     kind: str, history: list[tuple[object, ...]]
 ) -> None:
@@ -374,20 +386,22 @@ def test_every_history_ends_and_an_event_that_comes_twice_changes_nothing(
         "aws": BALANCED | AWS,
         "blue/green": blue_green(manual=True, keep_minutes=5, steps=(50,)),
     }
-    world = released(*FOUR, **groups[kind])
+    world = released_world(*FOUR, **groups[kind])
     world.twice = True
-    for happening in history:
-        if happening[0] == "request" and kind == "blue/green":
-            happening = ("request", "d1", happening[2])
-        apply(world, happening)
+    for action in history:
+        if action[0] == "request" and kind == "blue/green":
+            action = ("request", "d1", action[2])
+        apply(world, action)
         current = world.group.current
         assert current is None or current.paused or world.timer_ms, "whatever runs has a timer"
         assert current is not None or not world.group.queue
     while world.group.current:
         world.signal(world.group.current.id, "resume")
         world.wait(plan.READY_MINUTES * 60)
-    ends = [each.deployment_id for each in world.of(events.DeploymentFinished)]
-    assert sorted(ends) == sorted({each.deployment_id for each in world.of(DeploymentChanged)}), "each ends once"
+    ends = [event.deployment_id for event in world.effects_of_type(events.DeploymentFinished)]
+    assert sorted(ends) == sorted({event.deployment_id for event in world.effects_of_type(DeploymentChanged)}), (
+        "each ends once"
+    )
     assert all(set(world.targets(name).values()) <= set(model.TARGET_ENDED) for name in ends)
-    commands = [each.command_id for each in world.of(AgentCommand) if each.events]
+    commands = [command.command_id for command in world.effects_of_type(AgentCommand) if command.events]
     assert len(commands) == len(set(commands))

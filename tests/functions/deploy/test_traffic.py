@@ -18,11 +18,11 @@ from typing import Any
 import httpx
 import pytest
 import pytest_asyncio
-from tests.functions.deploy.local_system import hooks, written
+from tests.functions.deploy.local_system import hooks, write_files
 from tests.runtime.cli.commands import Sixfold
 from tests.support import leftovers
-from tests.support.patience import PATIENCE
-from tests.support.tree import Tree
+from tests.support.timeouts import TIMEOUT_FACTOR
+from tests.support.tree import ProcessTree
 from tests.support.waiting import eventually
 
 from sixfold import capability
@@ -77,109 +77,120 @@ HOOKS = {
 class Site:
     """A system, and the name of one test's application, group, fleet and load balancer."""
 
-    tree: Tree
+    tree: ProcessTree
     process: Process
     name: str = ""
     url: str = ""
 
     async def sixfold(self, line: str, *, code: int = 0) -> Any:
         """Returns the JSON that `sixfold deploy …` prints, or its error message. NAME stands for the test's name."""
-        sixfold, words = Sixfold(self.tree.data_dir), ["deploy", *shlex.split(line.replace("NAME", self.name))]
-        return await asyncio.to_thread(lambda: sixfold.bad(*words, code=code) if code else sixfold.json(*words))
+        sixfold, args = Sixfold(self.tree.data_dir), ["deploy", *shlex.split(line.replace("NAME", self.name))]
+        return await asyncio.to_thread(lambda: sixfold.run_failing(*args, code=code) if code else sixfold.json(*args))
 
     async def set_up(self, *, fleet: str = "", balancer: str = "") -> list[str]:
         """Releases `v1` to two new instances behind a new load balancer. Returns their names."""
         self.name = f"web{next(NUMBERS)}"
-        made = await self.sixfold(f"fleet create NAME --size 2 {fleet}")
+        description = await self.sixfold(f"fleet create NAME --size 2 {fleet}")
         line = f"balancer create NAME --port 0 --instance-port {PORT} --health-path /health {balancer}"
         self.url = (await self.sixfold(line))["url"]
         await self.sixfold("group set NAME NAME --balancer NAME")
-        await self.reaches(await self.release("v1"), "Succeeded")
-        return sorted(made["instances"])
+        await self.wait_for_status(await self.release("v1"), "Succeeded")
+        return sorted(description["instances"])
 
     async def release(self, revision: str) -> str:
-        folder = self.tree.data_dir.parent / "revision"
-        line = f"create --application NAME --group NAME --directory {folder} --revision {revision}"
+        directory = self.tree.data_dir.parent / "revision"
+        line = f"create --application NAME --group NAME --directory {directory} --revision {revision}"
         return str((await self.sixfold(line))["deployment_id"])
 
-    async def reaches(self, deployment_id: str, status: str) -> DeploymentChanged:
-        async def look() -> DeploymentChanged | None:
-            found = (await client.history(self.process)).deployments.get(deployment_id)
-            return found if found and found.status in (status, *model.ENDED) else None
+    async def wait_for_status(self, deployment_id: str, status: str) -> DeploymentChanged:
+        async def poll() -> DeploymentChanged | None:
+            deployment = (await client.read_history(self.process)).deployments.get(deployment_id)
+            return deployment if deployment and deployment.status in (status, *model.ENDED) else None
 
-        found = await eventually(look, f"{deployment_id} is {status}", 120)
-        assert found is not None
-        assert found.status == status, found.reason
-        return found
+        deployment = await eventually(poll, f"{deployment_id} is {status}", 120)
+        assert deployment is not None
+        assert deployment.status == status, deployment.reason
+        return deployment
 
-    async def read(self) -> haproxy.Reading:
+    async def read(self) -> haproxy.BackendState:
         balancer = balancers.balancers(await catalog.read(self.process))[self.name]
         try:
             return await balancer.read(self.process.data_dir)
         except haproxy.HAProxyError:
-            return haproxy.Reading(0, {})
+            return haproxy.BackendState(0, {})
 
-    async def shows(self, expected: dict[str, tuple[str, int]]) -> None:
+    async def wait_for_servers(self, expected: dict[str, tuple[str, int]]) -> None:
         """Waits until these instances have these statuses and weights in HAProxy."""
 
-        async def same() -> bool:
+        async def matches() -> bool:
             live = (await self.read()).servers
-            return {name: (each.status, each.weight) for name, each in live.items() if name in expected} == expected
+            return {
+                name: (server.status, server.weight) for name, server in live.items() if name in expected
+            } == expected
 
-        await eventually(same, f"HAProxy shows {expected}", 60)
+        await eventually(matches, f"HAProxy shows {expected}", 60)
 
     async def members(self) -> list[str]:
-        known = await catalog.read(self.process)
-        return [each["instanceName"] for each in known.selected(known.group(self.name, self.name) or {})]
+        deploy_catalog = await catalog.read(self.process)
+        return [
+            instance["instanceName"]
+            for instance in deploy_catalog.select_instances(deploy_catalog.group(self.name, self.name) or {})
+        ]
 
     async def launched(self) -> list[str]:
         instances = (await catalog.read(self.process)).all("instance").items()
-        return sorted(name for name, each in instances if each.get("launchedFor", "").split("-")[0] == self.name)
+        return sorted(
+            name for name, instance in instances if instance.get("launchedFor", "").split("-")[0] == self.name
+        )
 
-    async def ended(self, instances: list[str]) -> None:
+    async def wait_for_termination(self, instances: list[str]) -> None:
         """Waits until nothing is left of instances."""
 
-        async def gone() -> bool:
-            status = await control.ask(self.tree.data_dir, "status")
-            left = [*(await self.read()).servers, *await self.launched(), *(each.name for each in status.processes)]
-            left += map(str, (self.tree.data_dir / "deploy" / "instances").iterdir())
-            return not any(name in each for name in instances for each in left)
+        async def are_terminated() -> bool:
+            status = await control.send_request(self.tree.data_dir, "status")
+            remaining = [
+                *(await self.read()).servers,
+                *await self.launched(),
+                *(child.name for child in status.processes),
+            ]
+            remaining += map(str, (self.tree.data_dir / "deploy" / "instances").iterdir())
+            return not any(name in leftover for name in instances for leftover in remaining)
 
-        await eventually(gone, f"{instances} have ended", 60)
+        await eventually(are_terminated, f"{instances} have ended", 60)
         for name in instances:
-            assert not leftovers.processes_of(self.tree.data_dir / "deploy" / "instances" / name)
+            assert not leftovers.find_processes(self.tree.data_dir / "deploy" / "instances" / name)
 
-    async def answers(self, count: int = 20, header: str = "Revision") -> Counter[str]:
+    async def count_responses(self, count: int = 20, header: str = "Revision") -> Counter[str]:
         async with httpx.AsyncClient(trust_env=False, timeout=60) as http:
             return Counter([(await http.get(self.url)).raise_for_status().headers[header] for _ in range(count)])
 
     @contextlib.asynccontextmanager
     async def load(self) -> AsyncIterator[Counter[str]]:
         """Sends requests on kept and on new connections. Counts the revisions that answer; no request may fail."""
-        seen, done = Counter[str](), asyncio.Event()
+        revisions, stopping = Counter[str](), asyncio.Event()
 
-        async def ask(connection: str) -> None:
+        async def send_requests(connection: str) -> None:
             async with httpx.AsyncClient(trust_env=False, timeout=60, headers={"Connection": connection}) as http:
-                while not done.is_set():
-                    seen[(await http.get(self.url)).raise_for_status().headers["Revision"]] += 1
+                while not stopping.is_set():
+                    revisions[(await http.get(self.url)).raise_for_status().headers["Revision"]] += 1
 
-        clients = asyncio.gather(ask("keep-alive"), ask("close"))
+        clients = asyncio.gather(send_requests("keep-alive"), send_requests("close"))
         try:
-            yield seen
+            yield revisions
         finally:
-            done.set()
+            stopping.set()
             await clients
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def site(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Site]:
-    folder = tmp_path_factory.mktemp("traffic")
-    written(folder / "revision", {**hooks(**HOOKS), "server.py": SERVER})
-    tree = Tree(folder / "data", only="deploy")
+    directory = tmp_path_factory.mktemp("traffic")
+    write_files(directory / "revision", {**hooks(**HOOKS), "server.py": SERVER})
+    tree = ProcessTree(directory / "data", only="deploy")
     try:
         await tree.start()
         async with open_bus("embedded:", data_dir=tree.data_dir) as bus:
-            registry = capability.installed(only=["deploy"]).events_only.registry
+            registry = capability.load_catalog(only=["deploy"]).events_only.registry
             process = Process(name="test", data_dir=tree.data_dir, registry=registry, bus=bus)
             try:
                 yield Site(tree, process)
@@ -187,18 +198,18 @@ async def site(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Site]:
                 await process.resources.close()
     finally:
         await tree.stop()
-        left = leftovers.processes_of(folder)
-        for pid in left:
+        remaining = leftovers.find_processes(directory)
+        for pid in remaining:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-    assert not [each for each in left.values() if "haproxy" in each]
+    assert not [command for command in remaining.values() if "haproxy" in command]
 
 
 async def test_no_request_fails_in_a_reload_or_when_the_service_of_an_instance_dies(site: Site) -> None:
     dying, other = await site.set_up()
 
     async def has_arrived() -> bool:
-        return any(each.connections for each in (await site.read()).servers.values())
+        return any(server.connections for server in (await site.read()).servers.values())
 
     address = httpx.URL(site.url)
     reader, writer = await asyncio.open_connection(address.host, address.port)
@@ -212,24 +223,24 @@ async def test_no_request_fails_in_a_reload_or_when_the_service_of_an_instance_d
         assert (await reader.read()).startswith(b"HTTP/1.1 200")
     pid = int((site.tree.data_dir / "deploy" / "instances" / dying / "root" / "pid").read_text())
     os.kill(pid, signal.SIGKILL)
-    await eventually(lambda: not leftovers.lives(pid), "the service has died")
-    assert await site.answers(header="Instance") == {other: 20}, "also before the health check has noticed"
+    await eventually(lambda: not leftovers.is_alive(pid), "the service has died")
+    assert await site.count_responses(header="Instance") == {other: 20}, "also before the health check has noticed"
 
 
 async def test_a_revision_that_fails_its_health_check_gets_no_request_and_is_rolled_back(site: Site) -> None:
-    instances = await site.set_up(balancer=f"--health-seconds {6 * PATIENCE}")
-    async with site.load() as seen:
-        failed = await site.reaches(await site.release("sick"), "Failed")
-        await site.reaches(failed.rollback_id, "Succeeded")
+    instances = await site.set_up(balancer=f"--health-seconds {6 * TIMEOUT_FACTOR}")
+    async with site.load() as revisions:
+        failed = await site.wait_for_status(await site.release("sick"), "Failed")
+        await site.wait_for_status(failed.rollback_id, "Succeeded")
         await site.sixfold("group set NAME NAME --blue-green")
-        replacing = await site.reaches(await site.release("sick"), "Failed")
-        await site.reaches(replacing.rollback_id, "Succeeded")
-        await site.ended(sorted(set(await site.launched()) - set(instances)))
+        replacing = await site.wait_for_status(await site.release("sick"), "Failed")
+        await site.wait_for_status(replacing.rollback_id, "Succeeded")
+        await site.wait_for_termination(sorted(set(await site.launched()) - set(instances)))
     assert "AllowTraffic failed: gets no traffic" in failed.reason
     assert "found 503" in failed.reason
     assert "found 503" in replacing.reason
-    assert set(seen) == {"v1"}
-    await site.shows(dict.fromkeys(instances, ("UP", 100)))
+    assert set(revisions) == {"v1"}
+    await site.wait_for_servers(dict.fromkeys(instances, ("UP", 100)))
 
 
 async def test_the_wanted_state_outlives_haproxy_its_service_and_the_system(site: Site) -> None:
@@ -239,69 +250,69 @@ async def test_the_wanted_state_outlives_haproxy_its_service_and_the_system(site
         TrafficChangeRequested(balancer=site.name, instance=other, action="weigh", weight=7),
         TrafficChangeRequested(balancer=site.name, instance=blocked, action="block"),
     )
-    wanted = {blocked: ("MAINT", 100), other: ("UP", 7)}
-    await site.shows(wanted)
+    expected = {blocked: ("MAINT", 100), other: ("UP", 7)}
+    await site.wait_for_servers(expected)
 
     async def haproxy_pid() -> int:
         return (await site.read()).pid
 
-    await control.ask(site.tree.data_dir, "stop", ["functions"])
+    await control.send_request(site.tree.data_dir, "stop", ["functions"])
     for victim in ("haproxy", f"deploy.balancer.{site.name}"):
-        pids = {each.name: each.pid for each in (await control.ask(site.tree.data_dir, "status")).processes}
+        pids = {child.name: child.pid for child in (await control.send_request(site.tree.data_dir, "status")).processes}
         pid = await eventually(haproxy_pid, "HAProxy answers")
         os.kill(pids.get(victim) or pid, signal.SIGKILL)
-        await eventually(lambda: not leftovers.lives(pid), "HAProxy has ended")  # noqa: B023 (used at once)
-        await site.shows(wanted)
-        assert await site.answers(header="Instance") == {other: 20}
+        await eventually(lambda: not leftovers.is_alive(pid), "HAProxy has ended")  # noqa: B023 (used at once)
+        await site.wait_for_servers(expected)
+        assert await site.count_responses(header="Instance") == {other: 20}
     await site.tree.kill()
     await site.tree.start()
-    await site.shows(wanted)
+    await site.wait_for_servers(expected)
     async with site.load():
         second = await site.release("v2")
-        await site.shows({blocked: ("UP", 100)})
-        pids = {each.name: each.pid for each in (await control.ask(site.tree.data_dir, "status")).processes}
+        await site.wait_for_servers({blocked: ("UP", 100)})
+        pids = {child.name: child.pid for child in (await control.send_request(site.tree.data_dir, "status")).processes}
         assert pids["functions"]
         os.kill(pids["functions"], signal.SIGKILL)
-        await site.reaches(second, "Succeeded")
-    assert await site.answers() == {"v2": 20}
+        await site.wait_for_status(second, "Succeeded")
+    assert await site.count_responses() == {"v2": 20}
     await site.sixfold("balancer delete NAME")
-    assert not leftovers.processes_of(site.tree.data_dir / "deploy" / "balancers" / site.name)
-    assert site.name not in [each["name"] for each in await site.sixfold("balancer list")]
+    assert not leftovers.find_processes(site.tree.data_dir / "deploy" / "balancers" / site.name)
+    assert site.name not in [row["name"] for row in await site.sixfold("balancer list")]
 
 
 async def test_an_instance_joins_with_the_revision_and_leaves_without_a_failed_request(site: Site) -> None:
     instances = await site.set_up()
-    async with site.load() as seen:
+    async with site.load() as revisions:
         [new] = set((await site.sixfold("fleet scale NAME --size 3"))["instances"]) - set(instances)
-        await site.shows({new: ("UP", 100)})
-        assert new in await site.answers(60, header="Instance")
+        await site.wait_for_servers({new: ("UP", 100)})
+        assert new in await site.count_responses(60, header="Instance")
         assert sorted((await site.sixfold("fleet scale NAME --size 2"))["instances"]) == instances
-        await site.ended([new])
-    assert set(seen) == {"v1"}
-    await site.reaches(await site.release("stubborn"), "Succeeded")
+        await site.wait_for_termination([new])
+    assert set(revisions) == {"v1"}
+    await site.wait_for_status(await site.release("stubborn"), "Succeeded")
     await site.sixfold(f"register {instances[0]} --fleet elsewhere")
 
     async def left_the_balancer() -> bool:
         return instances[0] not in (await site.read()).servers
 
     await eventually(left_the_balancer, "an instance that left the group has left its load balancer")
-    await site.sixfold(f"forget {instances[0]}")
+    await site.sixfold(f"deregister {instances[0]}")
     await site.sixfold("fleet delete NAME")
-    await site.ended(instances)
+    await site.wait_for_termination(instances)
     assert "did not start and does not end" in await site.sixfold("fleet delete production", code=2)
 
 
 async def test_blue_green_replaces_the_fleet_in_steps_and_a_bad_revision_gets_no_request(site: Site) -> None:
     blue = await site.set_up()
     await site.sixfold("group set NAME NAME --blue-green --steps 10,50 --step-seconds 0.2")
-    async with site.load() as seen:
-        assert "had no traffic" in (await site.reaches(await site.release("invalid"), "Failed")).reason
-        await site.ended(sorted(set(await site.launched()) - set(blue)))
-        await site.reaches(await site.release("v2"), "Succeeded")
-        await site.ended(blue)
-    assert set(seen) == {"v1", "v2"}
-    await site.shows(dict.fromkeys(await site.members(), ("UP", 100)))
-    assert len([each for each in await site.sixfold("fleet list") if each["copy_of"] == site.name]) == 1
+    async with site.load() as revisions:
+        assert "had no traffic" in (await site.wait_for_status(await site.release("invalid"), "Failed")).reason
+        await site.wait_for_termination(sorted(set(await site.launched()) - set(blue)))
+        await site.wait_for_status(await site.release("v2"), "Succeeded")
+        await site.wait_for_termination(blue)
+    assert set(revisions) == {"v1", "v2"}
+    await site.wait_for_servers(dict.fromkeys(await site.members(), ("UP", 100)))
+    assert len([row for row in await site.sixfold("fleet list") if row["copy_of"] == site.name]) == 1
 
 
 async def test_the_users_commands_start_a_fleet_that_waits_for_the_switch_and_keeps_a_way_back(site: Site) -> None:
@@ -309,7 +320,7 @@ async def test_the_users_commands_start_a_fleet_that_waits_for_the_switch_and_ke
     home.mkdir()
     (home / "start").write_text(
         f"{sys.executable} -m sixfold_functions.deploy.agent --instance $INSTANCE_ID --gateway $GATEWAY_URL "
-        f"--folder {home}/$INSTANCE_ID --credential $CREDENTIAL_FILE --public-key $PUBLIC_KEY_FILE &\n"
+        f"--directory {home}/$INSTANCE_ID --credential $CREDENTIAL_FILE --public-key $PUBLIC_KEY_FILE &\n"
         f"echo $! > {home}/$INSTANCE_ID.pid\n"
         "echo starting; echo 127.8.$(($! / 250 % 250)).$(($! % 250 + 1))\n"
     )
@@ -320,19 +331,19 @@ async def test_the_users_commands_start_a_fleet_that_waits_for_the_switch_and_ke
     await site.sixfold("group set NAME NAME --blue-green --manual-switch --keep-old-minutes 60")
     async with site.load():
         second = await site.release("v2")
-        await site.reaches(second, "Ready")
-        assert await site.answers() == {"v1": 20}
+        await site.wait_for_status(second, "Ready")
+        assert await site.count_responses() == {"v1": 20}
         green = sorted(set(await site.launched()) - set(blue))
         assert (await fleet.copy(site.process, site.name, second, size=2))[1] in (green, green[::-1])
         await site.sixfold(f"continue {second}")
-        await site.reaches(second, "Baking")
-        assert await site.answers() == {"v2": 20}
+        await site.wait_for_status(second, "Baking")
+        assert await site.count_responses() == {"v2": 20}
         await site.sixfold(f"stop {second}")
-        await site.reaches((await site.reaches(second, "Stopped")).rollback_id, "Succeeded")
-        assert await site.answers() == {"v1": 20}
-        await site.ended(green)
+        await site.wait_for_status((await site.wait_for_status(second, "Stopped")).rollback_id, "Succeeded")
+        assert await site.count_responses() == {"v1": 20}
+        await site.wait_for_termination(green)
     assert await site.members() == blue
-    assert {each.stem: each.read_text()[:6] for each in home.glob("*.ended")} == dict.fromkeys(green, "127.8.")
+    assert {path.stem: path.read_text()[:6] for path in home.glob("*.ended")} == dict.fromkeys(green, "127.8.")
 
 
 @pytest.mark.parametrize(
@@ -348,7 +359,7 @@ async def test_a_start_that_fails_says_why_and_leaves_nothing(
     site: Site, tmp_path: Path, start: str, reason: str
 ) -> None:
     site.name = f"web{next(NUMBERS)}"
-    timeout = 2 * PATIENCE if "within" in reason else 60
+    timeout = 2 * TIMEOUT_FACTOR if "within" in reason else 60
     line = f"fleet create NAME --size 1 --timeout {timeout} --start '{start}' --stop ': > {tmp_path}/$INSTANCE_ID'"
     assert reason in await site.sixfold(line, code=1)
     assert len(os.listdir(tmp_path)) == 1

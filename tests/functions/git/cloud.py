@@ -26,7 +26,7 @@ from sixfold_functions.iam.capability import capability as identity
 
 C = TypeVar("C", bound=deployments.Cloud)
 E = TypeVar("E", bound=Event)
-handler = lambda_function(lambda_handlers.given, name="handler")
+handler = lambda_function(lambda_handlers.report_arguments, name="handler")
 HANDLERS = Capability(name="handlers", summary="A Lambda handler for triggers", functions=(__name__,))
 
 
@@ -34,7 +34,7 @@ class Cloud(deployments.Cloud):
     """The system, and clients of its operator: `api` for CodeCommit, `iam`, and the real `git`."""
 
     def __post_init__(self) -> None:
-        self.api, self.iam = (self.account.client(each, "", REGION) for each in ("codecommit", "iam"))
+        self.api, self.iam = (self.account.client(service, "", REGION) for service in ("codecommit", "iam"))
         self.home = self.system.data_dir.parent / "home"
         self.home.mkdir(exist_ok=True)
         self.client = Git(self.home, self.system.data_dir)
@@ -44,27 +44,27 @@ class Cloud(deployments.Cloud):
         return self.loop.call(functools.partial(self.client, *arguments, cwd=cwd))
 
     def clone(self, repository: str) -> Path:
-        folder = self.home / unique("clone")
+        directory = self.home / unique("clone")
         url = self.api.get_repository(repositoryName=repository)["repositoryMetadata"]["cloneUrlHttp"]
-        self.git("clone", "--quiet", url, str(folder))
-        return folder
+        self.git("clone", "--quiet", url, str(directory))
+        return directory
 
     def caller(self, *statements: Json, service: str = "codecommit", region: str = REGION) -> Any:
         return super().caller(*statements, service=service, region=region)
 
-    def access_key(self, name: str, *statements: Json) -> tuple[str, str]:
+    def create_access_key(self, name: str, *statements: Json) -> tuple[str, str]:
         """Creates a user with these permissions. Returns the id and the secret of its key."""
         self.iam.create_user(UserName=name)
         self.iam.put_user_policy(UserName=name, PolicyName="p", PolicyDocument=policy(*statements))
         key = self.iam.create_access_key(UserName=name)["AccessKey"]
         return key["AccessKeyId"], key["SecretAccessKey"]
 
-    def repository(self, files: Mapping[str, str] | None = None, **settings: Any) -> str:
+    def create_repository(self, files: Mapping[str, str] | None = None, **settings: Any) -> str:
         """The name of a new repository. With `files`, it has a commit on main."""
         name = unique("repository")
         self.api.create_repository(repositoryName=name, **settings)
         if files:
-            self.api.create_commit(repositoryName=name, branchName="main", **_changes(files))
+            self.api.create_commit(repositoryName=name, branchName="main", **_to_file_changes(files))
         return name
 
     def tip(self, repository: str, branch: str = "main") -> str:
@@ -72,18 +72,20 @@ class Cloud(deployments.Cloud):
 
     def commit(self, repository: str, branch: str, files: Mapping[str, str | None], *, start: str = "") -> str:
         """Writes files, or deletes those that are None. With `start`, the branch is created at that commit first."""
-        named = {"repositoryName": repository, "branchName": branch}
+        branch_parameters = {"repositoryName": repository, "branchName": branch}
         if start:
-            self.api.create_branch(**named, commitId=start)
+            self.api.create_branch(**branch_parameters, commitId=start)
         parent = start or self.tip(repository, branch)
-        return str(self.api.create_commit(**named, parentCommitId=parent, **_changes(files))["commitId"])
+        return str(
+            self.api.create_commit(**branch_parameters, parentCommitId=parent, **_to_file_changes(files))["commitId"]
+        )
 
     def events(self, kind: type[E]) -> list[E]:
-        found: list[E] = self.loop.call(self.system.events, kind)
-        return found
+        events: list[E] = self.loop.call(self.system.events, kind)
+        return events
 
 
-def _changes(files: Mapping[str, str | None]) -> Json:
+def _to_file_changes(files: Mapping[str, str | None]) -> Json:
     return {
         "putFiles": [{"filePath": path, "fileContent": text} for path, text in files.items() if text is not None],
         "deleteFiles": [{"filePath": path} for path, text in files.items() if text is None],
@@ -96,4 +98,4 @@ def running_cloud(kind: type[C], data_dir: Path, *others: Capability) -> Iterato
     running = running_system(data_dir, identity, capability, LAMBDA, *others)
     with start_blocking_portal() as loop, loop.wrap_async_context_manager(running) as system:
         system_file.write(data_dir, system_file.System(pid=os.getpid(), bus_url="embedded:", gateway_url=system.url))
-        yield kind(system, loop, Account(system.url, credentials.token(credentials.bootstrap(data_dir))), 0)
+        yield kind(system, loop, Account(system.url, credentials.read_token(credentials.bootstrap(data_dir))), 0)

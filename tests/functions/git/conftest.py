@@ -17,16 +17,16 @@ from sixfold_functions.git.client import GitRepositories
 
 @pytest.fixture
 def data_dir(tmp_path: Path) -> Path:
-    folder = tmp_path / "data"
-    folder.mkdir()
-    return folder
+    directory = tmp_path / "data"
+    directory.mkdir()
+    return directory
 
 
 @pytest.fixture
 async def bus(data_dir: Path) -> AsyncIterator[Bus]:
-    async with open_bus(data_dir=data_dir) as opened:
-        await opened.create_topics([local_server.TOPIC])
-        yield opened
+    async with open_bus(data_dir=data_dir) as event_bus:
+        await event_bus.create_topics([local_server.TOPIC])
+        yield event_bus
 
 
 @pytest.fixture
@@ -47,15 +47,15 @@ async def web(repositories: GitRepositories) -> Path:
 
 
 @pytest.fixture
-async def folder(git: Git, url: str, web: Path) -> Path:
+async def directory(git: Git, url: str, web: Path) -> Path:
     """A working copy of `web` with one commit, which is not pushed yet."""
-    return await git.working_copy("work", f"{url}/web")
+    return await git.create_working_copy("work", f"{url}/web")
 
 
 @pytest.fixture
 async def url(data_dir: Path, bus: Bus) -> AsyncIterator[str]:
-    async with local_server.serving(data_dir, bus) as found:
-        yield f"{found}/git"
+    async with local_server.serve_git(data_dir, bus) as gateway_url:
+        yield f"{gateway_url}/git"
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""The real git, with a folder as its home and the gateway's credential from the real credential helper."""
+"""The real git, with a directory as its home and the gateway's credential from the real credential helper."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Git:
     home: Path
     data_dir: Path
     helper: bool = False
-    """Let git ask the credential helper; else it is given the credential at once, which is faster."""
+    """Let git call the credential helper; else it is given the credential at once, which is faster."""
 
     access_key: str = credential_helper.OPERATOR
     """Whose secret the credential helper finds in `data_dir`."""
@@ -32,7 +32,7 @@ class Git:
         if self.helper:
             url = system_file.gateway_url(self.data_dir) or "http://127.0.0.1:1"
             secret = self.data_dir / "credentials" / f"{self.access_key}.token"
-            return f"credential.helper={credential_helper.helper(url, self.access_key, str(secret))}"
+            return f"credential.helper={credential_helper.build_helper_command(url, self.access_key, str(secret))}"
         token = self.data_dir / "credentials" / "bootstrap.token"
         text = f"sixfold:{token.read_text().strip()}" if token.exists() else "sixfold:none"
         return f"http.extraHeader=Authorization: Basic {base64.b64encode(text.encode()).decode()}"
@@ -65,28 +65,28 @@ class Git:
             raise GitFailedError(f"git {' '.join(arguments)}: exit code {child.returncode}\n{text}")
         return text
 
-    async def working_copy(self, name: str, remote: str | None = None) -> Path:
-        folder = self.home / name
-        await self("init", "--quiet", "--initial-branch=main", str(folder))
-        await self.commit(folder, "README.md", f"# {name}\n")
+    async def create_working_copy(self, name: str, remote: str | None = None) -> Path:
+        directory = self.home / name
+        await self("init", "--quiet", "--initial-branch=main", str(directory))
+        await self.commit(directory, "README.md", f"# {name}\n")
         if remote:
-            await self("remote", "add", "origin", remote, cwd=folder)
-        return folder
+            await self("remote", "add", "origin", remote, cwd=directory)
+        return directory
 
-    async def commit(self, folder: Path, path: str, content: str | bytes) -> str:
+    async def commit(self, directory: Path, path: str, content: str | bytes) -> str:
         """Write a file and commit it; the commit's id."""
-        target = folder / path
+        target = directory / path
         target.parent.mkdir(parents=True, exist_ok=True)
         target.write_bytes(content.encode() if isinstance(content, str) else content)
-        await self("add", "-A", cwd=folder)
-        await self("commit", "--quiet", "-m", "Change it", cwd=folder)
-        return await self.head(folder)
+        await self("add", "-A", cwd=directory)
+        await self("commit", "--quiet", "-m", "Change it", cwd=directory)
+        return await self.head(directory)
 
-    async def head(self, folder: Path) -> str:
-        return (await self("rev-parse", "HEAD", cwd=folder)).strip()
+    async def head(self, directory: Path) -> str:
+        return (await self("rev-parse", "HEAD", cwd=directory)).strip()
 
 
-def git_of(url: str, home: Path, access_key: str, secret: str) -> Git:
+def create_user_git(url: str, home: Path, access_key: str, secret: str) -> Git:
     """The git of a user, with the helper that `sixfold git login` sets up for the gateway at `url`."""
     (home / "credentials").mkdir(parents=True)
     (home / "gateway.json").write_text(json.dumps({"url": url}))

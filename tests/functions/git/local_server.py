@@ -1,6 +1,6 @@
 """The gateway with the routes of Git alone: in this process, or as one to be killed.
 
-`python -m tests.functions.git.local_server DATA_DIR [stuck]` prints its URL and runs until it is killed. With `stuck` a
+`python -m tests.functions.git.local_server DATA_DIR [stuck]` prints its URL and runs until it is killed. With `hang` a
 publish never ends, so it can be killed between the move of a ref and its event.
 """
 
@@ -35,18 +35,18 @@ from sixfold_functions.git.settings import GitSettings
 TOPIC = TopicSpec(name="git.pushed", partitions=2)
 
 
-async def stuck(records: object) -> None:
-    """In the place of a bus's `publish`: never ends."""
+async def hang(records: object) -> None:
+    """Instead of a bus's `publish`: never ends."""
     await asyncio.Event().wait()
 
 
 @contextlib.asynccontextmanager
-async def gateway(process: Process, served: Capability) -> AsyncIterator[str]:
+async def run_gateway(process: Process, served_capability: Capability) -> AsyncIterator[str]:
     """The URL of a gateway with one capability, while it runs in this process."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         url = f"http://127.0.0.1:{listener.getsockname()[1]}"
         (process.data_dir / "gateway.json").write_text(f'{{"url": "{url}"}}')
-        app = create_app(process, [served], url)
+        app = create_app(process, [served_capability], url)
         server = uvicorn.Server(uvicorn.Config(app, log_level="warning", timeout_graceful_shutdown=5))
         task = asyncio.create_task(server.serve([listener]))
         try:
@@ -58,38 +58,40 @@ async def gateway(process: Process, served: Capability) -> AsyncIterator[str]:
 
 
 @contextlib.asynccontextmanager
-async def serving(data_dir: Path, bus: Bus, *, settings: GitSettings | None = None) -> AsyncIterator[str]:
+async def serve_git(data_dir: Path, bus: Bus, *, settings: GitSettings | None = None) -> AsyncIterator[str]:
     """The URL of a gateway for Git."""
     process = Process(name="gateway", data_dir=data_dir, registry=TypeRegistry([GitPushed, GitCatalogChanged]), bus=bus)
     credentials.bootstrap(data_dir)
     with mock.patch.object(routes, "GitSettings", return_value=settings or GitSettings()):
-        async with gateway(process, capability) as url:
+        async with run_gateway(process, capability) as url:
             yield url
 
 
-async def pushed(bus: Bus) -> list[tuple[str, GitPushed]]:
+async def read_pushes(bus: Bus) -> list[tuple[str, GitPushed]]:
     """Every `git.pushed` in the log with its id, in each repository's order."""
     registry = TypeRegistry([GitPushed])
-    partitions = [TopicPartition(TOPIC.name, number) for number in range(TOPIC.partitions)]
+    partitions = [TopicPartition(TOPIC.name, partition) for partition in range(TOPIC.partitions)]
     async with bus.assign(partitions) as consumer:
         batches = reader.read_to_end(consumer, await reader.end_offsets(bus, partitions))
         records = [record async for batch in batches for record in batch]
     events = [cast("GitPushed", registry.decode(record.value, record.headers)) for record in records]
-    return [(cloudevents.attributes_of(each.headers).id, event) for each, event in zip(records, events, strict=True)]
+    return [
+        (cloudevents.parse_attributes(record.headers).id, event) for record, event in zip(records, events, strict=True)
+    ]
 
 
 async def main(data_dir: Path, publish: Any) -> None:
     async with open_bus(data_dir=data_dir) as bus:
         await bus.create_topics([TOPIC])
         with mock.patch.object(bus, "publish", publish or bus.publish):
-            async with serving(data_dir, bus) as url:
+            async with serve_git(data_dir, bus) as url:
                 sys.stdout.write(f"{url}\n")
                 sys.stdout.flush()
                 await asyncio.Event().wait()
 
 
 @contextlib.asynccontextmanager
-async def separate(data_dir: Path, *options: str) -> AsyncIterator[tuple[str, asyncio.subprocess.Process]]:
+async def spawn_gateway(data_dir: Path, *options: str) -> AsyncIterator[tuple[str, asyncio.subprocess.Process]]:
     """The gateway as a process of its own: its URL, and the process to kill."""
     child = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "tests.functions.git.local_server", str(data_dir), *options),
@@ -99,7 +101,7 @@ async def separate(data_dir: Path, *options: str) -> AsyncIterator[tuple[str, as
     assert child.stdout is not None
     try:
         while not (line := (await child.stdout.readline()).decode()).startswith("http://"):
-            assert line, "the gateway ended before it began"
+            assert line, "the gateway ended before it started"
         yield line.strip(), child
     finally:
         if child.returncode is None:
@@ -108,4 +110,4 @@ async def separate(data_dir: Path, *options: str) -> AsyncIterator[tuple[str, as
 
 
 if __name__ == "__main__":
-    asyncio.run(main(Path(sys.argv[1]), stuck if "stuck" in sys.argv else None))
+    asyncio.run(main(Path(sys.argv[1]), hang if "stuck" in sys.argv else None))

@@ -17,49 +17,49 @@ URL = "http://127.0.0.1:6480"
 
 @pytest.fixture
 def sixfold(data_dir: Path) -> Sixfold:
-    """Commands on a data folder on which a gateway was started."""
+    """Commands on a data directory on which a gateway was started."""
     credentials.bootstrap(data_dir)
     (data_dir / "gateway.json").write_text(f'{{"url": "{URL}"}}')
     return Sixfold(data_dir)
 
 
-def test_a_repository_is_made_once_and_listed(sixfold: Sixfold) -> None:
-    place = {"name": "web", "clone_url": f"{URL}/git/web"}
-    assert sixfold.json("git", "create", "web")["clone_url"] == place["clone_url"]
-    assert "already exists" in sixfold.bad("git", "create", "web", code=2)
-    assert "is not a valid repository name" in sixfold.bad("git", "create", "../web", code=2)
-    assert sixfold.json("git", "list") == [{**place, "refs": {}}]
-    assert "(empty)" in sixfold.good("git", "list")
+def test_a_repository_is_created_once_and_listed(sixfold: Sixfold) -> None:
+    expected = {"name": "web", "clone_url": f"{URL}/git/web"}
+    assert sixfold.json("git", "create", "web")["clone_url"] == expected["clone_url"]
+    assert "already exists" in sixfold.run_failing("git", "create", "web", code=2)
+    assert "is not a valid repository name" in sixfold.run_failing("git", "create", "../web", code=2)
+    assert sixfold.json("git", "list") == [{**expected, "refs": {}}]
+    assert "(empty)" in sixfold.run_ok("git", "list")
     assert sixfold.json("git", "log", "web") == []
-    assert sixfold.good("git", "clone-url", "web") == f"{URL}/git/web\n"
-    assert sixfold.json("git", "clone-url", "web") == place
+    assert sixfold.run_ok("git", "clone-url", "web") == f"{URL}/git/web\n"
+    assert sixfold.json("git", "clone-url", "web") == expected
 
 
-def test_a_pushed_commits_subject_is_text_and_nothing_else_at_the_operators_terminal(sixfold: Sixfold) -> None:
-    sixfold.good("git", "create", "web")
+def test_a_commit_subject_cannot_control_the_terminal(sixfold: Sixfold) -> None:
+    sixfold.run_ok("git", "create", "web")
     (repository,) = (sixfold.data_dir / "git").glob("web*")
     commit = test_sizes.commit(repository, test_sizes.write(repository, "tree", b""), b"[/x]\x1b[1m")
     (repository / "refs" / "heads" / "main").write_text(f"{commit}\n")
-    assert "[/x]\\u001b[1m" in sixfold.good("git", "log", "web", "main")
+    assert "[/x]\\u001b[1m" in sixfold.run_ok("git", "log", "web", "main")
 
 
 def test_git_finds_the_credential_by_what_setup_configures(sixfold: Sixfold, tmp_path: Path) -> None:
-    folder = tmp_path / "with space"
+    directory = tmp_path / "with space"
     (tmp_path / ".gitconfig").write_text('[credential]\n\thelper = "!echo username=thief; echo password=own; :"\n')
-    subprocess.run(["git", "init", "--quiet", str(folder)], check=True)
+    subprocess.run(["git", "init", "--quiet", str(directory)], check=True)
     for _ in range(2):
-        told = sixfold.json("git", "setup", str(folder), "--remote", "web")
-    assert (told["folder"], told["remote"]) == (str(folder), f"{URL}/git/web")
-    printed = sixfold.good("git", "setup", "--remote", "web").splitlines()
-    assert [shlex.join(words) for words in told["commands"]] == printed
+        report = sixfold.json("git", "setup", str(directory), "--remote", "web")
+    assert (report["directory"], report["remote"]) == (str(directory), f"{URL}/git/web")
+    printed = sixfold.run_ok("git", "setup", "--remote", "web").splitlines()
+    assert [shlex.join(args) for args in report["commands"]] == printed
 
-    def git(*words: str, text: str = "") -> str:
+    def git(*args: str, text: str = "") -> str:
         home = {"PATH": "/usr/bin:/bin", "HOME": str(tmp_path), "GIT_TERMINAL_PROMPT": "0"}
         return subprocess.run(
-            ["git", "-C", str(folder), *words], input=text, stdout=subprocess.PIPE, text=True, check=True, env=home
+            ["git", "-C", str(directory), *args], input=text, stdout=subprocess.PIPE, text=True, check=True, env=home
         ).stdout
 
     assert git("remote", "get-url", "sixfold") == f"{URL}/git/web\n"
-    asked = git("credential", "fill", text="protocol=http\nhost=127.0.0.1:6480\npath=git/web\n\n")
-    assert "username=bootstrap\n" in asked
-    assert credentials.token(sixfold.data_dir / "credentials" / "bootstrap.token") not in asked
+    credential = git("credential", "fill", text="protocol=http\nhost=127.0.0.1:6480\npath=git/web\n\n")
+    assert "username=bootstrap\n" in credential
+    assert credentials.read_token(sixfold.data_dir / "credentials" / "bootstrap.token") not in credential

@@ -24,7 +24,7 @@ import structlog
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 from tests.functions.git.git_client import Git, GitFailedError
-from tests.functions.git.test_access import allow, new_user
+from tests.functions.git.test_access import allow, create_user
 from tests.functions.iam import principals
 from tests.functions.kms.local_system import System, running_system
 from tests.runtime.cli.commands import Sixfold
@@ -61,7 +61,7 @@ class Person:
 @dataclasses.dataclass
 class Team:
     system: System
-    folder: Path
+    directory: Path
     iam: Any
     ssh_url: str = ""
     ann: Person = dataclasses.field(init=False)
@@ -71,18 +71,18 @@ class Team:
     def repositories(self) -> GitRepositories:
         return GitRepositories(self.system.data_dir)
 
-    async def command(self, *words: str) -> Any:
+    async def run_command(self, *args: str) -> Any:
         with structlog.testing.capture_logs():  # or the log of the gateway would be in the output
-            return await asyncio.to_thread(Sixfold(self.system.data_dir).json, "git", *words)
+            return await asyncio.to_thread(Sixfold(self.system.data_dir).json, "git", *args)
 
-    async def person(self, *statements: dict[str, Any]) -> Person:
+    async def create_person(self, *statements: dict[str, Any]) -> Person:
         name = f"user{next(NUMBERS)}"
-        git = await new_user(self.system, self.folder / name, *statements)
+        git = await create_user(self.system, self.directory / name, *statements)
         key, key_file = asyncssh.generate_private_key("ssh-ed25519", comment="laptop"), git.home / "id"
         key_file.touch(mode=0o600)
         key.write_private_key(key_file)
         key.write_public_key(git.home / "id.pub")
-        added = await self.command("ssh-key", "add", name, str(git.home / "id.pub"))
+        added = await self.run_command("ssh-key", "add", name, str(git.home / "id.pub"))
         self.ssh_url = added["url"]
         (git.home / "known_hosts").write_text(f"[127.0.0.1]:{self.port} {added['host_key']}\n")
         ssh = f"ssh -F none -i {key_file} -oIdentitiesOnly=yes -oBatchMode=yes -oUserKnownHostsFile={git.home}/known_hosts"
@@ -96,16 +96,16 @@ class Team:
     def url(self, way: str, name: str) -> str:
         return f"{self.ssh_url}/git/{name}" if way == "ssh" else f"{self.system.url}/v1/repos/{name}"
 
-    async def repository(self, way: str) -> tuple[str, Path]:
+    async def create_repository(self, way: str) -> tuple[str, Path]:
         """A new repository, and Ann's working copy with one commit that is not pushed."""
         name = f"team-{next(NUMBERS)}"
         await self.repositories.create(name)
-        return name, await self.ann.git.working_copy(name, self.url(way, name))
+        return name, await self.ann.git.create_working_copy(name, self.url(way, name))
 
     async def store(self, kind: str, name: str, document: dict[str, Any]) -> None:
-        await catalog.STORE.write(self.system.process, (kind, self.repositories.id_of(name), document))
+        await catalog.STORE.write(self.system.process, (kind, self.repositories.get_id(name), document))
 
-    async def pushed(self, name: str) -> list[GitPushed]:
+    async def read_pushes(self, name: str) -> list[GitPushed]:
         return [event for event in await self.system.events(GitPushed) if event.repository == name]
 
     def connect(self, person: Person) -> Any:
@@ -116,35 +116,37 @@ class Team:
 
 
 @contextlib.asynccontextmanager
-async def started(folder: Path) -> AsyncIterator[Team]:
+async def start_team(directory: Path) -> AsyncIterator[Team]:
     with mock.patch.dict(os.environ, {settings.SSH_VARIABLE: "127.0.0.1:0"}):
-        async with running_system(buses.Place("embedded:", folder / "data"), more=[capability]) as system:
+        async with running_system(
+            buses.BusLocation("embedded:", directory / "data"), extra_capabilities=[capability]
+        ) as system:
             system_file.write(
                 system.data_dir, system_file.System(pid=os.getpid(), bus_url="embedded:", gateway_url=system.url)
             )
-            yield Team(system, folder, await principals.operator(system))
+            yield Team(system, directory, await principals.operator(system))
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def team(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Team]:
-    async with started(tmp_path_factory.mktemp("team")) as found:
-        found.ann = await found.person(may("GitPull", "GitPush", "DeleteBranch"), SECRET)
-        await found.ann.git("lfs", "install", "--skip-repo")
-        yield found
+    async with start_team(tmp_path_factory.mktemp("team")) as running_team:
+        running_team.ann = await running_team.create_person(may("GitPull", "GitPush", "DeleteBranch"), SECRET)
+        await running_team.ann.git("lfs", "install", "--skip-repo")
+        yield running_team
 
 
 @both_ways
 async def test_a_push_is_an_event_with_its_pusher_and_options_and_can_be_cloned(team: Team, way: str) -> None:
-    git, (name, folder) = team.ann.git, await team.repository(way)
-    head = await git.commit(folder, "large", random.Random(1).randbytes(3 << 20))
-    await git("push", "-o", "ci.skip", "-o", "a=<ü>", "origin", "main", "main:topic", cwd=folder)
-    await git("push", "-o", "done", "origin", ":topic", cwd=folder)
-    assert "up-to-date" in await git("push", "origin", "main", cwd=folder)
-    who = f"user:{team.ann.name}"
-    assert [(each.ref, each.new, each.pusher, each.options) for each in await team.pushed(name)] == [
-        ("refs/heads/main", head, who, ["ci.skip", "a=<ü>"]),
-        ("refs/heads/topic", head, who, ["ci.skip", "a=<ü>"]),
-        ("refs/heads/topic", NO_COMMIT, who, ["done"]),
+    git, (name, directory) = team.ann.git, await team.create_repository(way)
+    head = await git.commit(directory, "large", random.Random(1).randbytes(3 << 20))
+    await git("push", "-o", "ci.skip", "-o", "a=<ü>", "origin", "main", "main:topic", cwd=directory)
+    await git("push", "-o", "done", "origin", ":topic", cwd=directory)
+    assert "up-to-date" in await git("push", "origin", "main", cwd=directory)
+    pusher = f"user:{team.ann.name}"
+    assert [(event.ref, event.new, event.pusher, event.options) for event in await team.read_pushes(name)] == [
+        ("refs/heads/main", head, pusher, ["ci.skip", "a=<ü>"]),
+        ("refs/heads/topic", head, pusher, ["ci.skip", "a=<ü>"]),
+        ("refs/heads/topic", NO_COMMIT, pusher, ["done"]),
     ]
     for version in "02":
         clone = ("clone", "--bare", f"{team.url(way, name)}.git", f"{name}-{version}")
@@ -155,14 +157,14 @@ async def test_a_push_is_an_event_with_its_pusher_and_options_and_can_be_cloned(
 
 @pytest.mark.slow
 @both_ways
-async def test_a_refused_push_says_why_and_changes_nothing(team: Team, way: str) -> None:
-    git, (name, folder) = team.ann.git, await team.repository(way)
-    await git("push", "origin", "main", "main:topic", "main:stable", "main:refs/tags/v1", cwd=folder)
+async def test_a_rejected_push_says_why_and_changes_nothing(team: Team, way: str) -> None:
+    git, (name, directory) = team.ann.git, await team.create_repository(way)
+    await git("push", "origin", "main", "main:topic", "main:stable", "main:refs/tags/v1", cwd=directory)
     await team.store(protection.KIND, name, {"protections": [{"pattern": "refs/heads/stable"}]})
     before = team.repositories.refs(name)
-    await git.commit(folder, "large", random.Random(2).randbytes(3 << 20))
-    other = (await git("commit-tree", "HEAD~^{tree}", "-m", "Another history", cwd=folder)).strip()
-    for words, reason in (
+    await git.commit(directory, "large", random.Random(2).randbytes(3 << 20))
+    other = (await git("commit-tree", "HEAD~^{tree}", "-m", "Another history", cwd=directory)).strip()
+    for args, reason in (
         (["main", "main:stable"], "refs/heads/stable is protected"),
         ([f"+{other}:topic"], "non-fast-forward"),
         (["+main:refs/tags/v1"], "not allowed to do sixfold:GitForcePush"),
@@ -172,57 +174,57 @@ async def test_a_refused_push_says_why_and_changes_nothing(team: Team, way: str)
         (["-o", "x" * 3000, "main"], "at most 2048 bytes of push options"),
     ):
         with pytest.raises(GitFailedError, match=rf"remote rejected.*{reason}"):
-            await git("push", "origin", *words, cwd=folder)
-    await team.command("archive", name)
+            await git("push", "origin", *args, cwd=directory)
+    await team.run_command("archive", name)
     with pytest.raises(GitFailedError, match="is archived"):
-        await git("push", "origin", "main", cwd=folder)
-    await git("fetch", "origin", cwd=folder)
+        await git("push", "origin", "main", cwd=directory)
+    await git("fetch", "origin", cwd=directory)
     assert team.repositories.refs(name) == before
-    await team.command("unarchive", name)
+    await team.run_command("unarchive", name)
     failing = mock.patch.object(team.system.bus, "publish", side_effect=BusUnavailableError("down"))
     with failing, pytest.raises(GitFailedError, match="events are delayed"):
-        await git("push", "origin", "main", cwd=folder)
+        await git("push", "origin", "main", cwd=directory)
 
 
 @both_ways
 async def test_policies_decide_before_anything_is_revealed(team: Team, way: str) -> None:
-    name, _ = await team.repository(way)
+    name, _ = await team.create_repository(way)
     await team.store(catalog.REPOSITORY, name, {"tags": {"secret": "yes"}})
     for other, reason in ((name, "not allowed"), ("missing", "not allowed"), ("team-missing", "does not exist")):
         with pytest.raises(GitFailedError, match=reason):
             await team.ann.git("ls-remote", team.url(way, other))
 
 
-async def test_only_who_may_push_some_ref_sees_the_refs_for_a_push_and_uploads(team: Team) -> None:
-    own = {"StringLike": {"codecommit:References": "refs/heads/${aws:username}/*"}}
-    dan = await team.person(SECRET, may("GitPush", Resource="arn:aws:codecommit:*:*:own", Condition=own))
+async def test_only_a_user_who_may_push_sees_the_refs_for_a_push_and_uploads(team: Team) -> None:
+    own_refs = {"StringLike": {"codecommit:References": "refs/heads/${aws:username}/*"}}
+    dan = await team.create_person(SECRET, may("GitPush", Resource="arn:aws:codecommit:*:*:own", Condition=own_refs))
     for name in ("own", "foreign"):
         await team.repositories.create(name)
     async with team.connect(dan) as connection:
         for command in ("git-receive-pack {}", "git-lfs-authenticate {} upload"):
-            done = [await connection.run(command.format(name), input="0000") for name in ("own", "foreign")]
-            assert [each.exit_status for each in done] == [0, 1]
+            results = [await connection.run(command.format(name), input="0000") for name in ("own", "foreign")]
+            assert [completed.exit_status for completed in results] == [0, 1]
 
 
 @both_ways
 async def test_lfs_files_are_pushed_cloned_and_checked_out(team: Team, way: str) -> None:
-    git, (name, folder) = team.ann.git, await team.repository(way)
-    await git("lfs", "track", "*.bin", cwd=folder)
-    (folder / "tool.bin").touch(mode=0o755)
-    head = await git.commit(folder, "tool.bin", CONTENT)
-    await git("push", "--no-verify", "origin", "main", cwd=folder)
+    git, (name, directory) = team.ann.git, await team.create_repository(way)
+    await git("lfs", "track", "*.bin", cwd=directory)
+    (directory / "tool.bin").touch(mode=0o755)
+    head = await git.commit(directory, "tool.bin", CONTENT)
+    await git("push", "--no-verify", "origin", "main", cwd=directory)
     with pytest.raises(LfsObjectError, match="git lfs push --all"):  # though another repository may have the object
-        await team.repositories.checkout(name, head, team.folder / f"{name}-early")
-    await git("lfs", "push", "--all", "origin", cwd=folder)
+        await team.repositories.checkout(name, head, team.directory / f"{name}-early")
+    await git("lfs", "push", "--all", "origin", cwd=directory)
     await git("clone", team.url(way, name), f"{name}-copy")
-    await team.repositories.checkout(name, head, team.folder / name)
-    for copy in (git.home / f"{name}-copy", team.folder / name):
+    await team.repositories.checkout(name, head, team.directory / name)
+    for copy in (git.home / f"{name}-copy", team.directory / name):
         assert ((copy / "tool.bin").read_bytes() == CONTENT, os.access(copy / "tool.bin", os.X_OK)) == (True, True)
-    await git.commit(folder, "more.bin", b"more")
-    await git("push", "origin", "main", cwd=folder)
+    await git.commit(directory, "more.bin", b"more")
+    await git("push", "origin", "main", cwd=directory)
     assert await team.system.process.objects.exists(hashlib.sha256(b"more").hexdigest())
     with pytest.raises(GitFailedError, match="does not support LFS locks"):
-        await git("lfs", "lock", "tool.bin", cwd=folder)
+        await git("lfs", "lock", "tool.bin", cwd=directory)
 
 
 async def test_an_lfs_object_is_checked_and_belongs_to_its_repository(team: Team) -> None:
@@ -232,13 +234,13 @@ async def test_an_lfs_object_is_checked_and_belongs_to_its_repository(team: Team
     async with team.system.http(operator=True) as http:
         http.base_url = httpx.URL(f"{team.system.url}/git/team-lfs.git/info/lfs/objects/")
 
-        async def batch(operation: str, **changed: Any) -> Any:
-            body = {"operation": operation, "objects": [pointer | changed]}
+        async def call_batch(operation: str, **overrides: Any) -> Any:
+            body = {"operation": operation, "objects": [pointer | overrides]}
             return (await http.post("batch", json=body)).json()["objects"][0]
 
-        assert (await batch("download"))["error"]["code"] == 404
-        assert (await batch("upload", size=6 << 30))["error"]["code"] == 422
-        assert (await batch("upload"))["actions"].keys() == {"upload", "verify"}
+        assert (await call_batch("download"))["error"]["code"] == 404
+        assert (await call_batch("upload", size=6 << 30))["error"]["code"] == 422
+        assert (await call_batch("upload"))["actions"].keys() == {"upload", "verify"}
         requests: list[tuple[str, str, dict[str, Any], int]] = [
             ("GET", OID, {}, 404),
             ("POST", "verify", {"json": pointer}, 404),
@@ -254,8 +256,8 @@ async def test_an_lfs_object_is_checked_and_belongs_to_its_repository(team: Team
         for method, path, body, status in requests:
             assert (await http.request(method, path, **body)).status_code == status, (method, path)
         assert not await team.system.process.objects.exists(wrong)
-        assert "actions" not in await batch("upload")
-        await team.command("archive", "team-lfs")
+        assert "actions" not in await call_batch("upload")
+        await team.run_command("archive", "team-lfs")
         assert (await http.put(wrong, content=b"wrong")).status_code == 403
         assert (await http.get(OID)).content == CONTENT
 
@@ -264,8 +266,8 @@ async def test_ssh_offers_nothing_but_git(team: Team) -> None:
     assert ssh_access.host_key_file(team.system.data_dir).stat().st_mode & 0o777 == 0o600
     async with team.connect(team.ann) as connection:
         for command in (None, "echo hello", "git-upload-archive team-0", "git-upload-pack team-0 --help", "'"):
-            done = await connection.run(command)
-            assert (done.exit_status, done.stdout, "has no shell" in done.stderr) == (1, "", True)
+            completed = await connection.run(command)
+            assert (completed.exit_status, completed.stdout, "has no shell" in completed.stderr) == (1, "", True)
         for attempt in (
             connection.start_sftp_client,
             lambda: connection.open_connection("127.0.0.1", team.port),
@@ -277,72 +279,72 @@ async def test_ssh_offers_nothing_but_git(team: Team) -> None:
 
 
 @pytest.mark.parametrize("how", ["removed", "inactive", "user deleted"])
-async def test_a_key_that_is_taken_away_is_refused_at_once(team: Team, how: str) -> None:
+async def test_a_revoked_key_is_rejected_immediately(team: Team, how: str) -> None:
     """Also in an open connection, and with the LFS token that it got."""
-    ben, name = await team.person(may("GitPull")), f"team-{next(NUMBERS)}"
+    ben, name = await team.create_person(may("GitPull")), f"team-{next(NUMBERS)}"
     await team.repositories.create(name)
     async with team.connect(ben) as connection, team.system.http() as http:
         assert "not allowed" in (await connection.run(f"git-lfs-authenticate /git/{name} upload")).stderr
         access = json.loads((await connection.run(f"git-lfs-authenticate /git/{name} download")).stdout)
-        own = f"{access['href']}/objects/{OID}"
+        object_url = f"{access['href']}/objects/{OID}"
 
-        async def status(url: str, method: str = "GET") -> int:
+        async def get_status(url: str, method: str = "GET") -> int:
             return (await http.request(method, url, headers=access["header"])).status_code
 
-        elsewhere = (own.replace(name, "team-0"), f"/git/{name}.git/info/refs?service=git-upload-pack")
-        assert (await status(own), await status(own, "PUT")) == (404, 403)
-        assert [await status(url) for url in elsewhere] == [401, 401]
-        with mock.patch.object(team.system.clock, "ahead_s", ssh_access.TOKEN_S + 1):
-            assert await status(own) == 401
+        elsewhere = (object_url.replace(name, "team-0"), f"/git/{name}.git/info/refs?service=git-upload-pack")
+        assert (await get_status(object_url), await get_status(object_url, "PUT")) == (404, 403)
+        assert [await get_status(url) for url in elsewhere] == [401, 401]
+        with mock.patch.object(team.system.clock, "ahead_s", ssh_access.TOKEN_TTL_S + 1):
+            assert await get_status(object_url) == 401
         if how == "removed":
-            await team.command("ssh-key", "remove", ben.name, ben.key_id)
+            await team.run_command("ssh-key", "remove", ben.name, ben.key_id)
         elif how == "inactive":
             key = {"UserName": ben.name, "SSHPublicKeyId": ben.key_id}
             await principals.call(team.iam.update_ssh_public_key, **key, Status="Inactive")
         else:
-            await asyncio.to_thread(Sixfold(team.system.data_dir).good, "user", "delete", ben.name, "--force")
+            await asyncio.to_thread(Sixfold(team.system.data_dir).run_ok, "user", "delete", ben.name, "--force")
         assert "no longer accepted" in (await connection.run(f"git-upload-pack {name}")).stderr
-        assert await status(own) == 401
+        assert await get_status(object_url) == 401
     with pytest.raises(GitFailedError, match="Permission denied"):
         await ben.git("ls-remote", team.url("ssh", name))
 
 
 async def test_iam_takes_a_strong_public_key_once(team: Team) -> None:
-    def public(bits: int) -> str:
+    def generate_public_key(bits: int) -> str:
         key = rsa.generate_private_key(65537, bits).public_key()
         return key.public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo).decode()
 
-    user, pem = {"UserName": "carol"}, public(2048)
+    user, pem = {"UserName": "carol"}, generate_public_key(2048)
     await principals.call(team.iam.create_user, **user)
     for body, code in (
         (team.ann.key_file.with_suffix(".pub").read_text(), "DuplicateSSHPublicKey"),
         (team.ann.key_file.read_text(), "InvalidPublicKey"),
-        (public(1024), "InvalidPublicKey"),
+        (generate_public_key(1024), "InvalidPublicKey"),
         ("ssh-ed25519 AAAA", "InvalidPublicKey"),
     ):
-        assert await principals.refused(team.iam.upload_ssh_public_key, **user, SSHPublicKeyBody=body) == (code, 400)
+        assert await principals.rejected(team.iam.upload_ssh_public_key, **user, SSHPublicKeyBody=body) == (code, 400)
     uploaded = await principals.call(team.iam.upload_ssh_public_key, **user, SSHPublicKeyBody=pem)
     key_id = uploaded["SSHPublicKey"]["SSHPublicKeyId"]
-    found = await principals.call(team.iam.get_ssh_public_key, **user, SSHPublicKeyId=key_id, Encoding="PEM")
-    assert found["SSHPublicKey"]["SSHPublicKeyBody"] == pem
-    (row,) = await team.command("ssh-key", "list", team.ann.name)
+    response = await principals.call(team.iam.get_ssh_public_key, **user, SSHPublicKeyId=key_id, Encoding="PEM")
+    assert response["SSHPublicKey"]["SSHPublicKeyBody"] == pem
+    (row,) = await team.run_command("ssh-key", "list", team.ann.name)
     assert row["fingerprint"] == asyncssh.read_private_key(team.ann.key_file).get_fingerprint()
     assert row["comment"] == "laptop"
 
 
 async def test_ssh_starts_with_the_first_key_and_again_with_the_gateway(tmp_path: Path) -> None:
-    async with started(tmp_path) as team:
+    async with start_team(tmp_path) as team:
         await principals.call(team.iam.create_user, UserName="ann")
-        assert not ssh_access.folder_of(team.system.data_dir).exists()
+        assert not ssh_access.ssh_directory(team.system.data_dir).exists()
         body = asyncssh.generate_private_key("ssh-ed25519").export_public_key().decode()
         await principals.call(team.iam.upload_ssh_public_key, UserName="ann", SSHPublicKeyBody=body)
-        announcement = ssh_access.folder_of(team.system.data_dir) / "server.json"
+        announcement = ssh_access.ssh_directory(team.system.data_dir) / "server.json"
         await eventually(announcement.exists, "the server listens")
     first = json.loads(announcement.read_text())
     announcement.unlink()
-    async with started(tmp_path) as team:
+    async with start_team(tmp_path) as team:
         await eventually(announcement.exists, "the server listens again")
         await team.repositories.create("web")
-        again = json.loads(announcement.read_text())
-        assert again["host_key"] == first["host_key"]
-        assert (await team.command("clone-url", "web", "--ssh"))["clone_url"] == f"{again['url']}/git/web"
+        second = json.loads(announcement.read_text())
+        assert second["host_key"] == first["host_key"]
+        assert (await team.run_command("clone-url", "web", "--ssh"))["clone_url"] == f"{second['url']}/git/web"

@@ -29,24 +29,24 @@ FETCH = {"Content-Type": "application/x-git-upload-pack-request"}
 PUSH = {"Content-Type": "application/x-git-receive-pack-request"}
 
 
-def peak_bytes(pid: int) -> int:
+def read_peak_bytes(pid: int) -> int:
     """The most memory that a process ever held."""
-    found = re.search(r"VmHWM:\s+(\d+) kB", Path(f"/proc/{pid}/status").read_text())
-    assert found
-    return int(found[1]) * 1024
+    match = re.search(r"VmHWM:\s+(\d+) kB", Path(f"/proc/{pid}/status").read_text())
+    assert match
+    return int(match[1]) * 1024
 
 
-def serving_git(path: Path) -> list[int]:
+def find_git_pids(path: Path) -> list[int]:
     """Pids of git's programs that serve a repository."""
-    return [pid for pid, words in leftovers.processes_of(path).items() if "--stateless-rpc" in words]
+    return [pid for pid, command_line in leftovers.find_processes(path).items() if "--stateless-rpc" in command_line]
 
 
-def token_of(data_dir: Path) -> str:
-    return credentials.token(data_dir / credentials.FOLDER / credentials.BOOTSTRAP)
+def read_token(data_dir: Path) -> str:
+    return credentials.read_token(data_dir / credentials.DIRECTORY / credentials.BOOTSTRAP)
 
 
-def request_head(data_dir: Path, service: str, length: int) -> bytes:
-    basic = base64.b64encode(f"sixfold:{token_of(data_dir)}".encode()).decode()
+def build_request_head(data_dir: Path, service: str, length: int) -> bytes:
+    basic = base64.b64encode(f"sixfold:{read_token(data_dir)}".encode()).decode()
     return (
         f"POST /git/web/{service} HTTP/1.1\r\nHost: 127.0.0.1\r\nAuthorization: Basic {basic}\r\n"
         f"Content-Type: application/x-{service}-request\r\nContent-Length: {length}\r\n\r\n"
@@ -60,40 +60,40 @@ async def connect(url: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]
 @pytest.mark.slow
 async def test_a_big_pack_streams_through_in_bounded_memory(git: Git, data_dir: Path) -> None:
     """In a push and in a clone."""
-    async with local_server.separate(data_dir) as (url, child):
-        folder = await git.working_copy("work", f"{url}/git/web")
-        await git("push", "--quiet", "origin", "main", cwd=folder)
-        before = peak_bytes(child.pid)
-        await git("config", "core.compression", "0", cwd=folder)
-        await git.commit(folder, "big", random.Random(6).randbytes(BIG_BYTES))
-        await git("push", "--quiet", "origin", "main", cwd=folder)
+    async with local_server.spawn_gateway(data_dir) as (url, child):
+        directory = await git.create_working_copy("work", f"{url}/git/web")
+        await git("push", "--quiet", "origin", "main", cwd=directory)
+        before = read_peak_bytes(child.pid)
+        await git("config", "core.compression", "0", cwd=directory)
+        await git.commit(directory, "big", random.Random(6).randbytes(BIG_BYTES))
+        await git("push", "--quiet", "origin", "main", cwd=directory)
         await git("clone", "--quiet", f"{url}/git/web", "copy")
         assert (git.home / "copy" / "big").stat().st_size == BIG_BYTES
-        assert peak_bytes(child.pid) - before < 24 * MIB
+        assert read_peak_bytes(child.pid) - before < 24 * MIB
 
 
-async def test_a_pack_over_the_limit_is_refused(
+async def test_a_pack_over_the_limit_is_rejected(
     git: Git, data_dir: Path, bus: Bus, web: Path, repositories: GitRepositories
 ) -> None:
-    async with local_server.serving(data_dir, bus, settings=GitSettings(pack_bytes_max=2 * MIB)) as url:
-        folder = await git.working_copy("work", f"{url}/git/web")
-        await git.commit(folder, "big", random.Random(6).randbytes(4 * MIB))
+    async with local_server.serve_git(data_dir, bus, settings=GitSettings(pack_bytes_max=2 * MIB)) as url:
+        directory = await git.create_working_copy("work", f"{url}/git/web")
+        await git.commit(directory, "big", random.Random(6).randbytes(4 * MIB))
         with pytest.raises(GitFailedError, match=r"exceeds maximum allowed size"):
-            await git("push", "origin", "main", cwd=folder)
+            await git("push", "origin", "main", cwd=directory)
     assert repositories.refs("web") == {}
     assert glob.glob(f"{web}/objects/pack/*") + glob.glob(f"{web}/objects/tmp*") == []
 
 
 PACKED = {**FETCH, "Content-Encoding": "gzip"}
-HAVE = pkt_line.packet(b"have " + b"a" * 40 + b"\n")
+HAVE = pkt_line.encode_packet(b"have " + b"a" * 40 + b"\n")
 
 
-async def test_a_request_that_is_not_valid_or_too_large_is_refused(data_dir: Path, bus: Bus) -> None:
-    bomb = gzip.compress(pkt_line.packet(b"command=fetch") + b"0001" + HAVE * (32 * MIB // len(HAVE)))
+async def test_a_request_that_is_not_valid_or_too_large_is_rejected(data_dir: Path, bus: Bus) -> None:
+    bomb = gzip.compress(pkt_line.encode_packet(b"command=fetch") + b"0001" + HAVE * (32 * MIB // len(HAVE)))
     settings = GitSettings(fetch_request_bytes_max=MIB)
     async with (
-        local_server.serving(data_dir, bus, settings=settings) as url,
-        httpx.AsyncClient(base_url=url, auth=("sixfold", token_of(data_dir)), timeout=30, trust_env=False) as http,
+        local_server.serve_git(data_dir, bus, settings=settings) as url,
+        httpx.AsyncClient(base_url=url, auth=("sixfold", read_token(data_dir)), timeout=30, trust_env=False) as http,
     ):
         for service, body, headers, status, reason in (
             ("upload", bomb, {**PACKED, "Git-Protocol": "version=2"}, 413, "larger than"),
@@ -104,8 +104,8 @@ async def test_a_request_that_is_not_valid_or_too_large_is_refused(data_dir: Pat
             ("upload", b"0000", {}, 415, ""),
             ("receive", b"GET / HTTP/1.1", PUSH, 400, "four hex digits"),
         ):
-            answer = await http.post(f"/git/web/git-{service}-pack", content=body, headers=headers)
-            assert (answer.status_code, reason in answer.text) == (status, True)
+            response = await http.post(f"/git/web/git-{service}-pack", content=body, headers=headers)
+            assert (response.status_code, reason in response.text) == (status, True)
         assert (await http.get("/git/web/info/refs")).status_code == 403
 
 
@@ -113,24 +113,24 @@ async def test_a_request_that_is_not_valid_or_too_large_is_refused(data_dir: Pat
 async def test_a_client_that_stops_gets_a_timeout(
     data_dir: Path, bus: Bus, web: Path, length: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(smart_http.Answer, "write", staticmethod(local_server.stuck))
-    async with local_server.serving(data_dir, bus, settings=GitSettings(idle_timeout_s=0.2)) as url:
+    monkeypatch.setattr(smart_http.StreamingResponse, "write", staticmethod(local_server.hang))
+    async with local_server.serve_git(data_dir, bus, settings=GitSettings(idle_timeout_s=0.2)) as url:
         reader, writer = await connect(url)
-        writer.write(request_head(data_dir, "git-receive-pack", length) + b"0000")
+        writer.write(build_request_head(data_dir, "git-receive-pack", length) + b"0000")
         assert (await asyncio.wait_for(reader.read(1000), 30)).startswith(b"HTTP/1.1 408")
         writer.close()
-        assert serving_git(web) == []
+        assert find_git_pids(web) == []
 
 
 async def test_half_a_push_moves_nothing_and_leaves_no_process(
     data_dir: Path, url: str, web: Path, repositories: GitRepositories
 ) -> None:
     _, writer = await connect(url)
-    command = pkt_line.packet(b"%s %s refs/heads/main\0 report-status" % (b"0" * 40, b"1" * 40)) + pkt_line.FLUSH
-    writer.write(request_head(data_dir, "git-receive-pack", 1000) + command)
-    await eventually(lambda: serving_git(web), "git serves")
+    command = pkt_line.encode_packet(b"%s %s refs/heads/main\0 report-status" % (b"0" * 40, b"1" * 40)) + pkt_line.FLUSH
+    writer.write(build_request_head(data_dir, "git-receive-pack", 1000) + command)
+    await eventually(lambda: find_git_pids(web), "git serves")
     writer.transport.abort()
-    await eventually(lambda: not serving_git(web), "no git serves any more")
+    await eventually(lambda: not find_git_pids(web), "no git serves any more")
     assert repositories.refs("web") == {}
 
 
@@ -139,10 +139,10 @@ async def test_no_secret_of_this_process_reaches_gits_programs(
 ) -> None:
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "secret-of-this-process")
     _, writer = await connect(url)
-    writer.write(request_head(data_dir, "git-upload-pack", 1000))
-    (pid,) = await eventually(lambda: serving_git(web), "git serves")
+    writer.write(build_request_head(data_dir, "git-upload-pack", 1000))
+    (pid,) = await eventually(lambda: find_git_pids(web), "git serves")
     environment = await asyncio.to_thread(Path(f"/proc/{pid}/environ").read_bytes)
     assert b"GIT_CONFIG_COUNT" in environment
     assert b"secret-of-this-process" not in environment
     writer.transport.abort()
-    await eventually(lambda: not serving_git(web), "no git serves any more")
+    await eventually(lambda: not find_git_pids(web), "no git serves any more")

@@ -1,4 +1,4 @@
-"""A system with nobody in it for each test, though a module's tests share the processes."""
+"""A system without users or roles for each test, though a module's tests share the processes."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from sixfold_functions.iam.directory import open_directory
 async def system(system: System) -> AsyncIterator[System]:
     """With an issuer; users, groups, roles and policies of a test are gone after it."""
     yield system
-    directory = await system.process.resources.get(open_directory)
-    known = await directory.current()
-    made: list[Any] = [*known.keys.values(), *known.profiles.values()]
-    for entities in (known.users, known.groups, known.roles, known.managed):
-        made += [each.event for each in entities.values()]
-    gone = (replace(each, deleted=True) for each in made)
-    await Publisher(system.bus, source="/tests", clock=system.clock).publish(*gone)
-    await directory.current()
+    directory_view = await system.process.resources.get(open_directory)
+    directory = await directory_view.current()
+    events: list[Any] = [*directory.keys.values(), *directory.profiles.values()]
+    for entities in (directory.users, directory.groups, directory.roles, directory.managed):
+        events += [entity.event for entity in entities.values()]
+    deletions = (replace(event, deleted=True) for event in events)
+    await Publisher(system.bus, source="/tests", clock=system.clock).publish(*deletions)
+    await directory_view.current()

@@ -33,37 +33,37 @@ def web_trust(provider: str, condition: Mapping[str, Any]) -> str:
     return document({**statement, "Condition": condition})
 
 
-def client(system: System, service: str, found: Credentials | Mapping[str, Any], region: str = REGION) -> Any:
-    """boto3 in the name of these credentials: ours, or as IAM and STS answer them."""
-    if isinstance(found, Credentials):
-        found = {
-            "AccessKeyId": found.access_key_id,
-            "SecretAccessKey": found.secret_access_key,
-            "SessionToken": found.session_token,
+def client(system: System, service: str, credentials: Credentials | Mapping[str, Any], region: str = REGION) -> Any:
+    """boto3 in the name of these credentials: ours, or as IAM and STS return them."""
+    if isinstance(credentials, Credentials):
+        credentials = {
+            "AccessKeyId": credentials.access_key_id,
+            "SecretAccessKey": credentials.secret_access_key,
+            "SessionToken": credentials.session_token,
         }
     return boto3.client(
         service,
         endpoint_url=system.url,
         region_name=region,
-        aws_access_key_id=found["AccessKeyId"],
-        aws_secret_access_key=found["SecretAccessKey"],
-        aws_session_token=found.get("SessionToken"),
+        aws_access_key_id=credentials["AccessKeyId"],
+        aws_secret_access_key=credentials["SecretAccessKey"],
+        aws_session_token=credentials.get("SessionToken"),
         config=botocore.config.Config(retries={"total_max_attempts": 1}),
     )
 
 
-def anybody(system: System) -> Any:
+def anonymous_sts(system: System) -> Any:
     """STS for who has nothing but a token."""
     config = botocore.config.Config(signature_version=botocore.UNSIGNED, retries={"total_max_attempts": 1})
     return boto3.client("sts", endpoint_url=system.url, region_name=REGION, config=config)
 
 
 async def call(bound: Any, **parameters: Any) -> dict[str, Any]:
-    found: dict[str, Any] = await asyncio.to_thread(bound, **parameters)
-    return found
+    response: dict[str, Any] = await asyncio.to_thread(bound, **parameters)
+    return response
 
 
-async def refused(bound: Any, **parameters: Any) -> tuple[str, int]:
+async def rejected(bound: Any, **parameters: Any) -> tuple[str, int]:
     with pytest.raises(botocore.exceptions.ClientError) as caught:
         await call(bound, **parameters)
     response = caught.value.response
@@ -74,25 +74,25 @@ async def operator(system: System, service: str = "iam") -> Any:
     return client(system, service, await system.operator())
 
 
-async def user(system: System, name: str, *statements: Mapping[str, Any]) -> Mapping[str, Any]:
+async def create_user(system: System, name: str, *statements: Mapping[str, Any]) -> Mapping[str, Any]:
     iam = await operator(system)
     await call(iam.create_user, UserName=name)
     if statements:
         await call(iam.put_user_policy, UserName=name, PolicyName="own", PolicyDocument=document(*statements))
-    made: Mapping[str, Any] = (await call(iam.create_access_key, UserName=name))["AccessKey"]
-    system.secrets.append(made["SecretAccessKey"].encode())
-    return made
+    access_key: Mapping[str, Any] = (await call(iam.create_access_key, UserName=name))["AccessKey"]
+    system.secrets.append(access_key["SecretAccessKey"].encode())
+    return access_key
 
 
-async def role(system: System, name: str, trusted: str, *statements: Mapping[str, Any], **more: Any) -> str:
+async def create_role(system: System, name: str, trusted: str, *statements: Mapping[str, Any], **more: Any) -> str:
     iam = await operator(system)
-    made = await call(iam.create_role, RoleName=name, AssumeRolePolicyDocument=trusted, **more)
+    response = await call(iam.create_role, RoleName=name, AssumeRolePolicyDocument=trusted, **more)
     if statements:
         await call(iam.put_role_policy, RoleName=name, PolicyName="own", PolicyDocument=document(*statements))
-    return str(made["Role"]["Arn"])
+    return str(response["Role"]["Arn"])
 
 
-async def key(system: System, *statements: Mapping[str, Any]) -> str:
+async def create_key(system: System, *statements: Mapping[str, Any]) -> str:
     """The id of a new key whose policy has AWS's default statement and these."""
     policy = document({**ALLOW_ALL, "Action": "kms:*", "Principal": {"AWS": f"{ACCOUNT}:root"}}, *statements)
     return str((await call((await operator(system, "kms")).create_key, Policy=policy))["KeyMetadata"]["KeyId"])

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from tests.functions.iam import principals
-from tests.functions.iam.principals import call, refused
+from tests.functions.iam.principals import call, rejected
 from tests.functions.kms.local_system import System
 
 from sixfold_functions.iam import aws_policies
@@ -18,98 +18,98 @@ DECRYPT = {"Effect": "Allow", "Action": "kms:*", "Resource": "*"}
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 
-async def test_a_secret_is_in_no_topic_and_is_told_once(system: System) -> None:
-    key = await principals.user(system, "alice", DECRYPT)
+async def test_secret_is_in_no_topic_and_is_returned_once(system: System) -> None:
+    key = await principals.create_user(system, "alice", DECRYPT)
     iam = await principals.operator(system)
     await call(principals.client(system, "sts", key).get_caller_identity)
-    listed = await call(iam.list_access_keys, UserName="alice")
-    assert "SecretAccessKey" not in json.dumps(listed, default=str)
-    record = await system.audited("CreateAccessKey")
+    response = await call(iam.list_access_keys, UserName="alice")
+    assert "SecretAccessKey" not in json.dumps(response, default=str)
+    record = await system.wait_for_audit_record("CreateAccessKey")
     assert (record["eventSource"], record["readOnly"]) == ("iam.amazonaws.com", False)
     assert record["requestParameters"]["userName"] == "alice"
-    await system.audited("GetCallerIdentity")
+    await system.wait_for_audit_record("GetCallerIdentity")
     for topic in ("iam.directory", "iam.calls", "kms.audit", "kms.requests"):
-        for each in await system.records(topic):
-            assert key["SecretAccessKey"].encode() not in (each.value or b"")
+        for stored_record in await system.records(topic):
+            assert key["SecretAccessKey"].encode() not in (stored_record.value or b"")
 
 
 async def test_a_key_that_is_wrong_inactive_or_gone_signs_nothing(system: System) -> None:
-    key = await principals.user(system, "alice", DECRYPT)
+    key = await principals.create_user(system, "alice", DECRYPT)
     iam = await principals.operator(system)
     sts, kms = principals.client(system, "sts", key), principals.client(system, "kms", key)
     wrong = principals.client(system, "sts", {**key, "SecretAccessKey": key["SecretAccessKey"][::-1]})
-    assert await refused(wrong.get_caller_identity) == ("SignatureDoesNotMatch", 403)
+    assert await rejected(wrong.get_caller_identity) == ("SignatureDoesNotMatch", 403)
     unknown = principals.client(system, "sts", {**key, "AccessKeyId": "AKIA" + "A" * 16})
-    assert await refused(unknown.get_caller_identity) == ("InvalidClientTokenId", 403)
+    assert await rejected(unknown.get_caller_identity) == ("InvalidClientTokenId", 403)
     names = {"UserName": "alice", "AccessKeyId": key["AccessKeyId"]}
     await call(iam.update_access_key, **names, Status="Inactive")
     assert (await call(iam.list_access_keys, UserName="alice"))["AccessKeyMetadata"][0]["Status"] == "Inactive"
-    assert await refused(sts.get_caller_identity) == ("InvalidClientTokenId", 403)
-    assert (await refused(kms.list_keys))[0] == "UnrecognizedClientException"
+    assert await rejected(sts.get_caller_identity) == ("InvalidClientTokenId", 403)
+    assert (await rejected(kms.list_keys))[0] == "UnrecognizedClientException"
     await call(iam.update_access_key, **names, Status="Active")
     assert (await call(sts.get_caller_identity))["Arn"].endswith("user/alice")
     await call(iam.delete_access_key, **names)
-    assert await refused(sts.get_caller_identity) == ("InvalidClientTokenId", 403)
-    assert await refused(iam.delete_access_key, **names) == ("NoSuchEntity", 404)
+    assert await rejected(sts.get_caller_identity) == ("InvalidClientTokenId", 403)
+    assert await rejected(iam.delete_access_key, **names) == ("NoSuchEntity", 404)
 
 
 async def test_a_user_may_what_its_policies_allow_and_nothing_else(system: System) -> None:
     actions = ["iam:*AccessKey*", "iam:GetUser"]
-    own = {"Effect": "Allow", "Action": actions, "Resource": f"{principals.ACCOUNT}:user/alice"}
-    key = await principals.user(system, "alice", own)
+    own_keys = {"Effect": "Allow", "Action": actions, "Resource": f"{principals.ACCOUNT}:user/alice"}
+    key = await principals.create_user(system, "alice", own_keys)
     iam = principals.client(system, "iam", key)
     assert (await call(iam.get_user))["User"]["UserName"] == "alice"
     assert len((await call(iam.list_access_keys))["AccessKeyMetadata"]) == 1
     assert (await call(iam.create_access_key))["AccessKey"]["UserName"] == "alice"
-    assert await refused(iam.create_user, UserName="mallory") == ("AccessDenied", 403)
-    assert await refused(iam.create_access_key, UserName="bob") == ("AccessDenied", 403)
-    assert await refused(iam.update_user, UserName="nobody") == ("AccessDenied", 403)
-    assert await refused(iam.update_group, GroupName="nobody") == ("AccessDenied", 403)
-    assert (await refused(principals.client(system, "kms", key).list_keys))[0] == "AccessDeniedException"
-    await system.audited("CreateUser", "AccessDenied")
-    identity = (await system.audited("ListKeys", "AccessDeniedException"))["userIdentity"]
+    assert await rejected(iam.create_user, UserName="mallory") == ("AccessDenied", 403)
+    assert await rejected(iam.create_access_key, UserName="bob") == ("AccessDenied", 403)
+    assert await rejected(iam.update_user, UserName="nobody") == ("AccessDenied", 403)
+    assert await rejected(iam.update_group, GroupName="nobody") == ("AccessDenied", 403)
+    assert (await rejected(principals.client(system, "kms", key).list_keys))[0] == "AccessDeniedException"
+    await system.wait_for_audit_record("CreateUser", "AccessDenied")
+    identity = (await system.wait_for_audit_record("ListKeys", "AccessDeniedException"))["userIdentity"]
     assert (identity["type"], identity["accessKeyId"]) == ("IAMUser", key["AccessKeyId"])
     await call((await principals.operator(system)).delete_user_policy, UserName="alice", PolicyName="own")
     system.clock.ahead_s += 1
-    assert await refused(iam.get_user) == ("AccessDenied", 403)
+    assert await rejected(iam.get_user) == ("AccessDenied", 403)
 
 
 async def test_a_user_has_quotas_and_is_deleted_after_all_that_it_has(system: System) -> None:
     iam = await principals.operator(system)
     alice, policy = {"UserName": "alice"}, {"UserName": "alice", "PolicyName": "p"}
-    made = (await call(iam.create_user, **alice, Path="/team/", Tags=[{"Key": "team", "Value": "risk"}]))["User"]
-    assert made["Arn"] == f"{principals.ACCOUNT}:user/team/alice"
+    user = (await call(iam.create_user, **alice, Path="/team/", Tags=[{"Key": "team", "Value": "risk"}]))["User"]
+    assert user["Arn"] == f"{principals.ACCOUNT}:user/team/alice"
     assert (await call(iam.get_user, **alice))["User"]["Tags"] == [{"Key": "team", "Value": "risk"}]
-    assert await refused(iam.create_user, UserName="with space") == ("ValidationError", 400)
-    assert await refused(iam.create_open_id_connect_provider, Url="https://[::1") == ("InvalidInput", 400)
+    assert await rejected(iam.create_user, UserName="with space") == ("ValidationError", 400)
+    assert await rejected(iam.create_open_id_connect_provider, Url="https://[::1") == ("InvalidInput", 400)
     keys = [(await call(iam.create_access_key, **alice))["AccessKey"]["AccessKeyId"] for _ in range(2)]
-    assert await refused(iam.create_access_key, **alice) == ("LimitExceeded", 409)
-    assert await refused(iam.create_access_key) == ("ValidationError", 400)
+    assert await rejected(iam.create_access_key, **alice) == ("LimitExceeded", 409)
+    assert await rejected(iam.create_access_key) == ("ValidationError", 400)
     long = principals.document({**DECRYPT, "Resource": ["arn:aws:kms:local:000000000000:key/" + "x" * 90] * 20})
-    assert await refused(iam.put_user_policy, **policy, PolicyDocument=long) == ("LimitExceeded", 409)
+    assert await rejected(iam.put_user_policy, **policy, PolicyDocument=long) == ("LimitExceeded", 409)
     await call(iam.put_user_policy, **policy, PolicyDocument=principals.document(DECRYPT))
-    assert await refused(iam.delete_user, **alice) == ("DeleteConflict", 409)
+    assert await rejected(iam.delete_user, **alice) == ("DeleteConflict", 409)
     for key in keys:
         await call(iam.delete_access_key, **alice, AccessKeyId=key)
-    assert await refused(iam.delete_user, **alice) == ("DeleteConflict", 409)
+    assert await rejected(iam.delete_user, **alice) == ("DeleteConflict", 409)
     await call(iam.delete_user_policy, **policy)
-    assert await refused(iam.delete_user_policy, **policy) == ("NoSuchEntity", 404)
+    assert await rejected(iam.delete_user_policy, **policy) == ("NoSuchEntity", 404)
     await call(iam.delete_user, **alice)
-    assert await refused(iam.get_user, **alice) == ("NoSuchEntity", 404)
+    assert await rejected(iam.get_user, **alice) == ("NoSuchEntity", 404)
 
 
 async def test_a_denial_that_would_deny_nothing_is_stored_nowhere(system: System) -> None:
     """Nor is a managed policy without a version."""
     iam, kms = await principals.operator(system), await principals.operator(system, "kms")
-    sts = principals.client(system, "sts", await principals.user(system, "alice", principals.ALLOW_ALL))
-    role = await principals.role(system, "r", principals.trust(f"{principals.ACCOUNT}:user/alice"))
+    sts = principals.client(system, "sts", await principals.create_user(system, "alice", principals.ALLOW_ALL))
+    role = await principals.create_role(system, "r", principals.trust(f"{principals.ACCOUNT}:user/alice"))
     await call(iam.create_group, GroupName="g")
     good = principals.document({"Effect": "Deny", "Action": "iam:ListUsers", "Resource": "arn:aws:iam::*:user/*"})
     managed = (await call(iam.create_policy, PolicyName="good", PolicyDocument=good))["Policy"]["Arn"]
     key = (await call(kms.create_key))["KeyMetadata"]["KeyId"]
     statement = {"Effect": "Deny", "Action": "iam:ListUsers", "Resource": "user/x"}
     text = principals.document(statement)
-    for store, ask in (
+    for store, parameters in (
         (iam.put_user_policy, {"UserName": "alice", "PolicyName": "p", "PolicyDocument": text}),
         (iam.put_group_policy, {"GroupName": "g", "PolicyName": "p", "PolicyDocument": text}),
         (iam.put_role_policy, {"RoleName": "r", "PolicyName": "p", "PolicyDocument": text}),
@@ -118,9 +118,9 @@ async def test_a_denial_that_would_deny_nothing_is_stored_nowhere(system: System
         (iam.create_policy_version, {"PolicyArn": managed, "PolicyDocument": json.dumps({"Statement": DECRYPT})}),
         (sts.assume_role, {"RoleArn": role, "RoleSessionName": "session", "Policy": text}),
     ):
-        assert await refused(store, **ask) == ("MalformedPolicyDocument", 400)
-    of_key = principals.document({**statement, "Principal": "*"}, {**principals.ALLOW_ALL, "Principal": "*"})
-    assert await refused(kms.put_key_policy, KeyId=key, Policy=of_key) == ("MalformedPolicyDocumentException", 400)
+        assert await rejected(store, **parameters) == ("MalformedPolicyDocument", 400)
+    key_policy = principals.document({**statement, "Principal": "*"}, {**principals.ALLOW_ALL, "Principal": "*"})
+    assert await rejected(kms.put_key_policy, KeyId=key, Policy=key_policy) == ("MalformedPolicyDocumentException", 400)
 
 
 async def test_lists_come_in_pages(system: System) -> None:
@@ -134,20 +134,20 @@ async def test_lists_come_in_pages(system: System) -> None:
     assert [user["UserName"] for page in pages for user in page["Users"]] == names
     only = await call(iam.list_users, PathPrefix="/b/")
     assert [user["UserName"] for user in only["Users"]] == ["user-3"]
-    assert await refused(iam.list_users, Marker="not one of ours!") == ("ValidationError", 400)
+    assert await rejected(iam.list_users, Marker="not one of ours!") == ("ValidationError", 400)
 
 
 async def test_a_list_of_awss_policies_loads_no_document(system: System, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(aws_policies, "find")
     page = await call((await principals.operator(system)).list_policies, PathPrefix="/job-function/")
-    [billing] = [each for each in page["Policies"] if each["PolicyName"] == "Billing"]
+    [billing] = [policy for policy in page["Policies"] if policy["PolicyName"] == "Billing"]
     assert (billing["Arn"], billing["DefaultVersionId"][0]) == ("arn:aws:iam::aws:policy/job-function/Billing", "v")
 
 
 async def test_a_deny_by_tag_protects_policies_providers_and_access_keys(system: System) -> None:
     iam, tags = await principals.operator(system), [{"Key": "kept", "Value": "yes"}]
     deny = {**principals.ALLOW_ALL, "Effect": "Deny", "Condition": {"Null": {"aws:ResourceTag/kept": "false"}}}
-    key = await principals.user(system, "alice", principals.ALLOW_ALL, deny)
+    key = await principals.create_user(system, "alice", principals.ALLOW_ALL, deny)
     await call(iam.tag_user, UserName="alice", Tags=tags)
     policy = await call(iam.create_policy, PolicyName="p", PolicyDocument=principals.document(DECRYPT), Tags=tags)
     await call(iam.create_open_id_connect_provider, Url="https://kept.example.com", Tags=tags)
@@ -155,66 +155,66 @@ async def test_a_deny_by_tag_protects_policies_providers_and_access_keys(system:
     for other_name in ("https://kept.example.com", arn.replace("0", "1")):
         await call(alice.delete_open_id_connect_provider, OpenIDConnectProviderArn=other_name)
     await call(iam.get_open_id_connect_provider, OpenIDConnectProviderArn=arn)
-    assert (await refused(alice.delete_open_id_connect_provider, OpenIDConnectProviderArn=arn))[1] == 403
-    assert (await refused(alice.delete_policy, PolicyArn=policy["Policy"]["Arn"]))[1] == 403
-    assert (await refused(alice.get_access_key_last_used, AccessKeyId=key["AccessKeyId"]))[1] == 403
+    assert (await rejected(alice.delete_open_id_connect_provider, OpenIDConnectProviderArn=arn))[1] == 403
+    assert (await rejected(alice.delete_policy, PolicyArn=policy["Policy"]["Arn"]))[1] == 403
+    assert (await rejected(alice.get_access_key_last_used, AccessKeyId=key["AccessKeyId"]))[1] == 403
 
 
-async def test_policies_and_grants_mean_who_had_the_name_when_they_were_stored(system: System) -> None:
+async def test_policies_and_grants_are_bound_to_unique_ids(system: System) -> None:
     iam, kms = await principals.operator(system), await principals.operator(system, "kms")
     arn = f"{principals.ACCOUNT}:user/alice"
-    first = await principals.user(system, "alice")
+    first = await principals.create_user(system, "alice")
     unique_id = (await call(iam.get_user, UserName="alice"))["User"]["UserId"]
-    role = await principals.role(system, "r", principals.trust(arn))
-    named = await principals.key(system, {**principals.ALLOW_ALL, "Principal": {"AWS": arn}})
-    granted = await principals.key(system)
+    role = await principals.create_role(system, "r", principals.trust(arn))
+    policy_key = await principals.create_key(system, {**principals.ALLOW_ALL, "Principal": {"AWS": arn}})
+    granted = await principals.create_key(system)
     await call(kms.create_grant, KeyId=granted, GranteePrincipal=arn, Operations=["DescribeKey"])
 
-    async def opened(key: Mapping[str, Any]) -> list[bool]:
+    async def check_access(key: Mapping[str, Any]) -> list[bool]:
         own_kms, sts = principals.client(system, "kms", key), principals.client(system, "sts", key)
-        asked = [
-            call(own_kms.describe_key, KeyId=named),
+        calls = [
+            call(own_kms.describe_key, KeyId=policy_key),
             call(own_kms.describe_key, KeyId=granted),
             call(sts.assume_role, RoleArn=role, RoleSessionName="session"),
         ]
-        answers = await asyncio.gather(*asked, return_exceptions=True)
-        return [not isinstance(each, Exception) for each in answers]
+        outcomes = await asyncio.gather(*calls, return_exceptions=True)
+        return [not isinstance(outcome, Exception) for outcome in outcomes]
 
-    assert await opened(first) == [True, True, True]
+    assert await check_access(first) == [True, True, True]
     await call(iam.delete_access_key, UserName="alice", AccessKeyId=first["AccessKeyId"])
     await call(iam.delete_user, UserName="alice")
-    assert await opened(await principals.user(system, "alice")) == [False, False, False]
-    assert unique_id in (await call(kms.get_key_policy, KeyId=named))["Policy"]
+    assert await check_access(await principals.create_user(system, "alice")) == [False, False, False]
+    assert unique_id in (await call(kms.get_key_policy, KeyId=policy_key))["Policy"]
     assert (await call(kms.list_grants, KeyId=granted))["Grants"][0]["GranteePrincipal"] == unique_id
     trust = (await call(iam.get_role, RoleName="r"))["Role"]["AssumeRolePolicyDocument"]
     assert trust["Statement"][0]["Principal"] == {"AWS": unique_id}
-    ask = {"RoleName": "r", "PolicyDocument": principals.trust(f"{principals.ACCOUNT}:user/never")}
-    assert (await refused(iam.update_assume_role_policy, **ask))[0] == "MalformedPolicyDocument"
+    parameters = {"RoleName": "r", "PolicyDocument": principals.trust(f"{principals.ACCOUNT}:user/never")}
+    assert (await rejected(iam.update_assume_role_policy, **parameters))[0] == "MalformedPolicyDocument"
 
 
 async def test_an_instance_profile_holds_one_role_that_its_maker_may_pass_on(system: System) -> None:
     iam = await principals.operator(system)
     service = {"Effect": "Allow", "Principal": {"Service": "ec2.amazonaws.com"}, "Action": "sts:AssumeRole"}
     for name in ("web", "admin"):
-        await principals.role(system, name, principals.document(service))
+        await principals.create_role(system, name, principals.document(service))
     web = {"InstanceProfileName": "web"}
-    made = await call(iam.create_instance_profile, **web, Path="/apps/", Tags=[{"Key": "a", "Value": "b"}])
-    assert made["InstanceProfile"]["Arn"] == f"{principals.ACCOUNT}:instance-profile/apps/web"
-    assert made["InstanceProfile"]["InstanceProfileId"].startswith("AIPA")
-    assert await refused(iam.create_instance_profile, **web) == ("EntityAlreadyExists", 409)
+    response = await call(iam.create_instance_profile, **web, Path="/apps/", Tags=[{"Key": "a", "Value": "b"}])
+    assert response["InstanceProfile"]["Arn"] == f"{principals.ACCOUNT}:instance-profile/apps/web"
+    assert response["InstanceProfile"]["InstanceProfileId"].startswith("AIPA")
+    assert await rejected(iam.create_instance_profile, **web) == ("EntityAlreadyExists", 409)
     to_instances = {"StringEquals": {"iam:PassedToService": "ec2.amazonaws.com"}}
     role = f"{principals.ACCOUNT}:role/web"
     passing = {"Effect": "Allow", "Action": "iam:PassRole", "Resource": role, "Condition": to_instances}
     adding = {"Effect": "Allow", "Action": "iam:AddRoleToInstanceProfile", "Resource": "*"}
-    alice = principals.client(system, "iam", await principals.user(system, "alice", adding, passing))
-    assert await refused(alice.add_role_to_instance_profile, **web, RoleName="admin") == ("AccessDenied", 403)
+    alice = principals.client(system, "iam", await principals.create_user(system, "alice", adding, passing))
+    assert await rejected(alice.add_role_to_instance_profile, **web, RoleName="admin") == ("AccessDenied", 403)
     await call(alice.add_role_to_instance_profile, **web, RoleName="web")
-    assert await refused(iam.add_role_to_instance_profile, **web, RoleName="admin") == ("LimitExceeded", 409)
-    found = (await call(iam.list_instance_profiles_for_role, RoleName="web"))["InstanceProfiles"]
-    assert [each["Roles"][0]["RoleName"] for each in found] == ["web"]
+    assert await rejected(iam.add_role_to_instance_profile, **web, RoleName="admin") == ("LimitExceeded", 409)
+    profiles = (await call(iam.list_instance_profiles_for_role, RoleName="web"))["InstanceProfiles"]
+    assert [profile["Roles"][0]["RoleName"] for profile in profiles] == ["web"]
     assert (await call(iam.list_instance_profiles, PathPrefix="/other/"))["InstanceProfiles"] == []
-    assert await refused(iam.delete_instance_profile, **web) == ("DeleteConflict", 409)
-    assert await refused(iam.delete_role, RoleName="web") == ("DeleteConflict", 409)
+    assert await rejected(iam.delete_instance_profile, **web) == ("DeleteConflict", 409)
+    assert await rejected(iam.delete_role, RoleName="web") == ("DeleteConflict", 409)
     await call(iam.remove_role_from_instance_profile, **web, RoleName="web")
     await call(iam.tag_instance_profile, **web, Tags=[{"Key": "A", "Value": "c"}])
     assert (await call(iam.list_instance_profile_tags, **web))["Tags"] == [{"Key": "A", "Value": "c"}]
@@ -223,8 +223,8 @@ async def test_an_instance_profile_holds_one_role_that_its_maker_may_pass_on(sys
     await call(iam.delete_instance_profile, **web)
 
 
-async def test_a_user_of_a_deleted_ones_name_has_nothing_of_it(system: System) -> None:
-    key = await principals.user(system, "alice", DECRYPT)
+async def test_recreated_user_does_not_inherit_old_sessions(system: System) -> None:
+    key = await principals.create_user(system, "alice", DECRYPT)
     session = (await call(principals.client(system, "sts", key).get_session_token))["Credentials"]
     kms = principals.client(system, "kms", session)
     await call(kms.list_keys)
@@ -232,6 +232,6 @@ async def test_a_user_of_a_deleted_ones_name_has_nothing_of_it(system: System) -
     await call(iam.delete_access_key, UserName="alice", AccessKeyId=key["AccessKeyId"])
     await call(iam.delete_user_policy, UserName="alice", PolicyName="own")
     await call(iam.delete_user, UserName="alice")
-    await principals.user(system, "alice", DECRYPT)
+    await principals.create_user(system, "alice", DECRYPT)
     system.clock.ahead_s += 1
-    assert (await refused(kms.list_keys))[0] == "AccessDeniedException"
+    assert (await rejected(kms.list_keys))[0] == "AccessDeniedException"

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from botocore.awsrequest import AWSPreparedRequest
 from tests.functions.iam import principals
-from tests.functions.iam.principals import ALLOW_ALL, call, refused
+from tests.functions.iam.principals import ALLOW_ALL, call, rejected
 from tests.functions.kms.local_system import ISSUER, System
 
 from sixfold_functions.iam import development_issuer
@@ -19,55 +19,57 @@ ASSUME = {"Effect": "Allow", "Action": ["sts:AssumeRole", "sts:TagSession"], "Re
 
 
 async def assume(sts: Any, arn: str, **more: Any) -> Mapping[str, Any]:
-    found = await call(sts.assume_role, RoleArn=arn, RoleSessionName="session", **more)
-    return dict(found["Credentials"])
+    response = await call(sts.assume_role, RoleArn=arn, RoleSessionName="session", **more)
+    return dict(response["Credentials"])
 
 
-async def test_an_external_id_is_asked_for_where_the_trust_policy_says_so(system: System) -> None:
+async def test_external_id_is_required_if_the_trust_policy_has_one(system: System) -> None:
     """Against the confused deputy. Who asked is in the trail."""
-    key = await principals.user(system, "alice")
+    key = await principals.create_user(system, "alice")
     condition = {"StringEquals": {"sts:ExternalId": "7f3a"}}
-    arn = await principals.role(system, "r", principals.trust(f"{principals.ACCOUNT}:user/alice", condition))
+    arn = await principals.create_role(system, "r", principals.trust(f"{principals.ACCOUNT}:user/alice", condition))
     sts = principals.client(system, "sts", key)
     assert await assume(sts, arn, ExternalId="7f3a")
     for wrong in ({"ExternalId": "other"}, {}):
-        assert await refused(sts.assume_role, RoleArn=arn, RoleSessionName="session", **wrong) == DENIED
+        assert await rejected(sts.assume_role, RoleArn=arn, RoleSessionName="session", **wrong) == DENIED
     for code in ("", "AccessDenied"):
-        record = await system.audited("AssumeRole", code)
+        record = await system.wait_for_audit_record("AssumeRole", code)
         assert record["userIdentity"]["principalId"] == f"{principals.ACCOUNT}:user/alice"
 
 
 async def test_a_deny_of_the_account_wins_over_an_allow_of_the_caller(system: System) -> None:
-    sts = principals.client(system, "sts", await principals.user(system, "alice"))
+    sts = principals.client(system, "sts", await principals.create_user(system, "alice"))
     allow = {"Effect": "Allow", "Action": "sts:AssumeRole", "Principal": {"AWS": f"{principals.ACCOUNT}:user/alice"}}
     deny = {**allow, "Effect": "Deny", "Principal": {"AWS": "000000000000"}}
-    arn = await principals.role(system, "r", principals.document(allow, deny))
-    assert await refused(sts.assume_role, RoleArn=arn, RoleSessionName="session") == DENIED
+    arn = await principals.create_role(system, "r", principals.document(allow, deny))
+    assert await rejected(sts.assume_role, RoleArn=arn, RoleSessionName="session") == DENIED
 
 
 async def test_a_session_along_a_chain_has_only_the_transitive_tags_and_an_hour_at_most(system: System) -> None:
-    alice = principals.client(system, "sts", await principals.user(system, "alice"))
+    alice = principals.client(system, "sts", await principals.create_user(system, "alice"))
     actions = "sts:AssumeRole", "sts:TagSession"
     trusted = principals.trust(f"{principals.ACCOUNT}:user/alice", None, *actions)
-    first = await principals.role(system, "first", trusted, ASSUME)
-    wanted = {"StringEquals": {"aws:PrincipalTag/team": "risk"}, "Null": {"aws:PrincipalTag/job": "true"}}
-    trusted, tagged = principals.trust(first, None, *actions), {**ALLOW_ALL, "Condition": wanted}
-    second = await principals.role(system, "second", trusted, tagged, MaxSessionDuration=7200)
+    first = await principals.create_role(system, "first", trusted, ASSUME)
+    condition = {"StringEquals": {"aws:PrincipalTag/team": "risk"}, "Null": {"aws:PrincipalTag/job": "true"}}
+    trusted, tagged = principals.trust(first, None, *actions), {**ALLOW_ALL, "Condition": condition}
+    second = await principals.create_role(system, "second", trusted, tagged, MaxSessionDuration=7200)
     tags = [{"Key": "team", "Value": "risk"}, {"Key": "job", "Value": "j1"}]
-    opened = principals.client(system, "sts", await assume(alice, first, Tags=tags, TransitiveTagKeys=["team"]))
-    assert await call(principals.client(system, "kms", await assume(opened, second, DurationSeconds=3600)).list_keys)
+    chained_sts = principals.client(system, "sts", await assume(alice, first, Tags=tags, TransitiveTagKeys=["team"]))
+    assert await call(
+        principals.client(system, "kms", await assume(chained_sts, second, DurationSeconds=3600)).list_keys
+    )
     longer = {"RoleArn": second, "RoleSessionName": "session", "DurationSeconds": 3601}
-    assert await refused(opened.assume_role, **longer) == ("ValidationError", 400)
+    assert await rejected(chained_sts.assume_role, **longer) == ("ValidationError", 400)
 
 
 async def test_a_users_session_token_is_the_user_but_makes_no_users(system: System) -> None:
-    alice = principals.client(system, "sts", await principals.user(system, "alice", ALLOW_ALL))
-    found = (await call(alice.get_session_token, DurationSeconds=900))["Credentials"]
-    sts = principals.client(system, "sts", found)
+    alice = principals.client(system, "sts", await principals.create_user(system, "alice", ALLOW_ALL))
+    credentials = (await call(alice.get_session_token, DurationSeconds=900))["Credentials"]
+    sts = principals.client(system, "sts", credentials)
     assert (await call(sts.get_caller_identity))["Arn"] == f"{principals.ACCOUNT}:user/alice"
-    assert await call(principals.client(system, "kms", found).create_key)
-    assert await refused(principals.client(system, "iam", found).list_users) == ("InvalidClientTokenId", 403)
-    assert await refused(sts.get_session_token) == DENIED
+    assert await call(principals.client(system, "kms", credentials).create_key)
+    assert await rejected(principals.client(system, "iam", credentials).list_users) == ("InvalidClientTokenId", 403)
+    assert await rejected(sts.get_session_token) == DENIED
 
 
 async def test_where_a_call_comes_from_and_who_calls_are_conditions(system: System) -> None:
@@ -79,24 +81,24 @@ async def test_where_a_call_comes_from_and_who_calls_are_conditions(system: Syst
         "ArnLike": {"aws:PrincipalArn": f"{principals.ACCOUNT}:user/*"},
         "DateGreaterThan": {"aws:CurrentTime": "2014-11-13T00:00:00Z"},
     }
-    alice = await principals.user(system, "alice", {**ALLOW_ALL, "Condition": condition})
-    bob = await principals.user(system, "bob", {**ALLOW_ALL, "Condition": condition})
+    alice = await principals.create_user(system, "alice", {**ALLOW_ALL, "Condition": condition})
+    bob = await principals.create_user(system, "bob", {**ALLOW_ALL, "Condition": condition})
     assert await call(principals.client(system, "kms", alice).create_key)
     assert await call(principals.client(system, "kms", alice).list_keys)
-    assert (await refused(principals.client(system, "kms", bob).list_keys))[0] == "AccessDeniedException"
+    assert (await rejected(principals.client(system, "kms", bob).list_keys))[0] == "AccessDeniedException"
 
 
 async def test_a_roles_own_tags_count_in_key_policies(system: System) -> None:
-    alice = principals.client(system, "sts", await principals.user(system, "alice"))
+    alice = principals.client(system, "sts", await principals.create_user(system, "alice"))
     trusted = principals.trust(f"{principals.ACCOUNT}:user/alice")
-    arn = await principals.role(system, "r", trusted, Tags=[{"Key": "team", "Value": "risk"}])
+    arn = await principals.create_role(system, "r", trusted, Tags=[{"Key": "team", "Value": "risk"}])
     condition = {"StringEquals": {"aws:PrincipalTag/team": "risk"}}
-    made = await principals.key(system, {**ALLOW_ALL, "Principal": {"AWS": arn}, "Condition": condition})
+    key_id = await principals.create_key(system, {**ALLOW_ALL, "Principal": {"AWS": arn}, "Condition": condition})
     kms = principals.client(system, "kms", await assume(alice, arn))
-    assert await call(kms.disable_key, KeyId=made)
+    assert await call(kms.disable_key, KeyId=key_id)
     await call((await principals.operator(system)).untag_role, RoleName="r", TagKeys=["team"])
     system.clock.ahead_s += 1
-    assert (await refused(kms.enable_key, KeyId=made))[0] == "AccessDeniedException"
+    assert (await rejected(kms.enable_key, KeyId=key_id))[0] == "AccessDeniedException"
 
 
 TLS_ONLY = {"Bool": {"aws:SecureTransport": "true"}}
@@ -106,54 +108,64 @@ HERE_ONLY = {"StringEquals": {"aws:RequestedRegion": principals.REGION}}
 def proxied(client: Any, scheme: str = "https") -> Any:
     """A client whose calls come through a proxy, which says how they came there."""
 
-    def say(request: AWSPreparedRequest, **_: Any) -> None:
+    def set_forwarded_proto(request: AWSPreparedRequest, **_: Any) -> None:
         request.headers["X-Forwarded-Proto"] = scheme
 
-    client.meta.events.register("before-send", say)
+    client.meta.events.register("before-send", set_forwarded_proto)
     return client
 
 
 async def test_a_key_that_is_for_tls_only_is_used_by_tls_only(system: System) -> None:
-    key = await principals.user(system, "alice", ALLOW_ALL)
-    plain = {"Bool": {"aws:SecureTransport": "false"}}
-    deny = {"Effect": "Deny", "Principal": "*", "Action": "kms:*Key", "Resource": "*", "Condition": plain}
-    made = {"KeyId": await principals.key(system, deny)}
+    key = await principals.create_user(system, "alice", ALLOW_ALL)
+    without_tls = {"Bool": {"aws:SecureTransport": "false"}}
+    deny = {"Effect": "Deny", "Principal": "*", "Action": "kms:*Key", "Resource": "*", "Condition": without_tls}
+    key_parameter = {"KeyId": await principals.create_key(system, deny)}
     session = (await call(principals.client(system, "sts", key).get_session_token))["Credentials"]
-    for found in (key, session):
-        by_tls, by_http = proxied(principals.client(system, "kms", found)), principals.client(system, "kms", found)
+    for credentials in (key, session):
+        by_tls, by_http = (
+            proxied(principals.client(system, "kms", credentials)),
+            principals.client(system, "kms", credentials),
+        )
         for _ in range(2):
-            assert await call(by_tls.generate_data_key, **made, KeySpec="AES_256")
-            assert (await refused(by_http.generate_data_key, **made, KeySpec="AES_256"))[0] == "AccessDeniedException"
-            assert (await refused(proxied(by_http, "http").describe_key, **made))[0] == "AccessDeniedException"
-            assert await call(by_tls.enable_key, **made)
-            assert (await refused(principals.client(system, "kms", found).enable_key, **made))[
+            assert await call(by_tls.generate_data_key, **key_parameter, KeySpec="AES_256")
+            assert (await rejected(by_http.generate_data_key, **key_parameter, KeySpec="AES_256"))[
                 0
             ] == "AccessDeniedException"
-    assert (await refused((await principals.operator(system, "kms")).describe_key, **made))[
+            assert (await rejected(proxied(by_http, "http").describe_key, **key_parameter))[
+                0
+            ] == "AccessDeniedException"
+            assert await call(by_tls.enable_key, **key_parameter)
+            assert (await rejected(principals.client(system, "kms", credentials).enable_key, **key_parameter))[
+                0
+            ] == "AccessDeniedException"
+    assert (await rejected((await principals.operator(system, "kms")).describe_key, **key_parameter))[
         0
     ] == "AccessDeniedException"
 
 
 async def test_a_role_is_for_one_region_and_assumed_by_tls(system: System) -> None:
-    alice = principals.client(system, "sts", await principals.user(system, "alice"))
+    alice = principals.client(system, "sts", await principals.create_user(system, "alice"))
     trusted = principals.trust(f"{principals.ACCOUNT}:user/alice", TLS_ONLY)
-    arn = await principals.role(system, "r", trusted, {**ALLOW_ALL, "Condition": HERE_ONLY})
-    wanted = {"RoleArn": arn, "RoleSessionName": "session"}
-    assert (await refused(alice.assume_role, **wanted))[0] == "AccessDenied"
-    found: Mapping[str, Any] = (await call(proxied(alice).assume_role, **wanted))["Credentials"]
-    here, there = principals.client(system, "kms", found), principals.client(system, "kms", found, "us-east-1")
+    arn = await principals.create_role(system, "r", trusted, {**ALLOW_ALL, "Condition": HERE_ONLY})
+    parameters = {"RoleArn": arn, "RoleSessionName": "session"}
+    assert (await rejected(alice.assume_role, **parameters))[0] == "AccessDenied"
+    credentials: Mapping[str, Any] = (await call(proxied(alice).assume_role, **parameters))["Credentials"]
+    same_region, other_region = (
+        principals.client(system, "kms", credentials),
+        principals.client(system, "kms", credentials, "us-east-1"),
+    )
     for _ in range(2):
-        assert await call(here.list_keys)
-        assert (await refused(there.list_keys))[0] == "AccessDeniedException"
-    assert await call(here.create_key)
-    assert (await refused(there.create_key))[0] == "AccessDeniedException"
+        assert await call(same_region.list_keys)
+        assert (await rejected(other_region.list_keys))[0] == "AccessDeniedException"
+    assert await call(same_region.create_key)
+    assert (await rejected(other_region.create_key))[0] == "AccessDeniedException"
 
 
 async def test_a_web_identity_may_have_to_come_by_tls(system: System) -> None:
-    issuer = development_issuer.url_of(ISSUER)
+    issuer = development_issuer.issuer_url(ISSUER)
     claims = {f"{issuer.removeprefix('https://')}:sub": "alice@example.com", "aws:RequestedRegion": "local"}
-    arn = await principals.role(system, "r", principals.web_trust(issuer, {"StringEquals": claims, **TLS_ONLY}))
-    sts = principals.anybody(system)
-    wanted = {"RoleArn": arn, "RoleSessionName": "session", "WebIdentityToken": system.token()}
-    assert (await refused(sts.assume_role_with_web_identity, **wanted))[0] == "AccessDenied"
-    assert await call(proxied(sts).assume_role_with_web_identity, **wanted)
+    arn = await principals.create_role(system, "r", principals.web_trust(issuer, {"StringEquals": claims, **TLS_ONLY}))
+    sts = principals.anonymous_sts(system)
+    parameters = {"RoleArn": arn, "RoleSessionName": "session", "WebIdentityToken": system.token()}
+    assert (await rejected(sts.assume_role_with_web_identity, **parameters))[0] == "AccessDenied"
+    assert await call(proxied(sts).assume_role_with_web_identity, **parameters)

@@ -1,4 +1,4 @@
-"""`iam.calls`: every call is there before its answer goes out, and what cannot be written is refused."""
+"""`iam.calls`: every call is there before its response is sent, and what cannot be written is rejected."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import httpx
 import pytest
-from tests.functions.kms.local_system import CAPABILITIES, everything
+from tests.functions.kms.local_system import CAPABILITIES, read_all
 from tests.support import buses
 
 from sixfold import clock as clocks
@@ -24,7 +24,7 @@ from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.iam import admin, api_call, development_issuer
 from sixfold_functions.iam.capability import capability as identity_capability
 from sixfold_functions.iam.errors import IamApiError
-from sixfold_functions.iam.sts.service import Sts
+from sixfold_functions.iam.sts.service import StsService
 from sixfold_functions.iam.topics import topics
 from sixfold_functions.root_key import root_key
 
@@ -38,46 +38,46 @@ FORM = {"Content-Type": "application/x-www-form-urlencoded"}
 
 
 @contextlib.asynccontextmanager
-async def process_on(folder: Path, specs: Sequence[TopicSpec] = topics) -> AsyncIterator[Process]:
+async def open_process(directory: Path, specs: Sequence[TopicSpec] = topics) -> AsyncIterator[Process]:
     """A process with a bus that has these topics."""
-    async with buses.open_bus(buses.Place("embedded:", folder)) as bus:
+    async with buses.open_bus(buses.BusLocation("embedded:", directory)) as bus:
         await bus.create_topics(specs)
-        process = Process(name="test", data_dir=folder, registry=Catalog(CAPABILITIES).registry, bus=bus)
+        process = Process(name="test", data_dir=directory, registry=Catalog(CAPABILITIES).registry, bus=bus)
         yield process
         await process.resources.close()
 
 
 @contextlib.asynccontextmanager
-async def http_of(process: Process, *, operator: bool = False) -> AsyncIterator[httpx.AsyncClient]:
+async def open_http(process: Process, *, operator: bool = False) -> AsyncIterator[httpx.AsyncClient]:
     """A client of a gateway with identity's routes."""
     headers = {}
     if operator:
-        headers["Authorization"] = f"Bearer {credentials.token(credentials.bootstrap(process.data_dir))}"
+        headers["Authorization"] = f"Bearer {credentials.read_token(credentials.bootstrap(process.data_dir))}"
     app = create_app(process, [identity_capability], "http://gateway")
     transport = httpx.ASGITransport(app, raise_app_exceptions=False)
     async with httpx.AsyncClient(transport=transport, base_url="http://gateway", headers=headers) as http:
         yield http
 
 
-async def calls(process: Process) -> list[IamCallRecorded]:
-    records = await everything(process.require_bus(), "iam.calls")
+async def read_calls(process: Process) -> list[IamCallRecorded]:
+    records = await read_all(process.require_bus(), "iam.calls")
     events = [process.registry.decode(record.value, record.headers) for record in records]
     return [event for event in events if isinstance(event, IamCallRecorded)]
 
 
 async def test_a_call_that_no_operation_takes_is_recorded_without_its_content(tmp_path: Path) -> None:
     secret = "hunter2" * 10
-    async with process_on(tmp_path) as process:
-        async with http_of(process) as http:
+    async with open_process(tmp_path) as process:
+        async with open_http(process) as http:
             await http.post("/", data={"Action": "GetCallerIdentity", "Version": "2011-06-15", "Password": secret})
             await http.post("/", data={"Action": "x" * 5000})
             await http.post("/", json={"Password": secret}, headers={"X-Amz-Target": "TrentService.ListKeys"})
             await http.post("/", content=b"a=1&a=" + secret.encode(), headers=FORM)
-        async with http_of(process, operator=True) as http:
+        async with open_http(process, operator=True) as http:
             await http.post("/", data={"Action": "DecodeAuthorizationMessage", "Version": "2011-06-15"})
-        found = await calls(process)
-        raw = b"".join(record.value or b"" for record in await everything(process.require_bus(), "iam.calls"))
-    assert [(each.action, each.principal, each.error_code) for each in found] == [
+        records = await read_calls(process)
+        raw = b"".join(record.value or b"" for record in await read_all(process.require_bus(), "iam.calls"))
+    assert [(record.action, record.principal, record.error_code) for record in records] == [
         ("GetCallerIdentity", "", "MissingAuthenticationToken"),
         ("x" * endpoint.NAME_CHARS_MAX, "", "MissingAuthenticationToken"),
         ("ListKeys", "", "MissingAuthenticationTokenException"),
@@ -89,58 +89,58 @@ async def test_a_call_that_no_operation_takes_is_recorded_without_its_content(tm
 
 
 @pytest.mark.parametrize("form", [{"Action": "GetCallerIdentity"}, {**ASSUME, "WebIdentityToken": "a.b.c"}])
-async def test_a_refusal_that_cannot_be_written_is_no_answer_of_its_own(tmp_path: Path, form: dict[str, str]) -> None:
-    async with process_on(tmp_path, ()) as process, http_of(process) as http:
-        answer = await http.post("/", data=form)
-    assert answer.status_code == 503
-    assert "cannot be recorded" in answer.text
+async def test_rejection_that_cannot_be_recorded_returns_503(tmp_path: Path, form: dict[str, str]) -> None:
+    async with open_process(tmp_path, ()) as process, open_http(process) as http:
+        response = await http.post("/", data=form)
+    assert response.status_code == 503
+    assert "cannot be recorded" in response.text
 
 
-async def test_a_session_that_cannot_be_written_is_refused(tmp_path: Path) -> None:
-    async with process_on(tmp_path, ()) as process, http_of(process, operator=True) as http:
-        answer = await http.post("/identity/operator-session")
-    assert (answer.status_code, "SecretAccessKey" in answer.text) == (503, False)
-    assert "cannot be recorded" in answer.text
+async def test_a_session_that_cannot_be_written_is_rejected(tmp_path: Path) -> None:
+    async with open_process(tmp_path, ()) as process, open_http(process, operator=True) as http:
+        response = await http.post("/identity/operator-session")
+    assert (response.status_code, "SecretAccessKey" in response.text) == (503, False)
+    assert "cannot be recorded" in response.text
 
 
-async def test_an_operators_session_that_a_sealed_root_key_refuses_is_recorded(tmp_path: Path) -> None:
-    root_key.path_of(tmp_path).parent.mkdir()
-    root_key.path_of(tmp_path).write_text("damaged")
-    async with process_on(tmp_path) as process, http_of(process, operator=True) as http:
+async def test_an_operators_session_that_a_sealed_root_key_rejects_is_recorded(tmp_path: Path) -> None:
+    root_key.file_path(tmp_path).parent.mkdir()
+    root_key.file_path(tmp_path).write_text("damaged")
+    async with open_process(tmp_path) as process, open_http(process, operator=True) as http:
         assert (await http.post("/identity/operator-session")).status_code == 503
-        [found] = await calls(process)
-    assert (found.action, found.principal, found.error_code) == ("GetSessionToken", "operator", "ServiceUnavailable")
-    assert not found.access_key_id
+        [record] = await read_calls(process)
+    assert (record.action, record.principal, record.error_code) == ("GetSessionToken", "operator", "ServiceUnavailable")
+    assert not record.access_key_id
 
 
 async def test_registering_an_issuer_is_recorded(tmp_path: Path) -> None:
-    issuer = development_issuer.url_of("local")
-    async with process_on(tmp_path) as process:
+    issuer = development_issuer.issuer_url("local")
+    async with open_process(tmp_path) as process:
         jwks = development_issuer.create(tmp_path, "local")
         await admin.register_issuer(process, issuer, audiences=["sixfold"], jwks=jwks)
-        found = [(each.service, each.action, each.principal) for each in await calls(process)]
-    assert found == [("iam", "CreateOpenIDConnectProvider", "operator")]
+        records = [(record.service, record.action, record.principal) for record in await read_calls(process)]
+    assert records == [("iam", "CreateOpenIDConnectProvider", "operator")]
 
 
 async def test_a_call_that_ends_in_a_fault_is_recorded(tmp_path: Path) -> None:
     def broken(_: int) -> bytes:
         raise OSError("no entropy")
 
-    async with process_on(tmp_path) as process:
-        asked = {**ASSUME, "WebIdentityToken": "a.b.c"}
-        call = Call("call", "sts", "AssumeRoleWithWebIdentity", asked, None, "127.0.0.1", "a test", "")
+    async with open_process(tmp_path) as process:
+        parameters = {**ASSUME, "WebIdentityToken": "a.b.c"}
+        call = Call("call", "sts", "AssumeRoleWithWebIdentity", parameters, None, "127.0.0.1", "a test", "")
         with pytest.raises(OSError, match="no entropy"):
-            await Sts(process, broken).assume_role_with_web_identity(call)
-        assert [each.error_code for each in await calls(process)] == ["InternalFailure"]
+            await StsService(process, broken).assume_role_with_web_identity(call)
+        assert [record.error_code for record in await read_calls(process)] == ["InternalFailure"]
 
 
 async def test_worthless_tokens_do_not_fill_the_trail(tmp_path: Path) -> None:
-    async with process_on(tmp_path) as process:
-        async with http_of(process) as http:
+    async with open_process(tmp_path) as process:
+        async with open_http(process) as http:
             for _ in range(3 * api_call.WINDOW_RECORDS_MAX):
-                answer = await http.post("/", data={**ASSUME, "WebIdentityToken": "a.b.c"})
-                assert answer.status_code == 400
-        assert len(await calls(process)) == api_call.WINDOW_RECORDS_MAX
+                response = await http.post("/", data={**ASSUME, "WebIdentityToken": "a.b.c"})
+                assert response.status_code == 400
+        assert len(await read_calls(process)) == api_call.WINDOW_RECORDS_MAX
 
 
 def anonymous(number: int, principal: str = "") -> IamCallRecorded:
@@ -169,21 +169,21 @@ async def test_a_flood_of_anonymous_calls_is_counted_not_copied() -> None:
     assert len(written) == api_call.WINDOW_RECORDS_MAX
     await log.record(anonymous(1, "operator"))
     assert written.pop().principal == "operator"
-    await settle(clock, api_call.WINDOW_S)
-    assert written[-1].action == api_call.SUMMED
+    await advance_clock(clock, api_call.WINDOW_S)
+    assert written[-1].action == api_call.SUMMARY_ACTION
     assert written[-1].error_message.startswith(f"{1000 - api_call.WINDOW_RECORDS_MAX} more")
     for number in range(api_call.WINDOW_RECORDS_MAX + 1):
         await log.record(anonymous(number))
     down = True
-    await settle(clock, api_call.WINDOW_S)
+    await advance_clock(clock, api_call.WINDOW_S)
     down = False
     await log.close()
     assert written[-1].error_message.startswith("1 more")
     assert len(written) == 2 * (api_call.WINDOW_RECORDS_MAX + 1)
 
 
-async def settle(clock: ManualClock, seconds: float) -> None:
-    """Let `seconds` pass, and whoever woke finish."""
+async def advance_clock(clock: ManualClock, seconds: float) -> None:
+    """Let `seconds` pass, and the woken tasks finish."""
     real = clocks.SystemClock()
     await real.sleep(0)
     clock.advance(seconds)

@@ -12,7 +12,7 @@ from typing import Any
 import botocore.session
 import pytest
 from tests.functions.iam import principals
-from tests.functions.iam.principals import ALLOW_ALL, call, refused
+from tests.functions.iam.principals import ALLOW_ALL, call, rejected
 from tests.functions.kms.local_system import System
 from typer.testing import CliRunner, Result
 
@@ -31,13 +31,13 @@ def one_botocore_session(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(botocore.session, "Session", lambda *_: SESSION)
 
 
-async def typed(system: System, *words: str) -> Result:
-    arguments = ["--data-dir", str(system.data_dir), *words]
+async def run_command(system: System, *args: str) -> Result:
+    arguments = ["--data-dir", str(system.data_dir), *args]
     return await asyncio.to_thread(lambda: CliRunner().invoke(app, arguments))
 
 
-async def told(system: System, *words: str) -> Any:
-    result = await typed(system, *words, "--json")
+async def run_json(system: System, *args: str) -> Any:
+    result = await run_command(system, *args, "--json")
     assert result.exit_code == 0, result.output
     lines = result.stdout.splitlines()  # the functions' log goes to the same place here
     first = next(number for number, line in enumerate(lines) if line[:1] in ("{", "["))
@@ -45,87 +45,89 @@ async def told(system: System, *words: str) -> Any:
 
 
 async def test_a_user_is_made_shown_and_deleted(system: System, tmp_path: Path) -> None:
-    assert (await told(system, "user", "create", "alice"))["Arn"].endswith(":user/alice")
+    assert (await run_json(system, "user", "create", "alice"))["Arn"].endswith(":user/alice")
     path, policy = tmp_path / "credentials", tmp_path / "policy.json"
     policy.write_text(principals.document(ALLOW_ALL))
-    assert (await typed(system, "user", "create-key", "alice", "--out", str(tmp_path))).exit_code != 0
-    made = await told(system, "user", "create-key", "alice", "--out", str(path))
+    assert (await run_command(system, "user", "create-key", "alice", "--out", str(tmp_path))).exit_code != 0
+    access_key = await run_json(system, "user", "create-key", "alice", "--out", str(path))
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
-    assert "SecretAccessKey" not in made
-    found = configparser.ConfigParser()
-    found.read(path)
-    key = {"AccessKeyId": made["AccessKeyId"], "SecretAccessKey": found["default"]["aws_secret_access_key"]}
+    assert "SecretAccessKey" not in access_key
+    config = configparser.ConfigParser()
+    config.read(path)
+    key = {"AccessKeyId": access_key["AccessKeyId"], "SecretAccessKey": config["default"]["aws_secret_access_key"]}
     sts = principals.client(system, "sts", key)
     assert (await call(sts.get_caller_identity))["Arn"].endswith(":user/alice")
-    await told(system, "user", "put-policy", "alice", "all", str(policy))
-    assert (await told(system, "user", "policies", "alice")) == [{"PolicyName": "all", "Kind": "inline"}]
-    assert (await told(system, "user", "show-policy", "alice", "all"))["Statement"] == [ALLOW_ALL]
-    shown = await told(system, "user", "show", "alice")
-    assert (shown["Policies"], len(shown["AccessKeys"])) == (["all"], 1)
-    assert (await told(system, "user", "keys", "alice"))[0]["LastService"] == "sts"
-    await told(system, "user", "disable-key", "alice", key["AccessKeyId"])
-    assert (await refused(sts.get_caller_identity))[1] == 403
-    await told(system, "user", "enable-key", "alice", key["AccessKeyId"])
-    conflict = await typed(system, "user", "delete", "alice")
+    await run_json(system, "user", "put-policy", "alice", "all", str(policy))
+    assert (await run_json(system, "user", "policies", "alice")) == [{"PolicyName": "all", "Kind": "inline"}]
+    assert (await run_json(system, "user", "show-policy", "alice", "all"))["Statement"] == [ALLOW_ALL]
+    user = await run_json(system, "user", "show", "alice")
+    assert (user["Policies"], len(user["AccessKeys"])) == (["all"], 1)
+    assert (await run_json(system, "user", "keys", "alice"))[0]["LastService"] == "sts"
+    await run_json(system, "user", "disable-key", "alice", key["AccessKeyId"])
+    assert (await rejected(sts.get_caller_identity))[1] == 403
+    await run_json(system, "user", "enable-key", "alice", key["AccessKeyId"])
+    conflict = await run_command(system, "user", "delete", "alice")
     assert (conflict.exit_code, "DeleteConflict: " in conflict.output) == (1, True)
     iam = await principals.operator(system)
     await call(iam.create_group, GroupName="team")
     await call(iam.add_user_to_group, GroupName="team", UserName="alice")
-    await told(system, "user", "delete", "alice", "--force")
-    assert await told(system, "user", "list") == []
+    await run_json(system, "user", "delete", "alice", "--force")
+    assert await run_json(system, "user", "list") == []
 
 
-async def test_a_role_is_made_trusted_anew_and_its_sessions_revoked(system: System, tmp_path: Path) -> None:
-    key = await principals.user(system, "alice")
+async def test_role_is_created_its_trust_replaced_and_its_sessions_revoked(system: System, tmp_path: Path) -> None:
+    key = await principals.create_user(system, "alice")
     trust, policy = tmp_path / "trust.json", tmp_path / "policy.json"
     trust.write_text(principals.trust("*"))
-    everybody = await typed(system, "role", "create", "reader", "--trust", str(trust))
-    assert (everybody.exit_code, "trusts everyone" in " ".join(everybody.output.split())) == (1, True)
+    wildcard_result = await run_command(system, "role", "create", "reader", "--trust", str(trust))
+    assert (wildcard_result.exit_code, "trusts everyone" in " ".join(wildcard_result.output.split())) == (1, True)
     trust.write_text(principals.trust(f"{principals.ACCOUNT}:user/bob"))
     policy.write_text(principals.document(ALLOW_ALL))
-    await told(system, "user", "create", "bob")
-    made = await told(system, "role", "create", "reader", "--trust", str(trust), "--policy", str(policy))
-    [row] = await told(system, "role", "list")
-    assert (row["Arn"], row["Trusts"]) == (made["Arn"], [f"{principals.ACCOUNT}:user/bob"])
-    await told(system, "user", "delete", "bob")
-    assert (await told(system, "role", "list"))[0]["Trusts"][0].startswith("AIDA")
-    assert (await told(system, "role", "show-policy", "reader", "own"))["Statement"] == [ALLOW_ALL]
-    ask = principals.client(system, "sts", key).assume_role
-    names = {"RoleArn": made["Arn"], "RoleSessionName": "batch"}
-    assert (await refused(ask, **names))[0] == "AccessDenied"
+    await run_json(system, "user", "create", "bob")
+    role = await run_json(system, "role", "create", "reader", "--trust", str(trust), "--policy", str(policy))
+    [row] = await run_json(system, "role", "list")
+    assert (row["Arn"], row["Trusts"]) == (role["Arn"], [f"{principals.ACCOUNT}:user/bob"])
+    await run_json(system, "user", "delete", "bob")
+    assert (await run_json(system, "role", "list"))[0]["Trusts"][0].startswith("AIDA")
+    assert (await run_json(system, "role", "show-policy", "reader", "own"))["Statement"] == [ALLOW_ALL]
+    assume_role = principals.client(system, "sts", key).assume_role
+    names = {"RoleArn": role["Arn"], "RoleSessionName": "batch"}
+    assert (await rejected(assume_role, **names))[0] == "AccessDenied"
     trust.write_text(principals.trust(f"{principals.ACCOUNT}:user/alice"))
-    await told(system, "role", "trust", "reader", "--trust", str(trust))
-    kms = principals.client(system, "kms", (await call(ask, **names))["Credentials"])
+    await run_json(system, "role", "trust", "reader", "--trust", str(trust))
+    kms = principals.client(system, "kms", (await call(assume_role, **names))["Credentials"])
     assert await call(kms.list_keys)
-    await told(system, "role", "revoke-sessions", "reader")
+    await run_json(system, "role", "revoke-sessions", "reader")
     system.clock.ahead_s += 2
-    assert (await refused(kms.list_keys))[0] == "AccessDeniedException"
-    assert await call(principals.client(system, "kms", (await call(ask, **names))["Credentials"]).list_keys)
-    assert (await told(system, "role", "show", "reader"))["Policies"] == ["AWSRevokeOlderSessions", "own"]
-    await told(system, "role", "delete", "reader", "--force")
-    assert await told(system, "role", "list") == []
+    assert (await rejected(kms.list_keys))[0] == "AccessDeniedException"
+    assert await call(principals.client(system, "kms", (await call(assume_role, **names))["Credentials"]).list_keys)
+    assert (await run_json(system, "role", "show", "reader"))["Policies"] == ["AWSRevokeOlderSessions", "own"]
+    await run_json(system, "role", "delete", "reader", "--force")
+    assert await run_json(system, "role", "list") == []
 
 
 async def test_a_role_for_instances_comes_and_goes_with_its_profile(system: System) -> None:
-    assert (await typed(system, "role", "create", "web")).exit_code == 2
-    await told(system, "role", "create", "web", "--for-instances")
+    assert (await run_command(system, "role", "create", "web")).exit_code == 2
+    await run_json(system, "role", "create", "web", "--for-instances")
     iam = await principals.operator(system)
-    found = (await call(iam.get_instance_profile, InstanceProfileName="web"))["InstanceProfile"]
-    assert [each["RoleName"] for each in found["Roles"]] == ["web"]
-    assert (await typed(system, "role", "delete", "web")).exit_code == 1
-    await told(system, "role", "delete", "web", "--force")
+    profile = (await call(iam.get_instance_profile, InstanceProfileName="web"))["InstanceProfile"]
+    assert [role["RoleName"] for role in profile["Roles"]] == ["web"]
+    assert (await run_command(system, "role", "delete", "web")).exit_code == 1
+    await run_json(system, "role", "delete", "web", "--force")
     assert (await call(iam.list_instance_profiles))["InstanceProfiles"] == []
 
 
 async def test_a_role_for_a_pipeline_is_that_pipelines_alone(system: System, tmp_path: Path) -> None:
-    assert (await typed(system, "role", "create", "ship", "--for-instances", "--for-pipeline", "web")).exit_code == 2
-    assert (await typed(system, "role", "create", "ship", "--for-pipeline", "web*")).exit_code == 2
+    assert (
+        await run_command(system, "role", "create", "ship", "--for-instances", "--for-pipeline", "web")
+    ).exit_code == 2
+    assert (await run_command(system, "role", "create", "ship", "--for-pipeline", "web*")).exit_code == 2
     policy = tmp_path / "policy.json"
     policy.write_text(principals.document({"Effect": "Allow", "Action": "CreateDeployment", "Resource": "*"}))
-    wrong = await typed(system, "role", "create", "ship", "--for-pipeline", "web", "--policy", str(policy))
+    wrong = await run_command(system, "role", "create", "ship", "--for-pipeline", "web", "--policy", str(policy))
     assert "expected * or SERVICE:OPERATION" in str(wrong.exception)
-    assert await told(system, "role", "list") == []
-    await told(system, "role", "create", "ship", "--for-pipeline", "web")
+    assert await run_json(system, "role", "list") == []
+    await run_json(system, "role", "create", "ship", "--for-pipeline", "web")
     directory = await (await system.process.resources.get(open_directory)).current()
     assert iam.session_for_pipeline(directory, "ship", "web", system.clock.now()).role == "ship"
     with pytest.raises(iam.IamApiError):
@@ -134,20 +136,20 @@ async def test_a_role_for_a_pipeline_is_that_pipelines_alone(system: System, tmp
 
 async def test_an_issuer_is_registered_by_its_url(system: System, tmp_path: Path) -> None:
     url = "https://login.example.com"
-    await told(system, "issuer", "create", url, "--audience", "sixfold")
-    await told(system, "issuer", "add-audience", url, "batch")
-    await told(system, "issuer", "remove-audience", url, "sixfold")
-    assert (await told(system, "issuer", "show", url))["ClientIDList"] == ["batch"]
+    await run_json(system, "issuer", "create", url, "--audience", "sixfold")
+    await run_json(system, "issuer", "add-audience", url, "batch")
+    await run_json(system, "issuer", "remove-audience", url, "sixfold")
+    assert (await run_json(system, "issuer", "show", url))["ClientIDList"] == ["batch"]
     keys = tmp_path / "jwks.json"
     keys.write_text(development_issuer.create(tmp_path, "elsewhere"))
-    await told(system, "issuer", "create", url, "--audience", "sixfold", "--jwks", str(keys), "--once")
-    await told(system, "issuer", "create", url, "--audience", "sixfold", "--jwks", str(keys))
+    await run_json(system, "issuer", "create", url, "--audience", "sixfold", "--jwks", str(keys), "--once")
+    await run_json(system, "issuer", "create", url, "--audience", "sixfold", "--jwks", str(keys))
     directory = await (await system.process.resources.get(open_directory)).current()  # the list may lag behind --jwks
-    [row] = [each for each in await told(system, "issuer", "list") if each["Url"] == url]
+    [row] = [issuer for issuer in await run_json(system, "issuer", "list") if issuer["Url"] == url]
     assert (row["ClientIDList"], len(directory.issuers[url].keys.keys)) == (["sixfold"], 1)
-    assert (await told(system, "issuer", "show", url))["Tags"] == [{"Key": "sixfold:once", "Value": "true"}]
-    await told(system, "issuer", "delete", url)
-    assert (await typed(system, "issuer", "show", url)).exit_code == 1
+    assert (await run_json(system, "issuer", "show", url))["Tags"] == [{"Key": "sixfold:once", "Value": "true"}]
+    await run_json(system, "issuer", "delete", url)
+    assert (await run_command(system, "issuer", "show", url)).exit_code == 1
 
 
 async def test_a_decision_about_a_key_is_explained(system: System) -> None:
@@ -156,24 +158,24 @@ async def test_a_decision_about_a_key_is_explained(system: System) -> None:
     await call(kms.create_alias, AliasName="alias/payments", TargetKeyId=key)
     condition = {"StringEquals": {"aws:PrincipalTag/team": "risk"}}
     decrypt = {"Sid": "Risk", "Effect": "Allow", "Action": "kms:Decrypt", "Resource": "*", "Condition": condition}
-    arn = await principals.role(system, "reader", principals.trust("000000000000"), decrypt)
-    words = ("policy", "explain", "role/reader", "kms:Decrypt", "alias/payments", "--region", principals.REGION)
-    denied = await told(system, *words)
+    arn = await principals.create_role(system, "reader", principals.trust("000000000000"), decrypt)
+    args = ("policy", "explain", "role/reader", "kms:Decrypt", "alias/payments", "--region", principals.REGION)
+    denied = await run_json(system, *args)
     assert denied["decision"] == "denied"
     assert denied["missing_context"] == ["aws:PrincipalTag/team"]
-    [near] = [each for each in denied["statements"] if each["statement"] == "Risk"]
-    assert near["misses"] == [
+    [risk_statement] = [statement for statement in denied["statements"] if statement["statement"] == "Risk"]
+    assert risk_statement["misses"] == [
         "its condition StringEquals aws:PrincipalTag/team expects risk, but the request has no such key"
     ]
-    allowed = await told(system, *words, "--tag", "team=risk")
+    allowed = await run_json(system, *args, "--tag", "team=risk")
     assert allowed["decision"] == "allowed"
     assert allowed["because"].startswith("Risk of identity policy own allows it, and Enable IAM User Permissions")
     grant = await call(kms.create_grant, KeyId=key, GranteePrincipal=arn, Operations=["Decrypt"])
-    by_grant = await told(system, *words)
+    by_grant = await run_json(system, *args)
     assert (by_grant["decision"], by_grant["because"]) == ("allowed", f"the grant {grant['GrantId']} allows it")
-    text = (await typed(system, *words, "--tag", "team=other")).stdout
+    text = (await run_command(system, *args, "--tag", "team=other")).stdout
     assert "expects risk, but the request has other" in " ".join(text.split())
-    unknown = await typed(system, "policy", "explain", "role/nobody", "kms:Decrypt")
+    unknown = await run_command(system, "policy", "explain", "role/nobody", "kms:Decrypt")
     assert unknown.exit_code == 2
 
 
@@ -182,26 +184,28 @@ async def test_an_explanation_rests_on_what_the_call_would_be(system: System) ->
     key = (await call(kms.create_key))["KeyMetadata"]["KeyId"]
     await call(kms.create_alias, AliasName="alias/moved", TargetKeyId=key)
     algorithm = {"StringEquals": {"kms:EncryptionAlgorithm": "RSAES_OAEP_SHA_256"}}
-    here = {"StringEquals": {"aws:RequestedRegion": principals.REGION}, "Bool": {"aws:SecureTransport": "false"}}
+    this_region = {"StringEquals": {"aws:RequestedRegion": principals.REGION}, "Bool": {"aws:SecureTransport": "false"}}
     decrypt = {"Effect": "Allow", "Action": "kms:Decrypt", "Resource": "*", "Condition": algorithm}
-    move = {"Effect": "Allow", "Action": "kms:UpdateAlias", "Resource": "*", "Condition": here}
+    move = {"Effect": "Allow", "Action": "kms:UpdateAlias", "Resource": "*", "Condition": this_region}
     keep = {"Sid": "Keep", "Effect": "Deny", "Action": "kms:*", "Resource": "arn:aws:kms:*:*:alias/moved"}
-    await principals.role(system, "mover", principals.trust("000000000000"), decrypt, move, keep)
+    await principals.create_role(system, "mover", principals.trust("000000000000"), decrypt, move, keep)
 
-    async def decided(action: str, resource: str, *more: str) -> str:
-        words = ("policy", "explain", "role/mover", action, resource, "--region", principals.REGION, *more)
-        return str((await told(system, *words))["decision"])
+    async def get_decision(action: str, resource: str, *more: str) -> str:
+        args = ("policy", "explain", "role/mover", action, resource, "--region", principals.REGION, *more)
+        return str((await run_json(system, *args))["decision"])
 
-    assert await decided("kms:Decrypt", key) == "denied"
-    assert await decided("kms:Decrypt", key, "--condition", "kms:EncryptionAlgorithm=RSAES_OAEP_SHA_256") == "allowed"
-    assert await decided("kms:UpdateAlias", key) == "allowed"
-    assert await decided("kms:UpdateAlias", key, "--condition", "aws:securetransport=true") == "denied"
-    assert await decided("kms:UpdateAlias", "alias/moved") == "denied"
+    assert await get_decision("kms:Decrypt", key) == "denied"
+    assert (
+        await get_decision("kms:Decrypt", key, "--condition", "kms:EncryptionAlgorithm=RSAES_OAEP_SHA_256") == "allowed"
+    )
+    assert await get_decision("kms:UpdateAlias", key) == "allowed"
+    assert await get_decision("kms:UpdateAlias", key, "--condition", "aws:securetransport=true") == "denied"
+    assert await get_decision("kms:UpdateAlias", "alias/moved") == "denied"
 
 
 async def test_an_explanation_of_assume_role_knows_the_roles_tags(system: System) -> None:
     tagged = {"StringEquals": {"aws:ResourceTag/team": "risk"}}
-    await principals.user(system, "alice", {**ALLOW_ALL, "Condition": tagged})
+    await principals.create_user(system, "alice", {**ALLOW_ALL, "Condition": tagged})
     trusted = principals.trust("000000000000", tagged)
-    arn = await principals.role(system, "r", trusted, Tags=[{"Key": "team", "Value": "risk"}])
-    assert (await told(system, "policy", "explain", "user/alice", "sts:AssumeRole", arn))["decision"] == "allowed"
+    arn = await principals.create_role(system, "r", trusted, Tags=[{"Key": "team", "Value": "risk"}])
+    assert (await run_json(system, "policy", "explain", "user/alice", "sts:AssumeRole", arn))["decision"] == "allowed"

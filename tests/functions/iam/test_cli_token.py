@@ -20,12 +20,12 @@ def claims(token: str) -> Any:
 def test_a_token_is_printed_or_goes_to_a_private_file(tmp_path: Path) -> None:
     """A claim is JSON, or else text."""
     sixfold, path, deep = Sixfold(tmp_path / "data"), tmp_path / "token.jwt", "[" * 20_000
-    sixfold.good("issuer", "create-local")
-    words = ("identity", "token", "--sub", "alice", "--claim", "level=3", "--claim", f"deep={deep}")
-    assert {"sub": "alice", "level": 3, "deep": deep}.items() <= claims(sixfold.good(*words)).items()
-    told = sixfold.json(*words)
-    assert (claims(told["token"])["sub"], told["issuer"], told["lifetime_s"]) == ("alice", "local", 900)
-    told = sixfold.json(*words, "--out", str(path))
-    assert (told["file"], "token" in told, stat.S_IMODE(path.stat().st_mode)) == (str(path), False, 0o600)
+    sixfold.run_ok("issuer", "create-local")
+    args = ("identity", "token", "--sub", "alice", "--claim", "level=3", "--claim", f"deep={deep}")
+    assert {"sub": "alice", "level": 3, "deep": deep}.items() <= claims(sixfold.run_ok(*args)).items()
+    summary = sixfold.json(*args)
+    assert (claims(summary["token"])["sub"], summary["issuer"], summary["lifetime_s"]) == ("alice", "local", 900)
+    summary = sixfold.json(*args, "--out", str(path))
+    assert (summary["file"], "token" in summary, stat.S_IMODE(path.stat().st_mode)) == (str(path), False, 0o600)
     assert claims(path.read_text())["sub"] == "alice"
-    assert sixfold.good(*words, "--out", str(path)) == ""
+    assert sixfold.run_ok(*args, "--out", str(path)) == ""

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 from tests.functions.iam import principals
-from tests.functions.iam.principals import ALLOW_ALL, call, refused
+from tests.functions.iam.principals import ALLOW_ALL, call, rejected
 from tests.functions.iam.tokens import TestIssuer
 from tests.functions.kms.local_system import running_system
 from tests.support import buses
@@ -32,21 +32,21 @@ class Site:
     """An issuer's web site: (status, headers, body) for each path, and the paths that were asked for."""
 
     url: str = ""
-    answers: dict[str, tuple[int, dict[str, str], bytes]] = field(default_factory=dict)
-    asked: list[str] = field(default_factory=list)
+    responses: dict[str, tuple[int, dict[str, str], bytes]] = field(default_factory=dict)
+    requested_paths: list[str] = field(default_factory=list)
 
     def publish(self, keys: list[dict[str, Any]], *, jwks_uri: str = "", issuer: str = "", max_age: int = 0) -> None:
         document = {"issuer": issuer or self.url, "jwks_uri": jwks_uri or f"{self.url}{KEYS}"}
         headers = {"Cache-Control": f"public, max-age={max_age}"} if max_age else {}
-        self.answers[DISCOVERY] = (200, {}, json.dumps(document).encode())
-        self.answers[KEYS] = (200, headers, json.dumps({"keys": keys}).encode())
+        self.responses[DISCOVERY] = (200, {}, json.dumps(document).encode())
+        self.responses[KEYS] = (200, headers, json.dumps({"keys": keys}).encode())
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(ConnectionError):
             head = await reader.readuntil(b"\r\n\r\n")
             path = head.split(b" ")[1].decode()
-            self.asked.append(path)
-            status, headers, body = self.answers.get(path, (404, {}, b""))
+            self.requested_paths.append(path)
+            status, headers, body = self.responses.get(path, (404, {}, b""))
             lines = {**headers, "Content-Length": str(len(body)), "Connection": "close"}
             text = "".join(f"{name}: {value}\r\n" for name, value in lines.items())
             writer.write(f"HTTP/1.1 {status} -\r\n{text}\r\n".encode() + body)
@@ -54,9 +54,9 @@ class Site:
         writer.close()
 
 
-def issuer_at(found: Site, key_id: str = "k1") -> TestIssuer:
+def issuer_at(issuer_site: Site, key_id: str = "k1") -> TestIssuer:
     """An issuer of that address with a key of its own."""
-    return TestIssuer("ES256", url=found.url, key_id=key_id)
+    return TestIssuer("ES256", url=issuer_site.url, key_id=key_id)
 
 
 def role(condition: dict[str, dict[str, str]]) -> RoleDefined:
@@ -78,7 +78,7 @@ def session(kind: str = sessions.ROLE, *, role: str = "r", name: str = "s", **mo
 
 
 def test_a_definition_that_cannot_be_read_leaves_no_older_one_in_force() -> None:
-    """A role that somebody wrote past the checks permits nothing, not what it permitted before."""
+    """A role that was written past the checks permits nothing, not what it permitted before."""
     directory = Directory()
     directory.apply(role({}))
     assert "r" in directory.roles
@@ -89,12 +89,12 @@ def test_a_definition_that_cannot_be_read_leaves_no_older_one_in_force() -> None
     assert "r" in directory.roles
 
 
-def test_a_call_does_not_say_who_makes_it() -> None:
+def test_request_context_cannot_override_the_principal() -> None:
     directory, admin = Directory(), role_arn("admin")
     directory.apply(role({"StringEquals": {"aws:PrincipalArn": admin}}))
-    said = {"aws:PrincipalArn": (admin,)}
-    assert not authorization.permits(directory, session(), "kms:Decrypt", "*", said, 0).allowed
-    assert authorization.permits(directory, session(), "kms:Decrypt", "*", said, 0, supposing=True).allowed
+    context = {"aws:PrincipalArn": (admin,)}
+    assert not authorization.permits(directory, session(), "kms:Decrypt", "*", context, 0).allowed
+    assert authorization.permits(directory, session(), "kms:Decrypt", "*", context, 0, is_simulation=True).allowed
 
 
 @pytest.mark.parametrize("older", [session(role="gone"), session(principal_id="AROAOLD")], ids=["gone", "made again"])
@@ -106,139 +106,144 @@ def test_a_session_ends_with_its_role_whatever_else_allows_it(older: sessions.Se
 
 
 @pytest.mark.parametrize(("kind", "final"), [(sessions.USER, False), (sessions.FEDERATED, True)])
-def test_past_a_users_boundary_a_key_may_let_in_the_user_alone(kind: str, final: bool) -> None:
+def test_key_policy_can_bypass_the_boundary_of_a_user_but_not_of_its_federated_session(kind: str, final: bool) -> None:
     """Not whom the user let in under another name."""
-    every, looking = principals.document(ALLOW_ALL), principals.document({**ALLOW_ALL, "Action": "kms:List*"})
+    allow_all, list_only = principals.document(ALLOW_ALL), principals.document({**ALLOW_ALL, "Action": "kms:List*"})
     directory, limit = Directory(), policy_arn("limit")
-    made = PolicyChanged(
+    event = PolicyChanged(
         entry="policy/limit",
         name="limit",
         policy_id="p",
         created_at_ms=1,
         updated_at_ms=1,
-        document=looking,
+        document=list_only,
         versions={},
     )
-    directory.apply(made)
+    directory.apply(event)
     directory.apply(
-        UserChanged(entry="user/u", name="u", user_id="id", created_at_ms=1, policies={"all": every}, boundary=limit)
+        UserChanged(
+            entry="user/u", name="u", user_id="id", created_at_ms=1, policies={"all": allow_all}, boundary=limit
+        )
     )
     name, user = ("u", "") if kind == sessions.USER else ("guest", "u")
-    asked = session(kind, role="", principal_id="id", policies=(every,), name=name, user=user)
-    verdict = authorization.permits(directory, asked, "kms:Decrypt", "*", {}, 0)
+    bounded_session = session(kind, role="", principal_id="id", policies=(allow_all,), name=name, user=user)
+    verdict = authorization.permits(directory, bounded_session, "kms:Decrypt", "*", {}, 0)
     assert (verdict.allowed, verdict.denied) == (False, final)
 
 
 @pytest.fixture
 async def site() -> AsyncIterator[Site]:
-    found = Site()
-    async with await asyncio.start_server(found.serve, "127.0.0.1", 0) as server:
-        found.url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        yield found
+    issuer_site = Site()
+    async with await asyncio.start_server(issuer_site.serve, "127.0.0.1", 0) as server:
+        issuer_site.url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        yield issuer_site
 
 
-async def keys(fetcher: jwks_fetcher.JwksClient, issuer: TestIssuer, key_id: str = "k1") -> list[str | None]:
+async def fetch_key_ids(fetcher: jwks_fetcher.JwksClient, issuer: TestIssuer, key_id: str = "k1") -> list[str | None]:
     """The ids of the keys that a token of this key id is checked with."""
     registered = {issuer.url: oidc.Issuer(issuer.url, ("sixfold",), oidc.KeySet(()), fetched=True)}
-    unverified = oidc.Unverified(oidc.Signed("", "ES256", key_id, b""), issuer.url, {})
-    found = await fetcher.with_keys(registered, unverified)
-    return [key.key_id for key in found[issuer.url].keys.keys]
+    unverified = oidc.UnverifiedToken(oidc.Jws("", "ES256", key_id, b""), issuer.url, {})
+    issuers = await fetcher.with_keys(registered, unverified)
+    return [key.key_id for key in issuers[issuer.url].keys.keys]
 
 
 async def test_a_provider_without_pinned_keys_opens_roles(site: Site, tmp_path: Path) -> None:
     issuer = issuer_at(site)
     site.publish([issuer.jwk()])
-    async with running_system(buses.Place("embedded:", tmp_path)) as system:
+    async with running_system(buses.BusLocation("embedded:", tmp_path)) as system:
         iam, sts = await principals.operator(system), principals.client(system, "sts", await system.operator())
-        made = await call(iam.create_open_id_connect_provider, Url=site.url, ClientIDList=["sixfold"])
-        arn = made["OpenIDConnectProviderArn"]
+        response = await call(iam.create_open_id_connect_provider, Url=site.url, ClientIDList=["sixfold"])
+        arn = response["OpenIDConnectProviderArn"]
         trust = principals.web_trust(arn, {"StringEquals": {f"{site.url}:sub": "alice"}})
-        role = await principals.role(system, "r", trust)
+        role = await principals.create_role(system, "r", trust)
         now_s = int(system.clock.now())
 
-        def asked(by: TestIssuer) -> dict[str, str]:
-            text = by.token(iat=now_s, exp=now_s + 600)
+        def build_parameters(signer: TestIssuer) -> dict[str, str]:
+            text = signer.token(iat=now_s, exp=now_s + 600)
             return {"RoleArn": role, "RoleSessionName": "batch", "WebIdentityToken": text}
 
-        assert (await call(sts.assume_role_with_web_identity, **asked(issuer)))["Provider"] == site.url
+        assert (await call(sts.assume_role_with_web_identity, **build_parameters(issuer)))["Provider"] == site.url
         newer = issuer_at(site, "k2")
         site.publish([newer.jwk()])
-        system.clock.ahead_s += jwks_fetcher.AGAIN_S
-        assert (await call(sts.assume_role_with_web_identity, **asked(newer)))["Provider"] == site.url
-        plain = {"Url": "http://login.example.com", "ClientIDList": ["sixfold"]}
-        assert await refused(iam.create_open_id_connect_provider, **plain) == ("InvalidInput", 400)
+        system.clock.ahead_s += jwks_fetcher.REFETCH_DELAY_S
+        assert (await call(sts.assume_role_with_web_identity, **build_parameters(newer)))["Provider"] == site.url
+        http_provider = {"Url": "http://login.example.com", "ClientIDList": ["sixfold"]}
+        assert await rejected(iam.create_open_id_connect_provider, **http_provider) == ("InvalidInput", 400)
         await call(iam.delete_open_id_connect_provider, OpenIDConnectProviderArn=arn)
-        assert await refused(sts.assume_role_with_web_identity, **asked(newer)) == ("InvalidIdentityToken", 400)
+        assert await rejected(sts.assume_role_with_web_identity, **build_parameters(newer)) == (
+            "InvalidIdentityToken",
+            400,
+        )
 
 
 async def test_unknown_key_ids_cause_one_fetch_a_minute(site: Site) -> None:
     clock, issuer = ManualClock(), issuer_at(site)
     site.publish([issuer.jwk()], max_age=100_000)
     fetcher = jwks_fetcher.JwksClient(clock)
-    await asyncio.gather(*(keys(fetcher, issuer, f"made-up-{number}") for number in range(50)))
-    assert site.asked == [DISCOVERY, KEYS]
+    await asyncio.gather(*(fetch_key_ids(fetcher, issuer, f"made-up-{number}") for number in range(50)))
+    assert site.requested_paths == [DISCOVERY, KEYS]
     for waited_s, key_id, fetches in (
-        (jwks_fetcher.AGAIN_S, "k1", 1),
+        (jwks_fetcher.REFETCH_DELAY_S, "k1", 1),
         (0, "made-up", 2),
         (jwks_fetcher.FRESH_S_MAX - 1, "k1", 2),
         (1, "k1", 3),
     ):
         clock.advance(waited_s)
-        await keys(fetcher, issuer, key_id)
-        assert site.asked == [DISCOVERY, KEYS] * fetches
+        await fetch_key_ids(fetcher, issuer, key_id)
+        assert site.requested_paths == [DISCOVERY, KEYS] * fetches
 
 
-async def test_the_last_good_keys_serve_for_an_hour_while_the_issuer_is_away(site: Site) -> None:
+async def test_last_good_keys_are_used_for_an_hour_while_the_issuer_is_unavailable(site: Site) -> None:
     clock, issuer = ManualClock(), issuer_at(site)
     site.publish([issuer.jwk()])
     fetcher = jwks_fetcher.JwksClient(clock)
-    assert await keys(fetcher, issuer) == ["k1"]
-    site.answers.clear()
-    clock.advance(jwks_fetcher.KEPT_S - 1)
-    assert await keys(fetcher, issuer) == ["k1"]
+    assert await fetch_key_ids(fetcher, issuer) == ["k1"]
+    site.responses.clear()
+    clock.advance(jwks_fetcher.STALE_S_MAX - 1)
+    assert await fetch_key_ids(fetcher, issuer) == ["k1"]
     clock.advance(1)
     with pytest.raises(IamApiError, match="IDPCommunicationError"):
-        await keys(fetcher, issuer)
+        await fetch_key_ids(fetcher, issuer)
     site.publish([issuer.jwk()])
-    clock.advance(jwks_fetcher.AGAIN_S)
-    assert await keys(fetcher, issuer) == ["k1"]
+    clock.advance(jwks_fetcher.REFETCH_DELAY_S)
+    assert await fetch_key_ids(fetcher, issuer) == ["k1"]
 
 
-def redirected(site: Site, issuer: TestIssuer) -> None:
-    site.answers["/elsewhere"] = site.answers[KEYS]
-    site.answers[KEYS] = (302, {"Location": "/elsewhere"}, b"")
+def add_redirect(site: Site, issuer: TestIssuer) -> None:
+    site.responses["/elsewhere"] = site.responses[KEYS]
+    site.responses[KEYS] = (302, {"Location": "/elsewhere"}, b"")
 
 
-def answering(body: bytes) -> Callable[[Site, TestIssuer], None]:
-    return lambda site, _: site.answers.update({KEYS: (200, {}, body + site.answers[KEYS][2])})
+def prefix_response(body: bytes) -> Callable[[Site, TestIssuer], None]:
+    return lambda site, _: site.responses.update({KEYS: (200, {}, body + site.responses[KEYS][2])})
 
 
-STRANGE: dict[str, Callable[[Site, TestIssuer], None]] = {
+INVALID_SITES: dict[str, Callable[[Site, TestIssuer], None]] = {
     "other host": lambda site, issuer: site.publish(
         [issuer.jwk()], jwks_uri=f"{site.url.replace('127.0.0.1', 'localhost')}{KEYS}"
     ),
     "other issuer": lambda site, issuer: site.publish([issuer.jwk()], issuer="https://login.example.com"),
-    "redirect": redirected,
-    "too large": answering(b" " * jwks_fetcher.BYTES_MAX),
-    "no JSON": answering(b"<html>"),
+    "redirect": add_redirect,
+    "too large": prefix_response(b" " * jwks_fetcher.BYTES_MAX),
+    "no JSON": prefix_response(b"<html>"),
     "two keys of one id": lambda site, issuer: site.publish([issuer.jwk(), issuer_at(site).jwk()]),
     "a private key": lambda site, issuer: site.publish([{**issuer.jwk(), "d": "AAAA"}]),
     "no https": lambda _, issuer: setattr(issuer, "url", "http://login.example.com"),
 }
 
 
-@pytest.mark.parametrize("change", STRANGE)
-async def test_keys_that_are_not_the_issuers_own_are_not_taken(site: Site, change: str) -> None:
+@pytest.mark.parametrize("change", INVALID_SITES)
+async def test_keys_that_are_not_the_issuers_own_are_rejected(site: Site, change: str) -> None:
     issuer = issuer_at(site)
     site.publish([issuer.jwk()])
-    STRANGE[change](site, issuer)
+    INVALID_SITES[change](site, issuer)
     with pytest.raises(IamApiError, match="IDPCommunicationError"):
-        await keys(jwks_fetcher.JwksClient(ManualClock()), issuer)
-    assert "/elsewhere" not in site.asked
+        await fetch_key_ids(jwks_fetcher.JwksClient(ManualClock()), issuer)
+    assert "/elsewhere" not in site.requested_paths
 
 
-async def test_keys_of_other_kinds_in_a_fetched_set_are_passed_over(site: Site) -> None:
+async def test_unsupported_keys_in_a_fetched_set_are_ignored(site: Site) -> None:
     issuer = issuer_at(site)
     others = [{"kty": "EC", "crv": "P-384", "kid": "p384", "x": "AA", "y": "AA"}, {**issuer.jwk(), "alg": "ES384"}]
     site.publish([*others, {**issuer.jwk(), "x5c": ["AA"], "key_ops": ["verify"]}])
-    assert await keys(jwks_fetcher.JwksClient(ManualClock()), issuer) == ["k1"]
+    assert await fetch_key_ids(jwks_fetcher.JwksClient(ManualClock()), issuer) == ["k1"]

@@ -7,66 +7,68 @@ from typing import Any
 
 import pytest
 from tests.functions.iam import principals
-from tests.functions.iam.principals import call, refused
+from tests.functions.iam.principals import call, rejected
 from tests.functions.kms.local_system import System
 
 from sixfold_functions.iam.api import groups, operation, users
 from sixfold_functions.iam.directory import Directory, open_directory
-from sixfold_functions.iam.explain import session_of
+from sixfold_functions.iam.explain import build_session
 
 KEYS = {"Effect": "Allow", "Action": "kms:*", "Resource": "*"}
 pytestmark = pytest.mark.asyncio(loop_scope="module")
-LOOKING = {"Effect": "Allow", "Action": ["kms:List*", "kms:Describe*"], "Resource": "*"}
+READ_ONLY = {"Effect": "Allow", "Action": ["kms:List*", "kms:Describe*"], "Resource": "*"}
 
 
-async def managed(system: System, name: str, *statements: Mapping[str, Any]) -> str:
+async def create_policy(system: System, name: str, *statements: Mapping[str, Any]) -> str:
     iam = await principals.operator(system)
-    made = await call(iam.create_policy, PolicyName=name, PolicyDocument=principals.document(*statements))
-    return str(made["Policy"]["Arn"])
+    response = await call(iam.create_policy, PolicyName=name, PolicyDocument=principals.document(*statements))
+    return str(response["Policy"]["Arn"])
 
 
 async def test_a_user_may_what_its_groups_allow_as_long_as_it_is_in_them(system: System) -> None:
     iam = await principals.operator(system)
-    kms = principals.client(system, "kms", await principals.user(system, "alice"))
-    assert (await refused(kms.list_keys))[0] == "AccessDeniedException"
+    kms = principals.client(system, "kms", await principals.create_user(system, "alice"))
+    assert (await rejected(kms.list_keys))[0] == "AccessDeniedException"
     await call(iam.create_group, GroupName="developers", Path="/team/")
-    reading = await managed(system, "reading", LOOKING)
+    reading = await create_policy(system, "reading", READ_ONLY)
     await call(iam.attach_group_policy, GroupName="developers", PolicyArn=reading)
     await call(iam.add_user_to_group, GroupName="developers", UserName="alice")
     system.clock.ahead_s += 1
     await call(kms.list_keys)
-    assert (await refused(kms.create_key))[0] == "AccessDeniedException"
-    found = await call(iam.list_groups_for_user, UserName="alice")
-    assert [each["Arn"] for each in found["Groups"]] == [f"{principals.ACCOUNT}:group/team/developers"]
+    assert (await rejected(kms.create_key))[0] == "AccessDeniedException"
+    response = await call(iam.list_groups_for_user, UserName="alice")
+    assert [listed_group["Arn"] for listed_group in response["Groups"]] == [
+        f"{principals.ACCOUNT}:group/team/developers"
+    ]
     await call(iam.remove_user_from_group, GroupName="developers", UserName="alice")
     system.clock.ahead_s += 1
-    assert (await refused(kms.list_keys))[0] == "AccessDeniedException"
+    assert (await rejected(kms.list_keys))[0] == "AccessDeniedException"
 
 
 async def test_a_group_is_deleted_after_all_that_it_has(system: System) -> None:
     iam = await principals.operator(system)
     group, user = {"GroupName": "developers"}, {"UserName": "alice"}
-    made = (await call(iam.create_group, **group))["Group"]
-    assert made["GroupId"].startswith("AGPA")
-    assert await refused(iam.add_user_to_group, **group, **user) == ("NoSuchEntity", 404)
+    created_group = (await call(iam.create_group, **group))["Group"]
+    assert created_group["GroupId"].startswith("AGPA")
+    assert await rejected(iam.add_user_to_group, **group, **user) == ("NoSuchEntity", 404)
     await call(iam.create_user, **user)
     for _ in range(2):
         await call(iam.add_user_to_group, **group, **user)
-    assert await refused(iam.delete_user, **user) == ("DeleteConflict", 409)
+    assert await rejected(iam.delete_user, **user) == ("DeleteConflict", 409)
     await call(iam.update_group, **group, NewGroupName="builders", NewPath="/team/")
-    assert await refused(iam.get_group, **group) == ("NoSuchEntity", 404)
+    assert await rejected(iam.get_group, **group) == ("NoSuchEntity", 404)
     group = {"GroupName": "builders"}
-    found = await call(iam.get_group, **group)
-    assert (found["Group"]["GroupId"], found["Group"]["Path"]) == (made["GroupId"], "/team/")
-    assert [each["UserName"] for each in found["Users"]] == ["alice"]
+    response = await call(iam.get_group, **group)
+    assert (response["Group"]["GroupId"], response["Group"]["Path"]) == (created_group["GroupId"], "/team/")
+    assert [listed_user["UserName"] for listed_user in response["Users"]] == ["alice"]
     await call(iam.remove_user_from_group, **group, **user)
-    assert await refused(iam.remove_user_from_group, **group, **user) == ("NoSuchEntity", 404)
-    reading = await managed(system, "reading", LOOKING)
+    assert await rejected(iam.remove_user_from_group, **group, **user) == ("NoSuchEntity", 404)
+    reading = await create_policy(system, "reading", READ_ONLY)
     await call(iam.attach_group_policy, **group, PolicyArn=reading)
-    of_policy = await call(iam.list_entities_for_policy, PolicyArn=reading)
-    assert [each["GroupName"] for each in of_policy["PolicyGroups"]] == ["builders"]
-    assert await refused(iam.delete_policy, PolicyArn=reading) == ("DeleteConflict", 409)
-    assert await refused(iam.delete_group, **group) == ("DeleteConflict", 409)
+    entities = await call(iam.list_entities_for_policy, PolicyArn=reading)
+    assert [listed_group["GroupName"] for listed_group in entities["PolicyGroups"]] == ["builders"]
+    assert await rejected(iam.delete_policy, PolicyArn=reading) == ("DeleteConflict", 409)
+    assert await rejected(iam.delete_group, **group) == ("DeleteConflict", 409)
     await call(iam.detach_group_policy, **group, PolicyArn=reading)
     await call(iam.delete_group, **group)
     assert (await call(iam.list_groups))["Groups"] == []
@@ -74,98 +76,111 @@ async def test_a_group_is_deleted_after_all_that_it_has(system: System) -> None:
 
 async def test_no_policy_allows_more_than_the_boundary(system: System) -> None:
     iam = await principals.operator(system)
-    limit = await managed(system, "limit", LOOKING)
-    kms = principals.client(system, "kms", await principals.user(system, "alice", KEYS))
+    limit = await create_policy(system, "limit", READ_ONLY)
+    kms = principals.client(system, "kms", await principals.create_user(system, "alice", KEYS))
     await call(kms.create_key)
     await call(iam.put_user_permissions_boundary, UserName="alice", PermissionsBoundary=limit)
     system.clock.ahead_s += 1
     await call(kms.list_keys)
-    assert (await refused(kms.create_key))[0] == "AccessDeniedException"
-    assert await refused(iam.delete_policy, PolicyArn=limit) == ("DeleteConflict", 409)
+    assert (await rejected(kms.create_key))[0] == "AccessDeniedException"
+    assert await rejected(iam.delete_policy, PolicyArn=limit) == ("DeleteConflict", 409)
     assert (await call(iam.get_policy, PolicyArn=limit))["Policy"]["PermissionsBoundaryUsageCount"] == 1
     bounded = await call(iam.list_entities_for_policy, PolicyArn=limit, PolicyUsageFilter="PermissionsBoundary")
-    assert [each["UserName"] for each in bounded["PolicyUsers"]] == ["alice"]
-    asked = {"PolicySourceArn": f"{principals.ACCOUNT}:user/alice", "ActionNames": ["kms:CreateKey", "kms:ListKeys"]}
+    assert [listed_user["UserName"] for listed_user in bounded["PolicyUsers"]] == ["alice"]
+    parameters = {
+        "PolicySourceArn": f"{principals.ACCOUNT}:user/alice",
+        "ActionNames": ["kms:CreateKey", "kms:ListKeys"],
+    }
     assert [
-        (each["EvalDecision"], each["PermissionsBoundaryDecisionDetail"]["AllowedByPermissionsBoundary"])
-        for each in (await call(iam.simulate_principal_policy, **asked))["EvaluationResults"]
+        (evaluation["EvalDecision"], evaluation["PermissionsBoundaryDecisionDetail"]["AllowedByPermissionsBoundary"])
+        for evaluation in (await call(iam.simulate_principal_policy, **parameters))["EvaluationResults"]
     ] == [("implicitDeny", False), ("allowed", True)]
     await call(iam.delete_user_policy, UserName="alice", PolicyName="own")
     system.clock.ahead_s += 1
-    assert (await refused(kms.list_keys))[0] == "AccessDeniedException"
+    assert (await rejected(kms.list_keys))[0] == "AccessDeniedException"
     await call(iam.delete_user_permissions_boundary, UserName="alice")
     await call(iam.delete_policy, PolicyArn=limit)
 
 
 async def test_a_simulation_finds_an_explicit_deny_in_the_context_that_it_is_given(system: System) -> None:
     deny = {**KEYS, "Effect": "Deny", "Condition": {"StringEquals": {"aws:RequestTag/team": "risk"}}}
-    await principals.user(system, "alice", KEYS, deny)
+    await principals.create_user(system, "alice", KEYS, deny)
     iam = await principals.operator(system)
-    asked = {"PolicySourceArn": f"{principals.ACCOUNT}:user/alice", "ActionNames": ["kms:Decrypt"]}
+    parameters = {"PolicySourceArn": f"{principals.ACCOUNT}:user/alice", "ActionNames": ["kms:Decrypt"]}
     entry = {"ContextKeyName": "aws:RequestTag/team", "ContextKeyValues": ["risk"], "ContextKeyType": "string"}
     for entries, decision in (([{"ContextKeyType": "string"}], "allowed"), ([entry], "explicitDeny")):
-        [found] = (await call(iam.simulate_principal_policy, **asked, ContextEntries=entries))["EvaluationResults"]
-        assert found["EvalDecision"] == decision
+        [evaluation] = (await call(iam.simulate_principal_policy, **parameters, ContextEntries=entries))[
+            "EvaluationResults"
+        ]
+        assert evaluation["EvalDecision"] == decision
 
 
 async def test_a_simulation_needs_permission_for_the_real_path(system: System) -> None:
     only = {"Effect": "Allow", "Action": "iam:Simulate*", "Resource": f"{principals.ACCOUNT}:user/dev/*"}
-    iam = principals.client(system, "iam", await principals.user(system, "alice", only))
-    asked = {"PolicySourceArn": f"{principals.ACCOUNT}:user/dev/alice", "ActionNames": ["kms:Decrypt"]}
-    assert await refused(iam.simulate_principal_policy, **asked) == ("AccessDenied", 403)
+    iam = principals.client(system, "iam", await principals.create_user(system, "alice", only))
+    parameters = {"PolicySourceArn": f"{principals.ACCOUNT}:user/dev/alice", "ActionNames": ["kms:Decrypt"]}
+    assert await rejected(iam.simulate_principal_policy, **parameters) == ("AccessDenied", 403)
 
 
-async def test_a_rename_that_breaks_off_keeps_keys_in_their_groups_and_can_be_repeated(system: System) -> None:
-    iam, key = await principals.operator(system), (await principals.user(system, "alice"))["AccessKeyId"]
+async def test_interrupted_rename_keeps_keys_in_their_groups_and_can_be_repeated(system: System) -> None:
+    iam, key = await principals.operator(system), (await principals.create_user(system, "alice"))["AccessKeyId"]
     await call(iam.create_group, GroupName="g")
     await call(iam.add_user_to_group, GroupName="g", UserName="alice")
     stored = await (await system.process.resources.get(open_directory)).current()
-    known = Directory(users=dict(stored.users), groups=dict(stored.groups), keys=dict(stored.keys))
+    directory = Directory(users=dict(stored.users), groups=dict(stored.groups), keys=dict(stored.keys))
     names = {"UserName": "alice", "NewUserName": "bob", "GroupName": "g", "NewGroupName": "h"}
-    ask = operation.OperationRequest(names, known, session_of(known, "user/alice", 0, tags={}), 0, bytes, str)
+    request = operation.OperationRequest(
+        names, directory, build_session(directory, "user/alice", 0, tags={}), 0, bytes, str
+    )
     for update in (users.update, groups.update):
-        for change in update(ask).changes[:-1]:
-            known.apply(change)
-            assert known.groups_of(known.keys[key].user)
-        for change in update(ask).changes:
-            known.apply(change)
-    assert (list(known.users), list(known.groups), known.groups["h"].event.members) == (["bob"], ["h"], ["bob"])
+        for change in update(request).changes[:-1]:
+            directory.apply(change)
+            assert directory.get_groups(directory.keys[key].user)
+        for change in update(request).changes:
+            directory.apply(change)
+    assert (list(directory.users), list(directory.groups), directory.groups["h"].event.members) == (
+        ["bob"],
+        ["h"],
+        ["bob"],
+    )
 
 
 async def test_a_keys_policy_reaches_a_user_past_its_boundary_and_no_role(system: System) -> None:
     iam = await principals.operator(system)
-    limit = await managed(system, "limit", LOOKING)
-    alice = principals.client(system, "kms", await principals.user(system, "alice"))
-    role = await principals.role(system, "app", principals.trust("000000000000"), PermissionsBoundary=limit)
+    limit = await create_policy(system, "limit", READ_ONLY)
+    alice = principals.client(system, "kms", await principals.create_user(system, "alice"))
+    role = await principals.create_role(system, "app", principals.trust("000000000000"), PermissionsBoundary=limit)
     sts = await principals.operator(system, "sts")
     session = (await call(sts.assume_role, RoleArn=role, RoleSessionName="app"))["Credentials"]
     app = principals.client(system, "kms", session)
     await call(iam.put_user_permissions_boundary, UserName="alice", PermissionsBoundary=limit)
-    key = await principals.key(system, {**KEYS, "Principal": {"AWS": [f"{principals.ACCOUNT}:user/alice", role]}})
+    key = await principals.create_key(
+        system, {**KEYS, "Principal": {"AWS": [f"{principals.ACCOUNT}:user/alice", role]}}
+    )
     system.clock.ahead_s += 1
     await call(alice.encrypt, KeyId=key, Plaintext=b"hello")
-    assert (await refused(app.encrypt, KeyId=key, Plaintext=b"hello"))[0] == "AccessDeniedException"
-    denying = principals.document(LOOKING, {"Effect": "Deny", "Action": "kms:Encrypt", "Resource": "*"})
+    assert (await rejected(app.encrypt, KeyId=key, Plaintext=b"hello"))[0] == "AccessDeniedException"
+    denying = principals.document(READ_ONLY, {"Effect": "Deny", "Action": "kms:Encrypt", "Resource": "*"})
     await call(iam.create_policy_version, PolicyArn=limit, PolicyDocument=denying, SetAsDefault=True)
     system.clock.ahead_s += 1
-    assert (await refused(alice.encrypt, KeyId=key, Plaintext=b"hello"))[0] == "AccessDeniedException"
+    assert (await rejected(alice.encrypt, KeyId=key, Plaintext=b"hello"))[0] == "AccessDeniedException"
 
 
-async def test_who_may_make_users_only_within_a_boundary_is_held_to_it(system: System) -> None:
-    limit, other = await managed(system, "limit", LOOKING), await managed(system, "other", KEYS)
+async def test_policy_can_require_a_boundary_for_new_users(system: System) -> None:
+    limit, other = await create_policy(system, "limit", READ_ONLY), await create_policy(system, "other", KEYS)
     within = {"StringEquals": {"iam:PermissionsBoundary": limit}}
     actions = ["iam:CreateUser", "iam:PutUserPolicy", "iam:PutUserPermissionsBoundary"]
     making = {"Effect": "Allow", "Action": actions, "Resource": "*", "Condition": within}
-    iam = principals.client(system, "iam", await principals.user(system, "lead", making))
-    assert await refused(iam.create_user, UserName="new") == ("AccessDenied", 403)
-    assert await refused(iam.create_user, UserName="new", PermissionsBoundary=other) == ("AccessDenied", 403)
+    iam = principals.client(system, "iam", await principals.create_user(system, "lead", making))
+    assert await rejected(iam.create_user, UserName="new") == ("AccessDenied", 403)
+    assert await rejected(iam.create_user, UserName="new", PermissionsBoundary=other) == ("AccessDenied", 403)
     await call(iam.create_user, UserName="new", PermissionsBoundary=limit)
     policy = {"UserName": "new", "PolicyName": "p", "PolicyDocument": principals.document(KEYS)}
     await call(iam.put_user_policy, **policy)
-    assert await refused(iam.put_user_policy, **{**policy, "UserName": "lead"}) == ("AccessDenied", 403)
+    assert await rejected(iam.put_user_policy, **{**policy, "UserName": "lead"}) == ("AccessDenied", 403)
     boundary = {"UserName": "new", "PermissionsBoundary": other}
-    assert await refused(iam.put_user_permissions_boundary, **boundary) == ("AccessDenied", 403)
-    assert await refused(iam.delete_user_permissions_boundary, UserName="new") == ("AccessDenied", 403)
+    assert await rejected(iam.put_user_permissions_boundary, **boundary) == ("AccessDenied", 403)
+    assert await rejected(iam.delete_user_permissions_boundary, UserName="new") == ("AccessDenied", 403)
     operator = await principals.operator(system)
     unknown = f"{principals.ACCOUNT}:policy/unknown"
-    assert await refused(operator.create_user, UserName="x", PermissionsBoundary=unknown) == ("NoSuchEntity", 404)
+    assert await rejected(operator.create_user, UserName="x", PermissionsBoundary=unknown) == ("NoSuchEntity", 404)

@@ -22,7 +22,7 @@ def joined(*segments: bytes) -> str:
     return ".".join(b64(segment) for segment in segments)
 
 
-def refused(text: str, issuer: TestIssuer = ES256, now_s: float = NOW_S) -> str:
+def get_error_code(text: str, issuer: TestIssuer = ES256, now_s: float = NOW_S) -> str:
     with pytest.raises(IamApiError) as caught:
         oidc.verify(text, issuer.registered(), now_s)
     return caught.value.code
@@ -82,8 +82,8 @@ def test_a_good_token_of_each_algorithm_proves_its_claims(algorithm: str) -> Non
         ({}, {f"claim{number}": "x" for number in range(51)}, "PackedPolicyTooLarge"),
     ],
 )
-def test_a_token_with_anything_wrong_is_refused(header: dict[str, Any], claims: dict[str, Any], code: str) -> None:
-    assert refused(ES256.token(header, **claims)) == code
+def test_a_token_with_anything_wrong_is_rejected(header: dict[str, Any], claims: dict[str, Any], code: str) -> None:
+    assert get_error_code(ES256.token(header, **claims)) == code
 
 
 def test_clocks_may_differ_by_a_minute_and_no_more() -> None:
@@ -113,20 +113,20 @@ def test_clocks_may_differ_by_a_minute_and_no_more() -> None:
         joined(b"{}", b'{"exp": ' + b"9" * 10_000 + b"}", b"x"),
     ],
 )
-def test_a_text_that_is_no_token_is_refused_before_any_cryptography(text: str) -> None:
-    assert refused(text) == "InvalidIdentityToken"
+def test_a_text_that_is_no_token_is_rejected_before_any_cryptography(text: str) -> None:
+    assert get_error_code(text) == "InvalidIdentityToken"
 
 
-def test_a_token_that_is_signed_with_the_public_key_as_a_secret_is_refused() -> None:
+def test_a_token_that_is_signed_with_the_public_key_as_a_secret_is_rejected() -> None:
     """Algorithm confusion: the key decides how a token is checked, never the token."""
     parts = ES256.token({"alg": "HS256"}).split(".")[:2]
     for secret in (ES256.jwks().encode(), json.dumps(ES256.jwk()).encode()):
         signature = hmac.digest(secret, ".".join(parts).encode(), hashlib.sha256)
-        assert refused(".".join([*parts, b64(signature)])) == "InvalidIdentityToken"
+        assert get_error_code(".".join([*parts, b64(signature)])) == "InvalidIdentityToken"
 
 
-def test_a_token_of_another_key_is_refused_though_its_kid_is_right() -> None:
-    assert refused(TestIssuer("ES256").token()) == "InvalidIdentityToken"
+def test_a_token_of_another_key_is_rejected_though_its_kid_is_right() -> None:
+    assert get_error_code(TestIssuer("ES256").token()) == "InvalidIdentityToken"
 
 
 GOOD = ES256.token(team="risk")
@@ -134,10 +134,10 @@ GOOD = ES256.token(team="risk")
 
 @settings(max_examples=100, deadline=None)
 @given(place=st.integers(0, len(GOOD) - 1), char=st.sampled_from("ABCXYZabcxyz0189-_.="))
-def test_a_token_with_one_changed_character_is_refused(place: int, char: str) -> None:
+def test_a_token_with_one_changed_character_is_rejected(place: int, char: str) -> None:
     changed = GOOD[:place] + char + GOOD[place + 1 :]
     if changed != GOOD:
-        assert refused(changed) in ("InvalidIdentityToken", "ExpiredTokenException")
+        assert get_error_code(changed) in ("InvalidIdentityToken", "ExpiredTokenException")
 
 
 def key_set(**changes: Any) -> str:
@@ -163,4 +163,4 @@ def key_set(**changes: Any) -> str:
 )
 def test_a_key_set_with_private_weak_or_ambiguous_keys_is_not_registered(text: str) -> None:
     with pytest.raises(oidc.MalformedKeySetError):
-        oidc.parse(text)
+        oidc.parse_jwks(text)

@@ -31,7 +31,7 @@ def test_a_session_ends_at_its_second() -> None:
         sessions.check_time(SESSION, 2000)
 
 
-def test_a_token_under_another_root_is_nothing() -> None:
+def test_token_of_another_root_key_is_invalid() -> None:
     """Nor is one that was read in the log, with an access key of one's own."""
     credentials = sessions.mint(KEYS, SESSION, os.urandom)
     other = sessions.SessionKeys(KEYS.sts, b"u" * 32)
@@ -45,7 +45,7 @@ TOKEN = sessions.mint(KEYS, SESSION, lambda count: bytes(range(count))).session_
 
 @settings(max_examples=100, deadline=None)
 @given(place=st.integers(0, len(TOKEN) - 1), char=st.characters(max_codepoint=0x2FF))
-def test_a_token_with_one_changed_character_is_refused(place: int, char: str) -> None:
+def test_a_token_with_one_changed_character_is_rejected(place: int, char: str) -> None:
     """The unused bits of the last one included."""
     changed = TOKEN[:place] + char + TOKEN[place + 1 :]
     if changed != TOKEN:
@@ -55,7 +55,7 @@ def test_a_token_with_one_changed_character_is_refused(place: int, char: str) ->
 
 def test_no_secret_shows_in_what_is_printed() -> None:
     credentials = sessions.mint(KEYS, SESSION, os.urandom)
-    shown = repr(credentials) + repr(KEYS) + str(credentials)
-    assert credentials.secret_access_key not in shown
-    assert credentials.session_token not in shown
-    assert "ssss" not in shown
+    text = repr(credentials) + repr(KEYS) + str(credentials)
+    assert credentials.secret_access_key not in text
+    assert credentials.session_token not in text
+    assert "ssss" not in text

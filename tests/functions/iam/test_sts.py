@@ -17,50 +17,50 @@ from botocore.auth import SigV4QueryAuth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials as Signer
 from tests.functions.iam import principals
-from tests.functions.iam.principals import call, refused
+from tests.functions.iam.principals import call, rejected
 from tests.functions.kms.local_system import NO_CERTIFICATES, ShiftedClock, System
 
 from sixfold.files import credentials as files
 from sixfold_functions.iam import development_issuer
 from sixfold_functions.iam.client import role_arn
 
-WANTED = {"RoleArn": role_arn("payments"), "RoleSessionName": "batch", "DurationSeconds": 900}
+ASSUME_PARAMETERS = {"RoleArn": role_arn("payments"), "RoleSessionName": "batch", "DurationSeconds": 900}
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def system(system: System) -> System:
     """With a role."""
-    await system.role("payments", [{"Effect": "Allow", "Action": "kms:*", "Resource": "*"}])
+    await system.put_role("payments", [{"Effect": "Allow", "Action": "kms:*", "Resource": "*"}])
     return system
 
 
 async def test_boto3_assumes_a_role_with_a_web_identity(system: System) -> None:
-    ask = principals.anybody(system).assume_role_with_web_identity
-    found = await call(ask, **WANTED, WebIdentityToken=system.token(team="risk"))
-    assert found["SubjectFromWebIdentityToken"] == "alice@example.com"
-    assert found["Audience"] == "sixfold"
-    assert found["Provider"] == development_issuer.url_of("local")
-    assert found["AssumedRoleUser"]["Arn"].endswith(":assumed-role/payments/batch")
-    told = found["Credentials"]
-    assert told["AccessKeyId"].startswith("ASIA")
-    assert 880 < told["Expiration"].timestamp() - system.clock.now() <= 900
-    assert await call(principals.client(system, "kms", told).list_keys)
-    record = await system.audited("AssumeRoleWithWebIdentity")
-    assert record["responseElements"] == {"credentials": {"accessKeyId": told["AccessKeyId"]}}
+    assume = principals.anonymous_sts(system).assume_role_with_web_identity
+    response = await call(assume, **ASSUME_PARAMETERS, WebIdentityToken=system.token(team="risk"))
+    assert response["SubjectFromWebIdentityToken"] == "alice@example.com"
+    assert response["Audience"] == "sixfold"
+    assert response["Provider"] == development_issuer.issuer_url("local")
+    assert response["AssumedRoleUser"]["Arn"].endswith(":assumed-role/payments/batch")
+    credentials = response["Credentials"]
+    assert credentials["AccessKeyId"].startswith("ASIA")
+    assert 880 < credentials["Expiration"].timestamp() - system.clock.now() <= 900
+    assert await call(principals.client(system, "kms", credentials).list_keys)
+    record = await system.wait_for_audit_record("AssumeRoleWithWebIdentity")
+    assert record["responseElements"] == {"credentials": {"accessKeyId": credentials["AccessKeyId"]}}
     assert record["userIdentity"]["userName"] == "alice@example.com"
-    who = await call(principals.client(system, "sts", told).get_caller_identity)
-    assert re.fullmatch(r"AROA[A-Z2-7]{17}:batch", who["UserId"])
-    identity = (await system.audited("GetCallerIdentity"))["userIdentity"]
-    assert (identity["type"], identity["principalId"]) == ("AssumedRole", found["AssumedRoleUser"]["Arn"])
+    caller = await call(principals.client(system, "sts", credentials).get_caller_identity)
+    assert re.fullmatch(r"AROA[A-Z2-7]{17}:batch", caller["UserId"])
+    identity = (await system.wait_for_audit_record("GetCallerIdentity"))["userIdentity"]
+    assert (identity["type"], identity["principalId"]) == ("AssumedRole", response["AssumedRoleUser"]["Arn"])
 
 
-async def test_each_refusal_has_awss_code(system: System) -> None:
-    good = {**WANTED, "WebIdentityToken": system.token()}
+async def test_each_rejection_has_awss_code(system: System) -> None:
+    good = {**ASSUME_PARAMETERS, "WebIdentityToken": system.token()}
     system.clock.ahead_s -= 7200
     old = system.token()
     system.clock.ahead_s += 7200
-    refusals: list[tuple[dict[str, Any], tuple[str, int]]] = [
+    rejections: list[tuple[dict[str, Any], tuple[str, int]]] = [
         ({"WebIdentityToken": "not.a.token"}, ("InvalidIdentityToken", 400)),
         ({"WebIdentityToken": old}, ("ExpiredTokenException", 400)),
         ({"WebIdentityToken": system.token("mallory@evil.test")}, ("AccessDenied", 403)),
@@ -69,10 +69,10 @@ async def test_each_refusal_has_awss_code(system: System) -> None:
         ({"DurationSeconds": 43201}, ("ValidationError", 400)),
         ({"Policy": principals.document()}, ("MalformedPolicyDocument", 400)),
     ]
-    ask = principals.anybody(system).assume_role_with_web_identity
-    for changes, expected in refusals:
-        assert await refused(ask, **{**good, **changes}) == expected, changes
-        await system.audited("AssumeRoleWithWebIdentity", expected[0])
+    assume = principals.anonymous_sts(system).assume_role_with_web_identity
+    for changes, expected in rejections:
+        assert await rejected(assume, **{**good, **changes}) == expected, changes
+        await system.wait_for_audit_record("AssumeRoleWithWebIdentity", expected[0])
 
 
 async def post(system: System, **kwargs: Any) -> httpx.Response:
@@ -80,21 +80,21 @@ async def post(system: System, **kwargs: Any) -> httpx.Response:
         return await http.post("/", **kwargs)
 
 
-async def test_any_other_call_without_credentials_is_refused_in_awss_shape(system: System) -> None:
+async def test_any_other_call_without_credentials_is_rejected_in_awss_shape(system: System) -> None:
     for form in ({}, {"Action": "GetCallerIdentity", "Version": "2011-06-15"}, {"Action": "AssumeRole"}):
-        answer = await post(system, data=form)
-        assert answer.status_code == 403
-        assert "<Code>MissingAuthenticationToken</Code>" in answer.text
+        response = await post(system, data=form)
+        assert response.status_code == 403
+        assert "<Code>MissingAuthenticationToken</Code>" in response.text
     incomplete = {"Authorization": "AWS4-HMAC-SHA256 Credential=AKIA/20260101/us-east-1/kms/aws4_request"}
     for headers, code in (({}, "MissingAuthenticationTokenException"), (incomplete, "IncompleteSignatureException")):
-        answer = await post(system, json={}, headers={"X-Amz-Target": "TrentService.ListKeys", **headers})
-        assert (answer.status_code, answer.json()["__type"]) == (400, code)
-    answer = await post(system, data={"Action": "GetCallerIdentity"}, headers=incomplete)
-    assert answer.status_code == 400
-    assert "<Code>IncompleteSignature</Code>" in answer.text
+        response = await post(system, json={}, headers={"X-Amz-Target": "TrentService.ListKeys", **headers})
+        assert (response.status_code, response.json()["__type"]) == (400, code)
+    response = await post(system, data={"Action": "GetCallerIdentity"}, headers=incomplete)
+    assert response.status_code == 400
+    assert "<Code>IncompleteSignature</Code>" in response.text
 
 
-async def test_a_broken_form_is_refused_and_never_a_crash(system: System) -> None:
+async def test_a_broken_form_is_rejected_and_never_a_crash(system: System) -> None:
     """Fields that stand twice, bytes that are no form, too much of it."""
     form = {"Content-Type": "application/x-www-form-urlencoded; charset=utf-8"}
     for body in (
@@ -112,16 +112,16 @@ async def test_the_operators_session_needs_the_bootstrap_credential(system: Syst
     async with system.http() as http:
         assert (await http.post("/identity/operator-session")).status_code == 401
     await system.operator()
-    await system.audited("GetSessionToken")
+    await system.wait_for_audit_record("GetSessionToken")
 
 
-async def test_s3_clients_are_told_which_services_there_are(system: System) -> None:
+async def test_s3_clients_get_the_list_of_supported_services(system: System) -> None:
     client = principals.client(system, "s3", await system.assume("payments"))
     with pytest.raises(botocore.exceptions.ClientError, match="this endpoint serves IAM, KMS, STS, by POST"):
         await call(client.list_buckets)
 
 
-async def test_a_signature_that_is_not_the_sessions_own_is_refused(system: System) -> None:
+async def test_a_signature_that_is_not_the_sessions_own_is_rejected(system: System) -> None:
     credentials, other = await system.assume("payments"), await system.assume("payments")
     wrong: list[tuple[dict[str, str], str]] = [
         ({"secret_access_key": other.secret_access_key}, "SignatureDoesNotMatch"),
@@ -133,7 +133,7 @@ async def test_a_signature_that_is_not_the_sessions_own_is_refused(system: Syste
     ]
     for changes, code in wrong:
         client = principals.client(system, "sts", msgspec.structs.replace(credentials, **changes))
-        assert (await refused(client.get_caller_identity))[0] == code, changes
+        assert (await rejected(client.get_caller_identity))[0] == code, changes
 
 
 @pytest.fixture
@@ -149,21 +149,21 @@ def signing_clock(system: System, monkeypatch: pytest.MonkeyPatch) -> ShiftedClo
     return clock
 
 
-def presigned(client: Any, method: str = "GET", operation: str = "get_caller_identity", **about: Any) -> str:
-    return str(client.generate_presigned_url(operation, HttpMethod=method, **about))
+def presigned(client: Any, method: str = "GET", operation: str = "get_caller_identity", **options: Any) -> str:
+    return str(client.generate_presigned_url(operation, HttpMethod=method, **options))
 
 
-async def sent(url: str, method: str = "GET", **about: Any) -> tuple[int, str]:
-    """The status of the answer, and the caller's ARN or the error's code and message in it."""
+async def send(url: str, method: str = "GET", **options: Any) -> tuple[int, str]:
+    """The status of the response, and the caller's ARN or the error's code and message in it."""
     async with httpx.AsyncClient(trust_env=False, timeout=30, verify=NO_CERTIFICATES) as http:
-        answer = await http.request(method, url, **about)
-    assert answer.headers["content-type"].startswith("text/xml"), answer.text
-    return answer.status_code, " ".join(re.findall(r"<(?:Arn|Code|Message)>(.*?)</", answer.text))
+        response = await http.request(method, url, **options)
+    assert response.headers["content-type"].startswith("text/xml"), response.text
+    return response.status_code, " ".join(re.findall(r"<(?:Arn|Code|Message)>(.*?)</", response.text))
 
 
 async def test_a_presigned_url_tells_who_signed_it(system: System, signing_clock: ShiftedClock) -> None:
-    key = await principals.user(system, "alice")
-    token = files.token(system.data_dir / files.FOLDER / files.BOOTSTRAP)
+    key = await principals.create_user(system, "alice")
+    token = files.read_token(system.data_dir / files.DIRECTORY / files.BOOTSTRAP)
     bootstrap = {"AccessKeyId": "bootstrap", "SecretAccessKey": token}
     callers = (
         (principals.client(system, "sts", await system.assume("payments")), ":assumed-role/payments/sixfold"),
@@ -173,9 +173,9 @@ async def test_a_presigned_url_tells_who_signed_it(system: System, signing_clock
     )
     for client, arn in callers:
         for method in ("GET", "POST"):
-            status, found = await sent(presigned(client, method), method)
-            assert (status, found.endswith(arn)) == (200, True), found
-    await system.audited("GetCallerIdentity")
+            status, caller_arn = await send(presigned(client, method), method)
+            assert (status, caller_arn.endswith(arn)) == (200, True), caller_arn
+    await system.wait_for_audit_record("GetCallerIdentity")
 
 
 async def test_a_presigned_url_may_sign_more_headers(system: System, signing_clock: ShiftedClock) -> None:
@@ -185,10 +185,10 @@ async def test_a_presigned_url_may_sign_more_headers(system: System, signing_clo
         "before-sign.sts.GetCallerIdentity", lambda request, **_: request.headers.add_header("x-k8s-aws-id", "blue")
     )
     url = presigned(client, ExpiresIn=60)
-    assert (await sent(url, headers={"x-k8s-aws-id": "blue"}))[0] == 200
+    assert (await send(url, headers={"x-k8s-aws-id": "blue"}))[0] == 200
     for headers in ({"x-k8s-aws-id": "green"}, {}, {"x-k8s-aws-id": "blue", "x-amz-extra": "1"}):
-        status, why = await sent(url, headers=headers)
-        assert (status, why.split()[0]) == (403, "SignatureDoesNotMatch"), headers
+        status, reason = await send(url, headers=headers)
+        assert (status, reason.split()[0]) == (403, "SignatureDoesNotMatch"), headers
 
 
 async def test_a_presigned_url_is_valid_for_15_minutes(system: System, signing_clock: ShiftedClock) -> None:
@@ -196,13 +196,15 @@ async def test_a_presigned_url_is_valid_for_15_minutes(system: System, signing_c
     client, now_s = await principals.operator(system, "sts"), system.clock.ahead_s
     for expires_s, age_s, status in ((60, 870, 200), (3600, 902, 403), (60, -200, 200), (60, -330, 403)):
         signing_clock.ahead_s = now_s - age_s
-        found = await sent(presigned(client, ExpiresIn=expires_s))
-        assert found[0] == status, (expires_s, age_s, found)
-        assert status == 200 or found[1].startswith("SignatureDoesNotMatch invalid request signature: the URL is valid")
+        outcome = await send(presigned(client, ExpiresIn=expires_s))
+        assert outcome[0] == status, (expires_s, age_s, outcome)
+        assert status == 200 or outcome[1].startswith(
+            "SignatureDoesNotMatch invalid request signature: the URL is valid"
+        )
 
 
-async def test_a_changed_presigned_url_is_refused(system: System, signing_clock: ShiftedClock) -> None:
-    """Nothing of the URL is in the answer, as its session token is a secret."""
+async def test_a_changed_presigned_url_is_rejected(system: System, signing_clock: ShiftedClock) -> None:
+    """Nothing of the URL is in the response, as its session token is a secret."""
     session, other = await system.assume("payments"), await system.assume("payments")
 
     def signed_by(**changes: str) -> Any:
@@ -230,11 +232,11 @@ async def test_a_changed_presigned_url_is_refused(system: System, signing_clock:
         (presigned(signed_by(session_token=other.session_token)), {}, 400, "InvalidClientTokenId"),
         (presigned(principals.client(system, "sts", without_token)), {}, 403, "InvalidClientTokenId"),
     ]
-    for changed, about, status, code in wrong:
-        found, why = await sent(changed, **about)
-        assert (found, why.split()[0]) == (status, code), (changed, why)
-        assert session.session_token[:40] not in why
-    assert (await sent(url))[0] == 200
+    for changed, options, status, code in wrong:
+        actual_status, reason = await send(changed, **options)
+        assert (actual_status, reason.split()[0]) == (status, code), (changed, reason)
+        assert session.session_token[:40] not in reason
+    assert (await send(url))[0] == 200
 
 
 async def test_a_presigned_url_has_no_body(
@@ -245,8 +247,8 @@ async def test_a_presigned_url_has_no_body(
     client = await principals.operator(system, "sts")
     for payload in (hashlib.sha256(body).hexdigest(), "UNSIGNED-PAYLOAD"):
         monkeypatch.setattr(SigV4QueryAuth, "payload", lambda *_, payload=payload: payload)
-        status, why = await sent(presigned(client, "POST"), "POST", content=body)
-        assert (status, why.endswith("must be empty for a presigned URL")) == (403, True), why
+        status, reason = await send(presigned(client, "POST"), "POST", content=body)
+        assert (status, reason.endswith("must be empty for a presigned URL")) == (403, True), reason
 
 
 async def test_a_presigned_url_calls_nothing_but_get_caller_identity(
@@ -255,19 +257,21 @@ async def test_a_presigned_url_calls_nothing_but_get_caller_identity(
     session = await system.operator()
     for service, operation in (("sts", "get_session_token"), ("iam", "list_users"), ("iam", "get_user")):
         for method in ("GET", "POST"):
-            status, why = await sent(presigned(principals.client(system, service, session), method, operation), method)
-            assert (status, why.split()[0]) == (403, "AccessDenied")
-            assert "cannot be called by a presigned URL; sign the request's headers" in why
-    await system.audited("GetSessionToken", "AccessDenied")
+            status, reason = await send(
+                presigned(principals.client(system, service, session), method, operation), method
+            )
+            assert (status, reason.split()[0]) == (403, "AccessDenied")
+            assert "cannot be called by a presigned URL; sign the request's headers" in reason
+    await system.wait_for_audit_record("GetSessionToken", "AccessDenied")
     signer = Signer(session.access_key_id, session.secret_access_key, session.session_token)
     target = {"X-Amz-Target": "TrentService.ListKeys"}
     for signed_for, headers, code in (("kms", {}, "SignatureDoesNotMatch"), ("kms", target, "AccessDenied")):
         request = AWSRequest("GET", f"{system.url}/?Action=GetCallerIdentity&Version=2011-06-15", headers=headers)
         SigV4QueryAuth(signer, signed_for, "eu-north-1").add_auth(request)
         async with system.http() as http:
-            answer = await http.get(request.url, headers=headers)
-        assert answer.status_code in (400, 403)
-        assert code in answer.text
+            response = await http.get(request.url, headers=headers)
+        assert response.status_code in (400, 403)
+        assert code in response.text
     async with system.http() as http:
         for path in ("/functions", "/identity/operator-session"):
             query = presigned(principals.client(system, "sts", session)).partition("?")[2]
@@ -275,17 +279,17 @@ async def test_a_presigned_url_calls_nothing_but_get_caller_identity(
 
 
 async def test_a_presigned_url_ends_with_its_access_key_or_session(system: System, signing_clock: ShiftedClock) -> None:
-    key = await principals.user(system, "alice")
+    key = await principals.create_user(system, "alice")
     url = presigned(principals.client(system, "sts", key))
-    assert (await sent(url))[0] == 200
+    assert (await send(url))[0] == 200
     iam = await principals.operator(system)
     await call(iam.update_access_key, UserName="alice", AccessKeyId=key["AccessKeyId"], Status="Inactive")
     system.clock.ahead_s += 1
-    assert (await sent(url))[1].startswith("InvalidClientTokenId")
+    assert (await send(url))[1].startswith("InvalidClientTokenId")
     session = await system.assume("payments", duration_s=900)
     system.clock.ahead_s += 600
     signing_clock.ahead_s = system.clock.ahead_s
     url = presigned(principals.client(system, "sts", session))
-    assert (await sent(url))[0] == 200
+    assert (await send(url))[0] == 200
     system.clock.ahead_s += 301
-    assert (await sent(url))[1].startswith("ExpiredToken")
+    assert (await send(url))[1].startswith("ExpiredToken")

@@ -21,7 +21,7 @@ def b64(data: bytes) -> str:
     return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
 
 
-def number(value: int) -> str:
+def b64_int(value: int) -> str:
     return b64(value.to_bytes((value.bit_length() + 7) // 8, "big"))
 
 
@@ -48,7 +48,7 @@ class TestIssuer:
         head: dict[str, Any] = {"kid": self.key_id, "use": "sig", "alg": self.algorithm}
         if self.algorithm == "RS256":
             numbers = public.public_numbers()
-            return head | {"kty": "RSA", "n": number(numbers.n), "e": number(numbers.e)}
+            return head | {"kty": "RSA", "n": b64_int(numbers.n), "e": b64_int(numbers.e)}
         if self.algorithm == "ES256":
             numbers = public.public_numbers()
             x, y = (b64(value.to_bytes(32, "big")) for value in (numbers.x, numbers.y))
@@ -59,7 +59,7 @@ class TestIssuer:
         return json.dumps({"keys": [self.jwk()]})
 
     def registered(self, *audiences: str) -> dict[str, oidc.Issuer]:
-        return {self.url: oidc.Issuer(self.url, audiences or ("sixfold",), oidc.parse(self.jwks()))}
+        return {self.url: oidc.Issuer(self.url, audiences or ("sixfold",), oidc.parse_jwks(self.jwks()))}
 
     def sign(self, data: bytes) -> bytes:
         if self.algorithm == "RS256":

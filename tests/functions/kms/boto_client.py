@@ -14,15 +14,15 @@ from sixfold_functions.iam.client import Credentials
 
 
 class Aws:
-    def __init__(self, system: System, found: Credentials, region: str) -> None:
-        self._client = principals.client(system, "kms", found, region)
+    def __init__(self, system: System, credentials: Credentials, region: str) -> None:
+        self._client = principals.client(system, "kms", credentials, region)
 
     async def __call__(self, operation: str, **parameters: Any) -> dict[str, Any]:
-        found: dict[str, Any] = await asyncio.to_thread(getattr(self._client, operation), **parameters)
-        found.pop("ResponseMetadata")
-        return found
+        response: dict[str, Any] = await asyncio.to_thread(getattr(self._client, operation), **parameters)
+        response.pop("ResponseMetadata")
+        return response
 
-    async def refused(self, operation: str, **parameters: Any) -> tuple[str, str]:
+    async def rejected(self, operation: str, **parameters: Any) -> tuple[str, str]:
         """Code and message of the error that it ends with."""
         with pytest.raises(ClientError) as caught:
             await self(operation, **parameters)

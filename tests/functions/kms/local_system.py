@@ -22,7 +22,7 @@ from sixfold import Batch
 from sixfold import clock as clocks
 from sixfold.bus import reader
 from sixfold.bus.base import Bus, Record, TopicPartition, TopicSpec
-from sixfold.capability import LAMBDA, Capability, Catalog, functions_of
+from sixfold.capability import LAMBDA, Capability, Catalog, load_functions
 from sixfold.files import credentials
 from sixfold.function import AnyFunction
 from sixfold.gateway.app import create_app
@@ -89,19 +89,19 @@ class System:
     def http(self, *, operator: bool = False) -> httpx.AsyncClient:
         headers = {}
         if operator:
-            token = credentials.token(self.data_dir / credentials.FOLDER / credentials.BOOTSTRAP)
+            token = credentials.read_token(self.data_dir / credentials.DIRECTORY / credentials.BOOTSTRAP)
             headers["Authorization"] = f"Bearer {token}"
         return httpx.AsyncClient(
             base_url=self.url, headers=headers, trust_env=False, timeout=30, verify=NO_CERTIFICATES
         )
 
-    async def issuer(self) -> None:
+    async def create_issuer(self) -> None:
         jwks = development_issuer.create(self.data_dir, ISSUER)
-        await register_issuer(self.process, development_issuer.url_of(ISSUER), audiences=[AUDIENCE], jwks=jwks)
+        await register_issuer(self.process, development_issuer.issuer_url(ISSUER), audiences=[AUDIENCE], jwks=jwks)
 
-    async def role(self, name: str, permission: Sequence[Mapping[str, Any]]) -> None:
+    async def put_role(self, name: str, permission: Sequence[Mapping[str, Any]]) -> None:
         """Make or replace a role for everybody at example.com; one that is replaced keeps its id."""
-        issuer = development_issuer.url_of(ISSUER)
+        issuer = development_issuer.issuer_url(ISSUER)
         trusted = {
             "Effect": "Allow",
             "Principal": {"Federated": issuer},
@@ -121,7 +121,7 @@ class System:
         await Publisher(self.bus, source="/tests", clock=self.clock).publish(event)
 
     def token(self, subject: str = "alice@example.com", *, lifetime_s: int = 600, **claims: Any) -> str:
-        text = development_issuer.token(
+        text = development_issuer.create_token(
             self.data_dir,
             ISSUER,
             subject=subject,
@@ -135,65 +135,69 @@ class System:
 
     async def assume(self, role: str, *, duration_s: int = 3600, **claims: Any) -> Credentials:
         async with self.http() as http:
-            found = await assume_role(http, role=role, token=self.token(**claims), duration_s=duration_s)
-        self.secrets.append(found.secret_access_key.encode())
-        return found
+            session_credentials = await assume_role(http, role=role, token=self.token(**claims), duration_s=duration_s)
+        self.secrets.append(session_credentials.secret_access_key.encode())
+        return session_credentials
 
     async def operator(self) -> Credentials:
         async with self.http(operator=True) as http:
-            found = await operator_credentials(http)
-        self.secrets.append(found.secret_access_key.encode())
-        return found
+            session_credentials = await operator_credentials(http)
+        self.secrets.append(session_credentials.secret_access_key.encode())
+        return session_credentials
 
-    def client(self, found: Credentials) -> KmsClient:
-        return KmsClient(self.bus, found, clock=self.clock, timeout_s=20)
+    def client(self, session_credentials: Credentials) -> KmsClient:
+        return KmsClient(self.bus, session_credentials, clock=self.clock, timeout_s=20)
 
-    async def key(self, alias: str = "alias/payments") -> str:
+    async def create_key(self, alias: str = "alias/payments") -> str:
         async with self.client(await self.operator()) as client:
             return await client.create_key(alias=alias)
 
     async def records(self, topic: str) -> list[Record]:
-        return await everything(self.bus, topic)
+        return await read_all(self.bus, topic)
 
     async def events(self, cls: type[E]) -> list[E]:
-        found = []
+        events = []
         for record in await self.records(cls.__event__.topic):
             if record.value is not None:
                 event = self.process.registry.decode(record.value, record.headers)
-                told = entries.links_of(event) if cls is AuditRecordAppended else [event]
-                found += [each for each in told if isinstance(each, cls)]
-        return found
+                unpacked = entries.unpack_entries(event) if cls is AuditRecordAppended else [event]
+                events += [candidate for candidate in unpacked if isinstance(candidate, cls)]
+        return events
 
-    async def audited(self, event_name: str, error_code: str = "") -> dict[str, Any]:
-        async def look() -> dict[str, Any] | None:
+    async def wait_for_audit_record(self, event_name: str, error_code: str = "") -> dict[str, Any]:
+        async def poll() -> dict[str, Any] | None:
             links = await self.events(AuditRecordAppended)
             assert all(entries.is_consistent(link) for link in links)
-            fitting = [link for link in links if (link.event_name, link.error_code) == (event_name, error_code)]
-            return dict(json.loads(fitting[-1].record)) if fitting else None
+            matching = [link for link in links if (link.event_name, link.error_code) == (event_name, error_code)]
+            return dict(json.loads(matching[-1].record)) if matching else None
 
-        return await eventually(look, f"an audit record of {event_name} {error_code}") or {}
+        return await eventually(poll, f"an audit record of {event_name} {error_code}") or {}
 
 
-async def everything(bus: Bus, topic: str) -> list[Record]:
+async def read_all(bus: Bus, topic: str) -> list[Record]:
     """All records, one partition after the other."""
     partitions = [TopicPartition(topic, number) for number in range((await bus.topics())[topic].partitions)]
     async with bus.assign(partitions) as consumer:
         batches = reader.read_to_end(consumer, await reader.end_offsets(bus, partitions))
-        found = [record async for batch in batches for record in batch]
-    return sorted(found, key=lambda record: (record.partition, record.offset))
+        records = [record async for batch in batches for record in batch]
+    return sorted(records, key=lambda record: (record.partition, record.offset))
 
 
-def quick(each: AnyFunction) -> AnyFunction:
+def with_short_window(function: AnyFunction) -> AnyFunction:
     """The function as in production, only that no batch waits a minute to be full."""
-    return dataclasses.replace(each, batch=Batch(size=each.batch.size, window_s=0.2)) if each.batch else each
+    return (
+        dataclasses.replace(function, batch=Batch(size=function.batch.size, window_s=0.2))
+        if function.batch
+        else function
+    )
 
 
 def quick_functions(capabilities: Iterable[Capability] = CAPABILITIES) -> list[AnyFunction]:
-    return [quick(each) for capability in capabilities for each in functions_of(capability)]
+    return [with_short_window(function) for capability in capabilities for function in load_functions(capability)]
 
 
 @contextlib.asynccontextmanager
-async def working(
+async def run_workers(
     process: Process, functions: Sequence[AnyFunction], topics: Iterable[TopicSpec] = ()
 ) -> AsyncIterator[None]:
     """The functions' workers; after them the process has ended."""
@@ -208,23 +212,23 @@ async def working(
 
 @contextlib.asynccontextmanager
 async def running_system(
-    place: buses.Place, own: Sequence[AnyFunction] = (), more: Sequence[Capability] = ()
+    place: buses.BusLocation, user_functions: Sequence[AnyFunction] = (), extra_capabilities: Sequence[Capability] = ()
 ) -> AsyncIterator[System]:
-    """Bus, functions and gateway on a new data folder; `own` are a user's functions, `more` further capabilities."""
+    """Bus, functions and gateway on a new data directory; `user_functions` are a user's functions, `extra_capabilities` further capabilities."""
     place.data_dir.mkdir(parents=True, exist_ok=True)
     credentials.bootstrap(place.data_dir)
-    capabilities = (*CAPABILITIES, *more)
-    catalogue, clock = Catalog(capabilities, own), ShiftedClock()
+    capabilities = (*CAPABILITIES, *extra_capabilities)
+    catalog, clock = Catalog(capabilities, user_functions), ShiftedClock()
     listening = socket.create_server(("127.0.0.1", 0))
     url = f"http://127.0.0.1:{listening.getsockname()[1]}"
     async with buses.open_bus(place) as bus:
-        await bus.create_topics(catalogue.topics)
-        process = Process(name="test", data_dir=place.data_dir, registry=catalogue.registry, bus=bus, clock=clock)
-        app = create_app(process, (LAMBDA, *capabilities), url, functions=own)
+        await bus.create_topics(catalog.topics)
+        process = Process(name="test", data_dir=place.data_dir, registry=catalog.registry, bus=bus, clock=clock)
+        app = create_app(process, (LAMBDA, *capabilities), url, functions=user_functions)
         server = _Server(
             uvicorn.Config(app, lifespan="on", log_config=None, access_log=False, timeout_graceful_shutdown=2)
         )
-        async with working(process, [*quick_functions(capabilities), *own], catalogue.topics):
+        async with run_workers(process, [*quick_functions(capabilities), *user_functions], catalog.topics):
             serving = asyncio.create_task(server.serve(sockets=[listening]))
             try:
                 await eventually(lambda: server.started, "the gateway serves")
@@ -237,6 +241,6 @@ async def running_system(
             await delete_topics(place)
 
 
-async def delete_topics(place: buses.Place) -> None:
+async def delete_topics(place: buses.BusLocation) -> None:
     """What this system left on a cluster: the next one must find nothing."""
     await naming.delete_topics(place, lambda name: name.startswith(("kms.", "identity.")))

@@ -6,14 +6,14 @@ import dataclasses
 from typing import Any
 
 import pytest
-from tests.functions.kms.test_import_material import MATERIAL, sent
+from tests.functions.kms.test_import_material import MATERIAL, build_import
 from tests.functions.kms.test_operations import ALLOWED, DENIED, ROLE, SILENT, Kms, caller, policy, statement
 
 from sixfold_functions.kms import authorization
 from sixfold_functions.kms.operations import keys
 from sixfold_functions.policy import condition_keys
 
-WHO = caller("r", ALLOWED)
+CALLER = caller("r", ALLOWED)
 GRANT: dict[str, Any] = {"GranteePrincipal": f"{ROLE}/other", "Operations": ["Decrypt", "Encrypt"]}
 SIGNING: dict[str, Any] = {"KeySpec": "RSA_2048", "KeyUsage": "SIGN_VERIFY"}
 PSS: dict[str, Any] = {"Message": b"m", "SigningAlgorithm": "RSASSA_PSS_SHA_256"}
@@ -24,7 +24,7 @@ CONSTRAINTS = {"EncryptionContextSubset": {"a": "b"}}
 
 
 @pytest.mark.parametrize(
-    ("operation", "test", "key", "value", "denied", "let"),
+    ("operation", "test", "key", "value", "denied", "allowed"),
     [
         ("ScheduleKeyDeletion", "NumericLessThan", f"ScheduleKeyDeletion{DAYS}", "30", {DAYS: 7}, {}),
         ("EnableKeyRotation", "NumericGreaterThan", "RotationPeriodInDays", "180", {}, {"RotationPeriodInDays": 90}),
@@ -36,75 +36,78 @@ CONSTRAINTS = {"EncryptionContextSubset": {"a": "b"}}
         ("Sign", "StringLike", "SigningAlgorithm", "*_PSS_*", {}, {"SigningAlgorithm": "RSASSA_PKCS1_V1_5_SHA_256"}),
     ],
 )
-def test_a_denial_holds_for_what_a_call_brings_and_for_what_it_leaves_out(
-    operation: str, test: str, key: str, value: str, denied: dict[str, Any], let: dict[str, Any]
+def test_deny_applies_to_explicit_and_default_parameters(
+    operation: str, test: str, key: str, value: str, denied: dict[str, Any], allowed: dict[str, Any]
 ) -> None:
     kms = Kms()
     deny = statement("Deny", f"{ROLE}/r", f"kms:{operation}", Condition={test: {f"kms:{key}": value}})
-    given = {"CreateGrant": GRANT, "Sign": PSS}.get(operation, {})
-    given = {**given, "KeyId": kms.key(**(SIGNING if operation == "Sign" else {}), Policy=policy(deny))}
-    assert kms.refused(operation, WHO, **{**given, **denied}) == "AccessDeniedException"
-    kms(operation, WHO, **{**given, **let})
+    parameters = {"CreateGrant": GRANT, "Sign": PSS}.get(operation, {})
+    parameters = {**parameters, "KeyId": kms.key(**(SIGNING if operation == "Sign" else {}), Policy=policy(deny))}
+    assert kms.rejected(operation, CALLER, **{**parameters, **denied}) == "AccessDeniedException"
+    kms(operation, CALLER, **{**parameters, **allowed})
 
 
-def test_a_permission_to_grant_for_aws_resources_lets_nobody_grant_directly() -> None:
+def test_grant_permission_for_aws_resources_does_not_allow_direct_grants() -> None:
     """AWS's console writes it into key policies."""
     kms, condition = Kms(), {"Bool": {"kms:GrantIsForAWSResource": "true"}}
     key = kms.key(Policy=policy(statement("Allow", f"{ROLE}/r", Condition=condition)))
-    assert kms.refused("CreateGrant", caller("r", SILENT), KeyId=key, **GRANT) == "AccessDeniedException"
+    assert kms.rejected("CreateGrant", caller("r", SILENT), KeyId=key, **GRANT) == "AccessDeniedException"
 
 
-def test_a_key_is_known_by_its_kind() -> None:
+def test_policy_can_test_the_key_spec() -> None:
     kms = Kms()
     deny = statement("Deny", f"{ROLE}/r", Condition={"StringNotEquals": {"kms:KeySpec": "SYMMETRIC_DEFAULT"}})
     key, other = kms.key(Policy=policy(deny)), kms.key(Policy=policy(deny), **SIGNING)
-    kms("DescribeKey", WHO, KeyId=key)
-    assert kms.refused("DescribeKey", WHO, KeyId=other) == "AccessDeniedException"
+    kms("DescribeKey", CALLER, KeyId=key)
+    assert kms.rejected("DescribeKey", CALLER, KeyId=other) == "AccessDeniedException"
 
 
-def test_every_key_that_a_policy_may_ask_for_is_in_some_call() -> None:
-    given = {f"kms:{name}" for each in authorization.OF_REQUEST.values() for name in each}
-    given |= set(authorization.of_kind("", "", "", "PRIMARY"))
+def test_every_kms_condition_key_is_set_by_some_call() -> None:
+    provided = {f"kms:{name}" for defaults in authorization.REQUEST_CONDITION_KEYS.values() for name in defaults}
+    provided |= set(authorization.spec_condition_keys("", "", "", "PRIMARY"))
     elsewhere = {"CallerAccount", "EncryptionContextKeys", "RequestAlias", "ResourceAliases", "ViaService"}
-    known = {name for name in condition_keys.NAMES if name.startswith("kms:")}
-    assert known == given | {f"kms:{name}" for name in elsewhere}
+    declared = {name for name in condition_keys.NAMES if name.startswith("kms:")}
+    assert declared == provided | {f"kms:{name}" for name in elsewhere}
 
 
-def test_a_ciphertext_may_be_kept_with_its_key() -> None:
+def test_policy_can_restrict_re_encryption_to_the_same_key() -> None:
     kms = Kms()
     deny = statement("Deny", f"{ROLE}/r", "kms:ReEncrypt*", Condition={"Bool": {"kms:ReEncryptOnSameKey": "false"}})
     key, other = kms.key(Policy=policy(deny)), kms.key()
     sealed = kms("Encrypt", KeyId=key, Plaintext=b"x")["CiphertextBlob"]
-    kms("ReEncrypt", WHO, CiphertextBlob=sealed, DestinationKeyId=key, DestinationEncryptionContext={"a": "b"})
-    for named in ({}, {"SourceKeyId": key}):
-        given = {"CiphertextBlob": sealed, "DestinationKeyId": other, **named}
-        assert kms.refused("ReEncrypt", WHO, **given) == "AccessDeniedException"
+    kms("ReEncrypt", CALLER, CiphertextBlob=sealed, DestinationKeyId=key, DestinationEncryptionContext={"a": "b"})
+    for source in ({}, {"SourceKeyId": key}):
+        parameters = {"CiphertextBlob": sealed, "DestinationKeyId": other, **source}
+        assert kms.rejected("ReEncrypt", CALLER, **parameters) == "AccessDeniedException"
 
 
-def test_imported_material_may_have_to_end_soon() -> None:
+def test_policy_can_limit_the_expiry_of_imported_material() -> None:
     kms = Kms()
-    until = keys.moment(kms.now_ms + 10 * keys.DAY_MS)
+    until = keys.to_datetime(kms.now_ms + 10 * keys.DAY_MS)
     deny = statement("Deny", f"{ROLE}/r", Condition={"DateGreaterThan": {"kms:ValidTo": until.isoformat()}})
     key = kms.key(Origin="EXTERNAL", Policy=policy(deny))
-    late = keys.moment(kms.now_ms + 11 * keys.DAY_MS)
-    assert kms.refused("ImportKeyMaterial", WHO, **sent(kms, key, MATERIAL), ValidTo=late) == "AccessDeniedException"
-    kms("ImportKeyMaterial", WHO, **sent(kms, key, MATERIAL), ValidTo=until)
+    late = keys.to_datetime(kms.now_ms + 11 * keys.DAY_MS)
+    assert (
+        kms.rejected("ImportKeyMaterial", CALLER, **build_import(kms, key, MATERIAL), ValidTo=late)
+        == "AccessDeniedException"
+    )
+    kms("ImportKeyMaterial", CALLER, **build_import(kms, key, MATERIAL), ValidTo=until)
 
 
 @pytest.mark.parametrize("name", [f"{ROLE}/*", "arn:aws:iam::000000000000:rolle/r", "r", f"{ROLE}/?"])
-def test_a_key_policy_names_nobody_who_cannot_be(name: str) -> None:
-    """A denial to a pattern or a misspelt name would deny nothing; AWS refuses it, too."""
+def test_key_policy_with_impossible_principal_is_rejected(name: str) -> None:
+    """A denial to a pattern or a misspelt name would deny nothing; AWS rejects it, too."""
     kms = Kms()
     document = policy(statement("Deny", name))
-    assert kms.refused("CreateKey", Policy=document) == "MalformedPolicyDocumentException"
-    assert kms.refused("PutKeyPolicy", KeyId=kms.key(), Policy=document) == "MalformedPolicyDocumentException"
+    assert kms.rejected("CreateKey", Policy=document) == "MalformedPolicyDocumentException"
+    assert kms.rejected("PutKeyPolicy", KeyId=kms.key(), Policy=document) == "MalformedPolicyDocumentException"
 
 
-@pytest.mark.parametrize(("barred", "refused"), [("alias/payments", True), ("key/", True), ("alias/other", False)])
-def test_who_moves_an_alias_needs_permission_for_its_name_too(barred: str, refused: bool) -> None:
+@pytest.mark.parametrize(("barred", "rejected"), [("alias/payments", True), ("key/", True), ("alias/other", False)])
+def test_changing_an_alias_needs_permission_on_the_alias(barred: str, rejected: bool) -> None:
     """By an alias others choose their key: a policy on its ARN protects it, whatever the keys permit."""
     kms = Kms()
-    who = dataclasses.replace(
+    principal = dataclasses.replace(
         caller("r"), permits=lambda _, resource, context: DENIED if barred in resource else ALLOWED
     )
     key, other = kms.key(), kms.key()
@@ -114,16 +117,16 @@ def test_who_moves_an_alias_needs_permission_for_its_name_too(barred: str, refus
         ("DeleteAlias", {}),
     ):
         call = {"AliasName": "alias/payments", **target}
-        if refused:
-            assert kms.refused(operation, who, **call) == "AccessDeniedException"
-        kms(operation, None if refused else who, **call)
+        if rejected:
+            assert kms.rejected(operation, principal, **call) == "AccessDeniedException"
+        kms(operation, None if rejected else principal, **call)
 
 
 SERVICE, BUCKET = "s3.amazonaws.com", "arn:aws:s3:::bucket"
 
 
 @pytest.mark.parametrize(
-    ("given", "code"),
+    ("parameters", "code"),
     [
         ({"GranteePrincipal": f"{ROLE}/r", "Constraints": {"SourceArn": BUCKET}}, "UnsupportedOperationException"),
         ({"GranteeServicePrincipal": SERVICE}, "UnsupportedOperationException"),
@@ -131,10 +134,10 @@ SERVICE, BUCKET = "s3.amazonaws.com", "arn:aws:s3:::bucket"
         ({}, "ValidationException"),
     ],
 )
-def test_a_grant_whose_limits_cannot_be_kept_is_refused(given: dict[str, Any], code: str) -> None:
+def test_grant_with_unsupported_constraints_is_rejected(parameters: dict[str, Any], code: str) -> None:
     kms = Kms()
     key = kms.key()
-    assert kms.refused("CreateGrant", KeyId=key, Operations=["Decrypt"], **given) == code
+    assert kms.rejected("CreateGrant", KeyId=key, Operations=["Decrypt"], **parameters) == code
     kms("CreateGrant", KeyId=key, Operations=["Decrypt"], GranteePrincipal=f"{ROLE}/r")
     assert len(kms("ListGrants", KeyId=key)["Grants"]) == 1
     assert kms("ListGrants", KeyId=key, GranteeServicePrincipal=SERVICE)["Grants"] == []

@@ -48,55 +48,60 @@ def cheap_passphrases(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(PassphraseSeal, "new", lambda passphrase, cost=None: new(passphrase, CHEAP))
 
 
-def secret(folder: Path, name: str, text: str) -> str:
-    path = folder / name
+def write_secret(directory: Path, name: str, text: str) -> str:
+    path = directory / name
     path.touch(0o600)
     path.write_text(text + "\n")
     return str(path)
 
 
-async def test_a_data_key_is_written_only_where_it_was_asked_for(sixfold: Sixfold, tmp_path: Path) -> None:
-    """Into a 0600 file, for a role that may have it; refusals are in the trail."""
-    told: Callable[..., Awaitable[Any]] = functools.partial(asyncio.to_thread, sixfold.json)
+async def test_data_key_is_written_only_to_the_requested_file(sixfold: Sixfold, tmp_path: Path) -> None:
+    """Into a 0600 file, for a role that may have it; rejections are in the trail."""
+    run_json: Callable[..., Awaitable[Any]] = functools.partial(asyncio.to_thread, sixfold.json)
 
-    async def bad(*words: str, code: int) -> str:
-        return await asyncio.to_thread(sixfold.bad, *words, code=code)
+    async def run_failing(*args: str, code: int) -> str:
+        return await asyncio.to_thread(sixfold.run_failing, *args, code=code)
 
-    async with running_system(buses.Place("embedded:", sixfold.data_dir)) as system:
+    async with running_system(buses.BusLocation("embedded:", sixfold.data_dir)) as system:
         system_file.write(system.data_dir, system_file.System(pid=1, bus_url="embedded:", gateway_url=system.url))
-        await system.issuer()
-        await system.role("payments", [{"Effect": "Allow", "Action": "kms:GenerateDataKey", "Resource": "*"}])
-        here = await told("kms", "create-key", "--alias", "alias/a")
-        assert [each["arn"] for each in await told("kms", "keys")] == [here["arn"]]
-        there = await told("kms", "create-key", "--alias", "alias/a", "--region", "eu-north-1")
-        far = await told("kms", "data-key", "--key", "alias/a", "--region", "eu-north-1")
-        assert (far["key_id"], there["arn"].split(":")[3]) == (there["arn"], "eu-north-1")
-        explained = await told("policy", "explain", "role/payments", "kms:Encrypt", there["arn"])
-        assert explained["resource"] == there["arn"]
-        token, first, second, blob = (secret(tmp_path, "token", system.token()), *(tmp_path / name for name in "abc"))
+        await system.create_issuer()
+        await system.put_role("payments", [{"Effect": "Allow", "Action": "kms:GenerateDataKey", "Resource": "*"}])
+        local_key = await run_json("kms", "create-key", "--alias", "alias/a")
+        assert [row["arn"] for row in await run_json("kms", "keys")] == [local_key["arn"]]
+        regional_key = await run_json("kms", "create-key", "--alias", "alias/a", "--region", "eu-north-1")
+        regional_data_key = await run_json("kms", "data-key", "--key", "alias/a", "--region", "eu-north-1")
+        assert (regional_data_key["key_id"], regional_key["arn"].split(":")[3]) == (regional_key["arn"], "eu-north-1")
+        explained = await run_json("policy", "explain", "role/payments", "kms:Encrypt", regional_key["arn"])
+        assert explained["resource"] == regional_key["arn"]
+        token, first, second, blob = (
+            write_secret(tmp_path, "token", system.token()),
+            *(tmp_path / name for name in "abc"),
+        )
         role, context = ("--role", "payments", "--token-file", token), ("--context", "topic=payments")
-        made = await told(
+        data_key = await run_json(
             "kms", "data-key", "--key", "alias/a", *role, *context, "--out", str(first), "--blob", str(blob)
         )
-        assert (made["key_id"], "plaintext" in made) == (here["arn"], False)
-        await told("kms", "decrypt", str(blob), *context, "--out", str(second))
+        assert (data_key["key_id"], "plaintext" in data_key) == (local_key["arn"], False)
+        await run_json("kms", "decrypt", str(blob), *context, "--out", str(second))
         assert first.read_bytes() == second.read_bytes()
         assert {stat.S_IMODE(path.stat().st_mode) for path in (first, second)} == {0o600}
-        assert (await told("kms", "decrypt", made["ciphertext_blob"], *context, "--show"))["bytes"] == 32
-        assert "cannot write" in await bad("kms", "data-key", "--key", "alias/a", "--blob", f"{blob}/none", code=2)
-        assert "AccessDeniedException" in await bad("kms", "decrypt", str(blob), *role, *context, code=1)
-        await system.audited("Decrypt", "AccessDeniedException")
-        assert "AccessDeniedException" in await asyncio.to_thread(sixfold.good, "audit", "tail", "--json")
-        status = await told("kms", "status")
+        assert (await run_json("kms", "decrypt", data_key["ciphertext_blob"], *context, "--show"))["bytes"] == 32
+        assert "cannot write" in await run_failing(
+            "kms", "data-key", "--key", "alias/a", "--blob", f"{blob}/none", code=2
+        )
+        assert "AccessDeniedException" in await run_failing("kms", "decrypt", str(blob), *role, *context, code=1)
+        await system.wait_for_audit_record("Decrypt", "AccessDeniedException")
+        assert "AccessDeniedException" in await asyncio.to_thread(sixfold.run_ok, "audit", "tail", "--json")
+        status = await run_json("kms", "status")
         assert (status["root"]["seal"], status["keys"], status["aliases"]) == ("key-file", 2, 2)
 
 
-def test_bad_input_is_said_clearly_and_changes_nothing(sixfold: Sixfold, tmp_path: Path) -> None:
+def test_invalid_input_is_reported_and_changes_nothing(sixfold: Sixfold, tmp_path: Path) -> None:
     """No system, no token, no keys in a JWKS: exit code and what to do."""
-    for words, message in (
+    for args, message in (
         (["role", "create", "r", "--for-instances"], "sixfold up"),
         (["role", "create", "r", "--trust", str(tmp_path / "none")], "cannot read"),
-        (["issuer", "create", "https://i", "--jwks", secret(tmp_path, "jwks", "{}"), "--audience", "a"], "keys"),
+        (["issuer", "create", "https://i", "--jwks", write_secret(tmp_path, "jwks", "{}"), "--audience", "a"], "keys"),
         (["identity", "token", "--sub", "a"], "create-local"),
         (["kms", "create-key"], "sixfold up"),
         (["kms", "create-key", "--alias", "payments"], "expected alias/payments"),
@@ -107,25 +112,25 @@ def test_bad_input_is_said_clearly_and_changes_nothing(sixfold: Sixfold, tmp_pat
         (["kms", "decrypt", "\u00e4"], "neither a file nor base64"),
         (["kms", "decrypt", "A" * 700], "sixfold up"),
     ):
-        assert message in sixfold.bad(*words, code=2), words
+        assert message in sixfold.run_failing(*args, code=2), args
 
-    async def written() -> list[str]:
+    async def list_nonempty_topics() -> list[str]:
         async with open_bus("embedded:", data_dir=sixfold.data_dir) as bus:
             return [name for name in await bus.topics() if (await bus.offsets(TopicPartition(name, 0))).end]
 
-    assert asyncio.run(written()) == []
+    assert asyncio.run(list_nonempty_topics()) == []
 
 
 def test_a_root_key_is_sealed_by_a_passphrase_from_a_file(sixfold: Sixfold, tmp_path: Path) -> None:
     passphrase = tmp_path / "passphrase"
     passphrase.write_text("correct horse battery")
     init = "kms", "init", "--passphrase-file", str(passphrase)
-    assert "0600" in sixfold.bad(*init, code=1)
+    assert "0600" in sixfold.run_failing(*init, code=1)
     passphrase.chmod(0o600)
-    sealed = root_key.path_of(sixfold.data_dir)
+    sealed = root_key.file_path(sixfold.data_dir)
     assert sixfold.json(*init) == {"path": str(sealed), "seal": "passphrase"}
     assert b"horse" not in sealed.read_bytes()
-    assert "nothing was changed" in sixfold.bad(*init, code=1)
+    assert "nothing was changed" in sixfold.run_failing(*init, code=1)
     sealed.chmod(0o644)
     unusable = sixfold.run("kms", "status", "--json")
     assert unusable.returncode == 1
@@ -135,15 +140,15 @@ def test_a_root_key_is_sealed_by_a_passphrase_from_a_file(sixfold: Sixfold, tmp_
 @pytest.mark.usefixtures("cheap_passphrases")
 def test_three_people_open_a_root_key_with_shares_one_after_the_other(sixfold: Sixfold, tmp_path: Path) -> None:
     """`seal` closes again, and a rotation to a passphrase makes the old shares worthless."""
-    folder, data_dir = tmp_path / "shares", sixfold.data_dir
-    shares = "--seal", "shares", "--needed", "2", "--total", "3", "--shares-dir", str(folder)
+    directory, data_dir = tmp_path / "shares", sixfold.data_dir
+    shares = "--seal", "shares", "--needed", "2", "--total", "3", "--shares-dir", str(directory)
     assert sixfold.json("kms", "init", *shares)["seal"] == "shares"
-    files = sorted(folder.iterdir())
+    files = sorted(directory.iterdir())
     assert [path.stat().st_mode & 0o777 for path in files] == [0o600] * 3
-    told = sixfold.json("kms", "unseal", "--share-file", str(files[2]))
-    assert told == {"sealed": True, "given": 1, "needed": 2}
+    progress = sixfold.json("kms", "unseal", "--share-file", str(files[2]))
+    assert progress == {"sealed": True, "given": 1, "needed": 2}
     status = sixfold.json("kms", "status")["root"]
-    assert (status["seal"], status["sealed"], status["given"], status["needed"]) == ("shares", True, 1, 2)
+    assert (status["seal"], status["sealed"], status["shares_entered"], status["needed"]) == ("shares", True, 1, 2)
     with pytest.raises(root_key.SealedError):
         root_key.open_root(data_dir)
     assert not sixfold.json("kms", "unseal", "--share-file", str(files[0]))["sealed"]
@@ -151,56 +156,54 @@ def test_three_people_open_a_root_key_with_shares_one_after_the_other(sixfold: S
     sixfold.json("kms", "seal")
     with pytest.raises(root_key.SealedError, match="an operator sealed"):
         root_key.open_root(data_dir)
-    assert not unseal_secrets.path_of(data_dir).exists()
+    assert not unseal_secrets.secret_path(data_dir).exists()
     sixfold.json("kms", "unseal", *(word for path in files[:2] for word in ("--share-file", str(path))))
 
-    passphrase = secret(tmp_path, "passphrase", PASSPHRASE)
-    turned = sixfold.json("kms", "rotate-root", "--seal", "passphrase", "--passphrase-file", passphrase)
-    assert (turned["seal"], turned["epoch"]) == ("passphrase", 2)
+    passphrase = write_secret(tmp_path, "passphrase", PASSPHRASE)
+    rotation = sixfold.json("kms", "rotate-root", "--seal", "passphrase", "--passphrase-file", passphrase)
+    assert (rotation["seal"], rotation["epoch"]) == ("passphrase", 2)
     after = root_key.open_root(data_dir)
     assert (after.id, after.master, after.epochs[1]) == (before.id, before.master, before.epochs[1])
     sixfold.json("kms", "seal")
-    wrong = secret(tmp_path, "wrong", PASSPHRASE + "!")
-    assert "wrong passphrase" in sixfold.bad("kms", "unseal", "--passphrase-file", wrong, code=1)
+    wrong = write_secret(tmp_path, "wrong", PASSPHRASE + "!")
+    assert "wrong passphrase" in sixfold.run_failing("kms", "unseal", "--passphrase-file", wrong, code=1)
     assert sixfold.json("kms", "unseal", "--passphrase-file", passphrase)["sealed"] is False
     unseal_secrets.drop(data_dir)
 
 
-def test_a_rotation_keeps_the_settings_that_are_not_given_and_takes_the_others(
-    sixfold: Sixfold, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_rotation_keeps_unspecified_settings(sixfold: Sixfold, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     root_key.create(sixfold.data_dir)
     rotate = "kms", "rotate-root", "--shares-dir", str(tmp_path / "shares")
-    for more, numbers in ((["--seal", "shares", "--needed", "4"], "4 5"), (["--total", "6"], "4 6"), ([], "4 6")):
-        sixfold.json(*rotate, *more)
-        assert "{needed} {total}".format_map(root_key.load(sixfold.data_dir).seal.facts()) == numbers
+    for options, numbers in ((["--seal", "shares", "--needed", "4"], "4 5"), (["--total", "6"], "4 6"), ([], "4 6")):
+        sixfold.json(*rotate, *options)
+        assert "{needed} {total}".format_map(root_key.load(sixfold.data_dir).seal.parameters()) == numbers
     monkeypatch.setenv(root_key.CREDENTIALS, str(tmp_path))
     for name in "ab":
-        secret(tmp_path, name, name * 31)
+        write_secret(tmp_path, name, name * 31)
         sixfold.json(*rotate, "--seal", "systemd-credential", "--credential", name)
-        assert root_key.load(sixfold.data_dir).seal.facts() == {"name": name}
-    secret(tmp_path, "c", "b" * 31)
-    assert "needs a new key" in sixfold.bad(*rotate, "--credential", "c", code=2)
+        assert root_key.load(sixfold.data_dir).seal.parameters() == {"name": name}
+    write_secret(tmp_path, "c", "b" * 31)
+    assert "needs a new key" in sixfold.run_failing(*rotate, "--credential", "c", code=2)
 
 
-def test_a_rotation_changes_nothing_if_its_secret_cannot_be_kept(
+def test_rotation_changes_nothing_if_its_secret_cannot_be_stored(
     sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before = root_key.create(sixfold.data_dir).read_bytes()
-    monkeypatch.setattr(unseal_secrets, "MEMORY", frozenset())
+    monkeypatch.setattr(unseal_secrets, "MEMORY_FILE_SYSTEMS", frozenset())
     assert "memory file system" in sixfold.run("kms", "rotate-root", "--seal", "shares").stderr
-    assert root_key.path_of(sixfold.data_dir).read_bytes() == before
+    assert root_key.file_path(sixfold.data_dir).read_bytes() == before
 
 
 def test_a_caller_cannot_add_lines_to_the_tail_of_the_trail(capsys: pytest.CaptureFixture[str]) -> None:
-    audit_cli._print_entry(entries.entry("chain", {"eventName": "one\ntwo", "eventID": "1"}), as_json=False)
+    audit_cli._print_entry(entries.build_entry("chain", {"eventName": "one\ntwo", "eventID": "1"}), as_json=False)
     assert "one\\ntwo" in capsys.readouterr().out
 
 
 @pytest.mark.slow
 def test_the_root_key_moves_into_a_token_and_out_of_it(sixfold: Sixfold, tmp_path: Path, softhsm: Path) -> None:
     """The keyset is the same, keys that are left are destroyed."""
-    pin = secret(tmp_path, "pin", PIN)
+    pin = write_secret(tmp_path, "pin", PIN)
     root_key.create(sixfold.data_dir)
     before = root_key.open_root(sixfold.data_dir)
     in_token = ("--seal", "pkcs11", "--module", softhsm_module(), "--token", "sixfold", "--pin-file", pin)
@@ -210,7 +213,7 @@ def test_the_root_key_moves_into_a_token_and_out_of_it(sixfold: Sixfold, tmp_pat
     sixfold.json("kms", "rotate-root")
     second = root_key.load(sixfold.data_dir).seal
     assert isinstance(first, TokenSeal)
-    assert first.facts() != second.facts()
+    assert first.parameters() != second.parameters()
     with pytest.raises(root_key.RootKeyError, match="no key with the id"):
         first.open(UnsealSecret(pin=PIN))
     unseal_secrets.drop(sixfold.data_dir)
@@ -219,20 +222,20 @@ def test_the_root_key_moves_into_a_token_and_out_of_it(sixfold: Sixfold, tmp_pat
     assert (sixfold.json("kms", "unseal", "--pin-file", pin))["sealed"] is False
     assert (sixfold.json("kms", "rotate-root", "--seal", "key-file"))["seal"] == "key-file"
     assert root_key.open_root(sixfold.data_dir).master == before.master
-    assert not unseal_secrets.path_of(sixfold.data_dir).exists()
+    assert not unseal_secrets.secret_path(sixfold.data_dir).exists()
 
 
 @pytest.mark.usefixtures("cheap_passphrases")
-async def test_a_sealed_system_refuses_until_unsealed_and_credentials_outlive_a_rotation(sixfold: Sixfold) -> None:
+async def test_a_sealed_system_rejects_until_unsealed_and_credentials_outlive_a_rotation(sixfold: Sixfold) -> None:
     tmp_path = sixfold.data_dir
-    place = buses.Place("embedded:", tmp_path)
+    place = buses.BusLocation("embedded:", tmp_path)
     root_key.create(tmp_path, seal=PassphraseSeal.new(PASSPHRASE, CHEAP))
 
     def unseal() -> None:
         document = root_key.load(tmp_path)
-        document.opened(UnsealSecret(passphrase=PASSPHRASE))
-        unseal_secrets.put(tmp_path, document.seal.held())
-        unseal_secrets.marker_of(tmp_path).unlink(missing_ok=True)
+        document.decrypt(UnsealSecret(passphrase=PASSPHRASE))
+        unseal_secrets.put(tmp_path, document.seal.shared_secret())
+        unseal_secrets.marker_path(tmp_path).unlink(missing_ok=True)
 
     async with running_system(place) as system:
         vault = await system.process.resources.get(open_vault)
@@ -249,26 +252,26 @@ async def test_a_sealed_system_refuses_until_unsealed_and_credentials_outlive_a_
         credentials = await system.operator()
         async with system.client(credentials) as client:
             await client.create_key(alias="alias/payments")
-            made = await client.generate_data_key("alias/payments")
-        held = unseal_secrets.held(tmp_path)
+            data_key = await client.generate_data_key("alias/payments")
+        stored_secret = unseal_secrets.read_secret(tmp_path)
         unseal_secrets.drop(tmp_path)
-        unseal_secrets.marker_of(tmp_path).touch(0o600)
+        unseal_secrets.marker_path(tmp_path).touch(0o600)
 
-        async def forgotten() -> bool:
-            return isinstance(vault._opened, root_key.SealedError) and vault._held == b""
+        async def has_dropped_keys() -> bool:
+            return isinstance(vault._keys, root_key.SealedError) and vault._shared_secret == b""
 
-        await eventually(forgotten, "an idle process has forgotten its keys")
+        await eventually(has_dropped_keys, "an idle process has forgotten its keys")
         with pytest.raises(root_key.SealedError, match="an operator sealed"):
             vault.domain()
         unseal()
-        assert unseal_secrets.held(tmp_path) == held
-        passphrase = secret(tmp_path, "new", PASSPHRASE + " staple")
+        assert unseal_secrets.read_secret(tmp_path) == stored_secret
+        passphrase = write_secret(tmp_path, "new", PASSPHRASE + " staple")
         rotate = "kms", "rotate-root", "--passphrase-file", passphrase
         rotated = await asyncio.to_thread(sixfold.json, *rotate)
         assert rotated["epoch"] == 2
-        assert unseal_secrets.held(tmp_path) != held
+        assert unseal_secrets.read_secret(tmp_path) != stored_secret
         async with system.client(credentials) as client:
-            assert await client.decrypt(made.ciphertext_blob) == made.plaintext
+            assert await client.decrypt(data_key.ciphertext_blob) == data_key.plaintext
             await client.create_key(alias="alias/later")
     unseal_secrets.drop(tmp_path)
 
@@ -286,18 +289,18 @@ def dies_before(call):
             os.kill(os.getpid(), signal.SIGKILL)
         return call(*arguments, **named)
     return called
-folder = pathlib.Path(sys.argv[1])
+directory = pathlib.Path(sys.argv[1])
 for left in itertools.count(1):
     child = os.fork()
     if not child:
         for name in ("replace", "link", "fsync", "open", "close"):
             setattr(os, name, dies_before(getattr(os, name)))
         with contextlib.redirect_stdout(io.StringIO()):
-            main.main(["--data-dir", str(folder), "kms", "rotate-root"])
+            main.main(["--data-dir", str(directory), "kms", "rotate-root"])
         os._exit(0)
     ended = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
-    found = root_key.open_root(folder)
-    print(ended, root_key.status(folder).rotated_ms, found.id, found.master.hex(), found.epochs[1].hex(), flush=True)
+    found = root_key.open_root(directory)
+    print(ended, root_key.read_status(directory).rotated_ms, found.id, found.master.hex(), found.epochs[1].hex(), flush=True)
     if ended != -signal.SIGKILL:
         break
 """
@@ -307,9 +310,11 @@ def test_a_rotation_that_is_killed_leaves_a_root_key_that_opens(tmp_path: Path) 
     """SIGKILL before each call that opens, syncs, replaces or closes a file, one rotation for each."""
     root_key.create(tmp_path)
     before = root_key.open_root(tmp_path)
-    ran = subprocess.run([sys.executable, "-c", KILLED, str(tmp_path)], capture_output=True, text=True, check=True)
-    *killed, last = [line.split() for line in ran.stdout.splitlines()]
-    assert {tuple(found) for _, _, *found in (*killed, last)} == {
+    completed = subprocess.run(
+        [sys.executable, "-c", KILLED, str(tmp_path)], capture_output=True, text=True, check=True
+    )
+    *killed, last = [line.split() for line in completed.stdout.splitlines()]
+    assert {tuple(key_fields) for _, _, *key_fields in (*killed, last)} == {
         (before.id, before.master.hex(), before.epochs[1].hex())
     }
     assert len(killed) > 5
@@ -317,32 +322,32 @@ def test_a_rotation_that_is_killed_leaves_a_root_key_that_opens(tmp_path: Path) 
     assert (last[0], last[1] > "0") == ("0", True), "the last one was not killed"
 
 
-def test_another_user_cannot_block_the_folder_for_what_unseals(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_another_user_cannot_block_the_unseal_secret_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     other = os.geteuid() + 1
     (tmp_path / f"sixfold-{other}").mkdir()
     monkeypatch.setattr(unseal_secrets, "SHARED_MEMORY", tmp_path)
     monkeypatch.setattr(unseal_secrets, "_file_system", lambda _: "tmpfs")
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path / "own"))
     monkeypatch.setattr(os, "geteuid", lambda: other)
-    assert unseal_secrets.path_of(tmp_path).is_relative_to(tmp_path / "own")
+    assert unseal_secrets.secret_path(tmp_path).is_relative_to(tmp_path / "own")
 
 
-def test_what_unseals_is_kept_in_memory_only(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A runtime folder on a disk is refused; a file or folder that others can read, too."""
-    monkeypatch.setattr(unseal_secrets, "MEMORY", frozenset({"no such file system"}))
+def test_unseal_secret_is_stored_in_memory_only(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A runtime directory on a disk is rejected; a file or directory that others can read, too."""
+    monkeypatch.setattr(unseal_secrets, "MEMORY_FILE_SYSTEMS", frozenset({"no such file system"}))
     with pytest.raises(root_key.RootKeyError, match="expected a memory file system"):
         unseal_secrets.put(tmp_path, b"held")
     monkeypatch.undo()
     monkeypatch.delenv("XDG_RUNTIME_DIR", raising=False)
     unseal_secrets.put(tmp_path, b"held")
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
-    assert unseal_secrets.held(tmp_path) == b"held", "a login and a service of one user see the same"
-    path = unseal_secrets.path_of(tmp_path)
+    assert unseal_secrets.read_secret(tmp_path) == b"held", "a login and a service of one user see the same"
+    path = unseal_secrets.secret_path(tmp_path)
     assert (path.stat().st_mode & 0o777, path.parent.stat().st_mode & 0o777) == (0o600, 0o700)
     path.chmod(0o644)
     with pytest.raises(root_key.RootKeyError, match="expected 0600"):
-        unseal_secrets.held(tmp_path)
+        unseal_secrets.read_secret(tmp_path)
     path.chmod(0o600)
     unseal_secrets.drop(tmp_path)
-    assert unseal_secrets.held(tmp_path) == b""
+    assert unseal_secrets.read_secret(tmp_path) == b""
     assert os.fsencode(tmp_path) not in os.fsencode(path)

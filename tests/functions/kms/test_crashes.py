@@ -17,7 +17,7 @@ from botocore.exceptions import BotoCoreError, ClientError
 from tests.functions.iam import principals
 from tests.functions.kms.boto_client import operator
 from tests.functions.kms.local_system import CAPABILITIES, ShiftedClock, System, delete_topics, running_system
-from tests.functions.kms.test_checkpoints import signed
+from tests.functions.kms.test_checkpoints import wait_for_checkpoints
 from tests.support import buses
 from tests.support.waiting import eventually
 
@@ -29,9 +29,9 @@ from sixfold.files import credentials
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold_events.types.kms import AuditRecordAppended, KeyReplied
-from sixfold_functions.iam.sts.service import Sts
+from sixfold_functions.iam.sts.service import StsService
 from sixfold_functions.kms.audit import entries
-from sixfold_functions.kms.client import DataKey, KmsClient, NoAnswerError
+from sixfold_functions.kms.client import DataKey, KmsClient, ReplyTimeoutError
 
 KILLS, KILLS_KAFKA = 4, 2
 CHECKPOINT_APP = str(Path(__file__).with_name("checkpoint_app.py"))
@@ -40,61 +40,65 @@ DEADLINE_S = 60.0
 """A cluster takes a killed member for dead after ten seconds."""
 
 
-async def start(place: buses.Place, *words: str) -> asyncio.subprocess.Process:
+async def start(place: buses.BusLocation, *args: str) -> asyncio.subprocess.Process:
     """`sixfold run …`."""
     system = ("--data-dir", str(place.data_dir), "--bus", place.url, "--app", CHECKPOINT_APP)
     with (place.data_dir / "log").open("ab") as log:
         return await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", "sixfold", *system, "run", *words),
+            *(sys.executable, "-m", "sixfold", *system, "run", *args),
             stdin=asyncio.subprocess.DEVNULL,
             stdout=log,
             stderr=log,
         )
 
 
-def system_of(place: buses.Place, bus: Bus, url: str = "") -> System:
+def build_system(place: buses.BusLocation, bus: Bus, url: str = "") -> System:
     process = Process(name="test", data_dir=place.data_dir, registry=Catalog(CAPABILITIES).registry, bus=bus)
     return System(process, ShiftedClock(), url, place.data_dir)
 
 
-async def ask(client: KmsClient, made: list[tuple[str, DataKey]], name: str, stop: asyncio.Event) -> None:
+async def request_data_keys(
+    client: KmsClient, issued: list[tuple[str, DataKey]], name: str, stop: asyncio.Event
+) -> None:
     while not stop.is_set():
-        with contextlib.suppress(NoAnswerError):
-            made.append((name, await client.generate_data_key("alias/crash", {"asker": name})))
+        with contextlib.suppress(ReplyTimeoutError):
+            issued.append((name, await client.generate_data_key("alias/crash", {"asker": name})))
 
 
 @pytest.fixture
-async def bus(place: buses.Place) -> AsyncIterator[Bus]:
-    async with open_bus(place.url, data_dir=place.data_dir) as opened:
-        await opened.create_topics(Catalog(CAPABILITIES).topics)
-        yield opened
-        if place.is_kafka:
-            await delete_topics(place)
+async def bus(sandbox: buses.BusLocation) -> AsyncIterator[Bus]:
+    async with open_bus(sandbox.url, data_dir=sandbox.data_dir) as bus:
+        await bus.create_topics(Catalog(CAPABILITIES).topics)
+        yield bus
+        if sandbox.is_kafka:
+            await delete_topics(sandbox)
 
 
 @pytest.mark.slow
-async def test_a_killed_key_service_loses_no_audit_record_and_no_key(place: buses.Place, bus: Bus) -> None:
-    """Each answer has its record, no call has two, and every data key opens after the last kill."""
-    system = system_of(place, bus)
-    credentials = await Sts(system.process).operator_session("t")
-    made: list[tuple[str, DataKey]] = []
+async def test_a_killed_key_service_loses_no_audit_record_and_no_key(sandbox: buses.BusLocation, bus: Bus) -> None:
+    """Each reply has its record, no call has two, and every data key opens after the last kill."""
+    system = build_system(sandbox, bus)
+    credentials = await StsService(system.process).operator_session("t")
+    issued: list[tuple[str, DataKey]] = []
     stop = asyncio.Event()
-    worker = await start(place, *SERVING)
+    worker = await start(sandbox, *SERVING)
     try:
         async with KmsClient(bus, credentials, clock=clocks.SystemClock(), timeout_s=DEADLINE_S) as client:
             await client.create_key(alias="alias/crash")
-            asking = [asyncio.create_task(ask(client, made, str(number), stop)) for number in range(8)]
-            for _ in range(KILLS_KAFKA if place.is_kafka else KILLS):
-                await more(made, 25, asking)
+            requesters = [
+                asyncio.create_task(request_data_keys(client, issued, str(number), stop)) for number in range(8)
+            ]
+            for _ in range(KILLS_KAFKA if sandbox.is_kafka else KILLS):
+                await wait_for_more_keys(issued, 25, requesters)
                 worker.kill()
                 await worker.wait()
-                worker = await start(place, *SERVING)
-            await more(made, 1, asking)
+                worker = await start(sandbox, *SERVING)
+            await wait_for_more_keys(issued, 1, requesters)
             stop.set()
-            await asyncio.gather(*asking)
-            for name, key in made[:: len(made) // 10]:
+            await asyncio.gather(*requesters)
+            for name, key in issued[:: len(issued) // 10]:
                 assert await client.decrypt(key.ciphertext_blob, {"asker": name}) == key.plaintext
-            await signed(system, "Decrypt", DEADLINE_S)
+            await wait_for_checkpoints(system, "Decrypt", DEADLINE_S)
     finally:
         worker.terminate()
         await worker.wait()
@@ -102,91 +106,93 @@ async def test_a_killed_key_service_loses_no_audit_record_and_no_key(place: buse
     assert all(entries.is_consistent(link) for link in links)
     records = [json.loads(link.record) for link in links]
     audited = {record["requestID"] for record in records}
-    answered = Counter(each.request_id for each in await system.events(KeyReplied))
-    assert set(answered) <= audited
-    # On a cluster links and answers may be stored without the state, then their requests are handled again (docs/internals/kms.md).
+    reply_counts = Counter(reply.request_id for reply in await system.events(KeyReplied))
+    assert set(reply_counts) <= audited
+    # On a cluster links and replies may be stored without the state, then their requests are handled again (docs/internals/kms.md).
     repeated = len(records) - len({record["eventID"] for record in records})
-    assert place.is_kafka or (max(answered.values()), repeated) == (1, 0)
+    assert sandbox.is_kafka or (max(reply_counts.values()), repeated) == (1, 0)
     await system.process.resources.close()
 
 
-async def more(made: list[tuple[str, DataKey]], count: int, asking: list[asyncio.Task[None]]) -> None:
-    """Wait until `count` more data keys were issued; whoever asks must not have failed."""
-    enough = len(made) + count
+async def wait_for_more_keys(
+    issued: list[tuple[str, DataKey]], count: int, requesters: list[asyncio.Task[None]]
+) -> None:
+    """Wait until `count` more data keys were issued; no requester may have failed."""
+    enough = len(issued) + count
 
-    def are_there() -> bool:
-        for task in asking:
+    def has_enough() -> bool:
+        for task in requesters:
             if task.done():
                 task.result()
-        return len(made) >= enough
+        return len(issued) >= enough
 
-    await eventually(are_there, "data keys are issued", DEADLINE_S)
-
-
-GATEWAY_KILLS, ANSWERS = 2, 10
+    await eventually(has_enough, "data keys are issued", DEADLINE_S)
 
 
-async def encrypt_until(client: Any, key: str, answered: set[str], stop: asyncio.Event) -> None:
-    """Ask for data keys until told to stop; whoever got an answer remembers its request's id."""
+GATEWAY_KILLS, RESPONSES_PER_KILL = 2, 10
+
+
+async def encrypt_until(client: Any, key: str, request_ids: set[str], stop: asyncio.Event) -> None:
+    """Requests data keys until `stop` is set, and stores the request id of each response."""
     while not stop.is_set():
         try:
-            found = await asyncio.to_thread(client.generate_data_key, KeyId=key, KeySpec="AES_256")
+            response = await asyncio.to_thread(client.generate_data_key, KeyId=key, KeySpec="AES_256")
         except (BotoCoreError, ClientError):
             continue
-        answered.add(found["ResponseMetadata"]["RequestId"])
+        request_ids.add(response["ResponseMetadata"]["RequestId"])
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("place", ["embedded"], indirect=True)
-async def test_whatever_a_killed_gateway_answered_is_in_the_trail(place: buses.Place, bus: Bus) -> None:
+async def test_every_response_of_a_killed_gateway_is_in_the_trail(place: buses.BusLocation, bus: Bus) -> None:
     """A record without a reply there may be, a reply without a record not."""
-    token = credentials.token(credentials.bootstrap(place.data_dir))
+    token = credentials.read_token(credentials.bootstrap(place.data_dir))
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = str(free.getsockname()[1])
-    system = system_of(place, bus, f"http://127.0.0.1:{port}")
+    system = build_system(place, bus, f"http://127.0.0.1:{port}")
     worker = await start(place, "kms.serve", "kms.record-uses")
     gateway = await start(place, "gateway", "--port", port)
-    stop, answered = asyncio.Event(), set[str]()
+    stop, request_ids = asyncio.Event(), set[str]()
     try:
         kms = principals.client(system, "kms", {"AccessKeyId": "bootstrap", "SecretAccessKey": token}, "local")
-        key = await eventually(lambda: made(kms), "a key is made", DEADLINE_S) or ""
-        asking = [asyncio.create_task(encrypt_until(kms, key, answered, stop)) for _ in range(3)]
+        key = await eventually(lambda: try_create_key(kms), "a key is made", DEADLINE_S) or ""
+        requesters = [asyncio.create_task(encrypt_until(kms, key, request_ids, stop)) for _ in range(3)]
         for _ in range(GATEWAY_KILLS):
-            enough = len(answered) + ANSWERS
-            await eventually(lambda: len(answered) >= enough, "data keys are issued", DEADLINE_S)  # noqa: B023
+            enough = len(request_ids) + RESPONSES_PER_KILL
+            await eventually(lambda: len(request_ids) >= enough, "data keys are issued", DEADLINE_S)  # noqa: B023
             gateway.kill()
             await gateway.wait()
             gateway = await start(place, "gateway", "--port", port)
         stop.set()
-        await asyncio.gather(*asking)
+        await asyncio.gather(*requesters)
 
-        async def all_there() -> bool:
+        async def are_all_audited() -> bool:
             links = await system.events(AuditRecordAppended)
             assert all(entries.is_consistent(link) for link in links)
-            return answered <= {json.loads(link.record)["requestID"] for link in links}
+            return request_ids <= {json.loads(link.record)["requestID"] for link in links}
 
-        await eventually(all_there, "every answered call is in the trail", DEADLINE_S)
+        await eventually(are_all_audited, "every answered call is in the trail", DEADLINE_S)
     finally:
         stop.set()
-        for each in (gateway, worker):
-            if each.returncode is None:
-                each.terminate()
-                await each.wait()
+        for child in (gateway, worker):
+            if child.returncode is None:
+                child.terminate()
+                await child.wait()
         await system.process.resources.close()
 
 
-async def made(kms: Any) -> str:
+async def try_create_key(kms: Any) -> str:
     """A key's id, once the gateway and the worker are there."""
     try:
-        found: Mapping[str, Any] = await asyncio.to_thread(kms.create_key)
+        response: Mapping[str, Any] = await asyncio.to_thread(kms.create_key)
     except (BotoCoreError, ClientError):
         return ""
-    return str(found["KeyMetadata"]["KeyId"])
+    return str(response["KeyMetadata"]["KeyId"])
 
 
-async def test_a_call_that_cannot_be_recorded_is_not_answered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with running_system(buses.Place("embedded:", tmp_path)) as system:
-        await system.issuer()
+async def test_call_that_cannot_be_recorded_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with running_system(buses.BusLocation("embedded:", tmp_path)) as system:
+        await system.create_issuer()
         kms = await operator(system)
         key = (await kms("create_key"))["KeyMetadata"]["KeyId"]
         sealed = await kms("encrypt", KeyId=key, Plaintext=b"secret")
@@ -196,7 +202,7 @@ async def test_a_call_that_cannot_be_recorded_is_not_answered(tmp_path: Path, mo
             raise BusUnavailableError("the disk is full")
 
         monkeypatch.setattr(Publisher, "publish", fail)
-        refused = await kms.refused("decrypt", CiphertextBlob=sealed["CiphertextBlob"])
-        assert refused == ("KMSInternalException", "The call was rejected because it cannot be recorded; try again")
+        rejected = await kms.rejected("decrypt", CiphertextBlob=sealed["CiphertextBlob"])
+        assert rejected == ("KMSInternalException", "The call was rejected because it cannot be recorded; try again")
         monkeypatch.setattr(Publisher, "publish", publish)
         assert (await kms("decrypt", CiphertextBlob=sealed["CiphertextBlob"]))["Plaintext"] == b"secret"

@@ -32,30 +32,30 @@ CONTEXTS = st.dictionaries(st.text(min_size=1, max_size=8), st.text(max_size=8),
 
 @pytest.mark.parametrize("vector", VECTORS, ids=lambda vector: vector["name"])
 def test_the_format_is_frozen(vector: dict[str, Any]) -> None:
-    key, version, plaintext, entropy, wanted = (
+    key, version, plaintext, entropy, expected = (
         bytes.fromhex(vector[name]) for name in ("key", "version_id", "plaintext", "entropy", "blob")
     )
     context = vector["context"]
-    assert ciphertext.seal(key, version, plaintext, context, lambda count: entropy[:count]) == wanted
-    assert ciphertext.unseal(key, wanted, dict(reversed(context.items()))) == plaintext
+    assert ciphertext.seal(key, version, plaintext, context, lambda count: entropy[:count]) == expected
+    assert ciphertext.unseal(key, expected, dict(reversed(context.items()))) == plaintext
 
 
 @given(first=CONTEXTS, second=CONTEXTS)
 def test_different_contexts_have_different_encodings(first: dict[str, str], second: dict[str, str]) -> None:
-    assert (encryption_context.context(first) == encryption_context.context(second)) == (first == second)
+    assert (encryption_context.encode(first) == encryption_context.encode(second)) == (first == second)
 
 
 def test_moving_a_byte_from_one_field_to_the_next_changes_what_is_signed() -> None:
     records: list[list[bytes | str]] = [[], [b""], [b"", b""], [b"ab"], [b"a", b"b"], ["ab", ""], ["", "ab"]]
-    assert len({encryption_context.record(b"label", fields) for fields in records}) == len(records)
+    assert len({encryption_context.encode_record(b"label", fields) for fields in records}) == len(records)
 
 
 @pytest.mark.parametrize(
     "context", [{"": "x"}, {"k": "v" * 8200}, {f"k{number}": "v" for number in range(51)}, {"k": "\ud800"}]
 )
-def test_a_context_beyond_the_limits_is_refused(context: dict[str, str]) -> None:
+def test_a_context_beyond_the_limits_is_rejected(context: dict[str, str]) -> None:
     with pytest.raises(encryption_context.InvalidContextError):
-        encryption_context.context(context)
+        encryption_context.encode(context)
     with pytest.raises(ciphertext.InvalidBlobError):
         ciphertext.unseal(KEY, BLOB, context)
 
@@ -63,17 +63,17 @@ def test_a_context_beyond_the_limits_is_refused(context: dict[str, str]) -> None
 KEY_VERSION = "00" * 16
 
 
-class Holder(Kms):
+class VectorKms(Kms):
     def __init__(self) -> None:
         super().__init__()
-        self._kept: dict[tuple[str, str, bytes, bytes], str] = {}
+        self._key_ids: dict[tuple[str, str, bytes, bytes], str] = {}
 
-    def holds(self, spec: str, usage: str, *, private: bytes = b"", public: bytes = b"") -> str:
+    def import_key(self, spec: str, usage: str, *, private: bytes = b"", public: bytes = b"") -> str:
         name = (spec, usage, private, public)
-        if name not in self._kept:
-            key_id = self._kept[name] = str(uuid.UUID(int=len(self._kept)))
+        if name not in self._key_ids:
+            key_id = self._key_ids[name] = str(uuid.UUID(int=len(self._key_ids)))
             wrapped = key_store.wrap(DOMAIN, key_id, KEY_VERSION, private or b"-", os.urandom)
-            self.ring.apply(
+            self.store.apply(
                 KeyChanged(
                     entry=f"key/{key_id}",
                     key_id=key_id,
@@ -86,24 +86,24 @@ class Holder(Kms):
                     public_key=public,
                 )
             )
-        return self._kept[name]
+        return self._key_ids[name]
 
-    def answer(self, refusal: str, operation: str, **parameters: Any) -> Mapping[str, Any] | None:
+    def try_call(self, rejection: str, operation: str, **parameters: Any) -> Mapping[str, Any] | None:
         try:
             return self(operation, **parameters)
-        except authorization.KmsApiError as refused:
-            code, said = refused.code, refused.message
-        assert code == refusal
-        assert not said or code == "ValidationException"
+        except authorization.KmsApiError as rejected:
+            code, message = rejected.code, rejected.message
+        assert code == rejection
+        assert not message or code == "ValidationException"
         return None
 
 
 @pytest.mark.slow
 def test_our_kdf_is_the_one_of_sp_800_108() -> None:
-    wanted = {"PRF": "HMAC_SHA256", "CTRLOCATION": "BEFORE_FIXED", "RLEN": "32_BITS"}
+    expected = {"PRF": "HMAC_SHA256", "CTRLOCATION": "BEFORE_FIXED", "RLEN": "32_BITS"}
     count = 0
     for headings, fields in published_vectors.nist("KDF", "nist-800-108-KBKDF-CTR.txt"):
-        if headings == wanted:
+        if headings == expected:
             key, fixed, output = (bytes.fromhex(fields[name]) for name in ("KI", "FIXEDINPUTDATA", "KO"))
             assert kbkdf(key, fixed, int(fields["L"]) // 8) == output
             count += 1
@@ -132,19 +132,19 @@ SIGNATURES = [
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("file", "spec", "algorithm"), SIGNATURES, ids=[each[0] for each in SIGNATURES])
-def test_verify_takes_the_right_signatures_and_no_others(file: str, spec: str, algorithm: str) -> None:
-    kms, results = Holder(), set()
+@pytest.mark.parametrize(("file", "spec", "algorithm"), SIGNATURES, ids=[row[0] for row in SIGNATURES])
+def test_verify_accepts_only_valid_signatures(file: str, spec: str, algorithm: str) -> None:
+    kms, results = VectorKms(), set()
     for case in published_vectors.wycheproof("Signature", file):
         if case.test.get("ctx") or "IncorrectPublicKeyLength" in case.test["flags"]:
             continue  # the API has no context; a key ring has no public key but those that were made with private ones
-        key = kms.holds(spec, "SIGN_VERIFY", public=bytes.fromhex(case.group["publicKeyDer"]))
-        answer = kms.answer(
+        key = kms.import_key(spec, "SIGN_VERIFY", public=bytes.fromhex(case.group["publicKeyDer"]))
+        response = kms.try_call(
             "KMSInvalidSignatureException", "Verify",
             KeyId=key, Message=case.bytes("msg"), Signature=case.bytes("sig"), SigningAlgorithm=algorithm,
         )  # fmt: skip
-        case.check(answer is not None)
-        results.add(answer is not None)
+        case.check(response is not None)
+        results.add(response is not None)
     assert results == {True, False}
 
 
@@ -155,17 +155,17 @@ OAEP = [
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("file", "spec", "algorithm"), OAEP, ids=[each[0] for each in OAEP])
-def test_decrypt_opens_the_right_ciphertexts_and_no_others(file: str, spec: str, algorithm: str) -> None:
-    kms, count = Holder(), 0
+@pytest.mark.parametrize(("file", "spec", "algorithm"), OAEP, ids=[row[0] for row in OAEP])
+def test_decrypt_accepts_only_valid_ciphertexts(file: str, spec: str, algorithm: str) -> None:
+    kms, count = VectorKms(), 0
     for case in published_vectors.wycheproof("Cipher", file):
         if case.test.get("label"):
             continue
         count += 1
-        key = kms.holds(spec, "ENCRYPT_DECRYPT", private=bytes.fromhex(case.group["privateKeyPkcs8"]))
+        key = kms.import_key(spec, "ENCRYPT_DECRYPT", private=bytes.fromhex(case.group["privateKeyPkcs8"]))
         call: dict[str, Any] = {"KeyId": key, "CiphertextBlob": case.bytes("ct"), "EncryptionAlgorithm": algorithm}
-        answer = kms.answer("InvalidCiphertextException", "Decrypt", **call)
-        case.check(answer is not None and answer["Plaintext"] == case.bytes("msg"))
+        response = kms.try_call("InvalidCiphertextException", "Decrypt", **call)
+        case.check(response is not None and response["Plaintext"] == case.bytes("msg"))
     assert count > 20
 
 
@@ -177,12 +177,12 @@ CURVES = [
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("curve", "spec", "of"), CURVES, ids=[each[0] for each in CURVES])
-def test_a_shared_secret_needs_a_point_on_the_curve(curve: str, spec: str, of: ec.EllipticCurve) -> None:
-    kms = Holder()
-    private_of = functools.cache(lambda number: asymmetric.private_bytes(ec.derive_private_key(number, of)))
+@pytest.mark.parametrize(("curve", "spec", "ec_curve"), CURVES, ids=[row[0] for row in CURVES])
+def test_a_shared_secret_needs_a_point_on_the_curve(curve: str, spec: str, ec_curve: ec.EllipticCurve) -> None:
+    kms = VectorKms()
+    private_of = functools.cache(lambda number: asymmetric.private_bytes(ec.derive_private_key(number, ec_curve)))
     for case in published_vectors.wycheproof("Protocol", f"ecdh_{curve}"):
-        key = kms.holds(spec, "KEY_AGREEMENT", private=private_of(int(case.test["private"], 16)))
+        key = kms.import_key(spec, "KEY_AGREEMENT", private=private_of(int(case.test["private"], 16)))
         call: dict[str, Any] = {"KeyId": key, "KeyAgreementAlgorithm": "ECDH", "PublicKey": case.bytes("public")}
-        answer = kms.answer("ValidationException", "DeriveSharedSecret", **call)
-        case.check(answer is not None and answer["SharedSecret"] == case.bytes("shared"))
+        response = kms.try_call("ValidationException", "DeriveSharedSecret", **call)
+        case.check(response is not None and response["SharedSecret"] == case.bytes("shared"))

@@ -19,12 +19,12 @@ CONTEXT = {"topic": "payments"}
 KEY = "alias/payments"
 
 
-class Service:
-    """A key service of one caller that counts what it is asked, and answers when it is let."""
+class FakeKeyService:
+    """A key service of one caller that counts its requests, and replies when its gate is open."""
 
-    def __init__(self, caller: str = "alice", *, refuses: bool = False) -> None:
-        self.caller, self.refuses = caller, refuses
-        self.generated, self.opened = 0, 0
+    def __init__(self, caller: str = "alice", *, rejects: bool = False) -> None:
+        self.caller, self.rejects = caller, rejects
+        self.generated, self.decrypted = 0, 0
         self.gate: asyncio.Event | None = None
 
     async def generate_data_key(
@@ -37,125 +37,128 @@ class Service:
         return data_key_cache.DataKey(key_id, plaintext, b"blob of " + plaintext)
 
     async def decrypt(self, blob: bytes, context: Mapping[str, str] | None = None, *, key_id: str = "") -> bytes:
-        self.opened += 1
+        self.decrypted += 1
         await self._pass()
         return blob.removeprefix(b"blob of ")
 
     async def _pass(self) -> None:
         if self.gate is not None:
             await self.gate.wait()
-        if self.refuses:
+        if self.rejects:
             raise PermissionError(self.caller)
 
 
-def cache(**limits: Any) -> data_key_cache.DataKeyCache:
+def make_cache(**limits: Any) -> data_key_cache.DataKeyCache:
     return data_key_cache.DataKeyCache(clock=ManualClock(), limits=data_key_cache.Limits(**limits))
 
 
 async def test_a_data_key_encrypts_as_many_messages_as_it_may() -> None:
-    held, service = cache(uses_max=3), Service()
-    keys = [await held.encrypting(service, KEY, CONTEXT, 10) for _ in range(3)]
-    assert (len({each.plaintext for each in keys}), service.generated, len(held)) == (1, 1, 0)
-    assert (await held.encrypting(service, KEY, CONTEXT, 10)).plaintext != keys[0].plaintext
-    counts = held.counts()
+    cache, service = make_cache(uses_max=3), FakeKeyService()
+    keys = [await cache.get_encryption_key(service, KEY, CONTEXT, 10) for _ in range(3)]
+    assert (len({data_key.plaintext for data_key in keys}), service.generated, len(cache)) == (1, 1, 0)
+    assert (await cache.get_encryption_key(service, KEY, CONTEXT, 10)).plaintext != keys[0].plaintext
+    counts = cache.counts()
     assert (counts.hits, counts.misses, counts.dropped_uses) == (2, 2, 1)
 
 
 async def test_a_data_key_encrypts_as_many_bytes_as_it_may() -> None:
-    held, service = cache(bytes_max=100), Service()
-    first = await held.encrypting(service, KEY, CONTEXT, 60)
-    assert await held.encrypting(service, KEY, CONTEXT, 40) == first
-    second = await held.encrypting(service, KEY, CONTEXT, 1)
+    cache, service = make_cache(bytes_max=100), FakeKeyService()
+    first = await cache.get_encryption_key(service, KEY, CONTEXT, 60)
+    assert await cache.get_encryption_key(service, KEY, CONTEXT, 40) == first
+    second = await cache.get_encryption_key(service, KEY, CONTEXT, 1)
     assert second != first
-    alone = await held.encrypting(service, KEY, CONTEXT, 101)
-    assert alone not in (first, second)
-    assert await held.encrypting(service, KEY, CONTEXT, 1) == second
-    assert (held.counts().dropped_bytes, service.generated) == (1, 3)
+    uncached = await cache.get_encryption_key(service, KEY, CONTEXT, 101)
+    assert uncached not in (first, second)
+    assert await cache.get_encryption_key(service, KEY, CONTEXT, 1) == second
+    assert (cache.counts().dropped_bytes, service.generated) == (1, 3)
 
 
 async def test_a_data_key_that_is_too_old_neither_encrypts_nor_decrypts() -> None:
-    clock, service = ManualClock(), Service()
-    held = data_key_cache.DataKeyCache(clock=clock, limits=data_key_cache.Limits(age_max_s=60.0))
-    key = await held.encrypting(service, KEY, CONTEXT, 1)
-    await held.decrypting(service, key.ciphertext_blob, CONTEXT)
+    clock, service = ManualClock(), FakeKeyService()
+    cache = data_key_cache.DataKeyCache(clock=clock, limits=data_key_cache.Limits(age_max_s=60.0))
+    key = await cache.get_encryption_key(service, KEY, CONTEXT, 1)
+    await cache.get_decryption_key(service, key.ciphertext_blob, CONTEXT)
     clock.advance(59.0)
-    await held.encrypting(service, KEY, CONTEXT, 1)
-    await held.decrypting(service, key.ciphertext_blob, CONTEXT)
-    assert (service.generated, service.opened) == (1, 1)
+    await cache.get_encryption_key(service, KEY, CONTEXT, 1)
+    await cache.get_decryption_key(service, key.ciphertext_blob, CONTEXT)
+    assert (service.generated, service.decrypted) == (1, 1)
     clock.advance(1.0)
-    assert len(held) == 0
-    assert await held.encrypting(service, KEY, CONTEXT, 1) != key
-    await held.decrypting(service, key.ciphertext_blob, CONTEXT)
-    assert (service.generated, service.opened, held.counts().dropped_age) == (2, 2, 2)
+    assert len(cache) == 0
+    assert await cache.get_encryption_key(service, KEY, CONTEXT, 1) != key
+    await cache.get_decryption_key(service, key.ciphertext_blob, CONTEXT)
+    assert (service.generated, service.decrypted, cache.counts().dropped_age) == (2, 2, 2)
 
 
 async def test_callers_keys_and_contexts_share_nothing() -> None:
-    held = cache()
-    alice, mallory = Service(), Service("mallory", refuses=True)
-    key = await held.encrypting(alice, KEY, CONTEXT, 1)
-    assert await held.decrypting(alice, key.ciphertext_blob, CONTEXT) == key.plaintext
+    cache = make_cache()
+    alice, mallory = FakeKeyService(), FakeKeyService("mallory", rejects=True)
+    key = await cache.get_encryption_key(alice, KEY, CONTEXT, 1)
+    assert await cache.get_decryption_key(alice, key.ciphertext_blob, CONTEXT) == key.plaintext
     with pytest.raises(PermissionError):
-        await held.decrypting(mallory, key.ciphertext_blob, CONTEXT)
+        await cache.get_decryption_key(mallory, key.ciphertext_blob, CONTEXT)
     with pytest.raises(PermissionError):
-        await held.encrypting(mallory, KEY, CONTEXT, 1)
-    others = [await held.encrypting(alice, KEY, {"topic": "x"}, 1), await held.encrypting(alice, "alias/x", CONTEXT, 1)]
-    assert len({each.plaintext for each in (key, *others)}) == 3
-    await held.decrypting(alice, key.ciphertext_blob, {"topic": "x"})
-    assert alice.opened == 2, "the same blob in another context is another question"
-    assert mallory.opened == 1
+        await cache.get_encryption_key(mallory, KEY, CONTEXT, 1)
+    others = [
+        await cache.get_encryption_key(alice, KEY, {"topic": "x"}, 1),
+        await cache.get_encryption_key(alice, "alias/x", CONTEXT, 1),
+    ]
+    assert len({data_key.plaintext for data_key in (key, *others)}) == 3
+    await cache.get_decryption_key(alice, key.ciphertext_blob, {"topic": "x"})
+    assert alice.decrypted == 2, "the same blob in another context is another question"
+    assert mallory.decrypted == 1
 
 
-async def test_a_refusal_is_not_kept_and_does_not_end_those_that_wait() -> None:
-    held, service = cache(), Service(refuses=True)
+async def test_rejection_is_not_cached_and_does_not_fail_waiters() -> None:
+    cache, service = make_cache(), FakeKeyService(rejects=True)
     for _ in range(2):
         with pytest.raises(PermissionError):
-            await held.decrypting(service, b"blob of k", CONTEXT)
-    assert service.opened == 2
-    service.refuses, service.gate = False, asyncio.Event()
-    first = asyncio.create_task(held.decrypting(service, b"blob of k", CONTEXT))
-    second = asyncio.create_task(held.decrypting(service, b"blob of k", CONTEXT))
-    impatient = asyncio.create_task(held.decrypting(service, b"blob of k", CONTEXT))
+            await cache.get_decryption_key(service, b"blob of k", CONTEXT)
+    assert service.decrypted == 2
+    service.rejects, service.gate = False, asyncio.Event()
+    first = asyncio.create_task(cache.get_decryption_key(service, b"blob of k", CONTEXT))
+    second = asyncio.create_task(cache.get_decryption_key(service, b"blob of k", CONTEXT))
+    cancelled = asyncio.create_task(cache.get_decryption_key(service, b"blob of k", CONTEXT))
     await asyncio.sleep(0)
-    impatient.cancel()
+    cancelled.cancel()
     first.cancel()
     service.gate.set()
     assert await second == b"k"
-    await asyncio.gather(first, impatient, return_exceptions=True)
-    assert service.opened == 4, "the cancelled one's, and the one who waited"
+    await asyncio.gather(first, cancelled, return_exceptions=True)
+    assert service.decrypted == 4, "the cancelled one's, and the one who waited"
 
 
 async def test_threads_and_tasks_share_a_cache_and_lose_no_use() -> None:
-    held, service = cache(uses_max=100), Service()
+    cache, service = make_cache(uses_max=100), FakeKeyService()
 
     async def use() -> list[data_key_cache.DataKey]:
-        return await asyncio.gather(*(held.encrypting(service, KEY, CONTEXT, 1) for _ in range(1000)))
+        return await asyncio.gather(*(cache.get_encryption_key(service, KEY, CONTEXT, 1) for _ in range(1000)))
 
-    found = await asyncio.gather(*(asyncio.to_thread(asyncio.run, use()) for _ in range(4)))
-    assert list(Counter(key.plaintext for keys in found for key in keys).values()) == [100] * 40
+    batches = await asyncio.gather(*(asyncio.to_thread(asyncio.run, use()) for _ in range(4)))
+    assert list(Counter(key.plaintext for keys in batches for key in keys).values()) == [100] * 40
     assert service.generated == 40
 
 
-async def test_the_key_that_was_not_used_for_the_longest_time_makes_room() -> None:
-    held, service = cache(entries_max=2), Service()
-    one = await held.encrypting(service, "1", CONTEXT, 1)
-    await held.encrypting(service, "2", CONTEXT, 1)
-    assert await held.encrypting(service, "1", CONTEXT, 1) == one
-    await held.encrypting(service, "3", CONTEXT, 1)
-    assert await held.encrypting(service, "1", CONTEXT, 1) == one
-    await held.encrypting(service, "2", CONTEXT, 1)
-    assert (service.generated, len(held), held.counts().dropped_room) == (4, 2, 2)
-    held.clear()
-    assert len(held) == 0
-    assert "plaintext" not in repr(one)
+async def test_least_recently_used_key_is_evicted() -> None:
+    cache, service = make_cache(entries_max=2), FakeKeyService()
+    first_key = await cache.get_encryption_key(service, "1", CONTEXT, 1)
+    await cache.get_encryption_key(service, "2", CONTEXT, 1)
+    assert await cache.get_encryption_key(service, "1", CONTEXT, 1) == first_key
+    await cache.get_encryption_key(service, "3", CONTEXT, 1)
+    assert await cache.get_encryption_key(service, "1", CONTEXT, 1) == first_key
+    await cache.get_encryption_key(service, "2", CONTEXT, 1)
+    assert (service.generated, len(cache), cache.counts().dropped_room) == (4, 2, 2)
+    cache.clear()
+    assert len(cache) == 0
+    assert "plaintext" not in repr(first_key)
 
 
-def test_limits_that_would_hold_nothing_are_refused() -> None:
+def test_invalid_limits_are_rejected() -> None:
     for wrong in ({"uses_max": 2**32 + 1}, {"uses_max": 0}, {"bytes_max": 0}, {"age_max_s": 0.0}, {"entries_max": 0}):
         with pytest.raises(errors.UsageError, match="expected uses_max"):
             data_key_cache.Limits(**wrong)
 
 
-class Slow:
+class SlowStore:
     """A store whose calls end when the test says so."""
 
     def __init__(self) -> None:
@@ -170,20 +173,20 @@ class Slow:
             raise self.error
 
 
-async def turns() -> None:
+async def yield_to_tasks() -> None:
     """Let every task run until it waits."""
     for _ in range(5):
         await asyncio.sleep(0)
 
 
-async def test_whoever_comes_while_one_publish_is_on_its_way_goes_out_with_the_next_in_order() -> None:
-    slow = Slow()
-    gathered = BatchPublisher(slow.store)
-    tasks = [asyncio.create_task(gathered.publish(name)) for name in ("a", "b", "c")]
-    await turns()
+async def test_records_added_during_a_publish_are_sent_in_order_in_the_next_batch() -> None:
+    slow = SlowStore()
+    publisher = BatchPublisher(slow.store)
+    tasks = [asyncio.create_task(publisher.publish(name)) for name in ("a", "b", "c")]
+    await yield_to_tasks()
     assert slow.calls == [["a", "b", "c"]]
-    late = [asyncio.create_task(gathered.publish(name)) for name in ("d", "e")]
-    await turns()
+    late = [asyncio.create_task(publisher.publish(name)) for name in ("d", "e")]
+    await yield_to_tasks()
     assert len(slow.calls) == 1
     assert not any(task.done() for task in (*tasks, *late))
     tasks.pop().cancel()  # a caller that gives up takes nothing from the others
@@ -192,24 +195,24 @@ async def test_whoever_comes_while_one_publish_is_on_its_way_goes_out_with_the_n
     assert slow.calls == [["a", "b", "c"], ["d", "e"]]
 
 
-async def test_all_of_a_publish_that_failed_learn_of_it_and_the_next_is_tried() -> None:
-    slow = Slow()
+async def test_failed_publish_fails_all_its_callers_and_the_next_is_tried() -> None:
+    slow = SlowStore()
     slow.error = BusUnavailableError("gone")
     slow.release.set()
-    gathered = BatchPublisher(slow.store)
-    found = await asyncio.gather(*(gathered.publish(name) for name in "ab"), return_exceptions=True)
-    assert [type(each) for each in found] == [BusUnavailableError] * 2
+    publisher = BatchPublisher(slow.store)
+    outcomes = await asyncio.gather(*(publisher.publish(name) for name in "ab"), return_exceptions=True)
+    assert [type(outcome) for outcome in outcomes] == [BusUnavailableError] * 2
     slow.error = None
-    await gathered.publish("c")
+    await publisher.publish("c")
     assert slow.calls[-1] == ["c"]
 
 
-async def test_what_is_too_much_for_one_record_goes_out_in_several() -> None:
-    slow = Slow()
+async def test_oversized_batch_is_split() -> None:
+    slow = SlowStore()
     slow.release.set()
-    gathered = BatchPublisher(slow.store)
-    half = routes.GATHERED_CHARS_MAX // 2
-    texts = ["a" * half, "b" * half, "c", "d" * 3 * half, *("e" for _ in range(routes.GATHERED_MAX + 1))]
-    await asyncio.gather(*(gathered.publish(text) for text in texts))
-    assert [len(call) for call in slow.calls] == [2, 1, 1, routes.GATHERED_MAX, 1]
+    publisher = BatchPublisher(slow.store)
+    half = routes.BATCH_CHARS_MAX // 2
+    texts = ["a" * half, "b" * half, "c", "d" * 3 * half, *("e" for _ in range(routes.BATCH_RECORDS_MAX + 1))]
+    await asyncio.gather(*(publisher.publish(text) for text in texts))
+    assert [len(call) for call in slow.calls] == [2, 1, 1, routes.BATCH_RECORDS_MAX, 1]
     assert [text for call in slow.calls for text in call] == texts

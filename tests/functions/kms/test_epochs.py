@@ -1,4 +1,4 @@
-"""Deletion as shredding: whoever has the root key and all that the log ever held cannot get a deleted key back."""
+"""Deletion as shredding: an attacker who has the root key and all that the log ever held cannot get a deleted key back."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from typing import Any
 import msgspec
 import pytest
 from tests.functions.kms import boto_client
-from tests.functions.kms.local_system import System, quick_functions, running_system, working
-from tests.functions.kms.test_no_plaintext import files, leaks
+from tests.functions.kms.local_system import System, quick_functions, run_workers, running_system
+from tests.functions.kms.test_no_plaintext import find_leaks, read_files
 from tests.functions.kms.test_operations import DOMAIN, NOW_MS, Kms
 from tests.support import buses
 from tests.support.waiting import eventually
@@ -28,7 +28,7 @@ from sixfold_functions.kms.client import KmsError
 from sixfold_functions.kms.crypto import ciphertext
 from sixfold_functions.kms.operations import lifecycle
 from sixfold_functions.root_key import file_format, root_key, vault
-from sixfold_functions.root_key.file_format import Clear
+from sixfold_functions.root_key.file_format import PlaintextHeader
 from sixfold_functions.root_key.seals.seal import UnsealSecret
 
 CONTEXT = {"topic": "payments"}
@@ -38,16 +38,16 @@ WRAPPED = re.compile(rb"\x01\x01\x00{14}", re.DOTALL)
 """How wrapped material begins: version, suite, and the epoch's leading zeros."""
 
 
-def opens(raw: bytes, keys: list[bytes], places: list[dict[str, str]]) -> set[bytes]:
+def try_decrypt_all(raw: bytes, keys: list[bytes], contexts: list[dict[str, str]]) -> set[bytes]:
     """Every material that a key opens in these bytes, tried at each place where a blob begins, for each key version."""
-    found = set()
+    materials = set()
     for start in {match.start() for match in WRAPPED.finditer(raw)}:
         candidate = raw[start : start + ciphertext.HEADER_BYTES + 32 + ciphertext.TAG_BYTES]
         for key in keys:
-            for place in places:
+            for context in contexts:
                 with contextlib.suppress(ciphertext.InvalidBlobError):
-                    found.add(ciphertext.unseal(key, candidate, place))
-    return found
+                    materials.add(ciphertext.unseal(key, candidate, context))
+    return materials
 
 
 def second_process(system: System) -> contextlib.AbstractAsyncContextManager[None]:
@@ -55,7 +55,7 @@ def second_process(system: System) -> contextlib.AbstractAsyncContextManager[Non
     process = Process(
         name="second", data_dir=system.data_dir, registry=system.process.registry, bus=system.bus, clock=system.clock
     )
-    return working(process, quick_functions())
+    return run_workers(process, quick_functions())
 
 
 async def tick(system: System, ahead_s: float) -> None:
@@ -65,120 +65,128 @@ async def tick(system: System, ahead_s: float) -> None:
     await Publisher(system.bus, source="/test", clock=system.clock).publish(event)
 
 
-async def living(system: System) -> dict[str, KeyChanged]:
+async def get_live_keys(system: System) -> dict[str, KeyChanged]:
     """The keys that are not deleted, by id."""
-    ring = key_store.KeyStore()
+    store = key_store.KeyStore()
     for event in await system.events(KeyChanged):
-        ring.apply(event)
-    return {each.key_id: each for each in ring.every_key()}
+        store.apply(event)
+    return {key.key_id: key for key in store.iter_keys()}
 
 
 @pytest.mark.timeout(120)
 async def test_a_deleted_key_cannot_be_restored_from_the_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nor from bytes of before the deletion with the current root file. What was not deleted still opens."""
-    monkeypatch.setattr(vault, "LOOK_S", HOUR_S)  # what changes keys must not rest on what was seen a moment ago
-    place = buses.Place("embedded:", tmp_path)  # Kafka takes no records of next week, and its files are elsewhere
+    monkeypatch.setattr(
+        vault, "POLL_INTERVAL_S", HOUR_S
+    )  # what changes keys must not rest on what was seen a moment ago
+    place = buses.BusLocation("embedded:", tmp_path)  # Kafka takes no records of next week, and its files are elsewhere
     async with running_system(place) as system, second_process(system):
         async with system.client(await system.operator()) as client:
             doomed = (await client.create_key(alias="alias/doomed")).rpartition("/")[2]
             await client.create_key(alias="alias/kept")
-            kept = await client.generate_data_key("alias/kept", CONTEXT)
-            lost = await client.generate_data_key("alias/doomed", CONTEXT)
-        keys, domain = await living(system), vault.Vault(tmp_path, system.clock).domain()
+            surviving_key = await client.generate_data_key("alias/kept", CONTEXT)
+            doomed_key = await client.generate_data_key("alias/doomed", CONTEXT)
+        keys, domain = await get_live_keys(system), vault.Vault(tmp_path, system.clock).domain()
         material = key_store.unwrap(domain, keys[doomed], keys[doomed].current_version)
-        places = [key_store._context(each.key_id, version) for each in keys.values() for version in each.versions]
-        raw = [b"".join(files(place.data_dir, but=set()).values())]
+        contexts = [key_store._context(key.key_id, version) for key in keys.values() for version in key.versions]
+        raw = [b"".join(read_files(place.data_dir, but=set()).values())]
         raw += [record.value or b"" for record in await system.records("kms.keys")]
-        assert opens(b"".join(raw), [domain.key], places) >= {material}, "the attack works before"
+        assert try_decrypt_all(b"".join(raw), [domain.key], contexts) >= {material}, "the attack works before"
 
         aws = await boto_client.operator(system, "local")
         await aws("schedule_key_deletion", KeyId=doomed, PendingWindowInDays=7)
 
         await tick(system, DUE_S + 1)
         await eventually(lambda: _is_deleted(system, doomed), "the key is deleted")
-        assert (await system.audited("TendKeys"))["userIdentity"]["type"] == "Root"
+        assert (await system.wait_for_audit_record("TendKeys"))["userIdentity"]["type"] == "Root"
         await tick(system, DUE_S + HOUR_S)
-        await eventually(lambda: _renewed(system, 2), "what is left is under the next epoch's key")
+        await eventually(lambda: _is_rewrapped(system, 2), "what is left is under the next epoch's key")
         assert root_key.open_root(system.data_dir).epochs.keys() == {1, 2}
         await tick(system, DUE_S + 2 * HOUR_S)
-        await eventually(lambda: root_key.status(system.data_dir).shredded_ms, "the old epoch's key is destroyed")
+        await eventually(lambda: root_key.read_status(system.data_dir).shredded_ms, "the old epoch's key is destroyed")
         assert system.clock.ahead_s - DUE_S < epochs.BOUND_HOURS * HOUR_S
 
         async with system.client(await system.operator()) as client:
-            assert await client.decrypt(kept.ciphertext_blob, CONTEXT) == kept.plaintext
+            assert await client.decrypt(surviving_key.ciphertext_blob, CONTEXT) == surviving_key.plaintext
             with pytest.raises(KmsError):
-                await client.decrypt(lost.ciphertext_blob, CONTEXT)
-        raw.append(b"".join(files(place.data_dir, but=set()).values()))
+                await client.decrypt(doomed_key.ciphertext_blob, CONTEXT)
+        raw.append(b"".join(read_files(place.data_dir, but=set()).values()))
         raw += [record.value or b"" for record in await system.records("kms.keys")]
-        opened, seal = root_key.open_root(system.data_dir), root_key.load(system.data_dir).seal
+        root, seal = root_key.open_root(system.data_dir), root_key.load(system.data_dir).seal
         seal.open(UnsealSecret())
-        everything = b"".join([*raw[1:], lost.ciphertext_blob])
-        derived = [opened.derive(name) for name in ("sts", "session", "domain 1")]
-        held = [seal.held(), opened.master, *opened.epochs.values(), *derived]
-        found = opens(everything, held, places)
-        assert found, "survivors do open"
-        assert material not in found
-        assert domain.key not in held
+        everything = b"".join([*raw[1:], doomed_key.ciphertext_blob])
+        derived = [root.derive(name) for name in ("sts", "session", "domain 1")]
+        available_keys = [seal.shared_secret(), root.master, *root.epochs.values(), *derived]
+        materials = try_decrypt_all(everything, available_keys, contexts)
+        assert materials, "survivors do open"
+        assert material not in materials
+        assert domain.key not in available_keys
         # The first bytes were taken while the old root file was there; all others are what is there now.
-        assert leaks([material, domain.key, lost.plaintext], {"all": everything}) == []
-        assert leaks([material, lost.plaintext], {"before": raw[0]}) == []
-        assert opens(raw[0], held, places) & {material} == set()
+        assert find_leaks([material, domain.key, doomed_key.plaintext], {"all": everything}) == []
+        assert find_leaks([material, doomed_key.plaintext], {"before": raw[0]}) == []
+        assert try_decrypt_all(raw[0], available_keys, contexts) & {material} == set()
 
 
 async def _is_deleted(system: System, key_id: str) -> bool:
-    return key_id not in await living(system)
+    return key_id not in await get_live_keys(system)
 
 
-async def _renewed(system: System, epoch: int) -> bool:
-    keys = (await living(system)).values()
-    return all(key_store.epoch_of(wrapped) == epoch for key in keys for wrapped in key.versions.values())
+async def _is_rewrapped(system: System, epoch: int) -> bool:
+    keys = (await get_live_keys(system)).values()
+    return all(key_store.parse_epoch(wrapped) == epoch for key in keys for wrapped in key.versions.values())
 
 
-def _seen(**changes: Any) -> epochs.Seen:
-    return epochs.Seen(-1, 0, 0, NOW_MS)._replace(**changes)
+def _rotation_state(**changes: Any) -> epochs.RotationState:
+    return epochs.RotationState(-1, 0, 0, NOW_MS)._replace(**changes)
 
 
-def test_an_epoch_begins_after_a_deletion_and_ends_the_earlier_one_when_nothing_is_left_under_it() -> None:
+def test_epoch_starts_after_a_deletion_and_the_old_one_ends_when_unused() -> None:
     """None begins while an earlier one lives, none ends within the grace."""
-    found, clear, new_key = file_format.new(os.urandom), Clear(), bytes(32)
-    assert epochs.turned(found, clear, _seen(), new_key) == (found, clear)
+    root, clear, new_key = file_format.new(os.urandom), PlaintextHeader(), bytes(32)
+    assert epochs.next_rotation_step(root, clear, _rotation_state(), new_key) == (root, clear)
     for reason in ({"deleted_ms": 5}, {"deleted_ms": 0}, {"lost_epoch": 1}):
-        begun, after = epochs.turned(found, clear, _seen(**reason), new_key)
-        assert (begun.epochs, after.epoch, after.epoch_since_ms) == ({**found.epochs, 2: new_key}, 2, NOW_MS)
-    for early in (_seen(deleted_ms=5), _seen(deleted_ms=NOW_MS, now_ms=NOW_MS + epochs.GRACE_MS - 1)):
-        assert epochs.turned(begun, after, early, b"") == (begun, after)
-    later = _seen(deleted_ms=NOW_MS, now_ms=NOW_MS + epochs.GRACE_MS)
-    assert epochs.turned(begun, after, later._replace(stale=1), b"") == (begun, after)
-    alone, end = epochs.turned(begun, after, later, b"")
+        started, after = epochs.next_rotation_step(root, clear, _rotation_state(**reason), new_key)
+        assert (started.epochs, after.epoch, after.epoch_since_ms) == ({**root.epochs, 2: new_key}, 2, NOW_MS)
+    for early in (
+        _rotation_state(deleted_ms=5),
+        _rotation_state(deleted_ms=NOW_MS, now_ms=NOW_MS + epochs.GRACE_MS - 1),
+    ):
+        assert epochs.next_rotation_step(started, after, early, b"") == (started, after)
+    later = _rotation_state(deleted_ms=NOW_MS, now_ms=NOW_MS + epochs.GRACE_MS)
+    assert epochs.next_rotation_step(started, after, later._replace(stale=1), b"") == (started, after)
+    alone, end = epochs.next_rotation_step(started, after, later, b"")
     assert (alone.epochs, end.shredded_ms) == ({2: new_key}, later.now_ms)
-    assert epochs.turned(alone, end, later, new_key)[0].epochs.keys() == {2, 3}
-    assert epochs.turned(alone, end, later._replace(deleted_ms=NOW_MS - 1, lost_epoch=1), new_key) == (alone, end)
+    assert epochs.next_rotation_step(alone, end, later, new_key)[0].epochs.keys() == {2, 3}
+    assert epochs.next_rotation_step(alone, end, later._replace(deleted_ms=NOW_MS - 1, lost_epoch=1), new_key) == (
+        alone,
+        end,
+    )
 
 
-def test_material_is_wrapped_anew_once_and_what_no_epoch_opens_is_left() -> None:
+def test_material_is_rewrapped_once_and_undecryptable_material_is_skipped() -> None:
     kms = Kms()
     key_id = kms.key()
     kms("RotateKeyOnDemand", KeyId=key_id)
-    made = kms.ring.of(kms.region).keys[key_id]
-    first, current = made.versions
-    key = msgspec.structs.replace(made, versions={**made.versions, "cc": made.versions[first]})
+    rotated = kms.store.region(kms.region).keys[key_id]
+    first, current = rotated.versions
+    key = msgspec.structs.replace(rotated, versions={**rotated.versions, "cc": rotated.versions[first]})
     second = DOMAIN._replace(key=b"2" * 32, epoch=2, older={1: DOMAIN.key})
-    assert epochs.stale([key], DOMAIN) == []
-    assert epochs.stale([key], second) == [key]
-    after = epochs.renewed(key, second, os.urandom)
-    assert [key_store.epoch_of(each) for each in after.versions.values()] == [2, 2, 1]
-    assert epochs.stale([after], second) == []
+    assert epochs.find_stale_keys([key], DOMAIN) == []
+    assert epochs.find_stale_keys([key], second) == [key]
+    after = epochs.rewrap(key, second, os.urandom)
+    assert [key_store.parse_epoch(wrapped) for wrapped in after.versions.values()] == [2, 2, 1]
+    assert epochs.find_stale_keys([after], second) == []
     assert key_store.unwrap(second._replace(older={}), after, current) == key_store.unwrap(DOMAIN, key, current)
-    for domain, gone in ((second._replace(older={}), key), (second._replace(epoch=3), after)):
+    for domain, unreadable in ((second._replace(older={}), key), (second._replace(epoch=3), after)):
         with pytest.raises(ciphertext.InvalidBlobError):
-            key_store.unwrap(domain, gone, first)
+            key_store.unwrap(domain, unreadable, first)
 
 
-async def test_two_processes_turn_an_epoch_once(tmp_path: Path) -> None:
+async def test_two_processes_start_only_one_epoch(tmp_path: Path) -> None:
     root_key.ensure(tmp_path)
-    opened, kms = root_key.open_root(tmp_path), Kms()
-    kms.ring.apply(lifecycle.destroyed(kms.stored_key(), NOW_MS))
-    domain = file_format.DomainKeys(opened.epochs[1], opened.id)
-    both = await asyncio.gather(*(epochs.turn(tmp_path, kms.ring, domain, NOW_MS) for _ in range(2)))
-    assert [each.epoch for each in both] == [2, 2]
+    root, kms = root_key.open_root(tmp_path), Kms()
+    kms.store.apply(lifecycle.build_tombstone(kms.stored_key(), NOW_MS))
+    domain = file_format.DomainKeys(root.epochs[1], root.id)
+    headers = await asyncio.gather(*(epochs.advance_rotation(tmp_path, kms.store, domain, NOW_MS) for _ in range(2)))
+    assert [header.epoch for header in headers] == [2, 2]
     assert root_key.open_root(tmp_path).epochs.keys() == {1, 2}

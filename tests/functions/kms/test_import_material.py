@@ -16,11 +16,11 @@ from sixfold_functions.kms import key_store
 from sixfold_functions.kms.crypto import asymmetric, ciphertext
 from sixfold_functions.kms.operations import import_material, keys
 
-STAYS: dict[str, Any] = {"ExpirationModel": "KEY_MATERIAL_DOES_NOT_EXPIRE"}
+NO_EXPIRY: dict[str, Any] = {"ExpirationModel": "KEY_MATERIAL_DOES_NOT_EXPIRE"}
 MATERIAL, OTHER = b"m" * 32, b"o" * 32
 
 
-def wrapped(parameters: Mapping[str, Any], algorithm: str, material: bytes) -> bytes:
+def wrap_material(parameters: Mapping[str, Any], algorithm: str, material: bytes) -> bytes:
     """What an owner sends, made by AWS's instructions."""
     public = serialization.load_der_public_key(parameters["PublicKey"])
     assert isinstance(public, rsa.RSAPublicKey)
@@ -32,16 +32,16 @@ def wrapped(parameters: Mapping[str, Any], algorithm: str, material: bytes) -> b
     return public.encrypt(key, oaep) + keywrap.aes_key_wrap_with_padding(key, material)
 
 
-def sent(kms: Kms, key: str, material: bytes, algorithm: str = "RSA_AES_KEY_WRAP_SHA_256") -> dict[str, Any]:
-    found = kms("GetParametersForImport", KeyId=key, WrappingAlgorithm=algorithm, WrappingKeySpec="RSA_2048")
+def build_import(kms: Kms, key: str, material: bytes, algorithm: str = "RSA_AES_KEY_WRAP_SHA_256") -> dict[str, Any]:
+    parameters = kms("GetParametersForImport", KeyId=key, WrappingAlgorithm=algorithm, WrappingKeySpec="RSA_2048")
     return {
         "KeyId": key,
-        "ImportToken": found["ImportToken"],
-        "EncryptedKeyMaterial": wrapped(found, algorithm, material),
+        "ImportToken": parameters["ImportToken"],
+        "EncryptedKeyMaterial": wrap_material(parameters, algorithm, material),
     }
 
 
-def state(kms: Kms, key: str) -> str:
+def get_state(kms: Kms, key: str) -> str:
     """The key's, as it describes itself."""
     return str(kms("DescribeKey", KeyId=key)["KeyMetadata"]["KeyState"])
 
@@ -50,66 +50,73 @@ def state(kms: Kms, key: str) -> str:
 def test_a_key_works_with_its_owners_material_and_with_that_alone(algorithm: str) -> None:
     kms = Kms()
     key = kms.key(Origin="EXTERNAL")
-    kms("ImportKeyMaterial", **sent(kms, key, MATERIAL, algorithm), **STAYS)
+    kms("ImportKeyMaterial", **build_import(kms, key, MATERIAL, algorithm), **NO_EXPIRY)
     sealed = kms("Encrypt", KeyId=key, Plaintext=b"x")["CiphertextBlob"]
     assert ciphertext.unseal(MATERIAL, sealed, {}) == b"x", "it is the owner's key"
     kms("DeleteImportedKeyMaterial", KeyId=key)
-    assert kms.refused("Decrypt", CiphertextBlob=sealed) == "KMSInvalidStateException"
-    assert kms.refused("ImportKeyMaterial", **sent(kms, key, OTHER), **STAYS) == "IncorrectKeyMaterialException"
-    kms("ImportKeyMaterial", **sent(kms, key, MATERIAL), **STAYS)
+    assert kms.rejected("Decrypt", CiphertextBlob=sealed) == "KMSInvalidStateException"
+    assert (
+        kms.rejected("ImportKeyMaterial", **build_import(kms, key, OTHER), **NO_EXPIRY)
+        == "IncorrectKeyMaterialException"
+    )
+    kms("ImportKeyMaterial", **build_import(kms, key, MATERIAL), **NO_EXPIRY)
     assert kms("Decrypt", CiphertextBlob=sealed)["Plaintext"] == b"x"
 
 
-def test_material_ends_at_its_time_whether_or_not_anybody_tends_the_keys() -> None:
+def test_material_expires_even_without_maintenance() -> None:
     kms = Kms()
     key = kms.key(Origin="EXTERNAL")
-    until = keys.moment(NOW_MS + 5 * DAY_MS)
-    kms("ImportKeyMaterial", **sent(kms, key, MATERIAL), ValidTo=until)
+    until = keys.to_datetime(NOW_MS + 5 * DAY_MS)
+    kms("ImportKeyMaterial", **build_import(kms, key, MATERIAL), ValidTo=until)
     metadata = kms("DescribeKey", KeyId=key)["KeyMetadata"]
     assert (metadata["ExpirationModel"], metadata["ValidTo"]) == ("KEY_MATERIAL_EXPIRES", until)
     kms("DisableKey", KeyId=key)
     kms.now_ms += 5 * DAY_MS - 1
-    assert kms.tend() == []
-    assert state(kms, key) == "Disabled"
+    assert kms.run_maintenance() == []
+    assert get_state(kms, key) == "Disabled"
     kms.now_ms += 1
-    assert state(kms, key) == "PendingImport"
-    [changed] = kms.tend()
+    assert get_state(kms, key) == "PendingImport"
+    [changed] = kms.run_maintenance()
     assert isinstance(changed, KeyChanged)
     assert changed.versions == {}
-    assert kms.tend() == []
-    kms("ImportKeyMaterial", **sent(kms, key, MATERIAL), **STAYS)
-    assert state(kms, key) == "Enabled"
+    assert kms.run_maintenance() == []
+    kms("ImportKeyMaterial", **build_import(kms, key, MATERIAL), **NO_EXPIRY)
+    assert get_state(kms, key) == "Enabled"
     kms("DisableKey", KeyId=key)
-    kms("ImportKeyMaterial", **sent(kms, key, MATERIAL), **STAYS)
-    assert state(kms, key) == "Disabled", "it lacked nothing, so nobody but EnableKey switches it on"
+    kms("ImportKeyMaterial", **build_import(kms, key, MATERIAL), **NO_EXPIRY)
+    assert get_state(kms, key) == "Disabled", "it lacked nothing, so nobody but EnableKey switches it on"
 
 
 def test_imported_keys_are_rotated_to_material_that_was_imported_for_it() -> None:
     kms = Kms()
     key = kms.key(Origin="EXTERNAL")
-    old = kms("ImportKeyMaterial", **sent(kms, key, MATERIAL), **STAYS)["KeyMaterialId"]
+    old = kms("ImportKeyMaterial", **build_import(kms, key, MATERIAL), **NO_EXPIRY)["KeyMaterialId"]
     sealed = kms("Encrypt", KeyId=key, Plaintext=b"old")["CiphertextBlob"]
-    assert kms.refused("RotateKeyOnDemand", KeyId=key) == "KMSInvalidStateException"
-    new = {"ImportType": "NEW_KEY_MATERIAL", **STAYS}
-    dropped = kms("ImportKeyMaterial", **sent(kms, key, b"d" * 32), **new)["KeyMaterialId"]
-    assert kms.refused("ImportKeyMaterial", **sent(kms, key, OTHER), **new) == "KMSInvalidStateException"
+    assert kms.rejected("RotateKeyOnDemand", KeyId=key) == "KMSInvalidStateException"
+    new = {"ImportType": "NEW_KEY_MATERIAL", **NO_EXPIRY}
+    dropped = kms("ImportKeyMaterial", **build_import(kms, key, b"d" * 32), **new)["KeyMaterialId"]
+    assert kms.rejected("ImportKeyMaterial", **build_import(kms, key, OTHER), **new) == "KMSInvalidStateException"
     kms("DeleteImportedKeyMaterial", KeyId=key, KeyMaterialId=dropped)
-    assert state(kms, key) == "Enabled"
-    following = kms("ImportKeyMaterial", **sent(kms, key, OTHER), **new, KeyMaterialDescription="2027")["KeyMaterialId"]
+    assert get_state(kms, key) == "Enabled"
+    following = kms("ImportKeyMaterial", **build_import(kms, key, OTHER), **new, KeyMaterialDescription="2027")[
+        "KeyMaterialId"
+    ]
     assert ciphertext.unseal(MATERIAL, kms("Encrypt", KeyId=key, Plaintext=b"x")["CiphertextBlob"], {}) == b"x"
     kms("RotateKeyOnDemand", KeyId=key)
     newer = kms("Encrypt", KeyId=key, Plaintext=b"new")["CiphertextBlob"]
     assert ciphertext.unseal(OTHER, newer, {}) == b"new"
     assert kms("Decrypt", CiphertextBlob=sealed)["Plaintext"] == b"old"
     kms("DeleteImportedKeyMaterial", KeyId=key, KeyMaterialId=old)
-    assert kms.refused("Decrypt", CiphertextBlob=newer) == "KMSInvalidStateException"
-    listed = kms("ListKeyRotations", KeyId=key, IncludeKeyMaterial="ALL_KEY_MATERIAL")["Rotations"]
-    assert [(each["KeyMaterialId"], each["KeyMaterialState"], each["ImportState"]) for each in listed] == [
+    assert kms.rejected("Decrypt", CiphertextBlob=newer) == "KMSInvalidStateException"
+    rotations = kms("ListKeyRotations", KeyId=key, IncludeKeyMaterial="ALL_KEY_MATERIAL")["Rotations"]
+    assert [
+        (rotation["KeyMaterialId"], rotation["KeyMaterialState"], rotation["ImportState"]) for rotation in rotations
+    ] == [
         (old, "NON_CURRENT", "PENDING_IMPORT"),
         (following, "CURRENT", "IMPORTED"),
     ]
-    assert listed[1]["KeyMaterialDescription"] == "2027"
-    kms("ImportKeyMaterial", **sent(kms, key, MATERIAL), **STAYS, KeyMaterialId=old)
+    assert rotations[1]["KeyMaterialDescription"] == "2027"
+    kms("ImportKeyMaterial", **build_import(kms, key, MATERIAL), **NO_EXPIRY, KeyMaterialId=old)
     assert kms("Decrypt", CiphertextBlob=sealed)["Plaintext"] == b"old"
 
 
@@ -121,71 +128,77 @@ def test_private_keys_are_imported_into_keys_of_their_own_spec(spec: str, algori
     private = asymmetric.generate(spec)
     key = kms.key(Origin="EXTERNAL", KeySpec=spec, KeyUsage="SIGN_VERIFY")
     for bad in (asymmetric.generate("ECC_NIST_P256"), private[:-1], b"x" * 32):
-        assert kms.refused("ImportKeyMaterial", **sent(kms, key, bad), **STAYS) == "IncorrectKeyMaterialException"
-    kms("ImportKeyMaterial", **sent(kms, key, private), **STAYS)
+        assert (
+            kms.rejected("ImportKeyMaterial", **build_import(kms, key, bad), **NO_EXPIRY)
+            == "IncorrectKeyMaterialException"
+        )
+    kms("ImportKeyMaterial", **build_import(kms, key, private), **NO_EXPIRY)
     signature = kms("Sign", KeyId=key, SigningAlgorithm=algorithm, Message=b"pay 5")["Signature"]
-    assert asymmetric.verify(asymmetric.public_of(private), algorithm, b"pay 5", "RAW", signature)
-    typed = {"ImportType": "NEW_KEY_MATERIAL", **STAYS}
-    assert kms.refused("ImportKeyMaterial", **sent(kms, key, private), **typed) == "ValidationException"
+    assert asymmetric.verify(asymmetric.derive_public_key(private), algorithm, b"pay 5", "RAW", signature)
+    typed = {"ImportType": "NEW_KEY_MATERIAL", **NO_EXPIRY}
+    assert kms.rejected("ImportKeyMaterial", **build_import(kms, key, private), **typed) == "ValidationException"
 
 
 def test_a_token_is_good_for_its_key_and_its_day() -> None:
     kms = Kms()
     key, other = kms.key(Origin="EXTERNAL"), kms.key(Origin="EXTERNAL")
-    asked, stranger = sent(kms, key, MATERIAL), sent(kms, other, MATERIAL)
-    changed = bytes([*asked["ImportToken"][:-1], asked["ImportToken"][-1] ^ 1])
+    request, other_request = build_import(kms, key, MATERIAL), build_import(kms, other, MATERIAL)
+    changed = bytes([*request["ImportToken"][:-1], request["ImportToken"][-1] ^ 1])
     for wrong, code in (
         ({"KeyId": other}, "InvalidImportTokenException"),
         ({"ImportToken": changed}, "InvalidImportTokenException"),
-        ({"EncryptedKeyMaterial": stranger["EncryptedKeyMaterial"]}, "InvalidCiphertextException"),
+        ({"EncryptedKeyMaterial": other_request["EncryptedKeyMaterial"]}, "InvalidCiphertextException"),
     ):
-        assert kms.refused("ImportKeyMaterial", **{**asked, **wrong}, **STAYS) == code
+        assert kms.rejected("ImportKeyMaterial", **{**request, **wrong}, **NO_EXPIRY) == code
     kms.now_ms += import_material.TOKEN_MS
-    assert kms.refused("ImportKeyMaterial", **asked, **STAYS) == "ExpiredImportTokenException"
+    assert kms.rejected("ImportKeyMaterial", **request, **NO_EXPIRY) == "ExpiredImportTokenException"
 
 
 WRONG: list[tuple[str, dict[str, Any]]] = [
     ("ValidationException", {}),
-    ("ValidationException", {"ValidTo": keys.moment(NOW_MS)}),
-    ("ValidationException", {"ValidTo": keys.moment(NOW_MS + 366 * DAY_MS)}),
-    ("ValidationException", {**STAYS, "ValidTo": keys.moment(NOW_MS + DAY_MS)}),
-    ("ValidationException", {**STAYS, "ImportType": "NEW_KEY_MATERIAL", "KeyMaterialId": "00" * 32}),
-    ("IncorrectKeyMaterialException", {**STAYS, "ImportType": "EXISTING_KEY_MATERIAL"}),
-    ("IncorrectKeyMaterialException", {**STAYS, "ImportType": "EXISTING_KEY_MATERIAL", "KeyMaterialId": "00" * 32}),
+    ("ValidationException", {"ValidTo": keys.to_datetime(NOW_MS)}),
+    ("ValidationException", {"ValidTo": keys.to_datetime(NOW_MS + 366 * DAY_MS)}),
+    ("ValidationException", {**NO_EXPIRY, "ValidTo": keys.to_datetime(NOW_MS + DAY_MS)}),
+    ("ValidationException", {**NO_EXPIRY, "ImportType": "NEW_KEY_MATERIAL", "KeyMaterialId": "00" * 32}),
+    ("IncorrectKeyMaterialException", {**NO_EXPIRY, "ImportType": "EXISTING_KEY_MATERIAL"}),
+    ("IncorrectKeyMaterialException", {**NO_EXPIRY, "ImportType": "EXISTING_KEY_MATERIAL", "KeyMaterialId": "00" * 32}),
 ]
 
 
-def test_what_does_not_fit_together_is_refused() -> None:
+def test_what_does_not_fit_together_is_rejected() -> None:
     kms = Kms()
     key = kms.key(Origin="EXTERNAL")
-    asked = sent(kms, key, MATERIAL)
-    for code, more in WRONG:
-        assert kms.refused("ImportKeyMaterial", **asked, **more) == code, more
-    assert kms.refused("ImportKeyMaterial", **sent(kms, key, b"short"), **STAYS) == "IncorrectKeyMaterialException"
+    request = build_import(kms, key, MATERIAL)
+    for code, overrides in WRONG:
+        assert kms.rejected("ImportKeyMaterial", **request, **overrides) == code, overrides
+    assert (
+        kms.rejected("ImportKeyMaterial", **build_import(kms, key, b"short"), **NO_EXPIRY)
+        == "IncorrectKeyMaterialException"
+    )
     unknown: dict[str, Any] = {"WrappingAlgorithm": "RSAES_PKCS1_V1_5", "WrappingKeySpec": "RSA_2048"}
-    assert kms.refused("GetParametersForImport", KeyId=key, **unknown) == "UnsupportedOperationException"
-    assert kms.refused("EnableKeyRotation", KeyId=key) == "UnsupportedOperationException"
+    assert kms.rejected("GetParametersForImport", KeyId=key, **unknown) == "UnsupportedOperationException"
+    assert kms.rejected("EnableKeyRotation", KeyId=key) == "UnsupportedOperationException"
 
 
-def test_deleted_material_is_out_of_a_recorded_import_once_its_epochs_key_is_destroyed() -> None:
+def test_recorded_import_cannot_be_decrypted_after_its_domain_key_is_destroyed() -> None:
     kms = Kms()
     key = kms.key(Origin="EXTERNAL")
-    recorded = sent(kms, key, MATERIAL)
-    kms("ImportKeyMaterial", **recorded, **STAYS)
-    known = kms.ring.of("local").keys[key]
-    arn, loader = key_store.key_arn(known), asymmetric.Loader()
-    opened = import_material.read(DOMAIN, arn, recorded["ImportToken"], NOW_MS)
-    assert import_material.unwrapped(opened, loader, recorded["EncryptedKeyMaterial"]) == MATERIAL, (
+    recorded = build_import(kms, key, MATERIAL)
+    kms("ImportKeyMaterial", **recorded, **NO_EXPIRY)
+    stored_key = kms.store.region("local").keys[key]
+    arn, loader = key_store.key_arn(stored_key), asymmetric.PrivateKeyCache()
+    parameters = import_material.decrypt_token(DOMAIN, arn, recorded["ImportToken"], NOW_MS)
+    assert import_material.unwrap_material(parameters, loader, recorded["EncryptedKeyMaterial"]) == MATERIAL, (
         "the attack works before"
     )
-    assert kms.ring.lost_epoch == 0
+    assert kms.store.lost_epoch == 0
     kms("DeleteImportedKeyMaterial", KeyId=key)
     compacted = key_store.KeyStore()
-    compacted.apply(kms.ring.of("local").keys[key])
-    assert kms.ring.lost_epoch == compacted.lost_epoch == DOMAIN.epoch, "so that the next epoch begins"
+    compacted.apply(kms.store.region("local").keys[key])
+    assert kms.store.lost_epoch == compacted.lost_epoch == DOMAIN.epoch, "so that the next epoch begins"
     later = DOMAIN._replace(key=b"e" * 32, epoch=2)
     with pytest.raises(ciphertext.InvalidBlobError):
-        key_store.unwrap(later, known, known.current_version)
+        key_store.unwrap(later, stored_key, stored_key.current_version)
     with pytest.raises(import_material.TokenError) as caught:
-        import_material.read(later, arn, recorded["ImportToken"], NOW_MS)
+        import_material.decrypt_token(later, arn, recorded["ImportToken"], NOW_MS)
     assert caught.value.expired

@@ -28,7 +28,7 @@ ROLE = "arn:aws:iam::000000000000:role"
 
 
 @functools.cache
-def caller(role: str = "", own: document.Verdict = ALLOWED) -> authorization.Caller:
+def caller(role: str = "", verdict: document.Verdict = ALLOWED) -> authorization.Caller:
     """The operator, or a session of `role` whose own policies say this; the same one each time, as a process has it."""
     return authorization.Caller(
         arn=f"arn:aws:sts::000000000000:assumed-role/{role}/s" if role else authorization.ROOT_ARN,
@@ -38,16 +38,16 @@ def caller(role: str = "", own: document.Verdict = ALLOWED) -> authorization.Cal
         subject="s",
         issued_at_s=0,
         secret="s",
-        permits=lambda *_: own,
+        permits=lambda *_: verdict,
     )
 
 
-def watched(seen: list[Any], own: document.Verdict = ALLOWED) -> authorization.Caller:
-    """A session of `r`; what its own policies are asked (action, resource, context) is kept in `seen`."""
+def recording_caller(checks: list[Any], verdict: document.Verdict = ALLOWED) -> authorization.Caller:
+    """A session of `r`; what its own policies are asked (action, resource, context) is kept in `checks`."""
 
-    def permits(*question: Any) -> document.Verdict:
-        seen.append(question)
-        return own
+    def permits(*check: Any) -> document.Verdict:
+        checks.append(check)
+        return verdict
 
     return dataclasses.replace(caller("r"), permits=permits)
 
@@ -56,30 +56,36 @@ class Kms:
     """The operations over one ring, with hands on the clock."""
 
     def __init__(self) -> None:
-        self.ring = key_store.KeyStore()
+        self.store = key_store.KeyStore()
         self.now_ms = NOW_MS
         self.region = "local"
-        self.settled = authorization.DecisionCache()
+        self.decision_cache = authorization.DecisionCache()
 
     @property
-    def service(self) -> authorization.Service:
-        known = self.settled.at(self.ring.changes)
-        return authorization.Service(self.ring, DOMAIN, os.urandom, self.now_ms, asymmetric.Loader(), settled=known)
+    def service(self) -> authorization.OperationContext:
+        cache = self.decision_cache.for_version(self.store.changes)
+        return authorization.OperationContext(
+            self.store, DOMAIN, os.urandom, self.now_ms, asymmetric.PrivateKeyCache(), decision_cache=cache
+        )
 
-    def call(self, who: authorization.Caller, operation: str, parameters: Mapping[str, Any]) -> authorization.Call:
-        return authorization.Call(operation, parameters, self.ring.of(self.region), who, self.service)
+    def call(
+        self, principal: authorization.Caller, operation: str, parameters: Mapping[str, Any]
+    ) -> authorization.Call:
+        return authorization.Call(operation, parameters, self.store.region(self.region), principal, self.service)
 
-    def __call__(self, operation: str, who: authorization.Caller | None = None, **parameters: Any) -> Mapping[str, Any]:
+    def __call__(
+        self, operation: str, principal: authorization.Caller | None = None, **parameters: Any
+    ) -> Mapping[str, Any]:
         """The result; what changed is in the ring."""
-        outcome = table.OPERATIONS[operation].run(self.call(who or caller(), operation, parameters))
+        outcome = table.OPERATIONS[operation].run(self.call(principal or caller(), operation, parameters))
         assert bool(outcome.changes) <= table.OPERATIONS[operation].changes, "it said that it changes nothing"
-        for change in multi_region.spread(self.ring, outcome.changes):
-            self.ring.apply(change)
+        for change in multi_region.propagate(self.store, outcome.changes):
+            self.store.apply(change)
         return outcome.result
 
-    def refused(self, operation: str, who: authorization.Caller | None = None, **parameters: Any) -> str:
+    def rejected(self, operation: str, principal: authorization.Caller | None = None, **parameters: Any) -> str:
         with pytest.raises(authorization.KmsApiError) as caught:
-            self(operation, who, **parameters)
+            self(operation, principal, **parameters)
         return caught.value.code
 
     def at(self, region: str) -> Kms:
@@ -94,14 +100,18 @@ class Kms:
     def stored_key(self) -> KeyChanged:
         """A new key, as it is in the topic."""
         key_id = self.key()
-        return self.ring.of(self.region).keys[key_id]
+        return self.store.region(self.region).keys[key_id]
 
-    def tend(self) -> list[authorization.Change]:
+    def run_maintenance(self) -> list[authorization.Change]:
         call = self.call(caller(), "TendKeys", {})
-        due = [change for each in self.ring.regions() for change in lifecycle.due(call._replace(region=each))]
-        changes = multi_region.spread(self.ring, due)
+        due = [
+            change
+            for region in self.store.regions()
+            for change in lifecycle.find_due_changes(call._replace(region=region))
+        ]
+        changes = multi_region.propagate(self.store, due)
         for change in changes:
-            self.ring.apply(change)
+            self.store.apply(change)
         return changes
 
 
@@ -111,19 +121,21 @@ def test_a_key_is_rotated_when_its_period_is_over_and_opens_all_that_it_sealed()
     kms("EnableKeyRotation", KeyId=key, RotationPeriodInDays=90)
     blobs = [kms("Encrypt", KeyId=key, Plaintext=b"0")["CiphertextBlob"]]
     kms.now_ms += 90 * DAY_MS - 1
-    assert kms.tend() == []
+    assert kms.run_maintenance() == []
     for period in (1, 2, 3):
         kms.now_ms = NOW_MS + period * 91 * DAY_MS
-        [changed] = kms.tend()
+        [changed] = kms.run_maintenance()
         assert isinstance(changed, KeyChanged)
         assert len(changed.versions) == period + 1
-        assert kms.tend() == [], "once"
+        assert kms.run_maintenance() == [], "once"
         blobs.append(kms("Encrypt", KeyId=key, Plaintext=b"%d" % period)["CiphertextBlob"])
     assert [kms("Decrypt", CiphertextBlob=blob)["Plaintext"] for blob in blobs] == [b"0", b"1", b"2", b"3"]
-    assert [each["RotationType"] for each in kms("ListKeyRotations", KeyId=key)["Rotations"]] == ["AUTOMATIC"] * 3
+    assert [rotation["RotationType"] for rotation in kms("ListKeyRotations", KeyId=key)["Rotations"]] == [
+        "AUTOMATIC"
+    ] * 3
     kms("DisableKeyRotation", KeyId=key)
     kms.now_ms += 400 * DAY_MS
-    assert kms.tend() == []
+    assert kms.run_maintenance() == []
 
 
 def test_however_often_a_key_is_rotated_each_old_ciphertext_opens_with_its_context_only() -> None:
@@ -133,12 +145,14 @@ def test_however_often_a_key_is_rotated_each_old_ciphertext_opens_with_its_conte
     for number in range(lifecycle.ON_DEMAND_MAX):
         sealed.append(kms("Encrypt", KeyId=key, Plaintext=b"%d" % number, EncryptionContext={"n": str(number)}))
         kms("RotateKeyOnDemand", KeyId=key)
-    assert kms.refused("RotateKeyOnDemand", KeyId=key) == "LimitExceededException"
-    for number, each in enumerate(sealed):
-        blob = each["CiphertextBlob"]
-        found = kms("Decrypt", CiphertextBlob=blob, EncryptionContext={"n": str(number)})
-        assert (found["Plaintext"], found["KeyId"]) == (b"%d" % number, each["KeyId"])
-        assert kms.refused("Decrypt", CiphertextBlob=blob, EncryptionContext={"n": "x"}) == "InvalidCiphertextException"
+    assert kms.rejected("RotateKeyOnDemand", KeyId=key) == "LimitExceededException"
+    for number, encrypted in enumerate(sealed):
+        blob = encrypted["CiphertextBlob"]
+        decrypted = kms("Decrypt", CiphertextBlob=blob, EncryptionContext={"n": str(number)})
+        assert (decrypted["Plaintext"], decrypted["KeyId"]) == (b"%d" % number, encrypted["KeyId"])
+        assert (
+            kms.rejected("Decrypt", CiphertextBlob=blob, EncryptionContext={"n": "x"}) == "InvalidCiphertextException"
+        )
 
 
 def test_a_key_is_destroyed_after_its_waiting_period_with_its_aliases_and_grants() -> None:
@@ -155,15 +169,15 @@ def test_a_key_is_destroyed_after_its_waiting_period_with_its_aliases_and_grants
     assert kms("DescribeKey", KeyId=key)["KeyMetadata"]["KeyState"] == "Disabled"
     kms("ScheduleKeyDeletion", KeyId=key, PendingWindowInDays=7)
     kms.now_ms += 7 * DAY_MS - 1
-    assert kms.tend() == []
+    assert kms.run_maintenance() == []
     kms.now_ms += 1
-    [gone] = kms.tend()
-    assert isinstance(gone, KeyChanged)
-    assert (gone.state, gone.versions) == (key_store.DELETED, {})
-    assert kms.refused("DescribeKey", KeyId=key) == "NotFoundException"
-    assert kms.refused("Decrypt", CiphertextBlob=sealed) == "InvalidCiphertextException"
-    assert {each["AliasName"] for each in kms("ListAliases")["Aliases"]} == key_store.AWS_ALIASES.keys()
-    assert [each["KeyId"] for each in kms("ListKeys")["Keys"]] == [other]
+    [tombstone] = kms.run_maintenance()
+    assert isinstance(tombstone, KeyChanged)
+    assert (tombstone.state, tombstone.versions) == (key_store.DELETED, {})
+    assert kms.rejected("DescribeKey", KeyId=key) == "NotFoundException"
+    assert kms.rejected("Decrypt", CiphertextBlob=sealed) == "InvalidCiphertextException"
+    assert {alias["AliasName"] for alias in kms("ListAliases")["Aliases"]} == key_store.AWS_ALIASES.keys()
+    assert [listed_key["KeyId"] for listed_key in kms("ListKeys")["Keys"]] == [other]
 
 
 def test_an_rsa_ciphertext_that_looks_like_a_symmetric_one_has_no_material_id(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -179,8 +193,8 @@ def test_a_key_has_at_most_fifty_aliases() -> None:
     full, other = kms.key(), kms.key()
     for number in range(51):
         kms("CreateAlias", AliasName=f"alias/{number}", TargetKeyId=full if number else other)
-    assert kms.refused("CreateAlias", AliasName="alias/new", TargetKeyId=full) == "LimitExceededException"
-    assert kms.refused("UpdateAlias", AliasName="alias/0", TargetKeyId=full) == "LimitExceededException"
+    assert kms.rejected("CreateAlias", AliasName="alias/new", TargetKeyId=full) == "LimitExceededException"
+    assert kms.rejected("UpdateAlias", AliasName="alias/0", TargetKeyId=full) == "LimitExceededException"
     kms("UpdateAlias", AliasName="alias/1", TargetKeyId=full)
 
 
@@ -194,17 +208,23 @@ DELEGATIONS: list[tuple[dict[str, Any], bool]] = [
 ]
 
 
-@pytest.mark.parametrize(("asked", "good"), DELEGATIONS)
-def test_who_may_grant_by_a_grant_alone_hands_on_no_more_than_that(asked: dict[str, Any], good: bool) -> None:
+@pytest.mark.parametrize(("requested", "is_allowed"), DELEGATIONS)
+def test_delegated_grant_cannot_allow_more_than_its_parent(requested: dict[str, Any], is_allowed: bool) -> None:
     kms = Kms()
     key, risk = kms.key(), caller("risk", SILENT)
-    held: dict[str, Any] = {"Constraints": {"EncryptionContextSubset": {"topic": "a"}}}
-    kms("CreateGrant", KeyId=key, GranteePrincipal=f"{ROLE}/risk", Operations=["Decrypt", "CreateGrant"], **held)
-    given = {"KeyId": key, "GranteePrincipal": f"{ROLE}/audit", **asked}
-    if good:
-        kms("CreateGrant", risk, **given)
+    parent_constraints: dict[str, Any] = {"Constraints": {"EncryptionContextSubset": {"topic": "a"}}}
+    kms(
+        "CreateGrant",
+        KeyId=key,
+        GranteePrincipal=f"{ROLE}/risk",
+        Operations=["Decrypt", "CreateGrant"],
+        **parent_constraints,
+    )
+    parameters = {"KeyId": key, "GranteePrincipal": f"{ROLE}/audit", **requested}
+    if is_allowed:
+        kms("CreateGrant", risk, **parameters)
     else:
-        assert kms.refused("CreateGrant", risk, **given) == "AccessDeniedException"
+        assert kms.rejected("CreateGrant", risk, **parameters) == "AccessDeniedException"
 
 
 def statement(effect: str, principal: str, action: str = "kms:*", **more: Any) -> dict[str, Any]:
@@ -238,27 +258,27 @@ DECISIONS: list[tuple[list[dict[str, Any]], document.Verdict, bool]] = [
 ]
 
 
-@pytest.mark.parametrize(("statements", "own", "expected"), DECISIONS)
-def test_both_policies_decide(statements: list[dict[str, Any]], own: document.Verdict, expected: bool) -> None:
+@pytest.mark.parametrize(("statements", "verdict", "expected"), DECISIONS)
+def test_both_policies_decide(statements: list[dict[str, Any]], verdict: document.Verdict, expected: bool) -> None:
     kms = Kms()
     key = kms.key(Policy=json.dumps({"Version": "2012-10-17", "Statement": statements}))
-    who = caller("r", own)
+    principal = caller("r", verdict)
     if expected:
-        assert kms("Encrypt", who, KeyId=key, Plaintext=b"x")
+        assert kms("Encrypt", principal, KeyId=key, Plaintext=b"x")
     else:
-        assert kms.refused("Encrypt", who, KeyId=key, Plaintext=b"x") == "AccessDeniedException"
+        assert kms.rejected("Encrypt", principal, KeyId=key, Plaintext=b"x") == "AccessDeniedException"
 
 
 @pytest.mark.parametrize("operation", ["CreateKey", "TagResource"])
 def test_a_key_has_at_most_fifty_tags(operation: str) -> None:
     kms = Kms()
-    given: dict[str, Any] = {"KeyId": kms.key()} if operation == "TagResource" else {}
+    parameters: dict[str, Any] = {"KeyId": kms.key()} if operation == "TagResource" else {}
     tags = [{"TagKey": f"t{number}", "TagValue": ""} for number in range(51)]
-    assert kms.refused(operation, **given, Tags=tags) == "TagException"
-    kms(operation, **given, Tags=tags[:50])
+    assert kms.rejected(operation, **parameters, Tags=tags) == "TagException"
+    kms(operation, **parameters, Tags=tags[:50])
 
 
-def test_a_policy_may_ask_for_the_tags_of_a_key_and_for_those_that_a_call_brings() -> None:
+def test_policy_can_test_resource_and_request_tags() -> None:
     kms = Kms()
 
     def allow(action: str, name: str, value: str) -> dict[str, Any]:
@@ -271,18 +291,18 @@ def test_a_policy_may_ask_for_the_tags_of_a_key_and_for_those_that_a_call_brings
     )
     tags = [{"TagKey": "team", "TagValue": "risk"}, {"TagKey": "note", "TagValue": "x"}]
     key = kms.key(Policy=policy(*statements), Tags=tags)
-    who = caller("r", SILENT)
-    assert kms("Encrypt", who, KeyId=key, Plaintext=b"x")
-    kms("UntagResource", who, KeyId=key, TagKeys=["note"])
-    assert kms.refused("UntagResource", who, KeyId=key, TagKeys=["team"]) == "AccessDeniedException"
+    principal = caller("r", SILENT)
+    assert kms("Encrypt", principal, KeyId=key, Plaintext=b"x")
+    kms("UntagResource", principal, KeyId=key, TagKeys=["note"])
+    assert kms.rejected("UntagResource", principal, KeyId=key, TagKeys=["team"]) == "AccessDeniedException"
     sales = [{"TagKey": "team", "TagValue": "sales"}]
-    assert kms.refused("TagResource", who, KeyId=key, Tags=sales) == "AccessDeniedException"
-    kms("TagResource", who, KeyId=key, Tags=tags[:1])
+    assert kms.rejected("TagResource", principal, KeyId=key, Tags=sales) == "AccessDeniedException"
+    kms("TagResource", principal, KeyId=key, Tags=tags[:1])
     kms("TagResource", KeyId=key, Tags=sales)
-    assert kms.refused("Encrypt", who, KeyId=key, Plaintext=b"x") == "AccessDeniedException"
-    asked: list[Any] = []
-    kms("CreateKey", watched(asked), Tags=tags)
-    context = asked[0][2]
+    assert kms.rejected("Encrypt", principal, KeyId=key, Plaintext=b"x") == "AccessDeniedException"
+    checks: list[Any] = []
+    kms("CreateKey", recording_caller(checks), Tags=tags)
+    context = checks[0][2]
     assert (context["aws:RequestTag/team"], context["aws:TagKeys"]) == (("risk",), ("team", "note"))
 
 
@@ -293,23 +313,25 @@ def test_a_denial_is_stronger_than_a_grant() -> None:
     for key in keys:
         kms("CreateGrant", KeyId=key, GranteePrincipal=f"{ROLE}/r", Operations=["Encrypt"])
     assert kms("Encrypt", caller("r", SILENT), KeyId=keys[0], Plaintext=b"x")
-    assert kms.refused("Encrypt", caller("r", DENIED), KeyId=keys[0], Plaintext=b"x") == "AccessDeniedException"
-    assert kms.refused("Encrypt", caller("r", SILENT), KeyId=keys[1], Plaintext=b"x") == "AccessDeniedException"
+    assert kms.rejected("Encrypt", caller("r", DENIED), KeyId=keys[0], Plaintext=b"x") == "AccessDeniedException"
+    assert kms.rejected("Encrypt", caller("r", SILENT), KeyId=keys[1], Plaintext=b"x") == "AccessDeniedException"
 
 
 def test_a_grant_is_retired_by_its_token_and_is_another_one_unless_it_has_a_name() -> None:
-    kms, ends = Kms(), caller("audit", SILENT)
+    kms, retirer = Kms(), caller("audit", SILENT)
     key = kms.key()
     granted: dict[str, Any] = {"KeyId": key, "GranteePrincipal": f"{ROLE}/risk", "RetiringPrincipal": f"{ROLE}/audit"}
-    named, first, second = (kms("CreateGrant", **granted, Operations=["Decrypt"], Name=name) for name in ("n", "", ""))
-    assert kms("CreateGrant", **granted, Operations=["Decrypt"], Name="n") == named
-    for each in (first, second):
-        kms("RetireGrant", ends, GrantToken=each["GrantToken"])
-    assert [each["GrantId"] for each in kms("ListGrants", KeyId=key)["Grants"]] == [named["GrantId"]]
-    assert kms.refused("RetireGrant", ends, GrantToken=first["GrantToken"]) == "InvalidGrantTokenException"
+    named_grant, first, second = (
+        kms("CreateGrant", **granted, Operations=["Decrypt"], Name=name) for name in ("n", "", "")
+    )
+    assert kms("CreateGrant", **granted, Operations=["Decrypt"], Name="n") == named_grant
+    for grant in (first, second):
+        kms("RetireGrant", retirer, GrantToken=grant["GrantToken"])
+    assert [grant["GrantId"] for grant in kms("ListGrants", KeyId=key)["Grants"]] == [named_grant["GrantId"]]
+    assert kms.rejected("RetireGrant", retirer, GrantToken=first["GrantToken"]) == "InvalidGrantTokenException"
 
 
-def test_a_region_has_a_name_that_begins_no_other_entry() -> None:
+def test_region_name_cannot_collide_with_other_record_keys() -> None:
     """Else a key of region `alias` would take the place of an alias in the compacted topic."""
     for region in ("alias", "key", "grant", "", "eu-north-1/key", "EU-north-1", "local/alias", "x" * 70, "a-b\n"):
         with pytest.raises(authorization.KmsApiError, match="region: expected"):
@@ -318,52 +340,55 @@ def test_a_region_has_a_name_that_begins_no_other_entry() -> None:
         authorization.check_region(good)
 
 
-def test_a_permission_is_remembered_unless_a_condition_or_a_change_may_say_otherwise() -> None:
-    asked: list[Any] = []
-    kms, who = Kms(), watched(asked, SILENT)
+def test_decision_is_cached_unless_conditional_or_changed() -> None:
+    checks: list[Any] = []
+    kms, principal = Kms(), recording_caller(checks, SILENT)
     use = statement("Allow", f"{ROLE}/r", "kms:Encrypt")
     key = kms.key(Policy=policy(use))
     first, second = ({"KeyId": key, "Plaintext": b"p", "EncryptionContext": {"topic": topic}} for topic in "ab")
-    kms("Encrypt", who, **first)
-    kms("Encrypt", who, **second)
-    assert len(asked) == 1
+    kms("Encrypt", principal, **first)
+    kms("Encrypt", principal, **second)
+    assert len(checks) == 1
     kms("DisableKey", KeyId=key)
-    assert kms.refused("Encrypt", who, **first) == "DisabledException"
+    assert kms.rejected("Encrypt", principal, **first) == "DisabledException"
     kms("EnableKey", KeyId=key)
     condition = {"StringEquals": {"kms:EncryptionContext:topic": "a"}}
     kms("PutKeyPolicy", KeyId=key, Policy=policy({**use, "Condition": condition}))
-    kms("Encrypt", who, **first)
-    assert kms.refused("Encrypt", who, **second) == "AccessDeniedException"
+    kms("Encrypt", principal, **first)
+    assert kms.rejected("Encrypt", principal, **second) == "AccessDeniedException"
     kms("PutKeyPolicy", KeyId=key, Policy=policy({**use, "Effect": "Deny"}, use))
-    assert kms.refused("Encrypt", who, **first) == "AccessDeniedException"
+    assert kms.rejected("Encrypt", principal, **first) == "AccessDeniedException"
 
 
-def test_a_dry_run_may_ask_for_permission_alone_without_any_ciphertext() -> None:
+def test_dry_run_can_check_permission_without_a_ciphertext() -> None:
     kms = Kms()
     key, other = kms.key(), kms.key()
     dry: dict[str, Any] = {"DryRun": True, "DryRunModifiers": ["IGNORE_CIPHERTEXT"]}
-    assert kms.refused("Decrypt", KeyId=key, **dry) == "DryRunOperationException"
-    assert kms.refused("Decrypt", caller("r", SILENT), KeyId=key, **dry) == "AccessDeniedException"
-    assert kms.refused("Decrypt", **dry) == "ValidationException"
-    assert kms.refused("Decrypt", KeyId=key, DryRunModifiers=["IGNORE_CIPHERTEXT"]) == "InvalidCiphertextException"
-    assert kms.refused("ReEncrypt", SourceKeyId=key, DestinationKeyId=other, **dry) == "DryRunOperationException"
+    assert kms.rejected("Decrypt", KeyId=key, **dry) == "DryRunOperationException"
+    assert kms.rejected("Decrypt", caller("r", SILENT), KeyId=key, **dry) == "AccessDeniedException"
+    assert kms.rejected("Decrypt", **dry) == "ValidationException"
+    assert kms.rejected("Decrypt", KeyId=key, DryRunModifiers=["IGNORE_CIPHERTEXT"]) == "InvalidCiphertextException"
+    assert kms.rejected("ReEncrypt", SourceKeyId=key, DestinationKeyId=other, **dry) == "DryRunOperationException"
     kms("DisableKey", KeyId=key)
-    assert kms.refused("Decrypt", KeyId=key, **dry) == "DisabledException"
+    assert kms.rejected("Decrypt", KeyId=key, **dry) == "DisabledException"
 
 
 def test_decapsulating_needs_its_own_permission_and_an_enabled_key() -> None:
-    kms, who = Kms(), caller("r", SILENT)
+    kms, principal = Kms(), caller("r", SILENT)
     key = kms.key(KeySpec="ML_KEM_1024", KeyUsage="ENCAPSULATE_DECAPSULATE")
-    named: dict[str, Any] = {"KeyId": key, "EncapsulationAlgorithm": "ML_KEM"}
-    assert kms.refused("Encapsulate", who, **named) == "AccessDeniedException"
+    key_parameters: dict[str, Any] = {"KeyId": key, "EncapsulationAlgorithm": "ML_KEM"}
+    assert kms.rejected("Encapsulate", principal, **key_parameters) == "AccessDeniedException"
     kms("CreateGrant", KeyId=key, GranteePrincipal=f"{ROLE}/r", Operations=["Encapsulate"])
-    made = kms("Encapsulate", who, **named)
-    given = {**named, "SharedSecretCiphertextBlob": made["SharedSecretCiphertextBlob"]}
-    assert kms.refused("Decapsulate", who, **given) == "AccessDeniedException"
-    assert kms("Decapsulate", **given)["SharedSecret"] == made["SharedSecret"]
-    assert kms.refused("Decapsulate", **named, SharedSecretCiphertextBlob=b"short") == "InvalidCiphertextException"
+    encapsulated = kms("Encapsulate", principal, **key_parameters)
+    parameters = {**key_parameters, "SharedSecretCiphertextBlob": encapsulated["SharedSecretCiphertextBlob"]}
+    assert kms.rejected("Decapsulate", principal, **parameters) == "AccessDeniedException"
+    assert kms("Decapsulate", **parameters)["SharedSecret"] == encapsulated["SharedSecret"]
+    assert (
+        kms.rejected("Decapsulate", **key_parameters, SharedSecretCiphertextBlob=b"short")
+        == "InvalidCiphertextException"
+    )
     kms("DisableKey", KeyId=key)
-    assert kms.refused("Decapsulate", **given) == "DisabledException"
+    assert kms.rejected("Decapsulate", **parameters) == "DisabledException"
 
 
 @pytest.mark.parametrize(
@@ -381,8 +406,8 @@ def test_decapsulating_needs_its_own_permission_and_an_enabled_key() -> None:
 def test_a_key_verifies_what_it_signed(spec: str, algorithm: str) -> None:
     kms = Kms()
     key = kms.key(KeySpec=spec, KeyUsage="SIGN_VERIFY")
-    given: dict[str, Any] = {"KeyId": key, "SigningAlgorithm": algorithm, "Message": b"pay 5"}
-    assert kms("Verify", **given, Signature=kms("Sign", **given)["Signature"])["SignatureValid"]
+    parameters: dict[str, Any] = {"KeyId": key, "SigningAlgorithm": algorithm, "Message": b"pay 5"}
+    assert kms("Verify", **parameters, Signature=kms("Sign", **parameters)["Signature"])["SignatureValid"]
 
 
 @pytest.mark.parametrize("bits", [224, 384, 512])

@@ -12,67 +12,80 @@ from botocore.auth import SigV4Auth
 from botocore.awsrequest import AWSRequest
 from tests.functions.kms.boto_client import operator
 from tests.functions.kms.local_system import System
-from tests.functions.kms.test_import_material import wrapped
-from tests.functions.kms.test_no_plaintext import leaks
+from tests.functions.kms.test_import_material import wrap_material
+from tests.functions.kms.test_no_plaintext import find_leaks
 from tests.support.waiting import eventually
 
 CONTEXT = {"topic": "payments"}
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 
-async def test_every_call_is_in_the_trail_without_what_it_was_about(system: System) -> None:
+async def test_every_call_is_in_the_trail_without_its_payload(system: System) -> None:
     kms = await operator(system)
     key = (await kms("create_key"))["KeyMetadata"]["KeyId"]
     sealed = await kms("encrypt", KeyId=key, Plaintext=b"not for the log", EncryptionContext=CONTEXT)
-    await kms.refused("decrypt", CiphertextBlob=sealed["CiphertextBlob"])
-    record = await system.audited("Encrypt")
+    await kms.rejected("decrypt", CiphertextBlob=sealed["CiphertextBlob"])
+    record = await system.wait_for_audit_record("Encrypt")
     assert (record["awsRegion"], record["sourceIPAddress"]) == ("eu-north-1", "127.0.0.1")
     assert record["userIdentity"]["arn"] == "arn:aws:iam::000000000000:root"
     assert record["requestParameters"]["encryptionContext"] == CONTEXT
     assert "Boto3" in record["userAgent"]
-    assert (await system.audited("CreateKey"))["sourceIPAddress"] == "127.0.0.1"
-    await system.audited("Decrypt", "InvalidCiphertextException")
-    stored = [each for topic in ("kms.audit", "kms.calls", "kms.keys") for each in await system.records(topic)]
-    everything = b"".join(each.value or b"" for each in stored)
+    assert (await system.wait_for_audit_record("CreateKey"))["sourceIPAddress"] == "127.0.0.1"
+    await system.wait_for_audit_record("Decrypt", "InvalidCiphertextException")
+    stored = [
+        stored_record
+        for topic in ("kms.audit", "kms.calls", "kms.keys")
+        for stored_record in await system.records(topic)
+    ]
+    everything = b"".join(stored_record.value or b"" for stored_record in stored)
     assert b"not for the log" not in everything
     assert sealed["CiphertextBlob"] not in everything
 
 
 @pytest.mark.parametrize("spec", ["RSA_2048", "ECC_NIST_P256"])
 async def test_a_key_pair_comes_with_its_private_half_encrypted(system: System, spec: str) -> None:
-    kms, key = await operator(system, "local"), await system.key(f"alias/{spec}")
+    kms, key = await operator(system, "local"), await system.create_key(f"alias/{spec}")
     pair = await kms("generate_data_key_pair", KeyId=key, KeyPairSpec=spec, EncryptionContext=CONTEXT)
-    opened = await kms("decrypt", CiphertextBlob=pair["PrivateKeyCiphertextBlob"], EncryptionContext=CONTEXT)
-    assert opened["Plaintext"] == pair["PrivateKeyPlaintext"]
+    decrypted = await kms("decrypt", CiphertextBlob=pair["PrivateKeyCiphertextBlob"], EncryptionContext=CONTEXT)
+    assert decrypted["Plaintext"] == pair["PrivateKeyPlaintext"]
 
 
 async def test_a_mac_is_valid_only_for_its_message(system: System) -> None:
     kms = await operator(system)
     key = await kms("create_key", KeySpec="HMAC_384", KeyUsage="GENERATE_VERIFY_MAC")
-    named = {"KeyId": key["KeyMetadata"]["KeyId"], "MacAlgorithm": "HMAC_SHA_384"}
-    mac = (await kms("generate_mac", **named, Message=b"pay 5"))["Mac"]
-    assert (await kms("verify_mac", **named, Message=b"pay 5", Mac=mac))["MacValid"]
-    assert (await kms.refused("verify_mac", **named, Message=b"pay 6", Mac=mac))[0] == "KMSInvalidMacException"
+    mac_parameters = {"KeyId": key["KeyMetadata"]["KeyId"], "MacAlgorithm": "HMAC_SHA_384"}
+    mac = (await kms("generate_mac", **mac_parameters, Message=b"pay 5"))["Mac"]
+    assert (await kms("verify_mac", **mac_parameters, Message=b"pay 5", Mac=mac))["MacValid"]
+    assert (await kms.rejected("verify_mac", **mac_parameters, Message=b"pay 6", Mac=mac))[
+        0
+    ] == "KMSInvalidMacException"
 
 
 async def test_imported_material_ends_at_its_time_and_is_in_no_topic(system: System) -> None:
     kms, material, algorithm = await operator(system), os.urandom(32), "RSA_AES_KEY_WRAP_SHA_256"
     key = {"KeyId": (await kms("create_key", Origin="EXTERNAL"))["KeyMetadata"]["KeyId"]}
     until = datetime.datetime.fromtimestamp(int(system.clock.now()) + 9 * 86_400, datetime.UTC)
-    given = await kms("get_parameters_for_import", **key, WrappingAlgorithm=algorithm, WrappingKeySpec="RSA_2048")
-    sent = {"ImportToken": given["ImportToken"], "EncryptedKeyMaterial": wrapped(given, algorithm, material)}
+    import_parameters = await kms(
+        "get_parameters_for_import", **key, WrappingAlgorithm=algorithm, WrappingKeySpec="RSA_2048"
+    )
+    sent = {
+        "ImportToken": import_parameters["ImportToken"],
+        "EncryptedKeyMaterial": wrap_material(import_parameters, algorithm, material),
+    }
     await kms("import_key_material", **key, **sent, ValidTo=until)
     assert (await kms("describe_key", **key))["KeyMetadata"]["ValidTo"] == until
-    assert (await system.audited("ImportKeyMaterial"))["requestParameters"]["keyId"] == key["KeyId"]
+    assert (await system.wait_for_audit_record("ImportKeyMaterial"))["requestParameters"]["keyId"] == key["KeyId"]
     topics = ("kms.requests", "kms.replies", "kms.audit", "kms.keys")
-    records = {topic: b"".join(each.value or b"" for each in await system.records(topic)) for topic in topics}
-    assert leaks([material], records) == []
+    records = {
+        topic: b"".join(stored_record.value or b"" for stored_record in await system.records(topic)) for topic in topics
+    }
+    assert find_leaks([material], records) == []
 
 
 KEY = "the test's own key"
 ENCLAVE = {"Recipient": {"KeyEncryptionAlgorithm": "RSAES_OAEP_SHA_256", "AttestationDocument": b"document"}}
 UNSUPPORTED = "UnsupportedOperationException"
-REFUSED: list[tuple[str, dict[str, Any], str, str]] = [
+REJECTED: list[tuple[str, dict[str, Any], str, str]] = [
     ("describe_key", {"KeyId": "nothing"}, "NotFoundException", "Invalid keyId 'nothing'"),
     ("describe_key", {"KeyId": "alias/none"}, "NotFoundException", ":000000000000:alias/none is not found."),
     ("create_key", {"KeySpec": "RSA_2048"}, "ValidationException", "You must specify a KeyUsage value"),
@@ -88,19 +101,21 @@ REFUSED: list[tuple[str, dict[str, Any], str, str]] = [
 ]
 
 
-async def test_each_mistake_has_awss_error(system: System) -> None:
+async def test_invalid_calls_return_aws_errors(system: System) -> None:
     kms = await operator(system)
     key = (await kms("create_key"))["KeyMetadata"]["KeyId"]
-    for operation, parameters, code, message in REFUSED:
-        given = {name: key if value == KEY else value for name, value in parameters.items()}
-        found = await kms.refused(operation, **given)
-        assert found[0] == code, (operation, found)
-        assert message in found[1], (operation, found)
+    for operation, parameters, code, message in REJECTED:
+        arguments = {name: key if value == KEY else value for name, value in parameters.items()}
+        error = await kms.rejected(operation, **arguments)
+        assert error[0] == code, (operation, error)
+        assert message in error[1], (operation, error)
 
 
-async def test_a_call_that_was_signed_for_another_service_is_refused(system: System) -> None:
-    found = await system.operator()
-    who = botocore.credentials.Credentials(found.access_key_id, found.secret_access_key, found.session_token)
+async def test_a_call_that_was_signed_for_another_service_is_rejected(system: System) -> None:
+    session = await system.operator()
+    credentials = botocore.credentials.Credentials(
+        session.access_key_id, session.secret_access_key, session.session_token
+    )
     json_call = {"X-Amz-Target": "TrentService.ListKeys", "Content-Type": "application/x-amz-json-1.1"}
     form_call = {"Content-Type": "application/x-www-form-urlencoded"}
     invoke = "/2015-03-31/functions/none/invocations"
@@ -111,29 +126,33 @@ async def test_a_call_that_was_signed_for_another_service_is_refused(system: Sys
     ):
         for signed_for in (service, "s3"):
             request = AWSRequest("POST", f"{system.url}{path}", data=body, headers=headers)
-            SigV4Auth(who, signed_for, "eu-north-1").add_auth(request)
+            SigV4Auth(credentials, signed_for, "eu-north-1").add_auth(request)
             async with system.http() as http:
-                answer = await http.post(path, content=body, headers=dict(request.headers.items()))
-            told = answer.text + answer.headers.get("x-amzn-errortype", "")
-            assert (code in told and service in told) == (signed_for == "s3"), (service, signed_for, answer.text)
+                response = await http.post(path, content=body, headers=dict(request.headers.items()))
+            error_text = response.text + response.headers.get("x-amzn-errortype", "")
+            assert (code in error_text and service in error_text) == (signed_for == "s3"), (
+                service,
+                signed_for,
+                response.text,
+            )
 
 
 async def test_the_last_use_of_a_key_is_the_last_call_that_succeeded_with_it(system: System) -> None:
-    """Whichever way it came; no refusal, no look at the key; and the event is the one in the trail."""
+    """Whichever way it came; no rejection, no look at the key; and the event is the one in the trail."""
     kms = await operator(system, "local")
     key = (await kms("create_key"))["KeyMetadata"]
 
-    async def told(operation: str) -> dict[str, Any]:
+    async def get_last_usage(operation: str) -> dict[str, Any]:
         last: dict[str, Any] = (await kms("get_key_last_usage", KeyId=key["KeyId"]))["KeyLastUsage"]
         return last if last.get("Operation") == operation else {}
 
     sealed = (await kms("encrypt", KeyId=key["KeyId"], Plaintext=b"x"))["CiphertextBlob"]
-    await kms.refused("decrypt", CiphertextBlob=sealed, EncryptionContext={"a": "b"})
-    last = await eventually(lambda: told("Encrypt"), "the use is known") or {}
-    assert last["CloudTrailEventId"] == (await system.audited("Encrypt"))["eventID"]
+    await kms.rejected("decrypt", CiphertextBlob=sealed, EncryptionContext={"a": "b"})
+    last = await eventually(lambda: get_last_usage("Encrypt"), "the use is known") or {}
+    assert last["CloudTrailEventId"] == (await system.wait_for_audit_record("Encrypt"))["eventID"]
     async with system.client(await system.operator()) as client:
         await client.generate_data_key(key["KeyId"], {})
-    await eventually(lambda: told("GenerateDataKey"), "a use through the log is known")
+    await eventually(lambda: get_last_usage("GenerateDataKey"), "a use through the log is known")
     other = (await kms("create_key"))["KeyMetadata"]["KeyId"]
     await kms("re_encrypt", CiphertextBlob=sealed, DestinationKeyId=other)
-    await eventually(lambda: told("ReEncrypt"), "the key that only opened was used, too")
+    await eventually(lambda: get_last_usage("ReEncrypt"), "the key that only opened was used, too")

@@ -27,44 +27,44 @@ def chain(
     """`count` entries, after some that there are already; other records for another `mark`."""
     first = list(after or ())
     return first + [
-        entries.entry(name, {"eventName": "Decrypt", "eventID": f"{name}/{number + 1}{mark}"})
+        entries.build_entry(name, {"eventName": "Decrypt", "eventID": f"{name}/{number + 1}{mark}"})
         for number in range(len(first), count)
     ]
 
 
-def note(links: list[AuditRecordAppended], size: int, by: checkpoints.Signer = SIGNER) -> AuditCheckpointed:
+def note(links: list[AuditRecordAppended], size: int, signer: checkpoints.Signer = SIGNER) -> AuditCheckpointed:
     """The checkpoint of the first `size` entries of one chain."""
     tree = merkle.Frontier()
     for link in links[:size]:
-        tree = tree.add(checkpoints.leaf(link))
+        tree = tree.add(checkpoints.hash_leaf(link))
     return AuditCheckpointed(
-        chain=links[0].chain, size=size, note=checkpoints.signed(by, links[0].chain, tree), signed_at_ms=0
+        chain=links[0].chain, size=size, note=checkpoints.sign(signer, links[0].chain, tree), signed_at_ms=0
     )
 
 
 @dataclasses.dataclass
 class Files:
-    """A folder with `key`, `links` and `notes`, and the commands on them."""
+    """A directory with `key`, `links` and `notes`, and the commands on them."""
 
-    folder: Path
+    directory: Path
 
     def write(
-        self, links: list[AuditRecordAppended], found: list[AuditCheckpointed], saved: list[AuditCheckpointed]
+        self, links: list[AuditRecordAppended], logged: list[AuditCheckpointed], saved: list[AuditCheckpointed]
     ) -> None:
-        (self.folder / "key").write_text(f"{SIGNER.verifier}\n")
-        (self.folder / "links").write_bytes(b"".join(msgspec.json.encode(each) + b"\n" for each in links))
-        (self.folder / "notes").write_text("\n".join(each.note for each in found))
-        (self.folder / "saved").write_text("\n".join(each.note for each in saved))
+        (self.directory / "key").write_text(f"{SIGNER.verifier}\n")
+        (self.directory / "links").write_bytes(b"".join(msgspec.json.encode(link) + b"\n" for link in links))
+        (self.directory / "notes").write_text("\n".join(event.note for event in logged))
+        (self.directory / "saved").write_text("\n".join(event.note for event in saved))
 
     def path(self, name: str) -> str:
-        return str(self.folder / name)
+        return str(self.directory / name)
 
-    def run(self, *words: str) -> Result:
-        return CliRunner().invoke(cli.app, [*words, "--key", self.path("key")])
+    def run(self, *args: str) -> Result:
+        return CliRunner().invoke(cli.app, [*args, "--key", self.path("key")])
 
-    def on_files(self, *words: str, saved: bool = True) -> Result:
-        held = ("--from-checkpoint", self.path("saved")) if saved else ()
-        return self.run(*words, "--file", self.path("links"), "--checkpoints", self.path("notes"), *held)
+    def on_files(self, *args: str, saved: bool = True) -> Result:
+        saved_args = ("--from-checkpoint", self.path("saved")) if saved else ()
+        return self.run(*args, "--file", self.path("links"), "--checkpoints", self.path("notes"), *saved_args)
 
 
 LINKS = chain(12)
@@ -76,7 +76,7 @@ VERIFIER = Path(__file__).with_name("verify_audit.mjs")
 
 
 class Case(NamedTuple):
-    """What somebody did, and what must be said of it."""
+    """A way of tampering, and the expected report."""
 
     links: list[AuditRecordAppended]
     notes: list[AuditCheckpointed]
@@ -85,36 +85,36 @@ class Case(NamedTuple):
     message: str
 
 
-def changed(link: AuditRecordAppended) -> AuditRecordAppended:
+def corrupt(link: AuditRecordAppended) -> AuditRecordAppended:
     """One letter of its record is another, its fields are as they were."""
     return msgspec.structs.replace(link, record=link.record.replace("Decrypt", "Decrypu"))
 
 
-def forged(link: AuditRecordAppended) -> AuditRecordAppended:
+def forge(link: AuditRecordAppended) -> AuditRecordAppended:
     """Another record, whose fields fit."""
     return msgspec.structs.replace(link, record=link.record.replace("eventID", "eventId"))
 
 
-def fitted(links: list[AuditRecordAppended], place: int) -> list[AuditRecordAppended]:
+def rewrite_from(links: list[AuditRecordAppended], place: int) -> list[AuditRecordAppended]:
     """From `place` on all entries are others: what an administrator could write."""
     return chain(len(links), after=links[:place], mark="forged")
 
 
 CASES = {
-    "flip": Case([*LINKS[:3], changed(LINKS[3]), *LINKS[4:]], NOTES, 4, "changed"),
-    "flip the last": Case([*LINKS[:11], changed(LINKS[11])], NOTES, 12, "changed"),
-    "forge": Case([*LINKS[:3], forged(LINKS[3]), *LINKS[4:]], NOTES, 1, "rewritten: entries 1 to 5"),
-    "forge the last": Case([*LINKS[:11], forged(LINKS[11])], NOTES, 10, "rewritten: entries 10 to 12"),
+    "flip": Case([*LINKS[:3], corrupt(LINKS[3]), *LINKS[4:]], NOTES, 4, "changed"),
+    "flip the last": Case([*LINKS[:11], corrupt(LINKS[11])], NOTES, 12, "changed"),
+    "forge": Case([*LINKS[:3], forge(LINKS[3]), *LINKS[4:]], NOTES, 1, "rewritten: entries 1 to 5"),
+    "forge the last": Case([*LINKS[:11], forge(LINKS[11])], NOTES, 10, "rewritten: entries 10 to 12"),
     "drop": Case([*LINKS[:6], *LINKS[7:]], NOTES, 6, "rewritten: entries 6 to 9"),
     "drop the first": Case(LINKS[1:], NOTES, 1, "rewritten: entries 1 to 5"),
     "swap": Case([*LINKS[:6], LINKS[7], LINKS[6], *LINKS[8:]], NOTES, 6, "rewritten: entries 6 to 9"),
-    "append one that was changed": Case([*LINKS, changed(LINKS[1])], NOTES, 13, "changed"),
+    "append one that was changed": Case([*LINKS, corrupt(LINKS[1])], NOTES, 13, "changed"),
     "truncate": Case(LINKS[:10], NOTES, 11, "missing: a checkpoint was signed for 12 entries, but the trail has 10"),
     "truncate all": Case([], NOTES, 1, "missing: a checkpoint was signed for 5 entries, but the trail has 0"),
-    "add": Case([*LINKS[:8], *fitted(LINKS, 7)[7:8], *LINKS[8:]], NOTES, 6, "rewritten: entries 6 to 9"),
-    "rewrite the end": Case(fitted(LINKS, 10), NOTES, 10, "rewritten: entries 10 to 12"),
+    "add": Case([*LINKS[:8], *rewrite_from(LINKS, 7)[7:8], *LINKS[8:]], NOTES, 6, "rewritten: entries 6 to 9"),
+    "rewrite the end": Case(rewrite_from(LINKS, 10), NOTES, 10, "rewritten: entries 10 to 12"),
     "rewrite and sign again": Case(
-        fitted(LINKS, 6), [NOTES[0], note(fitted(LINKS, 6), 12)], 6, "rewritten: entries 6 to 9"
+        rewrite_from(LINKS, 6), [NOTES[0], note(rewrite_from(LINKS, 6), 12)], 6, "rewritten: entries 6 to 9"
     ),
     "another signer": Case(LINKS, [*NOTES[:2], note(LINKS, 12, FORGER)], 12, SIGNED_BY),
     "a wrong key under the right name": Case(LINKS, [*NOTES[:2], note(LINKS, 12, IMPOSTOR)], 12, SIGNED_BY),
@@ -127,16 +127,16 @@ CASES = {
 
 @pytest.fixture
 def files(tmp_path: Path) -> Files:
-    """Written as `sixfold audit` writes them; somebody saved the checkpoint of nine links."""
+    """Written as `sixfold audit` writes them; a user saved the checkpoint of nine links."""
     return Files(tmp_path)
 
 
 def test_an_untouched_trail_verifies(files: Files) -> None:
     files.write([*LINKS, *chain(2, "other")], NOTES, NOTES[1:2])
-    ran = files.on_files("verify", "--json")
-    found = json.loads(ran.output)
-    assert (ran.exit_code, found["problems"]) == (0, [])
-    assert found["covered"] == {CHAIN: 12, "other": 0}
+    outcome = files.on_files("verify", "--json")
+    report = json.loads(outcome.output)
+    assert (outcome.exit_code, report["problems"]) == (0, [])
+    assert report["covered"] == {CHAIN: 12, "other": 0}
     assert "12 of 14 entries match signed checkpoints" in files.on_files("verify", saved=False).output
 
 
@@ -144,68 +144,72 @@ def test_an_untouched_trail_verifies(files: Files) -> None:
 def test_tampering_is_named_with_its_first_position(name: str, files: Files) -> None:
     case = CASES[name]
     files.write(case.links, case.notes, NOTES[1:2])
-    ran = files.on_files("verify", "--json")
-    assert ran.exit_code == 1, ran.output
-    problems = json.loads(ran.output)["problems"]
-    assert (case.seq, True) in [(each["seq"], each["message"].startswith(case.message)) for each in problems], problems
+    outcome = files.on_files("verify", "--json")
+    assert outcome.exit_code == 1, outcome.output
+    problems = json.loads(outcome.output)["problems"]
+    assert (case.seq, True) in [
+        (problem["seq"], problem["message"].startswith(case.message)) for problem in problems
+    ], problems
 
 
 def test_a_checkpoint_of_another_chain_is_named() -> None:
     """In the topic; a file knows no chain but the one in the note."""
     other = msgspec.structs.replace(note(chain(4, "other"), 4), chain=CHAIN)
-    [found] = checkpoints.check(LINKS, [*NOTES, other], [SIGNER.verifier]).problems
-    assert (found.seq, "it was signed for 4 entries of other" in found.message) == (4, True)
+    [problem] = checkpoints.check(LINKS, [*NOTES, other], [SIGNER.verifier]).problems
+    assert (problem.seq, "it was signed for 4 entries of other" in problem.message) == (4, True)
 
 
-def test_a_trail_without_checkpoints_is_not_called_whole(files: Files) -> None:
+def test_verifying_a_file_requires_checkpoints(files: Files) -> None:
     files.write(LINKS, NOTES, [])
-    ran = files.run("verify", "--file", files.path("links"))
-    assert (ran.exit_code, "--file needs --checkpoints or --from-checkpoint" in ran.output) == (2, True), ran.output
+    outcome = files.run("verify", "--file", files.path("links"))
+    assert (outcome.exit_code, "--file needs --checkpoints or --from-checkpoint" in outcome.output) == (2, True), (
+        outcome.output
+    )
 
 
-def test_a_saved_checkpoint_that_another_key_signed_is_none(files: Files) -> None:
+def test_saved_checkpoint_of_another_key_is_rejected(files: Files) -> None:
     files.write(LINKS, NOTES, [note(LINKS, 12, FORGER)])
-    ran = files.on_files("verify", "--json")
-    assert ran.exit_code == 2
-    assert FORGER.verifier.key_hash.hex() in ran.output
-    assert SIGNER.verifier.key_hash.hex() in ran.output
+    outcome = files.on_files("verify", "--json")
+    assert outcome.exit_code == 2
+    assert FORGER.verifier.key_hash.hex() in outcome.output
+    assert SIGNER.verifier.key_hash.hex() in outcome.output
 
 
 def check_proof(files: Files, proof: str) -> tuple[Result, subprocess.CompletedProcess[str]]:
     """What both verifiers say of a proof."""
-    (files.folder / "proof").write_text(proof)
+    (files.directory / "proof").write_text(proof)
     ours = files.run("verify", "--proof", files.path("proof"), "--from-checkpoint", files.path("saved"))
     return ours, node("proof", files.path("key"), files.path("proof"), files.path("saved"))
 
 
-def node(*words: str) -> subprocess.CompletedProcess[str]:
+def node(*args: str) -> subprocess.CompletedProcess[str]:
     """The verifier in another language."""
     try:
-        return subprocess.run(["node", str(VERIFIER), *words], capture_output=True, text=True, timeout=30, check=False)
+        return subprocess.run(["node", str(VERIFIER), *args], capture_output=True, text=True, timeout=30, check=False)
     except FileNotFoundError:
         missing("node is missing; install the package nodejs")
 
 
-def test_a_second_opinion_agrees_on_every_case(files: Files) -> None:
+def test_javascript_verifier_agrees_on_every_case(files: Files) -> None:
     files.write([*LINKS, *chain(2, "other")], NOTES, NOTES[1:2])
-    ran = node("trail", files.path("key"), files.path("links"), files.path("notes"))
-    assert json.loads(ran.stdout) == {"ok": True, "chains": 2, "checkpoints": 3}, ran
+    outcome = node("trail", files.path("key"), files.path("links"), files.path("notes"))
+    assert json.loads(outcome.stdout) == {"ok": True, "chains": 2, "checkpoints": 3}, outcome
     for name, case in CASES.items():
         files.write(case.links, [*case.notes, NOTES[1]], NOTES[1:2])
-        ran = node("trail", files.path("key"), files.path("links"), files.path("notes"))
+        outcome = node("trail", files.path("key"), files.path("links"), files.path("notes"))
         if name != "no checkpoints":  # it knows nothing of what should be there and is not
-            assert (ran.returncode, json.loads(ran.stdout)["ok"]) == (1, False), (name, ran)
+            assert (outcome.returncode, json.loads(outcome.stdout)["ok"]) == (1, False), (name, outcome)
 
 
 @pytest.mark.parametrize(("event", "saved"), [(1, [1]), (12, [1]), (6, [0, 1]), (5, [2, 0, 1, 1])])
 def test_a_proof_is_checked_with_nothing_but_the_key(event: int, saved: list[int], files: Files) -> None:
-    files.write(LINKS, NOTES, [NOTES[each] for each in saved])
-    checked, other = check_proof(files, files.on_files("prove", f"{CHAIN}/{event}").output)
-    assert (checked.exit_code, f"{CHAIN}/{event}, is included" in checked.output) == (0, True), checked.output
+    files.write(LINKS, NOTES, [NOTES[index] for index in saved])
+    outcome, other = check_proof(files, files.on_files("prove", f"{CHAIN}/{event}").output)
+    assert (outcome.exit_code, f"{CHAIN}/{event}, is included" in outcome.output) == (0, True), outcome.output
     assert json.loads(other.stdout) == {"ok": True, "chain": CHAIN, "event": f"{CHAIN}/{event}"}, other
 
 
-SPOILT: dict[str, Callable[[dict[str, object]], object]] = {
+TAMPERED_PROOFS: dict[str, Callable[[dict[str, object]], object]] = {
     "record": lambda proof: {**proof, "record": str(proof["record"]).replace("Decrypt", "Encrypt")},
     "index": lambda proof: {**proof, "index": 5},
     "path": lambda proof: {**proof, "path": list(proof["path"])[:-1]},  # type: ignore[call-overload]
@@ -215,17 +219,17 @@ SPOILT: dict[str, Callable[[dict[str, object]], object]] = {
 }
 
 
-@pytest.mark.parametrize("name", SPOILT)
-def test_a_spoilt_proof_proves_nothing(name: str, files: Files) -> None:
+@pytest.mark.parametrize("name", TAMPERED_PROOFS)
+def test_tampered_proof_is_rejected(name: str, files: Files) -> None:
     files.write(LINKS, NOTES, NOTES[1:2])
     proof = json.loads(files.on_files("prove", f"{CHAIN}/7").output)
-    checked, other = check_proof(files, json.dumps(SPOILT[name](proof)))
-    assert (checked.exit_code, other.returncode, "is not a valid proof" in checked.output) == (1, 1, True), (
-        checked.output
+    outcome, other = check_proof(files, json.dumps(TAMPERED_PROOFS[name](proof)))
+    assert (outcome.exit_code, other.returncode, "is not a valid proof" in outcome.output) == (1, 1, True), (
+        outcome.output
     )
 
 
 def test_a_proof_must_continue_every_saved_checkpoint(files: Files) -> None:
-    files.write(LINKS, NOTES, [note([changed(LINKS[0]), *LINKS[1:]], 5), NOTES[1]])
-    checked, _ = check_proof(files, files.on_files("prove", f"{CHAIN}/7").output)
-    assert "not a continuation of the saved one with 5 entries" in " ".join(checked.output.split())
+    files.write(LINKS, NOTES, [note([corrupt(LINKS[0]), *LINKS[1:]], 5), NOTES[1]])
+    outcome, _ = check_proof(files, files.on_files("prove", f"{CHAIN}/7").output)
+    assert "not a continuation of the saved one with 5 entries" in " ".join(outcome.output.split())

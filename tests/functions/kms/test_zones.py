@@ -33,8 +33,8 @@ OTHER_ZONE = {"SIXFOLD_ZONE": "b", zones.SECRET_FILE: "/secret", zones.HOME_URL:
 def fetch(home: Path, zone: Path, now_ms: int = NOW_MS) -> None:
     """What `kms.sync` does, without HTTP."""
     while True:
-        asked = replication.request(zone, SECRET, zone.name, now_ms)
-        if not replication.store(zone, SECRET, asked, replication.reply(home, SECRET, asked.body, now_ms)):
+        request = replication.build_request(zone, SECRET, zone.name, now_ms)
+        if not replication.store(zone, SECRET, request, replication.build_reply(home, SECRET, request.body, now_ms)):
             return
 
 
@@ -44,9 +44,9 @@ def domain(data_dir: Path) -> file_format.DomainKeys:
 
 def test_another_zone_runs_nothing_that_needs_the_home_zones_disk(tmp_path: Path) -> None:
     """And nothing before it has the root key."""
-    words = ["--data-dir", str(tmp_path), "--bus", "kafka://k:9092", "up", "--dry-run", "--json"]
-    specs = {each["name"]: each for each in json.loads(CliRunner().invoke(app, words, env=OTHER_ZONE).stdout)}
-    assert {name: each["stage"] for name, each in specs.items()} == {
+    args = ["--data-dir", str(tmp_path), "--bus", "kafka://k:9092", "up", "--dry-run", "--json"]
+    specs = {spec["name"]: spec for spec in json.loads(CliRunner().invoke(app, args, env=OTHER_ZONE).stdout)}
+    assert {name: spec["stage"] for name, spec in specs.items()} == {
         "kms.sync": -1,
         "functions": 0,
         "gateway": 0,
@@ -55,8 +55,8 @@ def test_another_zone_runs_nothing_that_needs_the_home_zones_disk(tmp_path: Path
     assert " ".join(specs["functions"]["command"]).endswith(
         "--only iam,kms,schema_registry,volume --all --without kms.maintenance"
     )
-    assert "kms.sync" not in CliRunner().invoke(app, words).stdout
-    assert "only in the home zone" in str(CliRunner().invoke(app, [*words, "--only", "git"], env=OTHER_ZONE).exception)
+    assert "kms.sync" not in CliRunner().invoke(app, args).stdout
+    assert "only in the home zone" in str(CliRunner().invoke(app, [*args, "--only", "git"], env=OTHER_ZONE).exception)
 
 
 @pytest.mark.parametrize(
@@ -68,7 +68,7 @@ def test_another_zone_runs_nothing_that_needs_the_home_zones_disk(tmp_path: Path
         ({zones.HOME_URL: "home:6480"}, "kafka://k", "expected http://HOST:PORT"),
     ],
 )
-def test_incomplete_settings_of_a_zone_are_refused(
+def test_incomplete_settings_of_a_zone_are_rejected(
     monkeypatch: pytest.MonkeyPatch, changed: dict[str, str], bus: str, message: str
 ) -> None:
     for name, value in {**OTHER_ZONE, **changed}.items():
@@ -84,8 +84,8 @@ async def test_a_zone_gets_root_key_and_credential_from_the_home_gateway_only_wi
     monkeypatch.setenv("SIXFOLD_ZONE", "b")
     monkeypatch.setenv(zones.SECRET_FILE, str(secret))
     zones.prepare()
-    async with running_system(buses.Place("embedded:", home)) as system, system.http() as http:
-        for body in (b"", b"x" * 100, replication.request(other, SECRET, "b", NOW_MS).body):
+    async with running_system(buses.BusLocation("embedded:", home)) as system, system.http() as http:
+        for body in (b"", b"x" * 100, replication.build_request(other, SECRET, "b", NOW_MS).body):
             assert (await http.post(sync.PATH, content=body)).status_code == 403
         assert replication.other_zones(home) == []
         root_key.ensure(home)
@@ -98,7 +98,7 @@ async def test_a_zone_gets_root_key_and_credential_from_the_home_gateway_only_wi
         monkeypatch.setattr(vault, "harden", lambda: None)
         await sync.run(process)
         assert root_key.open_root(other) == root_key.open_root(home)
-        token = credentials.token(credentials.bootstrap(home))
+        token = credentials.read_token(credentials.bootstrap(home))
         assert credentials.Verifier(other).principal(token) == credentials.Principal("operator", "bootstrap")
 
         async with system.http(operator=True) as operator:  # with the variable, it is a gateway of another zone
@@ -115,17 +115,17 @@ async def test_a_zone_gets_root_key_and_credential_from_the_home_gateway_only_wi
 
 def test_a_recorded_exchange_shows_no_secret_and_cannot_be_used_again(tmp_path: Path) -> None:
     home, other = tmp_path / "a", tmp_path / "b"
-    first, second = (replication.request(other, SECRET, "b", NOW_MS) for _ in range(2))
-    reply = replication.reply(home, SECRET, first.body, NOW_MS)
-    assert credentials.token(credentials.bootstrap(home)).encode() not in reply
-    with pytest.raises(replication.RefusedError):
+    first, second = (replication.build_request(other, SECRET, "b", NOW_MS) for _ in range(2))
+    reply = replication.build_reply(home, SECRET, first.body, NOW_MS)
+    assert credentials.read_token(credentials.bootstrap(home)).encode() not in reply
+    with pytest.raises(replication.RejectedError):
         replication.store(other, SECRET, second, reply)
-    with pytest.raises(replication.RefusedError):
+    with pytest.raises(replication.RejectedError):
         replication.store(other, SECRET, first._replace(key=second.key), reply)
-    with pytest.raises(replication.RefusedError, match="clocks"):
-        replication.reply(home, SECRET, first.body, NOW_MS + HOUR_MS)
-    with pytest.raises(replication.RefusedError, match="name of a zone"):
-        replication.reply(home, SECRET, replication.request(other, SECRET, "../root", NOW_MS).body, NOW_MS)
+    with pytest.raises(replication.RejectedError, match="clocks"):
+        replication.build_reply(home, SECRET, first.body, NOW_MS + HOUR_MS)
+    with pytest.raises(replication.RejectedError, match="name of a zone"):
+        replication.build_reply(home, SECRET, replication.build_request(other, SECRET, "../root", NOW_MS).body, NOW_MS)
 
 
 def test_a_zone_keeps_its_own_seal_and_never_stores_a_sealed_root_key_without_one(
@@ -138,10 +138,10 @@ def test_a_zone_keeps_its_own_seal_and_never_stores_a_sealed_root_key_without_on
     root_key.create(home, passphrase=passphrase.read_text(), cost=CHEAP)
     with pytest.raises(RootKeyError, match="sixfold kms init"):
         fetch(home, other)
-    own = root_key.create(other, passphrase=passphrase.read_text(), cost=CHEAP).read_bytes()
+    original_file = root_key.create(other, passphrase=passphrase.read_text(), cost=CHEAP).read_bytes()
     fetch(home, other)
-    assert (root_key.open_root(other), root_key.status(other).seal) == (root_key.open_root(home), "passphrase")
-    assert own in [path.read_bytes() for path in (other / "kms").glob("root.*")]
+    assert (root_key.open_root(other), root_key.read_status(other).seal) == (root_key.open_root(home), "passphrase")
+    assert original_file in [path.read_bytes() for path in (other / "kms").glob("root.*")]
     root_key.create(tmp_path / "c")
     with pytest.raises(RootKeyError, match="sixfold kms rotate-root --seal"):
         fetch(home, tmp_path / "c")
@@ -149,31 +149,31 @@ def test_a_zone_keeps_its_own_seal_and_never_stores_a_sealed_root_key_without_on
 
 async def test_every_zone_decrypts_what_any_zone_encrypts_while_an_epoch_changes(tmp_path: Path) -> None:
     """No step is taken while a zone is away. In the end no zone has the old domain key."""
-    home, b, c = every = [tmp_path / name for name in "abc"]
+    home, b, c = data_dirs = [tmp_path / name for name in "abc"]
     kms, now_ms = Kms(), NOW_MS
-    kms.ring.apply(lifecycle.destroyed(kms.stored_key(), NOW_MS))
+    kms.store.apply(lifecycle.build_tombstone(kms.stored_key(), NOW_MS))
 
-    async def hour(*present: Path) -> tuple[list[int], int]:
+    async def run_hour(*present: Path) -> tuple[list[int], int]:
         nonlocal now_ms
         for zone in present:
             fetch(home, zone, now_ms)
         now_ms += HOUR_MS
-        for zone in every:  # only the home zone may act on it
-            await epochs.turn(zone, kms.ring, domain(zone), now_ms)
-        for writing in every:
-            blob = key_store.sealed(domain(writing), b"material", {}, os.urandom)
-            assert {key_store.opened(domain(reading), blob, {}) for reading in every} == {b"material"}
+        for zone in data_dirs:  # only the home zone may act on it
+            await epochs.advance_rotation(zone, kms.store, domain(zone), now_ms)
+        for writing in data_dirs:
+            blob = key_store.wrap_bytes(domain(writing), b"material", {}, os.urandom)
+            assert {key_store.unwrap_bytes(domain(reading), blob, {}) for reading in data_dirs} == {b"material"}
         root = root_key.open_root(home)
         return sorted(root.domain_keys), root.epoch
 
     for state in (([1, 2], 1), ([1, 2], 2), ([2], 2)):
-        assert [await hour(b, c), await hour(b), await hour(b)] == [state] * 3
-    await hour(b, c)
-    assert [list(root_key.open_root(zone).domain_keys) for zone in every] == [[2]] * 3
+        assert [await run_hour(b, c), await run_hour(b), await run_hour(b)] == [state] * 3
+    await run_hour(b, c)
+    assert [list(root_key.open_root(zone).domain_keys) for zone in data_dirs] == [[2]] * 3
 
 
 def _rotate(data_dir: Path) -> None:
-    root_key.edit(data_dir, lambda root, clear: epochs.rotated(data_dir, root, clear, NOW_MS, os.urandom))
+    root_key.edit(data_dir, lambda root, clear: epochs.rotate_root(data_dir, root, clear, NOW_MS, os.urandom))
 
 
 @pytest.mark.parametrize(
@@ -188,11 +188,11 @@ def test_a_home_zone_that_lost_its_disk_takes_no_key_from_the_others(
     for zone in (other, home):
         _rotate(zone)
     fetch(home, other)
-    kept = root_key.open_root(other)
-    assert (kept.epoch, list(kept.domain_keys)) == (1, [1, 2])
+    root = root_key.open_root(other)
+    assert (root.epoch, list(root.domain_keys)) == (1, [1, 2])
     loss(home)
     with pytest.raises(RootKeyError, match="another or an older root key"):
         fetch(home, other)
-    assert root_key.open_root(other) == kept
+    assert root_key.open_root(other) == root
     shutil.copy(other / "kms/root", home / "kms/root")
     fetch(home, other)

@@ -16,7 +16,7 @@ from sixfold_functions.mysql import engine
 @pytest.fixture(scope="session")
 def mariadb() -> debian.Programs:
     try:
-        return engine.programs()
+        return engine.find_programs()
     except debian.PackageError as error:
         missing(str(error))
 

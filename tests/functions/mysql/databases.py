@@ -17,11 +17,11 @@ from typing import Any
 
 import pymysql
 from tests.runtime.cli import commands
-from tests.support.patience import PATIENCE
+from tests.support.timeouts import TIMEOUT_FACTOR
 
 from sixfold_functions.mysql.cli import creation
 
-DEADLINE_S = 60.0 * PATIENCE
+DEADLINE_S = 60.0 * TIMEOUT_FACTOR
 WAITING = "SELECT 1 FROM information_schema.processlist WHERE state LIKE 'Waiting for semi-sync ACK%'"
 
 
@@ -29,7 +29,7 @@ def free_port() -> str:
     """The first of three free ports, below those that the kernel gives out."""
     while True:
         with contextlib.suppress(Exception):
-            return str(creation.free_port("127.0.0.1", [], 10_000 + secrets.randbelow(20_000)))
+            return str(creation.find_free_port("127.0.0.1", [], 10_000 + secrets.randbelow(20_000)))
 
 
 class Database:
@@ -60,71 +60,75 @@ class Database:
             return list(cursor.fetchall())
 
     def servers(self) -> dict[str, dict[str, Any]]:
-        return {each["server"]: each for each in self.sixfold.json("mysql", "status", self.name)["servers"]}
+        return {server["server"]: server for server in self.sixfold.json("mysql", "status", self.name)["servers"]}
 
-    def level(self) -> dict[str, dict[str, Any]]:
+    def wait_until_synced(self) -> dict[str, dict[str, Any]]:
         """Waits until there is a primary, and all other servers are replicas that have what it has now."""
-        found: dict[str, dict[str, Any]] = {}
+        servers: dict[str, dict[str, Any]] = {}
 
-        def is_level() -> bool:
-            found.update(self.servers())
-            roles = sorted(each["role"] for each in found.values())
+        def is_synced() -> bool:
+            servers.update(self.servers())
+            roles = sorted(server["role"] for server in servers.values())
             if roles != ["primary", *["replica"] * (len(roles) - 1)]:
                 return False
             with contextlib.suppress(pymysql.OperationalError):
                 last = self.run("SELECT @@gtid_binlog_pos")[0][0]
-                return all(each["gtid"] == last and os.path.exists(f"/proc/{each['pid']}") for each in found.values())
+                return all(
+                    server["gtid"] == last and os.path.exists(f"/proc/{server['pid']}") for server in servers.values()
+                )
             return False
 
-        commands.eventually(is_level, f"all servers of {self.name} are level")
-        return found
+        commands.eventually(is_synced, f"all servers of {self.name} are level")
+        return servers
 
     def primary(self) -> dict[str, Any]:
         """The primary's report, once all servers are level."""
-        return next(each for each in self.level().values() if each["role"] == "primary")
+        return next(server for server in self.wait_until_synced().values() if server["role"] == "primary")
 
-    def signal(self, prefix: str, how: signal.Signals = signal.SIGKILL) -> None:
+    def signal(self, prefix: str, signal_number: signal.Signals = signal.SIGKILL) -> None:
         """Sends a signal to the system's processes whose names begin with `prefix`."""
-        pids = [each["pid"] for each in self.sixfold.json("status")["processes"] if each["name"].startswith(prefix)]
+        pids = [
+            process["pid"] for process in self.sixfold.json("status")["processes"] if process["name"].startswith(prefix)
+        ]
         assert pids, prefix
         for pid in pids:
-            os.kill(pid, how)
+            os.kill(pid, signal_number)
 
 
-def up(sixfold: commands.Sixfold, name: str, *words: str) -> Database:
+def up(sixfold: commands.Sixfold, name: str, *args: str) -> Database:
     """Makes a database. It is patient with its primary, because the machine may be overloaded."""
     small = ("--buffer-pool-mb", "32", "--failover-ms", "5000", "--port", free_port())
-    return Database(sixfold, sixfold.json("mysql", "up", name, *small, *words))
+    return Database(sixfold, sixfold.json("mysql", "up", name, *small, *args))
 
 
-def start(sixfold: commands.Sixfold, *words: str) -> None:
-    """Starts a system with what databases need. `words` are further options of `sixfold up`."""
-    without = [word for name in ("storage", "writer", "backup") for word in ("--without", f"volume.{name}")]
-    started = sixfold.spawn("up", "--detach", "--port", "0", "--only", "mysql", *without, *words, timeout_s=DEADLINE_S)
+def start(sixfold: commands.Sixfold, *args: str) -> None:
+    """Starts a system with what databases need. `args` are further options of `sixfold up`."""
+    without = [arg for name in ("storage", "writer", "backup") for arg in ("--without", f"volume.{name}")]
+    started = sixfold.spawn("up", "--detach", "--port", "0", "--only", "mysql", *without, *args, timeout_s=DEADLINE_S)
     assert started.returncode == 0, started.stderr
 
 
 @contextlib.contextmanager
-def system(folder: Path, *words: str) -> Iterator[commands.Sixfold]:
+def system(directory: Path, *args: str) -> Iterator[commands.Sixfold]:
     """Such a system, while the block runs."""
-    sixfold = commands.Sixfold(folder / "data")
+    sixfold = commands.Sixfold(directory / "data")
     try:
-        start(sixfold, *words)
+        start(sixfold, *args)
         yield sixfold
     finally:
         sixfold.spawn("down", timeout_s=DEADLINE_S)
         sixfold.kill()
 
 
-def shell(sixfold: commands.Sixfold, script: str, folder: Path | None = None) -> str:
+def shell(sixfold: commands.Sixfold, script: str, directory: Path | None = None) -> str:
     """What a script of the documentation prints."""
     command = ["bash", "-ec", f'sixfold() {{ {shlex.join(sixfold.command)} "$@"; }}\n{script}']
-    return subprocess.check_output(command, text=True, env=sixfold.environment, cwd=folder)
+    return subprocess.check_output(command, text=True, env=sixfold.environment, cwd=directory)
 
 
-def files_with(secret: bytes, folder: Path) -> Iterator[str]:
-    """The names of the files below `folder` that contain `secret`."""
-    for path in folder.rglob("*"):
+def files_with(secret: bytes, directory: Path) -> Iterator[str]:
+    """The names of the files below `directory` that contain `secret`."""
+    for path in directory.rglob("*"):
         with contextlib.suppress(FileNotFoundError):
             if path.is_file() and secret in path.read_bytes():
                 yield path.name
@@ -135,25 +139,25 @@ def writing(
     connect: Callable[[], pymysql.Connection[Any]], table: str, acknowledged: list[int], pause_s: float = 0
 ) -> Iterator[Callable[[], None]]:
     """Four clients insert rows. Yields a function that waits for more commits."""
-    numbers, done = itertools.count(max(acknowledged, default=0) + 1000), threading.Event()
+    numbers, stopping = itertools.count(max(acknowledged, default=0) + 1000), threading.Event()
 
     def write() -> None:
-        while not done.wait(pause_s):
+        while not stopping.wait(pause_s):
             with contextlib.suppress(pymysql.MySQLError), connect() as connection:
-                while not done.wait(pause_s):
+                while not stopping.wait(pause_s):
                     connection.cursor().execute(f"INSERT INTO {table} (id) VALUES ({(number := next(numbers))})")
                     acknowledged.append(number)
 
-    def go_on() -> None:
+    def wait_for_commits() -> None:
         count = len(acknowledged) + 50
         commands.eventually(lambda: len(acknowledged) > count, "commits go on")
 
     with concurrent.futures.ThreadPoolExecutor() as pool:
         clients = [pool.submit(write) for _ in range(4)]
         try:
-            go_on()
-            yield go_on
+            wait_for_commits()
+            yield wait_for_commits
         finally:
-            done.set()
+            stopping.set()
     for client in clients:
         client.result()

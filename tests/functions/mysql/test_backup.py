@@ -32,53 +32,53 @@ def shop(sixfold: Sixfold) -> Database:
     return shop
 
 
-def order(database: Database, body: str = "'confidential'") -> list[tuple[Any, ...]]:
+def insert_order(database: Database, body: str = "'confidential'") -> list[tuple[Any, ...]]:
     """Inserts a row. Returns the ids of all."""
     return database.run(f"INSERT INTO orders (body) VALUES ({body})", ROWS)
 
 
-def snapshot(database: Database) -> dict[str, Any]:
+def take_snapshot(database: Database) -> dict[str, Any]:
     """Runs a check. Returns the newest snapshot, which must have the last transaction."""
     last = database.run("SELECT @@gtid_binlog_pos")[0][0]
     eventually(lambda: database.sixfold.json("mysql", "snapshot", database.name)["check"]["gtid"] == last, "checked")
-    found: dict[str, Any] = database.sixfold.json("mysql", "backups", database.name)["snapshots"][-1]
-    assert found["gtid"] == last
-    return found
+    newest: dict[str, Any] = database.sixfold.json("mysql", "backups", database.name)["snapshots"][-1]
+    assert newest["gtid"] == last
+    return newest
 
 
 @contextlib.contextmanager
-def made(sixfold: Sixfold, verb: str, new: str, source: str, *words: str) -> Iterator[Database]:
+def derived_database(sixfold: Sixfold, verb: str, new: str, source: str, *args: str) -> Iterator[Database]:
     port = databases.free_port()
-    yield Database(sixfold, sixfold.json("mysql", verb, new, "--from", source, "--replicas=0", "--port", port, *words))
-    sixfold.good("mysql", "delete", new, "--yes")
+    yield Database(sixfold, sixfold.json("mysql", verb, new, "--from", source, "--replicas=0", "--port", port, *args))
+    sixfold.run_ok("mysql", "delete", new, "--yes")
 
 
 def forget_local_snapshots(sixfold: Sixfold) -> None:
-    for folder in sixfold.data_dir.glob("mysql/*/snapshot-*"):
-        shutil.rmtree(folder)
+    for directory in sixfold.data_dir.glob("mysql/*/snapshot-*"):
+        shutil.rmtree(directory)
 
 
 def test_a_restore_has_what_was_committed_at_its_time_and_nothing_later(sixfold: Sixfold, shop: Database) -> None:
     def moment() -> str:
         at_ms = clock.now_ms(clock.SystemClock())
         eventually(lambda: clock.now_ms(clock.SystemClock()) > at_ms, "the clock goes on")
-        return clock.text(at_ms)
+        return clock.format_ms(at_ms)
 
-    states = [(order(shop), moment())]  # before the first snapshot
-    order(shop, "REPEAT('confidential', 500000)")
-    snapshot(shop)
-    states.append((order(shop), moment()))
-    order(shop)
+    states = [(insert_order(shop), moment())]  # before the first snapshot
+    insert_order(shop, "REPEAT('confidential', 500000)")
+    take_snapshot(shop)
+    states.append((insert_order(shop), moment()))
+    insert_order(shop)
     forget_local_snapshots(sixfold)
     for rows, at in states:
-        with made(sixfold, "restore", "past", "shop", "--to", at) as past:
+        with derived_database(sixfold, "restore", "past", "shop", "--to", at) as past:
             assert past.run(ROWS) == rows
-            assert len(order(past)) == len(rows) + 1
+            assert len(insert_order(past)) == len(rows) + 1
     assert not set(databases.files_with(b"confidential", sixfold.data_dir / "backups"))
 
 
 @pytest.mark.parametrize(
-    ("words", "message"),
+    ("args", "message"),
     [
         ("restore new --from shop --to 2020-01-01T00:00:00Z", "expected a time from"),
         ("restore new --from shop --to 2999-01-01T00:00:00Z", "expected a time from"),
@@ -88,82 +88,86 @@ def test_a_restore_has_what_was_committed_at_its_time_and_nothing_later(sixfold:
         ("clone ../new --from shop", "lower-case letter"),
     ],
 )
-def test_a_wrong_request_makes_nothing(sixfold: Sixfold, shop: Database, words: str, message: str) -> None:
-    assert message in " ".join(sixfold.bad("mysql", *words.split(), code=2).split())
+def test_an_invalid_request_creates_nothing(sixfold: Sixfold, shop: Database, args: str, message: str) -> None:
+    assert message in " ".join(sixfold.run_failing("mysql", *args.split(), code=2).split())
     assert not list(sixfold.data_dir.glob("*/*-new"))
 
 
-def test_a_clone_has_every_commit_goes_its_own_way_and_outlives_its_files(sixfold: Sixfold, shop: Database) -> None:
-    snapshot(shop)
-    sixfold.good("stop", "mysql.backup.shop")  # the command must not depend on the pace of the service
-    rows = order(shop)
-    with made(sixfold, "clone", "twin", "shop") as twin:
-        sixfold.good("start", "mysql.backup.shop")
+def test_a_clone_has_every_commit_is_independent_and_survives_the_loss_of_its_files(
+    sixfold: Sixfold, shop: Database
+) -> None:
+    take_snapshot(shop)
+    sixfold.run_ok("stop", "mysql.backup.shop")  # the command must not depend on the pace of the service
+    rows = insert_order(shop)
+    with derived_database(sixfold, "clone", "twin", "shop") as twin:
+        sixfold.run_ok("start", "mysql.backup.shop")
         assert twin.run(ROWS) == rows
         twin.run("DELETE FROM orders")
-        assert order(shop)[:-1] == rows
-        assert len(rows := order(twin)) == 1
+        assert insert_order(shop)[:-1] == rows
+        assert len(rows := insert_order(twin)) == 1
         at_ms = clock.now_ms(clock.SystemClock())
         eventually(lambda: sixfold.json("mysql", "backups", "twin")["latest_ms"] > at_ms, "the backup has the row")
-        names = [each["name"] for each in sixfold.json("status")["processes"] if ".twin" in each["name"]]
-        sixfold.good("stop", *names)
-        for folder in ("mysql/twin", "volume/mysql-twin"):
-            shutil.rmtree(sixfold.data_dir / folder)
+        names = [process["name"] for process in sixfold.json("status")["processes"] if ".twin" in process["name"]]
+        sixfold.run_ok("stop", *names)
+        for directory in ("mysql/twin", "volume/mysql-twin"):
+            shutil.rmtree(sixfold.data_dir / directory)
         forget_local_snapshots(sixfold)
-        with made(sixfold, "restore", "found", "twin") as found:
-            assert found.run(ROWS) == rows
-            rows = order(found)
-    assert "is deleted" in sixfold.bad("mysql", "clone", "again", "--from", "found", code=2)
-    with made(sixfold, "restore", "again", "found") as again:
+        with derived_database(sixfold, "restore", "found", "twin") as recovered:
+            assert recovered.run(ROWS) == rows
+            rows = insert_order(recovered)
+    assert "is deleted" in sixfold.run_failing("mysql", "clone", "again", "--from", "found", code=2)
+    with derived_database(sixfold, "restore", "again", "found") as again:
         assert again.run(ROWS) == rows
         # Its copies have no log before the snapshot, as after a trim. A new replica must begin with the store.
         assert sixfold.run("volume", "read", "--volume", "mysql-again", "--from", "1", "--count", "1").returncode
-        sixfold.good("mysql", "up", "again", "--replicas", "1")
-        assert again.run(ROWS, port=again.level()["b"]["port"]) == rows
+        sixfold.run_ok("mysql", "up", "again", "--replicas", "1")
+        assert again.run(ROWS, port=again.wait_until_synced()["b"]["port"]) == rows
 
 
 def test_a_check_replaces_a_damaged_snapshot_and_reports_a_damaged_log(sixfold: Sixfold, shop: Database) -> None:
-    order(shop)
-    damaged, part = snapshot(shop), max(sixfold.data_dir.glob("backups/mysql-shop/parts/*/000001"))
+    insert_order(shop)
+    damaged, part = take_snapshot(shop), max(sixfold.data_dir.glob("backups/mysql-shop/parts/*/000001"))
     part.write_bytes(part.read_bytes()[:-1])
-    assert snapshot(shop)["lsn"] == damaged["lsn"]
+    assert take_snapshot(shop)["lsn"] == damaged["lsn"]
     assert not part.exists()
-    sixfold.good("stop", *(helpers := ("mysql.backup.shop", "mysql.storage.shop")))  # they would repair the log
+    sixfold.run_ok("stop", *(helpers := ("mysql.backup.shop", "mysql.storage.shop")))  # they would repair the log
     log = {path: path.read_bytes() for path in sixfold.data_dir.glob("backups/mysql-shop/redo/*/*")}
     try:
         for path, content in log.items():
             path.write_bytes(bytes(len(content)))
-        assert "the check of shop failed" in sixfold.bad("mysql", "snapshot", "shop", code=1)
-        assert "failed" in sixfold.good("mysql", "status", "shop")
+        assert "the check of shop failed" in sixfold.run_failing("mysql", "snapshot", "shop", code=1)
+        assert "failed" in sixfold.run_ok("mysql", "status", "shop")
     finally:
         for path, content in log.items():
             path.write_bytes(content)
-        sixfold.good("start", *helpers)
+        sixfold.run_ok("start", *helpers)
 
 
 def test_the_service_takes_snapshots_and_thins_them(sixfold: Sixfold, shop: Database) -> None:
-    def checked() -> str:
-        order(shop)
+    def wait_for_check() -> str:
+        insert_order(shop)
         last: str = shop.run("SELECT @@gtid_binlog_pos")[0][0]
         eventually(lambda: (sixfold.json("mysql", "backups", "shop")["check"] or {}).get("gtid") == last, "a check")
         return last
 
     assert sixfold.json("mysql", "retain", "shop", "--snapshot-every-s", "1", "--days", "3")["retention_days"] == 3
-    taken = [checked(), checked()]
+    gtids = [wait_for_check(), wait_for_check()]
     for _ in range(3):  # the first one of an hour stays
-        taken.append(checked())
-        kept = {each["gtid"] for each in sixfold.json("mysql", "backups", "shop")["snapshots"]}
-        if set(taken) - kept:
+        gtids.append(wait_for_check())
+        retained = {
+            stored_snapshot["gtid"] for stored_snapshot in sixfold.json("mysql", "backups", "shop")["snapshots"]
+        }
+        if set(gtids) - retained:
             break
-    assert set(taken[-2:]) <= kept
-    assert set(taken) - kept
-    sixfold.good("mysql", "retain", "shop", "--snapshot-every-s", "3600")
+    assert set(gtids[-2:]) <= retained
+    assert set(gtids) - retained
+    sixfold.run_ok("mysql", "retain", "shop", "--snapshot-every-s", "3600")
 
 
 def test_the_commands_of_the_documentation_work(sixfold: Sixfold, shop: Database) -> None:
     blocks = Page(ROOT / "docs/services/mysql-backup.md").blocks
     script = "".join(block.text for block in blocks if block.kind == "bash")
-    script = re.sub("--from shop", lambda found: f"{found[0]} --port {databases.free_port()}", script)
+    script = re.sub("--from shop", lambda match: f"{match[0]} --port {databases.free_port()}", script)
     assert "before has what shop had at" in databases.shell(sixfold, script)
 
 
@@ -173,24 +177,24 @@ def test_a_database_comes_back_with_its_system_on_an_empty_machine(mariadb: debi
     with databases.system(tmp_path, "--only", "mysql,backup") as lost:
         shop = databases.up(lost, "shop", "--replicas", "0")
         shop.run("CREATE TABLE orders (id SERIAL PRIMARY KEY, body LONGBLOB)")
-        order(shop)
-        snapshot(shop)
-        lost.good("kms", "rotate-root", "--seal", "passphrase", "--passphrase-file", str(passphrase))
-        lost.good("backup", "start", store)
-        expected, at_ms = order(shop), clock.now_ms(clock.SystemClock())
+        insert_order(shop)
+        take_snapshot(shop)
+        lost.run_ok("kms", "rotate-root", "--seal", "passphrase", "--passphrase-file", str(passphrase))
+        lost.run_ok("backup", "start", store)
+        expected, at_ms = insert_order(shop), clock.now_ms(clock.SystemClock())
 
         def has_all() -> bool:
-            shown = lost.run("backup", "status", "--json").stdout
-            return bool(shown and json.loads(shown)["latest_ms"] > at_ms)
+            stdout = lost.run("backup", "status", "--json").stdout
+            return bool(stdout and json.loads(stdout)["latest_ms"] > at_ms)
 
         eventually(has_all, "the backup has the last commit")
     shutil.rmtree(lost.data_dir)
-    lost.good("restore", store, "--passphrase-file", str(passphrase))
+    lost.run_ok("restore", store, "--passphrase-file", str(passphrase))
     try:
         databases.start(lost, "--only", "mysql,backup")
         shop = Database(lost, lost.json("mysql", "up", "shop"))
         assert shop.run(ROWS) == expected
-        assert len(order(shop)) == len(expected) + 1
+        assert len(insert_order(shop)) == len(expected) + 1
     finally:
         lost.spawn("down", timeout_s=databases.DEADLINE_S)
         unseal_secrets.drop(lost.data_dir)

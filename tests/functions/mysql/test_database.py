@@ -26,7 +26,7 @@ from sixfold_functions.mysql.errors import SqlError
 from sixfold_functions.mysql.replication import protocol
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
-THREE_COPIES = ("mysql.storage.shop.c", "mysql.storage.shop.a1")
+THREE_NODES = ("mysql.storage.shop.c", "mysql.storage.shop.a1")
 TABLES = itertools.count()
 
 
@@ -40,30 +40,33 @@ def new_table(shop: Database) -> str:
 def writing(shop: Database) -> Iterator[Callable[[], None]]:
     """Four clients insert rows. Yields a function that waits for more commits. At the end all servers have each one."""
     table, acknowledged = new_table(shop), list[int]()
-    with databases.writing(shop.connect, table, acknowledged) as go_on:
-        yield go_on
-        go_on()
-    found = [shop.run(f"SELECT id FROM {table} ORDER BY id", port=each["port"]) for each in shop.level().values()]
-    assert set(acknowledged) <= {number for (number,) in found[0]}
-    assert all(rows == found[0] for rows in found)
+    with databases.writing(shop.connect, table, acknowledged) as wait_for_commits:
+        yield wait_for_commits
+        wait_for_commits()
+    rows_by_server = [
+        shop.run(f"SELECT id FROM {table} ORDER BY id", port=server["port"])
+        for server in shop.wait_until_synced().values()
+    ]
+    assert set(acknowledged) <= {number for (number,) in rows_by_server[0]}
+    assert all(rows == rows_by_server[0] for rows in rows_by_server)
 
 
 @contextlib.contextmanager
 def without_quorum(shop: Database, statement: str) -> Iterator[concurrent.futures.Future[object]]:
     """Runs `statement` while three copies are stopped. Yields its future once its commit waits."""
     with concurrent.futures.ThreadPoolExecutor() as pool:
-        shop.sixfold.good("stop", *THREE_COPIES)
+        shop.sixfold.run_ok("stop", *THREE_NODES)
         try:
             commit: concurrent.futures.Future[object] = pool.submit(shop.run, statement)
             eventually(lambda: shop.run(WAITING), "the commit waits")
             yield commit
         finally:
-            shop.sixfold.good("start", *THREE_COPIES)
+            shop.sixfold.run_ok("start", *THREE_NODES)
 
 
 def test_clients_reach_primary_and_replica_with_verified_tls_and_can_read_their_writes(shop: Database) -> None:
     table, access = new_table(shop), shop.access
-    shop.level()
+    shop.wait_until_synced()
     assert Path(access["password_file"]).stat().st_mode & 0o777 == 0o600
     tls = {"ssl_ca": access["ca_file"], "ssl_verify_cert": True, "ssl_verify_identity": True}
     with shop.connect(**tls) as primary, shop.connect(port=access["port"] + 1, **tls) as replica:
@@ -79,8 +82,8 @@ def test_clients_reach_primary_and_replica_with_verified_tls_and_can_read_their_
 
 def test_the_commands_of_the_documentation_work(shop: Database) -> None:
     script = "".join(block.text for block in Page(ROOT / "docs/services/mysql.md").blocks if block.kind == "bash")
-    shop.level()
-    assert "6 of 6 copies answer" in databases.shell(shop.sixfold, script)
+    shop.wait_until_synced()
+    assert "6 of 6 nodes respond" in databases.shell(shop.sixfold, script)
     assert shop.run("SELECT cents FROM orders") == [(1250,)]
 
 
@@ -96,7 +99,7 @@ def test_the_commands_of_the_documentation_work(shop: Database) -> None:
         "DELETE FROM mysql.global_priv",
     ],
 )
-def test_the_applications_user_cannot_break_the_promise(shop: Database, statement: str) -> None:
+def test_the_applications_user_cannot_break_durability(shop: Database, statement: str) -> None:
     with pytest.raises(pymysql.MySQLError):
         shop.run(statement)
 
@@ -104,8 +107,8 @@ def test_the_applications_user_cannot_break_the_promise(shop: Database, statemen
 def test_large_transactions_arrive_whole_and_no_file_has_a_row_or_a_password(shop: Database) -> None:
     table = new_table(shop)
     shop.run(f"INSERT INTO {table} VALUES (1, REPEAT('confidential', 1500000)), (2, 'confidential')")
-    for each in shop.level().values():
-        assert shop.run(f"SELECT SUM(LENGTH(body)) FROM {table}", port=each["port"]) == [(18_000_012,)]
+    for server in shop.wait_until_synced().values():
+        assert shop.run(f"SELECT SUM(LENGTH(body)) FROM {table}", port=server["port"]) == [(18_000_012,)]
     password = Path(shop.access["password_file"]).read_bytes()
     assert not set(databases.files_with(b"confidential", shop.sixfold.data_dir))
     assert set(databases.files_with(password, shop.sixfold.data_dir)) <= {"password", "client.cnf"}
@@ -114,16 +117,16 @@ def test_large_transactions_arrive_whole_and_no_file_has_a_row_or_a_password(sho
 async def test_the_binlog_server_needs_tls_and_the_password(shop: Database) -> None:
     options = configparser.ConfigParser()
     options.read(Path(shop.access["ca_file"]).with_name("replica.cnf"))
-    given, tls = options["client"], ssl.create_default_context(cafile=shop.access["ca_file"])
-    address = given["host"], int(given["port"])
+    login, tls = options["client"], ssl.create_default_context(cafile=shop.access["ca_file"])
+    address = login["host"], int(login["port"])
     for user, password, context in [
-        (given["user"], given["password"], None),
-        (given["user"], "wrong", tls),
+        (login["user"], login["password"], None),
+        (login["user"], "wrong", tls),
         ("nobody", "", tls),
     ]:
         with pytest.raises(SqlError, match="1045"):
             await protocol.connect(address, user, password, context)
-    connection = await protocol.connect(address, given["user"], given["password"], tls)
+    connection = await protocol.connect(address, login["user"], login["password"], tls)
     connection.close()
     await asyncio.sleep(0)
 
@@ -137,7 +140,7 @@ def test_no_acknowledged_commit_is_lost_in_a_failover(shop: Database, victim: st
         elif victim == "MariaDB":
             os.kill(former["pid"], signal.SIGKILL)
         else:
-            for prefix in (f"mysql.server.shop.{former['server']}", *THREE_COPIES[: 2 * ("zone" in victim)]):
+            for prefix in (f"mysql.server.shop.{former['server']}", *THREE_NODES[: 2 * ("zone" in victim)]):
                 shop.signal(prefix)
     assert shop.primary()["epoch"] > former["epoch"]
 
@@ -151,30 +154,30 @@ def test_a_reader_with_a_lock_on_the_replica_does_not_hold_up_its_promotion(
 ) -> None:
     table = new_table(shop)
     shop.run(f"INSERT INTO {table} (id) VALUES (1)")
-    replica = next(each for each in shop.level().values() if each["role"] == "replica")
+    replica = next(server for server in shop.wait_until_synced().values() if server["role"] == "replica")
     with shop.connect(port=replica["port"], autocommit=False) as reader:
         reader.cursor().execute(read.format(table))
         shop.run(write.format(table))
-        shop.sixfold.good("mysql", "promote", "--server", replica["server"])
+        shop.sixfold.run_ok("mysql", "promote", "--server", replica["server"])
     assert shop.run(f"SELECT * FROM {table}") == []
 
 
-def test_commits_go_on_without_a_zone_and_wait_without_a_quorum(shop: Database) -> None:
+def test_commits_continue_without_a_zone_and_wait_without_a_quorum(shop: Database) -> None:
     with writing(shop):
-        shop.sixfold.good("stop", THREE_COPIES[0])
+        shop.sixfold.run_ok("stop", THREE_NODES[0])
     table = new_table(shop)
     with without_quorum(shop, f"INSERT INTO {table} (id) VALUES (1)") as commit:
-        assert "commits wait" in shop.sixfold.good("mysql", "status")
+        assert "commits wait" in shop.sixfold.run_ok("mysql", "status")
         assert (shop.run(f"SELECT id FROM {table}"), commit.done()) == ([], False)
     commit.result()
     assert shop.run(f"SELECT id FROM {table}") == [(1,)]
 
 
 @pytest.mark.parametrize(
-    ("statement", "is_made_anew"), [("INSERT INTO {0} (id) VALUES (1)", False), ("DROP TABLE {0}", True)]
+    ("statement", "is_rebuilt"), [("INSERT INTO {0} (id) VALUES (1)", False), ("DROP TABLE {0}", True)]
 )
 def test_a_primary_that_was_cut_off_commits_nothing_and_returns_as_a_replica(
-    shop: Database, statement: str, is_made_anew: bool
+    shop: Database, statement: str, is_rebuilt: bool
 ) -> None:
     table, former = new_table(shop), shop.primary()
     process = f"mysql.server.shop.{former['server']}"
@@ -191,36 +194,40 @@ def test_a_primary_that_was_cut_off_commits_nothing_and_returns_as_a_replica(
         finally:
             shop.signal(process, signal.SIGCONT)
         assert isinstance(commit.exception(), pymysql.MySQLError)
-    assert [shop.run(f"SELECT id FROM {table}", port=each["port"]) for each in shop.level().values()] == [[(2,)]] * 2
-    assert discarded.exists() or not is_made_anew
+    assert [
+        shop.run(f"SELECT id FROM {table}", port=server["port"]) for server in shop.wait_until_synced().values()
+    ] == [[(2,)]] * 2
+    assert discarded.exists() or not is_rebuilt
 
 
 def test_a_server_does_not_trust_its_files_after_a_crash_of_its_machine(shop: Database) -> None:
     table = new_table(shop)
-    name = next(each["server"] for each in shop.level().values() if each["role"] == "replica")
-    folder = shop.sixfold.data_dir / "mysql/shop/servers" / name
-    shop.sixfold.good("stop", f"mysql.server.shop.{name}")
-    assert not (folder / "running").exists()
-    (folder / "running").write_text("the id of an earlier boot")
-    (folder / "data/shop" / f"{table}.frm").unlink()
-    shop.sixfold.good("start", f"mysql.server.shop.{name}")
-    assert shop.run(f"SELECT * FROM {table}", port=shop.level()[name]["port"]) == []
+    name = next(server["server"] for server in shop.wait_until_synced().values() if server["role"] == "replica")
+    directory = shop.sixfold.data_dir / "mysql/shop/servers" / name
+    shop.sixfold.run_ok("stop", f"mysql.server.shop.{name}")
+    assert not (directory / "running").exists()
+    (directory / "running").write_text("the id of an earlier boot")
+    (directory / "data/shop" / f"{table}.frm").unlink()
+    shop.sixfold.run_ok("start", f"mysql.server.shop.{name}")
+    assert shop.run(f"SELECT * FROM {table}", port=shop.wait_until_synced()[name]["port"]) == []
 
 
 def test_replicas_can_be_added_and_removed_and_a_name_can_be_used_again(sixfold: Sixfold) -> None:
     spare = databases.up(sixfold, "spare", "--replicas", "0")
     spare.run("CREATE TABLE kept (id INT)")
-    sixfold.good("mysql", "up", "spare", "--replicas", "1")
-    assert spare.run("SHOW TABLES", port=spare.level()["b"]["port"]) == [("kept",)]
-    sixfold.good("mysql", "promote", "spare", "--server", "b")
-    sixfold.good("mysql", "up", "spare", "--replicas", "0", "--buffer-pool-mb", "64")
-    assert (list(spare.level()), spare.run("SELECT @@innodb_buffer_pool_size >> 20")) == (["a"], [(64,)])
-    assert "expected a server to be a running replica" in sixfold.bad("mysql", "promote", "spare", code=1)
-    assert "three free ports" in sixfold.bad("mysql", "up", "other", "--port", str(spare.access["port"]), code=2)
-    sixfold.good("mysql", "delete", "spare", "--yes")
-    assert "spare" not in sixfold.good("status") + sixfold.good("mysql", "list")
+    sixfold.run_ok("mysql", "up", "spare", "--replicas", "1")
+    assert spare.run("SHOW TABLES", port=spare.wait_until_synced()["b"]["port"]) == [("kept",)]
+    sixfold.run_ok("mysql", "promote", "spare", "--server", "b")
+    sixfold.run_ok("mysql", "up", "spare", "--replicas", "0", "--buffer-pool-mb", "64")
+    assert (list(spare.wait_until_synced()), spare.run("SELECT @@innodb_buffer_pool_size >> 20")) == (["a"], [(64,)])
+    assert "expected a server to be a running replica" in sixfold.run_failing("mysql", "promote", "spare", code=1)
+    assert "three free ports" in sixfold.run_failing(
+        "mysql", "up", "other", "--port", str(spare.access["port"]), code=2
+    )
+    sixfold.run_ok("mysql", "delete", "spare", "--yes")
+    assert "spare" not in sixfold.run_ok("status") + sixfold.run_ok("mysql", "list")
     assert databases.up(sixfold, "spare", "--replicas", "0").run("SHOW TABLES") == []
-    sixfold.good("mysql", "delete", "spare", "--yes")
+    sixfold.run_ok("mysql", "delete", "spare", "--yes")
 
 
 @pytest.mark.parametrize("bus", ["embedded", pytest.param("kafka", marks=pytest.mark.kafka)])
@@ -231,11 +238,11 @@ def test_a_database_returns_with_the_system_after_the_death_of_all_its_processes
         url = f"kafka://{stack.enter_context(brokers.local())}" if bus == "kafka" else "embedded:"
         sixfold = stack.enter_context(databases.system(tmp_path, "--bus", url))
         shop = databases.up(sixfold, "shop")
-        with writing(shop) as go_on:
+        with writing(shop) as wait_for_commits:
             os.kill(shop.servers()[sixfold.json("mysql", "status")["primary"]]["pid"], signal.SIGKILL)
-            go_on()
+            wait_for_commits()
             os.kill((status := sixfold.json("status"))["pid"], signal.SIGKILL)
-            for each in status["processes"]:
+            for process in status["processes"]:
                 with contextlib.suppress(ProcessLookupError):
-                    os.kill(each["pid"], signal.SIGKILL)
+                    os.kill(process["pid"], signal.SIGKILL)
             databases.start(sixfold, "--bus", url)

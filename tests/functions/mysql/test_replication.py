@@ -26,7 +26,7 @@ def event(kind: int, body: bytes = b"", *, server: int = 7, position: int = 0) -
     return binlog.HEADER.pack(0, kind, server, binlog.HEADER.size + len(body) + 4, position, 0) + body + bytes(4)
 
 
-def begin(sequence: int, *, server: int = 7, standalone: bool = False) -> bytes:
+def gtid_event(sequence: int, *, server: int = 7, standalone: bool = False) -> bytes:
     return event(binlog.GTID, struct.pack("<QIB", sequence, 0, standalone), server=server)
 
 
@@ -35,20 +35,20 @@ def query(text: bytes, position: int = 0) -> bytes:
 
 
 def transaction(sequence: int, size: int = 10, server: int = 7) -> bytes:
-    return begin(sequence, server=server) + event(ROWS, bytes(size)) + event(binlog.XID)
+    return gtid_event(sequence, server=server) + event(ROWS, bytes(size)) + event(binlog.XID)
 
 
 def gtid(sequence: int, server: int = 7) -> Gtid:
     return Gtid(0, server, sequence)
 
 
-def assembled(*events: bytes, asks: tuple[int, ...] = ()) -> tuple[bytes, Gtid | None, int]:
-    """What a recorder appends and acknowledges after `events`. The primary asks at those with an index in `asks`."""
-    assembler = recorder.Assembler(START)
+def assemble(*events: bytes, ack_at: tuple[int, ...] = ()) -> tuple[bytes, Gtid | None, int]:
+    """What a recorder appends and acknowledges after `events`. The primary asks at those with an index in `ack_at`."""
+    assembler = recorder.BinlogAssembler(START)
     assembler.add(b"\0\xef\0" + event(binlog.ROTATE, bytes(8) + b"binlog.1"))
-    for index, each in enumerate(events):
-        assembler.add(b"\0\xef" + bytes([index in asks]) + each)
-    appended, last, acknowledgement = assembler.take()
+    for index, binlog_event in enumerate(events):
+        assembler.add(b"\0\xef" + bytes([index in ack_at]) + binlog_event)
+    appended, last, acknowledgement = assembler.pop_ready()
     assert acknowledgement[9:] in (b"", b"binlog.1")
     return appended, last, int.from_bytes(acknowledgement[1:9], "little")
 
@@ -56,32 +56,32 @@ def assembled(*events: bytes, asks: tuple[int, ...] = ()) -> tuple[bytes, Gtid |
 @pytest.mark.parametrize(
     ("events", "ends"),
     [
-        ([begin(1), event(ROWS), event(binlog.XID, position=90)], True),
-        ([begin(1), event(ROWS), event(binlog.XA_PREPARE, position=90)], True),
-        ([begin(1), event(ROWS), query(b"COMMIT", 90)], True),
-        ([begin(1, standalone=True), query(b"DROP TABLE t", 90)], True),
-        ([begin(1), event(ROWS), query(b"SAVEPOINT before_COMMIT", 90)], False),
-        ([begin(1), event(ROWS, position=90)], False),
+        ([gtid_event(1), event(ROWS), event(binlog.XID, position=90)], True),
+        ([gtid_event(1), event(ROWS), event(binlog.XA_PREPARE, position=90)], True),
+        ([gtid_event(1), event(ROWS), query(b"COMMIT", 90)], True),
+        ([gtid_event(1, standalone=True), query(b"DROP TABLE t", 90)], True),
+        ([gtid_event(1), event(ROWS), query(b"SAVEPOINT before_COMMIT", 90)], False),
+        ([gtid_event(1), event(ROWS, position=90)], False),
     ],
 )
 def test_only_whole_transactions_are_acknowledged(events: list[bytes], ends: bool) -> None:
     expected = (b"".join(events), gtid(1), 90) if ends else (b"", None, 0)
-    assert assembled(*events, asks=(len(events) - 1,)) == expected
+    assert assemble(*events, ack_at=(len(events) - 1,)) == expected
 
 
 @pytest.mark.parametrize(
     ("positions", "expected"), [((2**32 - 10, 50), 2**32 + 50), ((500, 400), 500), ((3 << 30, 0), 3 << 30)]
 )
 def test_an_acknowledgement_counts_beyond_4_gib_and_is_never_ahead(positions: tuple[int, int], expected: int) -> None:
-    events = begin(1), event(ROWS, position=positions[0]), event(binlog.XID, position=positions[1])
-    assert assembled(*events, asks=(2,))[2] == expected
+    events = gtid_event(1), event(ROWS, position=positions[0]), event(binlog.XID, position=positions[1])
+    assert assemble(*events, ack_at=(2,))[2] == expected
 
 
-def test_a_large_transaction_is_stored_in_parts_and_a_gtid_that_goes_back_is_refused() -> None:
-    part = begin(1), event(ROWS, bytes(recorder.APPEND_BYTES))
-    assert assembled(*part, asks=(1,)) == (b"".join(part), None, 0)
+def test_a_large_transaction_is_stored_in_parts_and_a_gtid_that_goes_back_is_rejected() -> None:
+    part = gtid_event(1), event(ROWS, bytes(recorder.APPEND_BYTES))
+    assert assemble(*part, ack_at=(1,)) == (b"".join(part), None, 0)
     with pytest.raises(DatabaseError, match="expected a transaction after 0-7-2"):
-        assembled(begin(2), event(binlog.XID), begin(2))
+        assemble(gtid_event(2), event(binlog.XID), gtid_event(2))
 
 
 def history() -> list[bytes]:
@@ -89,13 +89,13 @@ def history() -> list[bytes]:
     first, second = log.Encoder(KEYS, START), log.Encoder(KEYS, gtid(4))
     large = transaction(4, 2 * log.EVENT_BYTES_MAX)
     return [
-        *first.records(transaction(1), gtid(1), 0),
-        *first.records(transaction(2) + transaction(3), gtid(3), 0),
-        *first.records(large[:700_000], None, 0),
-        *first.records(large[700_000:], gtid(4), 0),
-        *first.records(transaction(5)[:-10], None, 0),
-        *second.records(transaction(5, server=8), gtid(5, 8), 0),
-        *second.records(transaction(6, server=8) + transaction(7, server=8), gtid(7, 8), 0),
+        *first.encode(transaction(1), gtid(1), 0),
+        *first.encode(transaction(2) + transaction(3), gtid(3), 0),
+        *first.encode(large[:700_000], None, 0),
+        *first.encode(large[700_000:], gtid(4), 0),
+        *first.encode(transaction(5)[:-10], None, 0),
+        *second.encode(transaction(5, server=8), gtid(5, 8), 0),
+        *second.encode(transaction(6, server=8) + transaction(7, server=8), gtid(7, 8), 0),
     ]
 
 
@@ -109,14 +109,16 @@ class Nodes:
         return self.records[lsn - 1] if lsn > self.deleted else None
 
 
-async def followed(after: Gtid, records: list[bytes], deleted: int = 0) -> list[str]:
+async def follow(after: Gtid, records: list[bytes], deleted: int = 0) -> list[str]:
     nodes: Any = Nodes(records, deleted)
-    lsn, position = await log.Log(nodes, "volume", KEYS).search(nodes, 1, len(records), after)
+    lsn, position = await log.TransactionLog(nodes, "volume", KEYS).search(nodes, 1, len(records), after)
     assert lsn >= deleted
     decoder = log.Decoder(KEYS, position, after, io.BytesIO())
-    events = [each for record in records[lsn:] for batch in decoder.batches(record, 0) for each in batch.events]
-    assert [each[4] for each in events] == [binlog.GTID, ROWS, binlog.XID] * (len(events) // 3)
-    return [str(binlog.gtid_of(each)) for each in events[::3]]
+    events = [
+        binlog_event for record in records[lsn:] for batch in decoder.decode(record, 0) for binlog_event in batch.events
+    ]
+    assert [binlog_event[4] for binlog_event in events] == [binlog.GTID, ROWS, binlog.XID] * (len(events) // 3)
+    return [str(binlog.parse_gtid_event(binlog_event)) for binlog_event in events[::3]]
 
 
 ALL = ["0-7-1", "0-7-2", "0-7-3", "0-7-4", "0-8-5", "0-8-6", "0-8-7"]
@@ -125,22 +127,22 @@ ALL = ["0-7-1", "0-7-2", "0-7-3", "0-7-4", "0-8-5", "0-8-6", "0-8-7"]
 @pytest.mark.parametrize("count", range(len(ALL) + 1))
 async def test_a_reader_gets_exactly_the_whole_transactions_after_its_gtid(count: int) -> None:
     after = binlog.parse_gtid(["", *ALL][count])
-    assert await followed(after, history()) == ALL[count:]
-    assert await followed(after, history(), deleted=2 if count >= 3 else 0) == ALL[count:]
+    assert await follow(after, history()) == ALL[count:]
+    assert await follow(after, history(), deleted=2 if count >= 3 else 0) == ALL[count:]
 
 
 @pytest.mark.parametrize(("after", "deleted"), [(gtid(5), 0), (gtid(6), 0), (gtid(7), 0), (gtid(2), 2), (START, 1)])
-async def test_a_reader_with_another_past_or_behind_the_log_is_refused(after: Gtid, deleted: int) -> None:
-    with pytest.raises(PositionError, match="make this server anew"):
-        await followed(after, history(), deleted)
+async def test_a_reader_with_another_past_or_behind_the_log_is_rejected(after: Gtid, deleted: int) -> None:
+    with pytest.raises(PositionError, match="re-create this server"):
+        await follow(after, history(), deleted)
 
 
-@pytest.mark.parametrize("place", [40, -1], ids=["header", "events"])
-async def test_a_changed_record_is_refused(place: int) -> None:
+@pytest.mark.parametrize("index", [40, -1], ids=["header", "events"])
+async def test_a_changed_record_is_rejected(index: int) -> None:
     changed = bytearray(history()[0])
-    changed[place] ^= 1
+    changed[index] ^= 1
     with pytest.raises(DatabaseError, match="not made with its key"):
-        await followed(START, [bytes(changed)])
+        await follow(START, [bytes(changed)])
 
 
 def report(text: str) -> DatabaseServerReported:
@@ -153,7 +155,7 @@ RUNNING = ["a primary 1", "b replica", "c replica"]
 
 
 @pytest.mark.parametrize(
-    ("heard", "claims"),
+    ("reports", "claims"),
     [
         (RUNNING * 20, ""),
         (RUNNING + ["b replica", "c replica"] * 3, ""),
@@ -168,23 +170,23 @@ RUNNING = ["a primary 1", "b replica", "c replica"]
         (["a starting", "b unverified", "c starting"], "b"),
     ],
 )
-def test_one_replica_claims_when_the_primary_is_gone_and_the_bus_is_not(heard: list[str], claims: str) -> None:
+def test_one_replica_claims_when_the_primary_is_gone_and_the_bus_is_not(reports: list[str], claims: str) -> None:
     views = [election.Election(name, "abc", 4 * election.REPORT_MS) for name in "abc"]
     for view in views:
-        for text in heard:
-            view.prefer(text[-1]) if text.startswith("prefer") else view.hear(report(text))
+        for text in reports:
+            view.prefer(text[-1]) if text.startswith("prefer") else view.on_status(report(text))
     assert "".join(view.name for view in views if view.should_claim()) == claims
 
 
 def test_of_two_claims_the_first_wins_until_the_other_has_the_volume() -> None:
     view = election.Election("b", "abc", 1000)
     for text, leader in [("c promoting", "c"), ("b promoting", "c"), ("a primary 1", "a"), ("c promoting 2", "c")]:
-        view.hear(report(text))
+        view.on_status(report(text))
         assert view.leader == leader
 
 
 @pytest.mark.parametrize(
-    ("heard", "primary", "replicas"),
+    ("reports", "primary", "replicas"),
     [
         (RUNNING, "a", "bc"),
         ([*RUNNING, "b replica 0 9000"], "a", "c"),
@@ -195,27 +197,27 @@ def test_of_two_claims_the_first_wins_until_the_other_has_the_volume() -> None:
     ],
 )
 def test_connections_go_to_the_newest_primary_and_to_current_replicas(
-    heard: list[str], primary: str, replicas: str
+    reports: list[str], primary: str, replicas: str
 ) -> None:
     routes = endpoint.Routes(silence_s=5.0)
-    for now_s, text in enumerate(heard):
-        routes.hear(report(text), now_s)
+    for now_s, text in enumerate(reports):
+        routes.on_status(report(text), now_s)
     assert ("".join(routes.targets("primary")), "".join(routes.targets("replicas"))) == (primary, replicas)
 
 
-async def test_after_a_crash_a_server_refuses_an_empty_volume_and_names_the_files_that_it_keeps(
+async def test_after_a_crash_a_server_rejects_an_empty_volume_and_names_the_files_that_it_keeps(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("sixfold_functions.mysql.backup.snapshots.unpack_newest", mock.AsyncMock(return_value=True))
-    member, folder = mock.Mock(), tmp_path / "mysql/shop/servers/a"
+    member, directory = mock.Mock(), tmp_path / "mysql/shop/servers/a"
     member.configure_mock(name="a", **{"database.name": "shop", "process.data_dir": tmp_path})
     member.database.volume, member.process.options = "mysql-shop", {"backup-url": (tmp_path / "other").as_uri()}
     ends = [(9, gtid(3)), (5, gtid(2)), (9, gtid(3)), (0, START)]  # the end of the log and its start, twice
     member.log.find = mock.AsyncMock(side_effect=[(0, START), *ends])
-    (folder / "data/sixfold").mkdir(parents=True)
+    (directory / "data/sixfold").mkdir(parents=True)
     with pytest.raises(DatabaseError, match=r"is empty, but .* restore the volume, or delete"):
-        await Server(member, mock.Mock())._make_anew()
+        await Server(member, mock.Mock())._rebuild()
     with pytest.raises(DatabaseError, match=r"expected a snapshot in file:.*/other.*--backup-url"):
-        await Server(member, mock.Mock())._make_anew()
-    await Server(member, mock.Mock())._make_anew()
-    assert (Path(member.logger.warning.call_args.kwargs["folder"]) / "sixfold").is_dir()
+        await Server(member, mock.Mock())._rebuild()
+    await Server(member, mock.Mock())._rebuild()
+    assert (Path(member.logger.warning.call_args.kwargs["directory"]) / "sixfold").is_dir()

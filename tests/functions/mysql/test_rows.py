@@ -98,7 +98,7 @@ TYPES: list[tuple[str, str, Any]] = [
 """A column's definition, a value in SQL, and that value in an event."""
 
 
-class Seen(NamedTuple):
+class RowEvent(NamedTuple):
     id: str
     key: Any
     value: Any
@@ -127,58 +127,60 @@ def sixfold(mariadb: debian.Programs, tmp_path_factory: pytest.TempPathFactory) 
         running.kill()
 
 
-def registry_of(sixfold: Sixfold) -> tuple[str, str]:
+def get_registry_login(sixfold: Sixfold) -> tuple[str, str]:
     """The registry's URL and password."""
     system = system_file.read(sixfold.data_dir)
     assert system is not None
     return f"{system.gateway_url}/registry", (sixfold.data_dir / "credentials/bootstrap.token").read_text().strip()
 
 
-def listed(shop: Database, table: str) -> dict[str, Any]:
-    found: list[dict[str, Any]] = shop.sixfold.json("mysql", "rows", "list")
-    return next(each for each in found if each["table"] == f"shop.{table}")
+def get_table_status(shop: Database, table: str) -> dict[str, Any]:
+    statuses: list[dict[str, Any]] = shop.sixfold.json("mysql", "rows", "list")
+    return next(status for status in statuses if status["table"] == f"shop.{table}")
 
 
-def records_of(sixfold: Sixfold, topic: str) -> list[bus.Record]:
+def read_records(sixfold: Sixfold, topic: str) -> list[bus.Record]:
     async def read() -> list[bus.Record]:
         partition = bus.TopicPartition(topic, 0)
         async with (
-            bus.open_bus("embedded:", data_dir=sixfold.data_dir) as opened,
-            opened.assign([partition]) as consumer,
+            bus.open_bus("embedded:", data_dir=sixfold.data_dir) as embedded_bus,
+            embedded_bus.assign([partition]) as consumer,
         ):
-            ends = await reader.end_offsets(opened, [partition])
+            ends = await reader.end_offsets(embedded_bus, [partition])
             return [record async for records in reader.read_to_end(consumer, ends) for record in records]
 
     return asyncio.run(read())
 
 
-def events(shop: Database, table: str) -> list[Seen]:
+def events(shop: Database, table: str) -> list[RowEvent]:
     """Waits until everything that is committed is published. Returns the table's events."""
     ((last,),) = shop.run("SELECT @@gtid_binlog_pos")
-    eventually(lambda: [listed(shop, table)[each] for each in ("state", "gtid")] == ["streaming", last], table)
-    url, password = registry_of(shop.sixfold)
+    eventually(
+        lambda: [get_table_status(shop, table)[field] for field in ("state", "gtid")] == ["streaming", last], table
+    )
+    url, password = get_registry_login(shop.sixfold)
     topic = f"shop.{table}"
     with SchemaRegistryClient({"url": url, "basic.auth.user.info": f"operator:{password}"}) as registry:
         read = AvroDeserializer(registry)
         key, value = (SerializationContext(topic, part) for part in (MessageField.KEY, MessageField.VALUE))
         return [
-            Seen((dict(each.headers)["ce_id"] or b"").decode(), read(each.key, key), read(each.value, value))
-            for each in records_of(shop.sixfold, topic)
+            RowEvent((dict(record.headers)["ce_id"] or b"").decode(), read(record.key, key), read(record.value, value))
+            for record in read_records(shop.sixfold, topic)
         ]
 
 
 def summaries(shop: Database, table: str) -> list[tuple[Any, ...]]:
-    return [each.summary for each in events(shop, table)]
+    return [event.summary for event in events(shop, table)]
 
 
-def subscribe(shop: Database, table: str, definition: str = "(id INT PRIMARY KEY, n INT)", *words: str) -> Any:
+def subscribe(shop: Database, table: str, definition: str = "(id INT PRIMARY KEY, n INT)", *args: str) -> Any:
     shop.run(f"CREATE TABLE IF NOT EXISTS {table} {definition}")
-    return shop.sixfold.json("mysql", "rows", "add", table, *words)
+    return shop.sixfold.json("mysql", "rows", "add", table, *args)
 
 
 def as_operator(shop: Database, statements: str) -> None:
-    done = shop.sixfold.spawn("mysql", "shell", "--operator", "-e", f"USE shop; {statements}")
-    assert done.returncode == 0, done.stderr
+    result = shop.sixfold.spawn("mysql", "shell", "--operator", "-e", f"USE shop; {statements}")
+    assert result.returncode == 0, result.stderr
 
 
 def test_the_documentation_leads_from_a_table_to_a_running_function(mariadb: debian.Programs, tmp_path: Path) -> None:
@@ -190,7 +192,7 @@ def test_the_documentation_leads_from_a_table_to_a_running_function(mariadb: deb
         assert all(line in module.read_text() for block in page.blocks if block.kind == "py" for line in block.lines)
         with commands.running(sixfold, "run", str(module), ready="cents=1250") as function:
             shop.run("ALTER TABLE orders ADD note TEXT FIRST, MODIFY cents BIGINT", "UPDATE orders SET cents=990")
-            commands.until(function, "cents=990")
+            commands.read_until(function, "cents=990")
 
 
 def test_every_type_has_the_same_value_in_the_log_in_a_snapshot_and_in_the_class(
@@ -211,7 +213,9 @@ def test_every_type_has_the_same_value_in_the_log_in_a_snapshot_and_in_the_class
     for row in (created.value["after"], deleted.value["before"], unpacked.value["after"], read.value["after"]):
         assert list(row) == ["stra_e", *names[1:], "b", "a"]
         assert [
-            (kind, found) for (kind, _, wanted), found in zip(TYPES, row.values(), strict=False) if found != wanted
+            (kind, actual)
+            for (kind, _, expected), actual in zip(TYPES, row.values(), strict=False)
+            if actual != expected
         ] == []
     assert set(nulls.value["after"].values()) == {None, 2, "k"}
     assert (truncated.summary, read.value["op"]) == (("t",), "r")
@@ -226,9 +230,9 @@ def test_every_type_has_the_same_value_in_the_log_in_a_snapshot_and_in_the_class
 
 
 def test_collations_have_the_character_sets_that_mariadb_names(shop: Database) -> None:
-    found = shop.run("SELECT id, character_set_name FROM information_schema.collation_character_set_applicability")
-    known = {collation: name for collation, name in found if name in columns.CHARSETS}
-    assert {collation: columns.charset_of(collation) for collation in known} == known
+    rows = shop.run("SELECT id, character_set_name FROM information_schema.collation_character_set_applicability")
+    charsets = {collation: name for collation, name in rows if name in columns.CHARSETS}
+    assert {collation: columns.get_charset(collation) for collation in charsets} == charsets
 
 
 def test_only_committed_changes_become_events_in_their_order(shop: Database) -> None:
@@ -259,9 +263,14 @@ def test_a_table_with_system_versioning_gives_ordinary_events(shop: Database) ->
     subscribe(shop, table, "(id INT)", "--snapshot")
     events(shop, table)
     shop.run(f"UPDATE {table} SET n=2", f"DELETE FROM {table}", f"DELETE HISTORY FROM {table}")
-    found = events(shop, table)
-    assert [each.summary for each in found] == [("r", (1, 1)), ("u", (1, 1), (1, 2)), ("d", (1, 2)), ("tombstone", 1)]
-    assert all(each.key == {"id": 1} for each in found)
+    row_events = events(shop, table)
+    assert [event.summary for event in row_events] == [
+        ("r", (1, 1)),
+        ("u", (1, 1), (1, 2)),
+        ("d", (1, 2)),
+        ("tombstone", 1),
+    ]
+    assert all(event.key == {"id": 1} for event in row_events)
 
 
 def test_a_change_that_cannot_be_published_is_reported_and_others_go_on(shop: Database) -> None:
@@ -273,26 +282,28 @@ def test_a_change_that_cannot_be_published_is_reported_and_others_go_on(shop: Da
         "SET binlog_format=STATEMENT; UPDATE odd SET body='y' WHERE id=2",
     )
     assert summaries(shop, "odd") == [("c", (2, b""))]
-    refused = b"".join(each.value or b"" for each in records_of(shop.sixfold, "mysql.refused-rows"))
+    rejected = b"".join(record.value or b"" for record in read_records(shop.sixfold, "mysql.rejected-rows"))
     advice = b'{"id": 1}', b"at most 1,000,000 bytes", b"--as-string id", b"binlog_row_image=FULL", b"binlog_format=ROW"
-    assert [each for each in advice if each not in refused] == []
-    assert listed(shop, "odd")["refused"] == 4
+    assert [hint for hint in advice if hint not in rejected] == []
+    assert get_table_status(shop, "odd")["rejected"] == 4
     subscribe(shop, "odd", "(id INT)", "--as-string", "id", "--snapshot")
-    assert "another type: id." in eventually(lambda: listed(shop, "odd")["error"], "the registry refuses another type")
-    url, password = registry_of(shop.sixfold)
+    assert "another type: id." in eventually(
+        lambda: get_table_status(shop, "odd")["error"], "the registry rejects another type"
+    )
+    url, password = get_registry_login(shop.sixfold)
     for subject in ("shop.odd-key", "shop.odd-value"):
         httpx.put(f"{url}/config/{subject}", json={"compatibility": "NONE"}, auth=("", password)).raise_for_status()
     subscribe(shop, "odd")
     assert summaries(shop, "odd")[1:] == [("r", ("2", b"y")), ("r", (str(2**64 - 2), b""))]
 
 
-def test_add_warns_of_cascades_and_explains_what_it_refuses(shop: Database) -> None:
+def test_add_warns_of_cascades_and_explains_what_it_rejects(shop: Database) -> None:
     shop.run("CREATE TABLE parents (id INT PRIMARY KEY)", "CREATE VIEW a_view AS SELECT 1")
     child = "(parent INT, CONSTRAINT owner FOREIGN KEY (parent) REFERENCES parents (id) ON DELETE SET NULL)"
     cascade, keyless = subscribe(shop, "children", child)["warnings"]
     assert "foreign key owner" in cascade
     assert "no primary key" in keyless
-    for words, code, message in [
+    for args, code, message in [
         ("add absent", 1, "check its name"),
         ("add a_view", 1, "a view"),
         ("add mysql.global_priv", 2, "of your own"),
@@ -301,18 +312,18 @@ def test_add_warns_of_cascades_and_explains_what_it_refuses(shop: Database) -> N
         ("add parents --as-string name", 2, "integer columns: id"),
         ("remove parents", 2, "not subscribed"),
     ]:
-        assert message in shop.sixfold.bad("mysql", "rows", *words.split(), code=code)
+        assert message in shop.sixfold.run_failing("mysql", "rows", *args.split(), code=code)
     shop.run("INSERT INTO children VALUES (NULL)", "DELETE FROM children")
-    assert [(each.key, each.value["op"]) for each in events(shop, "children")] == [(None, "c"), (None, "d")]
-    shop.sixfold.good("mysql", "rows", "remove", "children")
-    assert "children" not in shop.sixfold.good("mysql", "rows", "list")
+    assert [(event.key, event.value["op"]) for event in events(shop, "children")] == [(None, "c"), (None, "d")]
+    shop.sixfold.run_ok("mysql", "rows", "remove", "children")
+    assert "children" not in shop.sixfold.run_ok("mysql", "rows", "list")
 
 
 def test_a_snapshot_and_the_stream_fit_while_others_write(shop: Database) -> None:
     shop.run("CREATE TABLE counter (id INT PRIMARY KEY, n INT)", "INSERT INTO counter VALUES (1, 0)")
     adding = shop.sixfold.start("mysql", "rows", "add", "counter", "--snapshot")
     with shop.connect() as connection:
-        while adding.poll() is None or listed(shop, "counter")["published"] < 5:
+        while adding.poll() is None or get_table_status(shop, "counter")["published"] < 5:
             assert not adding.returncode
             for _ in range(5):
                 connection.cursor().execute("UPDATE counter SET n=n+1")
@@ -330,10 +341,10 @@ def test_no_change_is_lost_in_a_crash_and_a_failover_with_a_prepared_transaction
     shop.run("INSERT INTO crashes (id) VALUES (-2)")
     shop.signal("mysql.rows.")
     shop.signal(f"mysql.server.shop.{shop.primary()['server']}")
-    shop.level()
+    shop.wait_until_synced()
     shop.run("XA COMMIT 'late'", "INSERT INTO crashes (id) VALUES (-3)")
     with contextlib.suppress(ProcessLookupError):
         shop.signal("mysql.rows.")
-    unique: dict[str, Seen] = {}
-    assert all(unique.setdefault(each.id, each) == each for each in events(shop, "crashes"))
-    assert [each.key["id"] for each in unique.values()] == [-1, -2, *range(1, 1001), -3]
+    unique: dict[str, RowEvent] = {}
+    assert all(unique.setdefault(event.id, event) == event for event in events(shop, "crashes"))
+    assert [event.key["id"] for event in unique.values()] == [-1, -2, *range(1, 1001), -3]

@@ -33,25 +33,25 @@ def data(tmp_path: Path) -> Path:
     return tmp_path / "data"
 
 
-def files(folder: Path) -> dict[str, bytes]:
-    return {str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+def files(directory: Path) -> dict[str, bytes]:
+    return {str(path.relative_to(directory)): path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
-async def packed(data: Path, keys: Keys = KEYS, gtid: str = GTID) -> list[bytes]:
+async def pack(data: Path, keys: Keys = KEYS, gtid: str = GTID) -> list[bytes]:
     return [frame async for frame in snapshots.pack(data, keys, gtid)]
 
 
-async def unpack(frames: Sequence[bytes], folder: Path) -> None:
+async def unpack(frames: Sequence[bytes], directory: Path) -> None:
     async def parts() -> AsyncIterator[bytes]:
-        whole = b"".join(frames)
-        for at in range(0, len(whole), 300_001):
-            yield whole[at : at + 300_001]
+        stream = b"".join(frames)
+        for offset in range(0, len(stream), 300_001):
+            yield stream[offset : offset + 300_001]
 
-    await snapshots.unpack(parts(), KEYS, GTID, folder)
+    await snapshots.unpack(parts(), KEYS, GTID, directory)
 
 
 async def test_a_snapshot_has_the_tables_encrypted_and_no_binlog_and_a_local_copy_has_the_same(data: Path) -> None:
-    frames = await packed(data)
+    frames = await pack(data)
     assert b"confidential" not in b"".join(frames)
     assert sum(map(len, frames)) < sum(map(len, STORED.values())) - CHUNK_BYTES, "zeros take no room"
     await unpack(frames, data.with_name("new"))
@@ -73,36 +73,36 @@ CHANGES: dict[str, Callable[[list[bytes], list[bytes]], list[bytes]]] = {
 
 
 @pytest.mark.parametrize("change", CHANGES)
-async def test_a_changed_snapshot_is_refused(data: Path, change: str) -> None:
-    frames = CHANGES[change](await packed(data), await packed(data))
+async def test_a_changed_snapshot_is_rejected(data: Path, change: str) -> None:
+    frames = CHANGES[change](await pack(data), await pack(data))
     with pytest.raises(snapshots.DamagedSnapshotError):
         await unpack(frames, data.with_name("new"))
 
 
 @pytest.mark.parametrize(("keys", "gtid"), [(Keys(b"k" * 32), GTID), (KEYS, "0-7-24")])
-async def test_a_snapshot_of_another_database_or_transaction_is_refused(data: Path, keys: Keys, gtid: str) -> None:
+async def test_a_snapshot_of_another_database_or_transaction_is_rejected(data: Path, keys: Keys, gtid: str) -> None:
     with pytest.raises(snapshots.DamagedSnapshotError):
-        await unpack(await packed(data, keys, gtid), data.with_name("new"))
+        await unpack(await pack(data, keys, gtid), data.with_name("new"))
 
 
 @pytest.mark.parametrize("name", ["../outside", "{}/outside", "shop/../../outside"])
-async def test_a_snapshot_cannot_write_outside_its_folder(
+async def test_a_snapshot_cannot_write_outside_its_directory(
     data: Path, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    listed = [snapshots.Entry("shop", -1), snapshots.Entry(name.format(data.parent), 0)]
-    monkeypatch.setattr(snapshots, "entries", lambda _: listed)
+    entries = [snapshots.FileEntry("shop", -1), snapshots.FileEntry(name.format(data.parent), 0)]
+    monkeypatch.setattr(snapshots, "list_entries", lambda _: entries)
     with pytest.raises(snapshots.DamagedSnapshotError, match="inside the data directory"):
-        await unpack(await packed(data), data.with_name("new"))
+        await unpack(await pack(data), data.with_name("new"))
     assert not data.with_name("outside").exists()
 
 
 @pytest.mark.parametrize(("days", "step_ms"), [(1, 120_000), (7, HOUR_MS), (35, HOUR_MS), (7, 5 * DAY_MS)])
 def test_few_snapshots_stay_and_the_whole_retention_is_restorable(days: int, step_ms: int) -> None:
-    chance, now_ms, retention_ms, times = random.Random(days), 0, days * DAY_MS, [0]
+    rng, now_ms, retention_ms, times = random.Random(days), 0, days * DAY_MS, [0]
     for _ in range(2000):
-        times.append(now_ms := now_ms + chance.randrange(1, 2 * step_ms))
-        newest, gone = times[-2:], retention.obsolete(times, now_ms, retention_ms)
-        times = [at_ms for index, at_ms in enumerate(times) if index not in gone]
+        times.append(now_ms := now_ms + rng.randrange(1, 2 * step_ms))
+        newest, obsolete = times[-2:], retention.find_obsolete(times, now_ms, retention_ms)
+        times = [at_ms for index, at_ms in enumerate(times) if index not in obsolete]
         assert times[-2:] == newest
         assert times[0] <= max(now_ms - retention_ms, 0), "the oldest time has a snapshot before it"
         assert len(times) == 2 or times[1] > now_ms - retention_ms, "and no older log is kept"

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from tests.functions.git.cloud import running_cloud
-from tests.functions.pipeline.build.machine import Machine, started
+from tests.functions.pipeline.build.machine import Machine, start_machine
 from tests.functions.pipeline.cloud import Cloud
 from tests.functions.pipeline.local_system import FUNCTIONS, World
 
@@ -26,7 +26,7 @@ def cloud(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cloud]:
 
 @pytest.fixture
 async def world(tmp_path: Path) -> AsyncIterator[World]:
-    async with World.started(tmp_path, *FUNCTIONS) as running:
+    async with World.open(tmp_path, *FUNCTIONS) as running:
         yield running
 
 
@@ -37,5 +37,5 @@ def harness(world: World) -> Harness:
 
 @pytest.fixture
 async def machine(tmp_path: Path) -> AsyncIterator[Machine]:
-    async with started(tmp_path) as running:
+    async with start_machine(tmp_path) as running:
         yield running

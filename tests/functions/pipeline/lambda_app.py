@@ -12,15 +12,15 @@ def handler(event, context):  # type: ignore[no-untyped-def]
     """Raises an error if its parameter is `crash`. Otherwise it reports the text of the file that the parameter names."""
     job = event["CodePipeline.job"]
     data = job["data"]
-    wanted, keys = data["actionConfiguration"]["configuration"]["UserParameters"], data["artifactCredentials"]
-    if wanted == "crash":
-        raise ValueError("as asked")
+    file_name, keys = data["actionConfiguration"]["configuration"]["UserParameters"], data["artifactCredentials"]
+    if file_name == "crash":
+        raise ValueError("as requested")
     variables = {}
-    for each in data["inputArtifacts"]:
+    for artifact in data["inputArtifacts"]:
         s3 = boto3.Session(keys["accessKeyId"], keys["secretAccessKey"], keys["sessionToken"]).client("s3")
-        place = each["location"]["s3Location"]
-        body = s3.get_object(Bucket=place["bucketName"], Key=place["objectKey"])["Body"].read()
-        variables["Text"] = zipfile.ZipFile(io.BytesIO(body)).read(wanted).decode()
+        location = artifact["location"]["s3Location"]
+        body = s3.get_object(Bucket=location["bucketName"], Key=location["objectKey"])["Body"].read()
+        variables["Text"] = zipfile.ZipFile(io.BytesIO(body)).read(file_name).decode()
     boto3.client("codepipeline").put_job_success_result(jobId=job["id"], outputVariables=variables)
 
 

@@ -1,4 +1,4 @@
-"""A data folder with a repository, pushed to by the real git, and the functions of pipelines."""
+"""A data directory with a repository, pushed to by the real git, and the functions of pipelines."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Self
 from tests.functions.deploy.cloud import Json, policy
 from tests.functions.git.git_client import Git
 
-from sixfold.capability import discover, events_of
+from sixfold.capability import discover, load_events
 from sixfold.clock import SystemClock
 from sixfold.files import credentials
 from sixfold.function import AnyFunction
@@ -27,7 +27,12 @@ from sixfold_functions.pipeline.model import Execution
 from sixfold_functions.pipeline.topics import TOPICS
 
 FUNCTIONS = (handlers.source, handlers.advance, handlers.task, build, handlers.deployed)
-EVENTS = [cls for each in discover() if each.name in ("deploy", "git", "iam", "pipeline") for cls in events_of(each)]
+EVENTS = [
+    cls
+    for capability in discover()
+    if capability.name in ("deploy", "git", "iam", "pipeline")
+    for cls in load_events(capability)
+]
 
 
 def harness(data_dir: Path, *functions: AnyFunction) -> Harness:
@@ -41,30 +46,30 @@ def role(name: str, *statements: Json, pipeline: str = "web", ref: str = "") -> 
     condition = {"ArnLike": {"aws:SourceArn": f"arn:aws:codepipeline:*:*:{pipeline}"}}
     condition |= {"StringLike": {"codecommit:References": ref}} if ref else {}
     trust = {"Principal": {"Service": "codepipeline.amazonaws.com"}, "Action": "sts:AssumeRole", "Condition": condition}
-    named: Json = {"entry": f"role/{name}", "name": name, "role_id": f"AROA{name.upper()}"}
+    identifiers: Json = {"entry": f"role/{name}", "name": name, "role_id": f"AROA{name.upper()}"}
     policies = {"own": policy(*statements)} if statements else {}
-    return RoleDefined(**named, trust_policy=policy(trust), policies=policies, defined_at_ms=0, created_at_ms=0)
+    return RoleDefined(**identifiers, trust_policy=policy(trust), policies=policies, defined_at_ms=0, created_at_ms=0)
 
 
 @dataclass
 class Checkout:
-    """The repository `web` in the harness's data folder, and a working copy of it."""
+    """The repository `web` in the harness's data directory, and a working copy of it."""
 
     harness: Harness
     git: Git
-    folder: Path
+    directory: Path
 
     @classmethod
     @contextlib.asynccontextmanager
-    async def started(cls, folder: Path, *functions: AnyFunction) -> AsyncIterator[Self]:
-        """Runs the functions on the data folder `folder/data`."""
-        data_dir, home = folder / "data", folder / "home"
-        for each in (data_dir, home):
-            each.mkdir()
+    async def open(cls, directory: Path, *functions: AnyFunction) -> AsyncIterator[Self]:
+        """Runs the functions on the data directory `directory/data`."""
+        data_dir, home = directory / "data", directory / "home"
+        for new_directory in (data_dir, home):
+            new_directory.mkdir()
         credentials.bootstrap(data_dir)
         async with harness(data_dir, *functions) as running:
             git, path = Git(home, data_dir), await GitRepositories(data_dir).create("web")
-            yield cls(running, git, await git.working_copy("work", str(path)))
+            yield cls(running, git, await git.create_working_copy("work", str(path)))
 
 
 class World(Checkout):
@@ -73,10 +78,10 @@ class World(Checkout):
     async def run(self, text: str, branch: str = "main", pusher: str = "operator:bootstrap", **files: str) -> str:
         """Pushes `text` as pipeline.yaml for `pusher`, and waits until the functions are idle. Returns the commit."""
         for name, content in files.items():
-            (self.folder / name).write_text(content)
-        commit = await self.git.commit(self.folder, "pipeline.yaml", text)
-        named = {"GIT_COMMITTER_NAME": pusher}
-        await self.git("push", "--quiet", "origin", f"HEAD:{branch}", cwd=self.folder, env=named)
+            (self.directory / name).write_text(content)
+        commit = await self.git.commit(self.directory, "pipeline.yaml", text)
+        environment = {"GIT_COMMITTER_NAME": pusher}
+        await self.git("push", "--quiet", "origin", f"HEAD:{branch}", cwd=self.directory, env=environment)
         await PushEventPublisher(GitRepositories(self.harness.data_dir), self.harness.bus, SystemClock()).sweep()
         await self.harness.until_idle()
         return commit

@@ -1,4 +1,4 @@
-"""CodePipeline's API where AWS's recorded answers are silent: permissions, declarations, real actions, jobs, webhooks."""
+"""CodePipeline's API where AWS's recorded responses are silent: permissions, declarations, real actions, jobs, webhooks."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ import pytest
 from botocore import xform_name
 from tests.clients import aws_cli
 from tests.clients.cases import REGION
-from tests.functions.deploy.cloud import Json, policy, refusal, unique
+from tests.functions.deploy.cloud import Json, policy, rejection, unique
 from tests.functions.deploy.local_system import hooks
-from tests.functions.pipeline.cloud import Cloud, action, condition, stage, type_of
+from tests.functions.pipeline.cloud import Cloud, action, condition, parse_type_id, stage
 from tests.support.pages import ROOT, Page
 
 from sixfold.bus import EARLIEST, TopicPartition, reader
@@ -43,7 +43,7 @@ NEVER = {
 @pytest.fixture
 def environment(cloud: Cloud, monkeypatch: pytest.MonkeyPatch) -> None:
     """Clients without any settings call the system as its operator."""
-    for name in [each for each in os.environ if each.startswith("AWS_")]:
+    for name in [variable for variable in os.environ if variable.startswith("AWS_")]:
         monkeypatch.delenv(name)
     for name, value in aws_cli.operator_environment(cloud.system.url, cloud.system.data_dir).items():
         monkeypatch.setenv(name, value)
@@ -55,66 +55,69 @@ def fetch(repository: str, **more: Any) -> Json:
 
 
 def is_in_a_topic(cloud: Cloud, text: str) -> bool:
-    async def look() -> bool:
+    async def search_topics() -> bool:
         bus = cloud.system.process.require_bus()
         for name, spec in (await bus.topics()).items():
-            partitions = [TopicPartition(name, number) for number in range(spec.partitions)]
+            partitions = [TopicPartition(name, partition) for partition in range(spec.partitions)]
             async with bus.assign(partitions, start=EARLIEST) as consumer:
                 batches = reader.read_to_end(consumer, await reader.end_offsets(bus, partitions))
-                if [each async for batch in batches for each in batch if text.encode() in (each.value or b"")]:
+                if [record async for batch in batches for record in batch if text.encode() in (record.value or b"")]:
                     return True
         return False
 
-    return cloud.loop.call(look)
+    return cloud.loop.call(search_topics)
 
 
-def sample(shape: Any, name: str = "") -> Any:
+def build_sample(shape: Any, name: str = "") -> Any:
     """A value with the required members of a shape."""
     if shape.type_name == "structure":
-        return {each: sample(shape.members[each], each) for each in shape.required_members}
+        return {member: build_sample(shape.members[member], member) for member in shape.required_members}
     special = {"roleArn": "arn:aws:iam::000000000000:role/a", "resourceArn": f"{ARN}a"}
-    plain = {"list": [], "integer": 1, "timestamp": 0, "string": UUID if name.endswith(("Id", "token")) else "a"}
+    defaults = {"list": [], "integer": 1, "timestamp": 0, "string": UUID if name.endswith(("Id", "token")) else "a"}
     if name == "owner":
         return "AWS"
-    return special.get(name) or next(iter(shape.metadata.get("enum", ())), plain[shape.type_name])
+    return special.get(name) or next(iter(shape.metadata.get("enum", ())), defaults[shape.type_name])
 
 
 @pytest.mark.slow
 def test_every_operation_exists_and_is_denied_to_a_caller_without_permissions(cloud: Cloud) -> None:
-    """The operator gets an answer, or one of AWS's errors for that operation. The page names those that never succeed."""
-    model, nobody = models.service("codepipeline"), cloud.caller(service="codepipeline")
+    """The operator gets a response, or one of AWS's errors for that operation. The page names those that never succeed."""
+    model, unprivileged = models.load_model("codepipeline"), cloud.caller(service="codepipeline")
     assert set(service.OPERATIONS) == set(model.operation_names)
     for name in model.operation_names:
         operation = model.operation_model(name)
-        given = sample(operation.input_shape)
-        code, message = refusal(getattr(nobody, xform_name(name)), **given)
+        parameters = build_sample(operation.input_shape)
+        code, message = rejection(getattr(unprivileged, xform_name(name)), **parameters)
         assert (code, f"perform: codepipeline:{name} on" in message) == ("AccessDeniedException", True), name
-        known = [getattr(cloud.pipelines.exceptions, each.name) for each in operation.error_shapes]
+        declared_errors = [getattr(cloud.pipelines.exceptions, shape.name) for shape in operation.error_shapes]
         if name != "PollForThirdPartyJobs":
-            with contextlib.suppress(*known, cloud.pipelines.exceptions.PipelineNotFoundException):
-                getattr(cloud.pipelines, xform_name(name))(**given)
+            with contextlib.suppress(*declared_errors, cloud.pipelines.exceptions.PipelineNotFoundException):
+                getattr(cloud.pipelines, xform_name(name))(**parameters)
         assert f"`{name}`" in PAGE.text or not ("ThirdParty" in name or name in ("GetActionType", "UpdateActionType"))
 
 
 def test_the_documented_policy_starts_and_approves_and_no_more(cloud: Cloud) -> None:
     """The audit trail has the changes and the denied calls."""
-    kind = cloud.custom()
-    name = cloud.pipeline(stage(action("Fetch", kind)), stage(action("Approve"), action("Other"), name="Gate"))
-    cloud.pipelines.put_job_success_result(jobId=cloud.take(kind)["id"])
-    [text] = [each.text for each in PAGE.blocks if each.kind == "json"]
+    kind = cloud.create_action_type()
+    name = cloud.create_pipeline(stage(action("Fetch", kind)), stage(action("Approve"), action("Other"), name="Gate"))
+    cloud.pipelines.put_job_success_result(jobId=cloud.take_job(kind)["id"])
+    [text] = [block.text for block in PAGE.blocks if block.kind == "json"]
     api = cloud.caller(*json.loads(text.replace(":release", f":{name}"))["Statement"], service="codepipeline")
     own, other = (
-        each["latestExecution"]["token"] for each in api.get_pipeline_state(name=name)["stageStates"][1]["actionStates"]
+        action_state["latestExecution"]["token"]
+        for action_state in api.get_pipeline_state(name=name)["stageStates"][1]["actionStates"]
     )
-    answer = {"pipelineName": name, "stageName": "Gate", "result": {"status": "Approved", "summary": ""}}
-    assert refusal(api.put_approval_result, **answer, actionName="Other", token=other)[0] == "AccessDeniedException"
-    assert "InvalidApprovalToken" in refusal(api.put_approval_result, **answer, actionName="Approve", token=other)[0]
-    api.put_approval_result(**answer, actionName="Approve", token=own)
+    approval = {"pipelineName": name, "stageName": "Gate", "result": {"status": "Approved", "summary": ""}}
+    assert rejection(api.put_approval_result, **approval, actionName="Other", token=other)[0] == "AccessDeniedException"
+    assert (
+        "InvalidApprovalToken" in rejection(api.put_approval_result, **approval, actionName="Approve", token=other)[0]
+    )
+    api.put_approval_result(**approval, actionName="Approve", token=own)
     assert cloud.runs(name)["Approve"]["updatedBy"].startswith("role:")
     api.start_pipeline_execution(name=name)
-    assert refusal(api.delete_pipeline, name=name)[0] == "AccessDeniedException"
+    assert rejection(api.delete_pipeline, name=name)[0] == "AccessDeniedException"
     calls = cloud.loop.call(cloud.system.events, IamCallRecorded)
-    assert sorted((each.action, each.error_code) for each in calls if name in each.parameters.values()) == [
+    assert sorted((call.action, call.error_code) for call in calls if name in call.parameters.values()) == [
         ("CreatePipeline", ""),
         ("DeletePipeline", "AccessDeniedException"),
         ("PutApprovalResult", ""),
@@ -129,28 +132,28 @@ def test_each_role_needs_permission_to_be_passed_and_tags_need_their_own(cloud: 
     tagged = {"Action": "*", "Resource": f"{ARN}*", "Condition": {"StringEquals": {"aws:ResourceTag/a": "b"}}}
     create = {"Action": "codepipeline:CreatePipeline", "Resource": "*"}
     api = cloud.caller(create, tagged, {"Action": "iam:PassRole", "Resource": cloud.powerless}, service="codepipeline")
-    plain = cloud.declared(stage(FETCH), GATE, roleArn=cloud.powerless)
-    strong, name, tags = {"roleArn": cloud.allowed}, plain["name"], [{"key": "a", "value": "b"}]
+    declaration = cloud.build_declaration(stage(FETCH), GATE, roleArn=cloud.powerless)
+    strong, name, tags = {"roleArn": cloud.allowed}, declaration["name"], [{"key": "a", "value": "b"}]
     for more in (
         strong,
         {"stages": [stage({**FETCH, **strong}), GATE]},
         {"stages": [stage(FETCH), {**GATE, "onSuccess": condition("FAIL", {**CHECK, **strong})}]},
     ):
-        assert "iam:PassRole" in refusal(api.create_pipeline, pipeline={**plain, **more})[1]
-    assert "codepipeline:TagResource" in refusal(api.create_pipeline, pipeline=plain, tags=tags)[1]
-    api.create_pipeline(pipeline=plain)
-    assert "do not allow codecommit:" in cloud.ended(name)["statusSummary"]
-    assert refusal(api.get_pipeline, name=name)[0] == "AccessDeniedException"
+        assert "iam:PassRole" in rejection(api.create_pipeline, pipeline={**declaration, **more})[1]
+    assert "codepipeline:TagResource" in rejection(api.create_pipeline, pipeline=declaration, tags=tags)[1]
+    api.create_pipeline(pipeline=declaration)
+    assert "do not allow codecommit:" in cloud.wait_for_end(name)["statusSummary"]
+    assert rejection(api.get_pipeline, name=name)[0] == "AccessDeniedException"
     cloud.pipelines.tag_resource(resourceArn=ARN + name, tags=[*tags, {"key": "c", "value": ""}])
     api.untag_resource(resourceArn=ARN + name, tagKeys=["c"])
     assert api.list_tags_for_resource(resourceArn=ARN + name)["tags"] == tags
-    assert "iam:PassRole" in refusal(api.update_pipeline, pipeline={**plain, **strong})[1]
-    api.update_pipeline(pipeline={**plain, "executionMode": "QUEUED"})
+    assert "iam:PassRole" in rejection(api.update_pipeline, pipeline={**declaration, **strong})[1]
+    api.update_pipeline(pipeline={**declaration, "executionMode": "QUEUED"})
     assert api.get_pipeline(name=name, version=1)["pipeline"]["executionMode"] == "SUPERSEDED"
-    assert refusal(api.get_pipeline, name=name, version=3)[0] == "PipelineVersionNotFoundException"
+    assert rejection(api.get_pipeline, name=name, version=3)[0] == "PipelineVersionNotFoundException"
     api.delete_pipeline(name=name)
-    api.create_pipeline(pipeline=plain)
-    assert refusal(api.get_pipeline, name=name)[0] == "AccessDeniedException"
+    api.create_pipeline(pipeline=declaration)
+    assert rejection(api.get_pipeline, name=name)[0] == "AccessDeniedException"
 
 
 def lambdas(**more: Any) -> list[Json]:
@@ -186,16 +189,23 @@ def lambdas(**more: Any) -> list[Json]:
             "Structure",
             "a source action",
         ),
-        (stage(*(action(each, CustomData="a" * 45_000) for each in "ABCDE")), {}, "LimitExceeded", "200000"),
+        (
+            stage(*(action(action_name, CustomData="a" * 45_000) for action_name in "ABCDE")),
+            {},
+            "LimitExceeded",
+            "200000",
+        ),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_a_faulty_declaration_is_refused_with_its_code(
+def test_a_faulty_declaration_is_rejected_with_its_code(
     second: Json, more: Json, code: str, text: str, cloud: Cloud
 ) -> None:
     """Nothing is accepted and then ignored."""
-    found, message = refusal(cloud.pipelines.create_pipeline, pipeline=cloud.declared(stage(FETCH), second, **more))
-    assert (found.removeprefix("Invalid"), text in message) == (f"{code}Exception", True), message
+    actual_code, message = rejection(
+        cloud.pipelines.create_pipeline, pipeline=cloud.build_declaration(stage(FETCH), second, **more)
+    )
+    assert (actual_code.removeprefix("Invalid"), text in message) == (f"{code}Exception", True), message
 
 
 @pytest.mark.slow
@@ -208,21 +218,24 @@ def test_a_commit_that_passes_the_filters_is_built_checked_by_a_function_and_dep
     commands = ['printf %s "#{Source.CommitId}" > built.txt']
     names = {"ApplicationName": group["applicationName"], "DeploymentGroupName": group["deploymentGroupName"]}
     rule = action("Ask", "Rule/LambdaInvoke", FunctionName="reader", UserParameters="-")
-    name = cloud.pipeline(
+    name = cloud.create_pipeline(
         fetch(repository, namespace="Source"),
         stage(action("Build", "Compute/Commands", "Code", "Built", commands=commands)),
         stage(action("Read", "Invoke/Lambda", "Built", FunctionName="reader", UserParameters="built.txt")),
         stage(action("Ship", "Deploy/CodeDeploy", "Code", **names), beforeEntry=condition("FAIL", rule)),
         triggers=[{"providerType": "CodeStarSourceConnection", "gitConfiguration": trigger}],
     )
-    assert repository in cloud.ended(name)["statusSummary"]  # it does not exist yet
+    assert repository in cloud.wait_for_end(name)["statusSummary"]  # it does not exist yet
     cloud.commit(repository, hooks(AfterInstall="true"))
-    assert cloud.ended(name, 2).get("statusSummary") is None
+    assert cloud.wait_for_end(name, 2).get("statusSummary") is None
     cloud.commit(repository, {"src/README.md": "a"})
     commit = cloud.commit(repository, {"src/app.py": "a"})
-    ended = cloud.ended(name, 3)
+    ended = cloud.wait_for_end(name, 3)
     assert (ended["status"], ended["sourceRevisions"][0]["revisionId"]) == ("Succeeded", commit)
-    assert [each["trigger"]["triggerType"] for each in cloud.executions(name)] == [*["WebhookV2"] * 2, "CreatePipeline"]
+    assert [summary["trigger"]["triggerType"] for summary in cloud.executions(name)] == [
+        *["WebhookV2"] * 2,
+        "CreatePipeline",
+    ]
     runs = cloud.runs(name)
     assert runs["Read"]["output"]["outputVariables"] == {"Text": commit}
     deployed = {"actionExecutionId": runs["Ship"]["actionExecutionId"]}
@@ -235,20 +248,21 @@ def test_a_commit_that_passes_the_filters_is_built_checked_by_a_function_and_dep
 @pytest.mark.usefixtures("environment")
 def test_a_function_that_fails_is_missing_or_is_not_allowed_fails_its_action_at_once(cloud: Cloud) -> None:
     """The error says which of these it is."""
-    kind = cloud.custom()
-    wanted = {
-        "ValueError: as asked": {"FunctionName": "reader"},
+    kind = cloud.create_action_type()
+    configurations = {
+        "ValueError: as requested": {"FunctionName": "reader"},
         "Function not found": {"FunctionName": "none"},
         "do not allow lambda:InvokeFunction": {"FunctionName": "reader", "roleArn": cloud.powerless},
     }
     calls = [
-        action(f"A{at}", "Invoke/Lambda", UserParameters="crash", **each) for at, each in enumerate(wanted.values())
+        action(f"A{index}", "Invoke/Lambda", UserParameters="crash", **configuration)
+        for index, configuration in enumerate(configurations.values())
     ]
-    name = cloud.pipeline(stage(action("Fetch", kind)), stage(*calls))
-    cloud.pipelines.put_job_success_result(jobId=cloud.take(kind)["id"])
-    assert cloud.ended(name)["status"] == "Failed"
+    name = cloud.create_pipeline(stage(action("Fetch", kind)), stage(*calls))
+    cloud.pipelines.put_job_success_result(jobId=cloud.take_job(kind)["id"])
+    assert cloud.wait_for_end(name)["status"] == "Failed"
     states = cloud.pipelines.get_pipeline_state(name=name)["stageStates"][1]["actionStates"]
-    for text, state in zip(wanted, states, strict=True):
+    for text, state in zip(configurations, states, strict=True):
         assert text in state["latestExecution"]["errorDetails"]["message"]
 
 
@@ -258,18 +272,24 @@ def test_a_pipeline_in_a_file_is_read_started_and_steered_but_not_updated(cloud:
     rule = {"provider": "VariableCheck", "configuration": CHECK["configuration"]}
     gate = {"name": "gate", "before_entry": {"rules": [rule]}, "actions": [{"name": "ok", "category": "Approval"}]}
     cloud.commit(name, {"pipeline.yaml": json.dumps({"version": 1, "stages": [gate]})})
-    cloud.until(lambda: name in [each["name"] for each in api.list_pipelines()["pipelines"]], "it is listed")
+    cloud.wait_until(lambda: name in [summary["name"] for summary in api.list_pipelines()["pipelines"]], "it is listed")
     assert api.get_pipeline(name=name)["pipeline"]["stages"][1]["actions"][0]["name"] == "ok"
-    assert "pipeline.yaml" in refusal(api.update_pipeline, pipeline=cloud.declared(stage(FETCH), GATE, name=name))[1]
+    assert (
+        "pipeline.yaml"
+        in rejection(api.update_pipeline, pipeline=cloud.build_declaration(stage(FETCH), GATE, name=name))[1]
+    )
     absent = [{"actionName": "source", "revisionType": "COMMIT_ID", "revisionValue": "1" * 40}]
-    assert refusal(api.start_pipeline_execution, name=name, sourceRevisions=absent)[0] == "ValidationException"
-    it = {"pipelineName": name, "pipelineExecutionId": api.start_pipeline_execution(name=name)["pipelineExecutionId"]}
-    assert cloud.ended(name, 2)["status"] == "Failed"
-    api.override_stage_condition(**it, stageName="gate", conditionType="BEFORE_ENTRY")
+    assert rejection(api.start_pipeline_execution, name=name, sourceRevisions=absent)[0] == "ValidationException"
+    target = {
+        "pipelineName": name,
+        "pipelineExecutionId": api.start_pipeline_execution(name=name)["pipelineExecutionId"],
+    }
+    assert cloud.wait_for_end(name, 2)["status"] == "Failed"
+    api.override_stage_condition(**target, stageName="gate", conditionType="BEFORE_ENTRY")
     state = api.get_pipeline_state(name=name)["stageStates"][1]["beforeEntryConditionState"]
     assert state["latestExecution"]["status"] == "Overridden"
     assert state["conditionStates"][0]["ruleStates"][0]["latestExecution"]["status"] == "Failed"
-    api.stop_pipeline_execution(**it, abandon=True, reason="enough")
+    api.stop_pipeline_execution(**target, abandon=True, reason="enough")
     pages = api.get_paginator("list_pipeline_executions").paginate(pipelineName=name, PaginationConfig={"PageSize": 1})
     assert [page["pipelineExecutionSummaries"][0].get("stopTrigger") for page in pages] == [{"reason": "enough"}, None]
 
@@ -277,31 +297,31 @@ def test_a_pipeline_in_a_file_is_read_started_and_steered_but_not_updated(cloud:
 @pytest.mark.parametrize("role", ["", "powerless", "allowed"])
 def test_a_pipeline_in_a_file_reaches_a_job_worker_only_as_its_role_allows(cloud: Cloud, role: str) -> None:
     """Without a role, an operator's commit does."""
-    name, kind = unique("filed"), cloud.custom("Test")
-    job = {"name": "job", "category": "Test", "provider": type_of(kind)["provider"]}
+    name, kind = unique("filed"), cloud.create_action_type("Test")
+    job = {"name": "job", "category": "Test", "provider": parse_type_id(kind)["provider"]}
     actions = "sixfold:UseActionType" if role == "allowed" else "s3:*"
-    named = {"role": role_for(cloud, "aws:SourceArn", f"{ARN}{name}", actions)} if role else {}
-    text = json.dumps({"version": 1, **named, "stages": [{"name": "job", "actions": [job]}]})
+    role_field = {"role": create_role(cloud, "aws:SourceArn", f"{ARN}{name}", actions)} if role else {}
+    text = json.dumps({"version": 1, **role_field, "stages": [{"name": "job", "actions": [job]}]})
     cloud.commit(name, {"pipeline.yaml": text})
-    cloud.until(lambda: name in str(cloud.pipelines.list_pipelines()["pipelines"]), "it is listed")
-    cloud.until(lambda: cloud.executions(name), "it runs")
-    assert len(cloud.pipelines.poll_for_jobs(actionTypeId=type_of(kind))["jobs"]) == (role != "powerless")
+    cloud.wait_until(lambda: name in str(cloud.pipelines.list_pipelines()["pipelines"]), "it is listed")
+    cloud.wait_until(lambda: cloud.executions(name), "it runs")
+    assert len(cloud.pipelines.poll_for_jobs(actionTypeId=parse_type_id(kind))["jobs"]) == (role != "powerless")
     if role == "powerless":
-        assert "do not allow sixfold:UseActionType" in cloud.ended(name)["statusSummary"]
+        assert "do not allow sixfold:UseActionType" in cloud.wait_for_end(name)["statusSummary"]
 
 
 def test_a_role_that_trusts_one_branch_serves_a_start_by_hand_but_no_chosen_revision(cloud: Cloud) -> None:
     commit = cloud.commit(repository := unique("shop"), {"a": "a"})
-    role = f"arn:aws:iam::000000000000:role/{role_for(cloud, 'codecommit:References', 'refs/heads/main')}"
+    role = f"arn:aws:iam::000000000000:role/{create_role(cloud, 'codecommit:References', 'refs/heads/main')}"
     gate = stage(action("Gate"), beforeEntry=condition("SKIP", CHECK))
-    name = cloud.pipeline(fetch(repository), gate, roleArn=role, triggers=[NEVER])
-    assert cloud.ended(name)["status"] == "Succeeded"
-    chosen = [{"actionName": "Fetch", "revisionType": "COMMIT_ID", "revisionValue": commit}]
-    cloud.pipelines.start_pipeline_execution(name=name, sourceRevisions=chosen)
-    assert "there is no role" in cloud.ended(name, 2)["statusSummary"]
+    name = cloud.create_pipeline(fetch(repository), gate, roleArn=role, triggers=[NEVER])
+    assert cloud.wait_for_end(name)["status"] == "Succeeded"
+    revisions = [{"actionName": "Fetch", "revisionType": "COMMIT_ID", "revisionValue": commit}]
+    cloud.pipelines.start_pipeline_execution(name=name, sourceRevisions=revisions)
+    assert "there is no role" in cloud.wait_for_end(name, 2)["statusSummary"]
 
 
-def role_for(cloud: Cloud, key: str, value: str, actions: str = "*") -> str:
+def create_role(cloud: Cloud, key: str, value: str, actions: str = "*") -> str:
     """The name of a new role that trusts pipelines under one condition."""
     name, trusted = unique("role"), {"Service": "codepipeline.amazonaws.com"}
     trust = {"Principal": trusted, "Action": "sts:AssumeRole", "Condition": {"StringLike": {key: value}}}
@@ -311,15 +331,15 @@ def role_for(cloud: Cloud, key: str, value: str, actions: str = "*") -> str:
     return name
 
 
-def s3_of(cloud: Cloud, job: Json) -> Any:
+def create_s3_client(cloud: Cloud, job: Json) -> Any:
     keys = job["data"]["artifactCredentials"]
     session = boto3.Session(keys["accessKeyId"], keys["secretAccessKey"], keys["sessionToken"], REGION)
     return session.client("s3", endpoint_url=cloud.system.url)
 
 
-def place(job: Json, side: str, index: int = 0) -> Json:
-    found = job["data"][f"{side}Artifacts"][index]["location"]["s3Location"]
-    return {"Bucket": found["bucketName"], "Key": found["objectKey"]}
+def locate(job: Json, side: str, index: int = 0) -> Json:
+    location = job["data"][f"{side}Artifacts"][index]["location"]["s3Location"]
+    return {"Bucket": location["bucketName"], "Key": location["objectKey"]}
 
 
 @pytest.mark.usefixtures("environment")
@@ -327,36 +347,40 @@ def test_the_documented_worker_passes_on_a_large_artifact_and_a_job_reaches_only
     cloud: Cloud, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """boto3 uploads it in parts and downloads it in ranges."""
-    source, copier, last = cloud.custom(), cloud.custom("Build"), cloud.custom("Test")
-    cloud.pipeline(
+    source, copier, last = (
+        cloud.create_action_type(),
+        cloud.create_action_type("Build"),
+        cloud.create_action_type("Test"),
+    )
+    cloud.create_pipeline(
         stage(action("Fetch", source, outputs="Code Forgotten")),
         stage(action("Copy", copier, "Code", "Copied")),
         stage(action("Check", last, "Copied Forgotten")),
     )
-    packed, first = io.BytesIO(), cloud.take(source)
+    packed, first = io.BytesIO(), cloud.take_job(source)
     with zipfile.ZipFile(packed, "w") as archive:
         archive.writestr("large", random.Random(1).randbytes(9 << 20))
-    s3 = s3_of(cloud, first)
-    s3.upload_fileobj(io.BytesIO(packed.getvalue()), **place(first, "output"))
-    assert refusal(s3.get_object, **place(first, "output"))[0] == "AccessDenied"
+    s3 = create_s3_client(cloud, first)
+    s3.upload_fileobj(io.BytesIO(packed.getvalue()), **locate(first, "output"))
+    assert rejection(s3.get_object, **locate(first, "output"))[0] == "AccessDenied"
     cloud.pipelines.put_job_success_result(jobId=first["id"])
-    assert refusal(s3.put_object, **place(first, "output"))[0] == "ExpiredToken"
+    assert rejection(s3.put_object, **locate(first, "output"))[0] == "ExpiredToken"
     monkeypatch.chdir(tmp_path)
-    [worker] = [each.text for each in PAGE.blocks if each.kind == "python"]
-    exec(worker.replace("Copier", type_of(copier)["provider"]), {"__name__": "__main__"})
-    job = cloud.take(last)
-    s3 = s3_of(cloud, job)
-    is_same = s3.get_object(**place(job, "input"))["Body"].read() == packed.getvalue()
+    [worker] = [block.text for block in PAGE.blocks if block.kind == "python"]
+    exec(worker.replace("Copier", parse_type_id(copier)["provider"]), {"__name__": "__main__"})
+    job = cloud.take_job(last)
+    s3 = create_s3_client(cloud, job)
+    is_same = s3.get_object(**locate(job, "input"))["Body"].read() == packed.getvalue()
     assert is_same
-    assert refusal(s3.get_object, **place(job, "input", 1))[0] == "NoSuchKey"
-    assert refusal(s3.put_object, **place(job, "input"))[0] == "AccessDenied"
-    assert refusal(s3.get_object, **place(first, "output"))[0] == "AccessDenied"
+    assert rejection(s3.get_object, **locate(job, "input", 1))[0] == "NoSuchKey"
+    assert rejection(s3.put_object, **locate(job, "input"))[0] == "AccessDenied"
+    assert rejection(s3.get_object, **locate(first, "output"))[0] == "AccessDenied"
     keys = job["data"]["artifactCredentials"]
     other = boto3.Session(keys["accessKeyId"], keys["secretAccessKey"], keys["sessionToken"])
     for call in (other.client("codepipeline").list_pipelines, other.client("sts").get_caller_identity):
-        assert refusal(call)[0] == "AccessDenied"
+        assert rejection(call)[0] == "AccessDenied"
     keys["secretAccessKey"] = first["data"]["artifactCredentials"]["secretAccessKey"]
-    assert refusal(s3_of(cloud, job).head_object, **place(job, "input"))[0] == "403"
+    assert rejection(create_s3_client(cloud, job).head_object, **locate(job, "input"))[0] == "403"
     assert not list((cloud.system.data_dir / "pipeline" / "uploads").iterdir())
 
 
@@ -367,21 +391,21 @@ def test_a_worker_gets_the_jobs_of_its_query_with_their_secrets_and_continues_th
         {"name": "Project", **flags, "secret": False, "queryable": True},
         {"name": "Key", **flags, "secret": True},
     ]
-    kind, secret, api = cloud.custom(configurationProperties=properties), unique("secret"), cloud.pipelines
+    kind, secret, api = cloud.create_action_type(configurationProperties=properties), unique("secret"), cloud.pipelines
     github = action(
         "Hub", "Source/GitHub/ThirdParty", outputs="Hub", Owner="a", Repo="b", Branch="c", OAuthToken=secret
     )
-    cloud.pipeline(stage(action("Fetch", kind, Project="other", Key="-"), github), GATE)
-    name = cloud.pipeline(stage(action("Fetch", kind, outputs="Code", Project="own", Key=secret)), GATE)
+    cloud.create_pipeline(stage(action("Fetch", kind, Project="other", Key="-"), github), GATE)
+    name = cloud.create_pipeline(stage(action("Fetch", kind, outputs="Code", Project="own", Key=secret)), GATE)
     api.update_pipeline(pipeline=api.get_pipeline(name=name)["pipeline"])
-    assert refusal(api.poll_for_jobs, actionTypeId=type_of(kind))[0] == "ValidationException"
-    [job] = api.poll_for_jobs(actionTypeId=type_of(kind), queryParam={"Project": "own"}, maxBatchSize=9)["jobs"]
+    assert rejection(api.poll_for_jobs, actionTypeId=parse_type_id(kind))[0] == "ValidationException"
+    [job] = api.poll_for_jobs(actionTypeId=parse_type_id(kind), queryParam={"Project": "own"}, maxBatchSize=9)["jobs"]
     assert job["data"]["actionConfiguration"]["configuration"] == {"Project": "own", "Key": secret}
-    assert refusal(api.acknowledge_job, jobId=job["id"], nonce="1")[0] == "InvalidNonceException"
+    assert rejection(api.acknowledge_job, jobId=job["id"], nonce="1")[0] == "InvalidNonceException"
     api.acknowledge_job(jobId=job["id"], nonce=job["nonce"])
-    s3_of(cloud, job).put_object(**place(job, "output"), Body=b"a")
+    create_s3_client(cloud, job).put_object(**locate(job, "output"), Body=b"a")
     api.put_job_success_result(jobId=job["id"], continuationToken="build 7", executionDetails={"percentComplete": 50})
-    job = cloud.take(kind, queryParam={"Project": "own"})
+    job = cloud.take_job(kind, queryParam={"Project": "own"})
     assert job["data"]["continuationToken"] == "build 7"
     api.put_job_success_result(jobId=job["id"], currentRevision={"revision": "r7", "changeIdentifier": "1"})
     assert cloud.executions(name)[0]["sourceRevisions"] == [{"actionName": "Fetch", "revisionId": "r7"}]
@@ -392,8 +416,8 @@ def test_a_worker_gets_the_jobs_of_its_query_with_their_secrets_and_continues_th
 
 
 def test_a_webhook_starts_its_pipeline_once_for_a_request_that_is_authentic_and_matches(cloud: Cloud) -> None:
-    """Its secret is in no answer and no topic."""
-    name, secret, api = cloud.pipeline(stage(FETCH), GATE), unique("secret"), cloud.pipelines
+    """Its secret is in no response and no topic."""
+    name, secret, api = cloud.create_pipeline(stage(FETCH), GATE), unique("secret"), cloud.pipelines
     filters = [{"jsonPath": "$.ref", "matchEquals": "refs/heads/{BranchName}"}, {"jsonPath": "$['commits'][*].id"}]
 
     def hook(kind: str, **settings: str) -> Json:
@@ -404,22 +428,26 @@ def test_a_webhook_starts_its_pipeline_once_for_a_request_that_is_authentic_and_
         body = json.dumps({"ref": f"refs/heads/{ref}", "commits": commits}).encode()
         header = "X-Hub-Signature-256" if algorithm == "sha256" else "X-Hub-Signature"
         signed = {header: f"{algorithm}={hmac.digest(key.encode(), body, algorithm).hex()}"}
-        answer = httpx.post(url, content=body, headers=signed, trust_env=False, timeout=120)
-        return next(iter(answer.json())) if answer.status_code == 200 else answer.status_code
+        response = httpx.post(url, content=body, headers=signed, trust_env=False, timeout=120)
+        return next(iter(response.json())) if response.status_code == 200 else response.status_code
 
     own = cloud.caller({"Action": "codepipeline:PutWebhook", "Resource": f"{ARN}webhook:*"}, service="codepipeline")
-    assert refusal(own.put_webhook, webhook=hook("UNAUTHENTICATED"))[0] == "AccessDeniedException"
+    assert rejection(own.put_webhook, webhook=hook("UNAUTHENTICATED"))[0] == "AccessDeniedException"
     for faulty in (hook("GITHUB_HMAC"), hook("IP", AllowedIPRange="a"), hook("GITHUB_HMAC", SecretToken="****")):
-        assert refusal(api.put_webhook, webhook=faulty)[0] == "InvalidWebhookAuthenticationParametersException"
-    assert secret not in refusal(api.put_webhook, webhook=hook("GITHUB_HMAC", SecretToken=secret * 9))[1]
-    made = api.put_webhook(webhook=hook("GITHUB_HMAC", SecretToken=secret))["webhook"]
-    url = api.put_webhook(webhook=made["definition"])["webhook"]["url"]
+        assert rejection(api.put_webhook, webhook=faulty)[0] == "InvalidWebhookAuthenticationParametersException"
+    assert secret not in rejection(api.put_webhook, webhook=hook("GITHUB_HMAC", SecretToken=secret * 9))[1]
+    webhook = api.put_webhook(webhook=hook("GITHUB_HMAC", SecretToken=secret))["webhook"]
+    url = api.put_webhook(webhook=webhook["definition"])["webhook"]["url"]
     assert [post("main"), post("other", secret), post("main", secret, commits=())] == [403, "ignored", "ignored"]
     assert [post("main", secret), post("main", secret, "sha1")] == ["pipelineExecutionId"] * 2
-    assert [each["trigger"]["triggerType"] for each in cloud.executions(name)] == ["Webhook", "CreatePipeline"]
-    [listed] = [each for each in api.list_webhooks()["webhooks"] if each["url"] == url]
-    assert ("lastTriggered" in listed, secret in str(listed), is_in_a_topic(cloud, secret)) == (True, False, False)
-    assert "enter its URL" in refusal(api.register_webhook_with_third_party, webhookName=name)[1]
+    assert [summary["trigger"]["triggerType"] for summary in cloud.executions(name)] == ["Webhook", "CreatePipeline"]
+    [listed_webhook] = [candidate for candidate in api.list_webhooks()["webhooks"] if candidate["url"] == url]
+    assert ("lastTriggered" in listed_webhook, secret in str(listed_webhook), is_in_a_topic(cloud, secret)) == (
+        True,
+        False,
+        False,
+    )
+    assert "enter its URL" in rejection(api.register_webhook_with_third_party, webhookName=name)[1]
     for addresses, expected in (("10.0.0.0/8", 403), ("127.0.0.0/8", "pipelineExecutionId")):
         api.put_webhook(webhook=hook("IP", AllowedIPRange=addresses))
         assert post("main") == expected
@@ -433,5 +461,5 @@ def test_a_webhook_starts_its_pipeline_once_for_a_request_that_is_authentic_and_
 def test_the_documented_session_works_with_the_aws_command_line(cloud: Cloud, tmp_path: Path) -> None:
     """Line by line, in a shell."""
     cloud.commit("shop", {"a": "a"})
-    shown = aws_cli.run(aws_cli.session_of(PAGE), cloud.system.url, cloud.system.data_dir, tmp_path)
-    assert shown.split()[-1] == "Succeeded"
+    stdout = aws_cli.run(aws_cli.extract_session(PAGE), cloud.system.url, cloud.system.data_dir, tmp_path)
+    assert stdout.split()[-1] == "Succeeded"

@@ -1,4 +1,4 @@
-"""CodePipeline's API gives the answers that AWS gives."""
+"""CodePipeline's API gives the responses that AWS gives."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from sixfold_functions.pipeline.api import jobs
 
 
 @pytest.mark.parametrize("case", [*cases.cases("codepipeline"), *cases.cases("codepipeline-calls")])
-def test_the_answers_are_those_of_aws(case: dict[str, Any], cloud: Cloud, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_responses_match_those_of_aws(case: dict[str, Any], cloud: Cloud, monkeypatch: pytest.MonkeyPatch) -> None:
     """Step by step. One case waits until a job is handed out again."""
     monkeypatch.setattr(jobs, "REDELIVERY_S", 0.3)
     cases.run(case, cloud.account)

@@ -51,16 +51,16 @@ def push(sixfold: Sixfold, home: Path, name: str, text: str, *options: str) -> s
     url, git = sixfold.json("git", "create", name)["clone_url"], Git(home, sixfold.data_dir)
 
     async def work() -> str:
-        folder = await git.working_copy(name, url)
-        (folder / "report.xml").write_text(REPORT)
-        commit = await git.commit(folder, "pipeline.yaml", text)
-        await git("push", "--quiet", *options, "origin", "HEAD:main", cwd=folder)
+        directory = await git.create_working_copy(name, url)
+        (directory / "report.xml").write_text(REPORT)
+        commit = await git.commit(directory, "pipeline.yaml", text)
+        await git("push", "--quiet", *options, "origin", "HEAD:main", cwd=directory)
         return commit
 
     return asyncio.run(work())
 
 
-def words(text: str) -> str:
+def normalize_spaces(text: str) -> str:
     return " ".join(text.split())
 
 
@@ -72,18 +72,20 @@ def test_a_failed_execution_shows_its_tests_and_logs_and_is_retried(sixfold: Six
     commit = push(sixfold, tmp_path, "shop", RELEASE, "-o", "ci.variable=CODE=7")
     followed = sixfold.spawn("pipeline", "logs", "shop", "--commit", commit, "--follow", timeout_s=200)
     assert {"say-1 | number 1", "say-2 | number 2", "the reason"} <= set(followed.stdout.splitlines())
-    assert (followed.returncode, "shop/1 is Failed: build/test" in words(followed.stderr)) == (1, True)
-    [listed] = sixfold.json("pipeline", "list", "shop")
-    assert (listed["status"], listed["commit"], listed["name"]) == ("Failed", commit, "shop/1")
-    assert sixfold.json("pipeline", "show", listed["execution"]) == sixfold.json("pipeline", "show", "shop/1") == listed
-    assert "shop/1" in sixfold.good("pipeline", "list")
-    drawn = words(sixfold.good("pipeline", "show", "shop"))
-    assert all(each in drawn for each in ("exit code 7", "adds 1 is not 2", "the reason"))
-    lines = sixfold.good("pipeline", "logs", "shop", "--action", "say-2", "--json").splitlines()
+    assert (followed.returncode, "shop/1 is Failed: build/test" in normalize_spaces(followed.stderr)) == (1, True)
+    [summary] = sixfold.json("pipeline", "list", "shop")
+    assert (summary["status"], summary["commit"], summary["name"]) == ("Failed", commit, "shop/1")
+    assert (
+        sixfold.json("pipeline", "show", summary["execution"]) == sixfold.json("pipeline", "show", "shop/1") == summary
+    )
+    assert "shop/1" in sixfold.run_ok("pipeline", "list")
+    tree = normalize_spaces(sixfold.run_ok("pipeline", "show", "shop"))
+    assert all(text in tree for text in ("exit code 7", "adds 1 is not 2", "the reason"))
+    lines = sixfold.run_ok("pipeline", "logs", "shop", "--action", "say-2", "--json").splitlines()
     assert {"stage": "build", "action": "say-2", "text": "number 2"} in map(json.loads, lines)
-    again: Any = sixfold.run("pipeline", "retry", "shop", "--follow", "--json")
-    attempts = [each["attempts"] for each in json.loads(again.stdout)["stages"][1]["actions"]]
-    assert (again.returncode, attempts) == (1, [1, 1, 2])
+    retried: Any = sixfold.run("pipeline", "retry", "shop", "--follow", "--json")
+    attempts = [action["attempts"] for action in json.loads(retried.stdout)["stages"][1]["actions"]]
+    assert (retried.returncode, attempts) == (1, [1, 1, 2])
 
 
 def test_a_log_is_served_live_to_those_whose_policy_allows_it(sixfold: Sixfold, tmp_path: Path) -> None:
@@ -91,7 +93,7 @@ def test_a_log_is_served_live_to_those_whose_policy_allows_it(sixfold: Sixfold, 
     push(sixfold, tmp_path, "live", f"version: 1\nstages: [{{name: test, actions: [{waits}]}}]")
     until(lambda: bool(sixfold.json("pipeline", "list", "live")))
     run = sixfold.json("pipeline", "show", "live")["stages"][1]["actions"][0]["run"]
-    secret = credentials.token(credentials.bootstrap(sixfold.data_dir))
+    secret = credentials.read_token(credentials.bootstrap(sixfold.data_dir))
     users = Account(str(system_file.gateway_url(sixfold.data_dir)), secret).client("iam", "", "local")
     users.create_user(UserName="ann")
     allowed = {"Action": "sixfold:GetBuildLog", "Resource": "arn:aws:codepipeline:*:*:li*"}
@@ -107,23 +109,32 @@ def test_a_log_is_served_live_to_those_whose_policy_allows_it(sixfold: Sixfold, 
         assert (denied.status_code, other.status_code) == (403, 404)
         lines = response.iter_lines()
         assert "begun" in lines
-        sixfold.good("pipeline", "stop", "live")
+        sixfold.run_ok("pipeline", "stop", "live")
         assert "begun" not in list(lines)
 
 
 def test_a_release_is_approved_paused_overridden_rolled_back_and_stopped(sixfold: Sixfold, tmp_path: Path) -> None:
     push(sixfold, tmp_path, "site", RELEASE.replace("matrix: {N: [1, 2]}, ", ""), "-o", "ci.skip")
-    until(lambda: "the push had the option ci.skip" in words(sixfold.bad("pipeline", "show", "site", code=2)))
+    until(
+        lambda: (
+            "the push had the option ci.skip"
+            in normalize_spaces(sixfold.run_failing("pipeline", "show", "site", code=2))
+        )
+    )
     first = sixfold.json("pipeline", "run", "site")
-    until(lambda: "`sixfold pipeline approve`. Release main?" in words(sixfold.good("pipeline", "show", "site")))
+    until(
+        lambda: (
+            "`sixfold pipeline approve`. Release main?" in normalize_spaces(sixfold.run_ok("pipeline", "show", "site"))
+        )
+    )
     assert sixfold.json("pipeline", "approve", "site", "--follow")["status"] == "Succeeded"
 
-    sixfold.good("pipeline", "pause", "site", "release", "-m", "holidays")
-    sixfold.good("pipeline", "run", "site", "--ref", "main", "--variable", "CODE=00")
+    sixfold.run_ok("pipeline", "pause", "site", "release", "-m", "holidays")
+    sixfold.run_ok("pipeline", "run", "site", "--ref", "main", "--variable", "CODE=00")
     until(lambda: sixfold.json("pipeline", "show", "site")["reason"].endswith("has paused: holidays"))
-    sixfold.good("pipeline", "resume", "site", "release")
-    assert "'00' EQ '0' is false" in words(sixfold.run("pipeline", "show", "site", "--follow").stdout)
-    sixfold.good("pipeline", "override", "site")
+    sixfold.run_ok("pipeline", "resume", "site", "release")
+    assert "'00' EQ '0' is false" in normalize_spaces(sixfold.run("pipeline", "show", "site", "--follow").stdout)
+    sixfold.run_ok("pipeline", "override", "site")
     assert sixfold.json("pipeline", "approve", "site", "--reject", "-m", "no")["reason"] == "release/gate: no"
 
     assert sixfold.json("pipeline", "rollback", "site", "release")["rollback_to"] == first["execution"]
@@ -134,15 +145,15 @@ def test_a_release_is_approved_paused_overridden_rolled_back_and_stopped(sixfold
 def test_a_faulty_pipeline_is_shown_with_its_line_and_is_not_run(sixfold: Sixfold, tmp_path: Path) -> None:
     commit = push(sixfold, tmp_path, "broken", "version: 1\nstages: []\n")
     assert "pipeline.yaml:2:" in sixfold.run("pipeline", "show", "broken", "--commit", commit, "-f").stdout
-    assert "pipeline.yaml:2:" in words(sixfold.bad("pipeline", "run", "broken", code=2))
+    assert "pipeline.yaml:2:" in normalize_spaces(sixfold.run_failing("pipeline", "run", "broken", code=2))
 
 
 def test_lint_needs_no_system_and_checks_buildspecs_too(tmp_path: Path) -> None:
     sixfold, file = Sixfold(tmp_path / "data"), tmp_path / "pipeline.yaml"
-    assert "cannot read" in sixfold.bad("pipeline", "lint", str(file), code=2)
+    assert "cannot read" in sixfold.run_failing("pipeline", "lint", str(file), code=2)
     file.write_text(RELEASE)
-    assert "build: say-1 + say-2, then test" in sixfold.good("pipeline", "lint", str(file))
+    assert "build: say-1 + say-2, then test" in sixfold.run_ok("pipeline", "lint", str(file))
     file.write_text(RELEASE.replace("commands: ['echo the reason; exit $CODE']", "buildspec: spec.yml"))
     (tmp_path / "spec.yml").write_text("version: 0.2\nphases: {bild: {commands: [x]}}\n")
-    assert "spec.yml:2:" in "".join(sixfold.bad("pipeline", "lint", str(file), code=1).split())
+    assert "spec.yml:2:" in "".join(sixfold.run_failing("pipeline", "lint", str(file), code=1).split())
     assert sixfold.json("pipeline", "list") == []

@@ -16,7 +16,7 @@ import pytest
 from tests.functions.git.git_client import Git
 from tests.functions.pipeline import provider as providers
 from tests.functions.pipeline.provider import REMOTE, TOKEN, Delivery, pull_request, push
-from tests.support.patience import PATIENCE
+from tests.support.timeouts import TIMEOUT_FACTOR
 
 from sixfold import Retry, capability
 from sixfold.clock import SystemClock
@@ -31,8 +31,8 @@ from sixfold_functions.pipeline import catalog, triggers
 from sixfold_functions.pipeline.connections import connection, handlers
 
 MIRROR, REPORT = (
-    dataclasses.replace(each, retry=Retry(attempts_max=4, backoff_s=0.01))
-    for each in (handlers.mirror, handlers.report)
+    dataclasses.replace(handler, retry=Retry(attempts_max=4, backoff_s=0.01))
+    for handler in (handlers.mirror, handlers.report)
 )
 ROUTES = capability.Capability(name="test", summary="", routes="sixfold_functions.pipeline.connections.routes:routes")
 BOTH = pytest.mark.parametrize("kind", ["github", "bitbucket"])
@@ -44,7 +44,7 @@ class Site:
 
     def __init__(self, harness: Harness, provider: providers.Provider, http: httpx.AsyncClient, git: Git) -> None:
         self.harness, self.provider, self.http, self.git = harness, provider, http, git
-        self.folder, self.repositories = git.home / "work", GitRepositories(harness.data_dir)
+        self.directory, self.repositories = git.home / "work", GitRepositories(harness.data_dir)
         self.kind: Any = "github"
         self.secret = ""
 
@@ -54,32 +54,34 @@ class Site:
         self.secret = secrets.webhook_secret
 
     async def commit(self, text: str, ref: str) -> str:
-        commit = await self.git.commit(self.folder, "file", text)
-        await self.git("push", "--force", "origin", f"HEAD:{ref}", cwd=self.folder)
+        commit = await self.git.commit(self.directory, "file", text)
+        await self.git("push", "--force", "origin", f"HEAD:{ref}", cwd=self.directory)
         return commit
 
     async def post(self, event: str, body: bytes, *, secret: str = "", name: str = "web") -> int:
-        headers = providers.signed(self.kind, secret or self.secret, event, body)
-        answer = await self.http.post(f"/pipeline/connections/{name}", content=body, headers=headers)
-        await self.harness.until_idle(30 * PATIENCE)
-        return answer.status_code
+        headers = providers.sign(self.kind, secret or self.secret, event, body)
+        response = await self.http.post(f"/pipeline/connections/{name}", content=body, headers=headers)
+        await self.harness.until_idle(30 * TIMEOUT_FACTOR)
+        return response.status_code
 
     async def deliver(self, *deliveries: Delivery) -> list[int]:
         return [await self.post(event, json.dumps(payload).encode()) for event, payload in deliveries]
 
     async def pushes(self) -> list[tuple[str, str, str]]:
-        return [(each.ref, each.new, each.pusher) for each in await self.harness.emitted(GitPushed) if not each.options]
+        return [
+            (event.ref, event.new, event.pusher) for event in await self.harness.emitted(GitPushed) if not event.options
+        ]
 
 
 @pytest.fixture
 async def site(tmp_path: Path) -> AsyncIterator[Site]:
     git, origin = Git(tmp_path, tmp_path), str(tmp_path / f"{REMOTE}.git")
     await git("init", "--bare", "--initial-branch=main", origin)
-    await git("push", "origin", "main", cwd=await git.working_copy("work", origin))
+    await git("push", "origin", "main", cwd=await git.create_working_copy("work", origin))
     (tmp_path / "data").mkdir()
     topics, events = (catalog.STORE.topic, git_catalog.STORE.topic), (*MIRROR.reads, *REPORT.reads)
     harness = Harness(MIRROR, REPORT, data_dir=tmp_path / "data", clock=SystemClock(), events=events, topics=topics)
-    with providers.serving(tmp_path) as provider:
+    with providers.serve_provider(tmp_path) as provider:
         async with harness:
             app = httpx.ASGITransport(create_app(harness.process, [ROUTES], "http://localhost"))
             async with httpx.AsyncClient(transport=app, base_url="http://localhost") as http:
@@ -90,21 +92,21 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
 async def test_a_push_reaches_the_mirror_once_however_often_it_is_delivered(site: Site, kind: str) -> None:
     """Connecting starts nothing. Forced pushes, tags and deletions follow, and a late delivery moves no ref back."""
     await site.connect(kind)
-    assert [(each.ref, each.options) for each in await site.harness.emitted(GitPushed)] == [(MAIN, ["ci.skip"])]
+    assert [(event.ref, event.options) for event in await site.harness.emitted(GitPushed)] == [(MAIN, ["ci.skip"])]
     first, feature, tag = await site.commit("1", MAIN), "refs/heads/feature", "refs/tags/v1"
     assert await site.deliver(push(kind, MAIN), push(kind, MAIN)) == [202, 202]
-    await site.git("reset", "--hard", "HEAD^", cwd=site.folder)
+    await site.git("reset", "--hard", "HEAD^", cwd=site.directory)
     forced, tagged = await site.commit("2", MAIN), await site.commit("3", tag)
     branched = await site.commit("4", feature)
     await site.deliver(push(kind, MAIN), push(kind, tag), push(kind, feature))
-    await site.git("push", "origin", f":{feature}", cwd=site.folder)
+    await site.git("push", "origin", f":{feature}", cwd=site.directory)
     inner = await site.commit("5", f"{feature}/inner")  # the delivery of the deletion comes too late
     await site.deliver(push(kind, f"{feature}/inner"), push(kind, feature), push(kind, MAIN))
-    await site.git("push", "origin", f":{tag}", cwd=site.folder)
+    await site.git("push", "origin", f":{tag}", cwd=site.directory)
     await site.deliver(push(kind, tag))
     moves = [(MAIN, first), (MAIN, forced), (tag, tagged), (feature, branched), (feature, NO_COMMIT)]
     assert await site.pushes() == [
-        (*each, f"{kind}:ada") for each in (*moves, (f"{feature}/inner", inner), (tag, NO_COMMIT))
+        (*update, f"{kind}:ada") for update in (*moves, (f"{feature}/inner", inner), (tag, NO_COMMIT))
     ]
 
 
@@ -112,24 +114,25 @@ async def test_a_push_reaches_the_mirror_once_however_often_it_is_delivered(site
 async def test_each_change_of_a_pull_request_is_published_once_with_its_commits(site: Site, kind: str) -> None:
     """Also if all deliveries are replayed. The merge does not count as a push of the one who closed it."""
     await site.connect(kind)
-    base, first = await site.git.head(site.folder), await site.commit("1", "refs/heads/feature")
+    base, first = await site.git.head(site.directory), await site.commit("1", "refs/heads/feature")
     deliveries = [pull_request(kind, "opened", first, 1)]
     await site.deliver(*deliveries)
     second = await site.commit("2", "refs/heads/feature")
     deliveries += [pull_request(kind, "synchronize", second, 1), pull_request(kind, "edited", second, 2)]
     await site.deliver(deliveries[1], *deliveries)
-    await site.git("reset", "--hard", base, cwd=site.folder)
+    await site.git("reset", "--hard", base, cwd=site.directory)
     squashed = await site.commit("squashed", MAIN)
-    await site.git("push", "origin", ":feature", cwd=site.folder)
+    await site.git("push", "origin", ":feature", cwd=site.directory)
     deliveries.append(pull_request(kind, "closed", second, 3, merged=squashed))
     await site.deliver(deliveries[-1], *deliveries)
-    found = await site.harness.emitted(PullRequestChanged)
+    events = await site.harness.emitted(PullRequestChanged)
     changes = [("OPEN", first, ""), ("UPDATED", second, ""), ("CLOSED", second, squashed)]
-    assert [(each.change, each.source_commit, each.merged_commit) for each in found] == changes
+    assert [(event.change, event.source_commit, event.merged_commit) for event in events] == changes
     assert {
-        (each.pull_request_id, each.source_ref, each.destination_ref, each.merge_base, each.actor) for each in found
+        (event.pull_request_id, event.source_ref, event.destination_ref, event.merge_base, event.actor)
+        for event in events
     } == {("7", "refs/heads/feature", MAIN, base, f"{kind}:ada")}
-    assert [site.repositories.file("web", each, "file") for each in (second, squashed)] == [b"2", b"squashed"]
+    assert [site.repositories.file("web", commit, "file") for commit in (second, squashed)] == [b"2", b"squashed"]
     assert await site.pushes() == []
 
 
@@ -137,21 +140,21 @@ async def test_a_fork_starts_something_only_if_allowed_and_never_as_one_of_our_b
     """Connecting again changes the option, and keeps the webhook's secret."""
     await site.connect()
     secret, commit = site.secret, await site.commit("1", "refs/pull/7/head")
-    opened = pull_request("github", "opened", commit, 1, of="stranger/web")
+    opened = pull_request("github", "opened", commit, 1, source_repository="stranger/web")
     assert await site.deliver(opened) == [200]
     await site.connect(forks=True)
     assert (await site.deliver(opened), site.secret) == ([202], secret)
-    [found] = await site.harness.emitted(PullRequestChanged)
-    assert (found.source_ref, found.source_commit) == ("refs/pull/7/head", commit)
+    [event] = await site.harness.emitted(PullRequestChanged)
+    assert (event.source_ref, event.source_commit) == ("refs/pull/7/head", commit)
 
 
 @BOTH
 async def test_only_a_signed_and_valid_webhook_of_the_connected_repository_is_stored(site: Site, kind: str) -> None:
-    """An unknown, a disconnected and a replaced repository get the answer of a wrong signature."""
+    """An unknown, a disconnected and a replaced repository get the response for a wrong signature."""
     await site.connect(kind)
     event, payload = push(kind, MAIN)
     body = json.dumps(payload).encode()
-    answers = [
+    status_codes = [
         await site.post(event, body, secret="wrong"),
         await site.post(event, body, name="other"),
         (await site.http.post("/pipeline/connections/web", content=body)).status_code,
@@ -159,9 +162,9 @@ async def test_only_a_signed_and_valid_webhook_of_the_connected_repository_is_st
         await site.post(event, b"[]"),
         await site.post("ping", b"{}"),
         await site.post(event, body.replace(b"team/web", b"team/other")),
-        *await site.deliver(pull_request(kind, "opened", "1" * 40, 1, of="stranger/web")),
+        *await site.deliver(pull_request(kind, "opened", "1" * 40, 1, source_repository="stranger/web")),
     ]
-    assert answers == [401, 401, 401, 413, 400, 200, 200, 200]
+    assert status_codes == [401, 401, 401, 413, 400, 200, 200, 200]
     assert await site.harness.emitted(RemoteChanged) == []
     assert await site.post(event, urlencode({"payload": body}).encode()) == 202
     await site.repositories.delete("web")
@@ -175,25 +178,25 @@ async def test_only_a_signed_and_valid_webhook_of_the_connected_repository_is_st
 
 async def test_a_new_repository_with_the_name_of_a_deleted_mirror_starts_no_pipeline_of_the_remote(site: Site) -> None:
     await site.connect()
-    kind, given = {"category": "Source", "provider": "GitHub"}, {"FullRepositoryId": REMOTE, "Branch": "main"}
-    stages = [{"name": "source", "actions": [{"name": "source", "actionTypeId": kind, "configuration": given}]}]
+    kind, configuration = {"category": "Source", "provider": "GitHub"}, {"FullRepositoryId": REMOTE, "Branch": "main"}
+    stages = [{"name": "source", "actions": [{"name": "source", "actionTypeId": kind, "configuration": configuration}]}]
     pipeline = {"declaration": {"name": "shop", "stages": stages}, "inFile": False}
     await catalog.write(site.harness.process, ("pipeline", "shop", pipeline))
     [pushed] = await site.harness.emitted(GitPushed)
     pushed = msgspec.structs.replace(pushed, options=[])
-    assert len(await triggers.of(site.harness.process, pushed, "1")) == 1
+    assert len(await triggers.match_triggers(site.harness.process, pushed, "1")) == 1
     await site.repositories.delete("web")
-    await site.git("push", str(await site.repositories.create("web")), "main", cwd=site.folder)
-    assert await triggers.of(site.harness.process, pushed, "2") == []
+    await site.git("push", str(await site.repositories.create("web")), "main", cwd=site.directory)
+    assert await triggers.match_triggers(site.harness.process, pushed, "2") == []
 
 
-async def test_a_commit_that_a_push_would_be_refused_for_is_not_fetched(site: Site) -> None:
+async def test_a_commit_that_a_push_would_be_rejected_for_is_not_fetched(site: Site) -> None:
     """Its author has no address. The delivery becomes a dead letter that says so."""
     await site.connect()
-    tree = (await site.git("rev-parse", "HEAD^{tree}", cwd=site.folder)).strip()
-    (site.folder / "raw").write_text(f"tree {tree}\nauthor Ada 1 +0000\ncommitter Ada <a@b> 1 +0000\n\nText\n")
-    commit = await site.git("hash-object", "-w", "--literally", "-t", "commit", "raw", cwd=site.folder)
-    await site.git("push", "--force", "origin", f"{commit.strip()}:{MAIN}", cwd=site.folder)
+    tree = (await site.git("rev-parse", "HEAD^{tree}", cwd=site.directory)).strip()
+    (site.directory / "raw").write_text(f"tree {tree}\nauthor Ada 1 +0000\ncommitter Ada <a@b> 1 +0000\n\nText\n")
+    commit = await site.git("hash-object", "-w", "--literally", "-t", "commit", "raw", cwd=site.directory)
+    await site.git("push", "--force", "origin", f"{commit.strip()}:{MAIN}", cwd=site.directory)
     await site.deliver(push("github", MAIN))
     [letter] = await site.harness.dead_letters(MIRROR)
     assert ("missingEmail" in str(letter), await site.pushes()) == (True, [])
@@ -201,31 +204,31 @@ async def test_a_commit_that_a_push_would_be_refused_for_is_not_fetched(site: Si
 
 @BOTH
 async def test_statuses_go_back_in_order_through_outages_and_no_topic_has_a_secret(site: Site, kind: str) -> None:
-    """A refusal that no retry can change is a dead letter, and the next status follows."""
+    """A rejection that no retry can change is a dead letter, and the next status follows."""
     await site.connect(kind)
-    site.provider.refusals = [(422, {}), (502, {}), (403, {"x-ratelimit-remaining": "0", "x-ratelimit-reset": "1"})]
+    site.provider.rejections = [(422, {}), (502, {}), (403, {"x-ratelimit-remaining": "0", "x-ratelimit-reset": "1"})]
     commit, context = "1" * 40, "pipeline/" + "long" * 10
     same: dict[str, Any] = {"commit": commit, "context": context, "description": "x" * 200, "url": "", "creator": ""}
     posted = [("web", "error"), ("web", "pending"), ("own", "pending"), ("web", "failure"), ("web", "success")]
     for name, state in posted:
         await site.harness.publish(CommitStatusPosted(repository=name, state=state, at_ms=1, **same))
-    await site.harness.until_idle(30 * PATIENCE)
+    await site.harness.until_idle(30 * TIMEOUT_FACTOR)
     paths, bodies = zip(*site.provider.statuses, strict=True)
     if kind == "github":
         assert set(paths) == {f"/api/v3/repos/team/web/statuses/{commit}"}
-        assert [each["state"] for each in bodies] == ["pending", "failure", "success"]
-        assert {each["context"] for each in bodies} == {context}
+        assert [body["state"] for body in bodies] == ["pending", "failure", "success"]
+        assert {body["context"] for body in bodies} == {context}
     else:
         assert set(paths) == {f"/2.0/repositories/team/web/commit/{commit}/statuses/build"}
-        assert [each["state"] for each in bodies] == ["INPROGRESS", "FAILED", "SUCCESSFUL"]
+        assert [body["state"] for body in bodies] == ["INPROGRESS", "FAILED", "SUCCESSFUL"]
         assert (len(bodies[0]["key"]), bodies[0]["url"]) == (40, f"{site.provider.url}/team/web/commits/{commit}")
     assert (len(bodies[0]["description"]), len(await site.harness.dead_letters(REPORT))) == (140, 1)
-    files = [each for each in site.harness.data_dir.rglob("*") if each.is_file()]
-    [secret] = [each for each in files if any(text.encode() in each.read_bytes() for text in (TOKEN, site.secret))]
+    files = [path for path in site.harness.data_dir.rglob("*") if path.is_file()]
+    [secret] = [path for path in files if any(text.encode() in path.read_bytes() for text in (TOKEN, site.secret))]
     assert stat.S_IMODE(secret.stat().st_mode) == 0o600
 
 
-async def test_a_connection_that_cannot_work_or_would_overwrite_something_is_refused(site: Site) -> None:
+async def test_a_connection_that_cannot_work_or_would_overwrite_something_is_rejected(site: Site) -> None:
     """No repository is left behind."""
     await site.connect()
     await connection.disconnect(site.harness.process, "web")
@@ -234,7 +237,7 @@ async def test_a_connection_that_cannot_work_or_would_overwrite_something_is_ref
         ({"remote": "web"}, "expected a repository as OWNER/NAME"),
         ({"remote": "team/.."}, "expected a repository as OWNER/NAME"),
         ({"remote": "team/missing"}, "check the address and the token"),
-        ({"token": "wrong"}, "refused the token"),
+        ({"token": "wrong"}, "rejected the token"),
         ({"token": "two\nlines"}, "expected one access token"),
         ({"url": "http://example.org"}, "--url: expected https"),
         ({"api_url": "https://ada:secret@example.org"}, "--api-url: expected https"),

@@ -39,16 +39,16 @@ def parse(text: str) -> Declaration:
     return definition.parse(text.encode(errors="replace"), "web")
 
 
-def test_a_file_becomes_a_declaration_that_begins_with_its_commit() -> None:
+def test_a_file_becomes_a_declaration_that_starts_with_its_commit() -> None:
     source, build, deploy = parse(GOOD).actions()
-    assert [each.provider for each in (source, build, deploy)] == ["CodeCommit", "Commands", "CodeDeploy"]
+    assert [action.provider for action in (source, build, deploy)] == ["CodeCommit", "Commands", "CodeDeploy"]
     assert build.commands == ["make", "echo two\necho lines\n"]
     assert build.output_artifacts == [Files(name="build", base_directory="examples/dist", files=["**/*"])]
     assert (build.input_artifacts, deploy.input_artifacts) == ([Files(name="source")], [Files(name="build")])
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "line", "words"),
+    ("old", "new", "line", "message"),
     [
         ("version: 1", "version: 2", 1, "whole number from 1 to 1, found '2'"),
         ("name: web\n", "name: web\nname: again\n", 3, "duplicate key 'name' (first on line 2)"),
@@ -73,12 +73,12 @@ def test_a_file_becomes_a_declaration_that_begins_with_its_commit() -> None:
         ("      - name: build\n", "      - name: build\n\t", 8, "not valid YAML"),
     ],
 )
-def test_a_mistake_is_told_with_its_line(old: str, new: str, line: int, words: str) -> None:
+def test_a_mistake_is_reported_with_its_line(old: str, new: str, line: int, message: str) -> None:
     assert old in GOOD
-    with pytest.raises(definition.DocumentError) as told:
+    with pytest.raises(definition.DocumentError) as raised:
         parse(GOOD.replace(old, new, 1))
-    assert str(told.value).startswith(f"pipeline.yaml:{line}: "), str(told.value)
-    assert words in str(told.value)
+    assert str(raised.value).startswith(f"pipeline.yaml:{line}: "), str(raised.value)
+    assert message in str(raised.value)
 
 
 @given(st.text(max_size=300), st.integers(0, len(GOOD)), st.integers(0, 40))
@@ -90,8 +90,8 @@ def test_any_damage_gives_a_definition_or_a_message(noise: str, start: int, leng
 
 def test_the_documented_files_are_pipelines_and_a_matrix_runs_in_parallel() -> None:
     page = (Path(__file__).parents[3] / "docs" / "services" / "pipelines.md").read_text()
-    smallest, whole = re.findall(r"```yaml\n(.*?)```", page, re.DOTALL)
-    assert [each.name for each in parse(smallest).actions()] == ["source", "test"]
-    orders = [(each.name, each.run_order) for each in parse(whole).stages[1].actions]
+    smallest, complete = re.findall(r"```yaml\n(.*?)```", page, re.DOTALL)
+    assert [action.name for action in parse(smallest).actions()] == ["source", "test"]
+    orders = [(action.name, action.run_order) for action in parse(complete).stages[1].actions]
     assert orders == [("test-3.11", 1), ("test-3.12", 1), ("package", 1), ("scan", 2), ("jenkins", 3)]
-    assert [key for key in definition._BUILD if f"{key}:" not in whole] == []
+    assert [key for key in definition._BUILD if f"{key}:" not in complete] == []

@@ -29,7 +29,7 @@ from sixfold_events.types.pipeline import (
 )
 from sixfold_functions.pipeline import client, definition, execution, model, requests
 from sixfold_functions.pipeline.build import buildspec
-from sixfold_functions.pipeline.execution import Machine
+from sixfold_functions.pipeline.execution import PipelineStateMachine
 from sixfold_functions.pipeline.model import Execution, Pipeline, Run, Work
 
 MAKE = "{name: make, category: Build, commands: [make], artifact: {}}"
@@ -41,24 +41,24 @@ def yaml(top: str = "", build: str = MAKE, ship: str = "") -> str:
     return f"version: 1\n{top}\nstages:\n- {{name: build, actions: [{build}]}}\n- {{name: deploy, actions: [{SHIP}], {ship}}}"
 
 
-class Line:
+class PipelineDriver:
     """One pipeline. Executions are named by their number, and runs by the name of their action or rule."""
 
     def __init__(self, text: str) -> None:
         self.declaration = msgspec.json.encode(definition.parse(text.encode(), "web")).decode()
-        self.machine = Machine(Pipeline(name="web"), None, {}, 0)
-        self.ids = (f"id-{number}" for number in itertools.count())
+        self.machine = PipelineStateMachine(Pipeline(name="web"), None, {}, 0)
+        self.ids = (f"id-{index}" for index in itertools.count())
 
     def send(self, request: requests.Request) -> str:
-        """Returns the code of the refusal. The machine gets only the executions that `needed` names."""
+        """Returns the code of the rejection. The machine gets only the executions that `executions_to_load` names."""
         before = self.machine
         trial = pickle.loads(pickle.dumps(before))  # a deep copy, many times as fast as `deepcopy`
-        needed = requests.needed(trial.pipeline, request)
+        needed = requests.executions_to_load(trial.pipeline, request)
         trial.executions = {name: trial.executions[name] for name in needed if name in trial.executions}
         try:
             requests.handle(trial, request)
-        except requests.RefusalError as refusal:
-            return refusal.code.removesuffix("Exception")
+        except requests.RejectionError as rejection:
+            return rejection.code.removesuffix("Exception")
         trial.executions = {**before.executions, **trial.executions}
         self.machine = trial
         return ""
@@ -70,43 +70,44 @@ class Line:
         return self.send(PipelineTriggered(pipeline="web", execution=name, actor="user:ann", **fields))
 
     def __getitem__(self, number: int) -> Execution:
-        return next(each for each in self.machine.executions.values() if each.number == number)
+        return next(instance for instance in self.machine.executions.values() if instance.number == number)
 
     def run(self, number: int, name: str) -> Run:
-        return [each for each in self[number].runs if each.name == name][-1]
+        return [run for run in self[number].runs if run.name == name][-1]
 
     def report(self, number: int, name: str, status: str = "Succeeded", **more: Any) -> str:
-        made = {name: Artifact(format="tar.gz", digest=f"made-by-{number}")}
+        artifacts = {name: Artifact(format="tar.gz", digest=f"made-by-{number}")}
         ids: dict[str, Any] = {"pipeline": "web", "execution": self[number].id, "run": self.run(number, name).id}
-        return self.send(ActionReported(**ids, status=status, artifacts=made, **more))
+        return self.send(ActionReported(**ids, status=status, artifacts=artifacts, **more))
 
     def signal(self, signal: str, number: int = 0, stage: str = "", option: str = "") -> str:
-        named = {"execution": self[number].id if number else "", "stage": stage, "option": option}
-        return self.send(PipelineSignalled(pipeline="web", signal=signal, actor="user:ann", **named))
+        fields = {"execution": self[number].id if number else "", "stage": stage, "option": option}
+        return self.send(PipelineSignalled(pipeline="web", signal=signal, actor="user:ann", **fields))
 
     def do(self, script: str) -> None:
         """Runs steps such as `push dev; 1 make Failed; retry 1 build; !StageNotRetryable retry 1 build`."""
         for step in script.split(";"):
-            words = step.split()
-            wanted = words.pop(0)[1:] if words[0].startswith("!") else ""
-            if words[0] == "push":
-                found = self.push(*words[1:])
-            elif words[0].isdigit():
-                found = self.report(int(words[0]), *words[1:])
+            args = step.split()
+            expected_code = args.pop(0)[1:] if args[0].startswith("!") else ""
+            if args[0] == "push":
+                code = self.push(*args[1:])
+            elif args[0].isdigit():
+                code = self.report(int(args[0]), *args[1:])
             else:
-                found = self.signal(words[0], int(words[1]), *words[2:])
-            assert found == wanted, step
+                code = self.signal(args[0], int(args[1]), *args[2:])
+            assert code == expected_code, step
 
     def state(self) -> str:
         """For each execution: its phase, its stage, and what runs."""
-        found = sorted(self.machine.executions.values(), key=lambda each: each.number)
-        running = [[run.name for run in each.runs if run.status == "InProgress"] for each in found]
+        executions = sorted(self.machine.executions.values(), key=lambda instance: instance.number)
+        running = [[run.name for run in instance.runs if run.status == "InProgress"] for instance in executions]
         return ", ".join(
-            " ".join([e.phase.value, e.stage.name, *names]) for e, names in zip(found, running, strict=True)
+            " ".join([instance.phase.value, instance.stage.name, *names])
+            for instance, names in zip(executions, running, strict=True)
         )
 
     def emitted(self, *kinds: type[Event]) -> list[Any]:
-        return [each for each in self.machine.events if isinstance(each, kinds)]
+        return [event for event in self.machine.events if isinstance(event, kinds)]
 
     def work(self) -> Work:
         return msgspec.json.decode(self.emitted(BuildRequested, ActionRequested)[-1].work, type=Work)
@@ -115,9 +116,9 @@ class Line:
 PLAIN, DONE = yaml(), "push; 1 make; 1 ship"
 LINT, DOCS = (f"{{name: {name}, category: Test, commands: [x], run_order: 1}}" for name in ("lint", "docs"))
 ORDERED = yaml(build=f"{{name: last, category: Test, commands: [x], run_order: 2}}, {LINT}, {DOCS}")
-ENTRY, SKIP = (yaml(ship=f"before_entry: {{result: {each}, rules: {RULE}}}") for each in ("FAIL", "SKIP"))
-VERIFY, UNDO = (yaml(ship=f"on_success: {{result: {each}, rules: {RULE}}}") for each in ("FAIL", "ROLLBACK"))
-BACK, AGAIN = (yaml(ship=f"on_failure: {{result: {each}}}") for each in ("ROLLBACK", "RETRY"))
+ENTRY, SKIP = (yaml(ship=f"before_entry: {{result: {outcome}, rules: {RULE}}}") for outcome in ("FAIL", "SKIP"))
+VERIFY, UNDO = (yaml(ship=f"on_success: {{result: {outcome}, rules: {RULE}}}") for outcome in ("FAIL", "ROLLBACK"))
+BACK, AGAIN = (yaml(ship=f"on_failure: {{result: {outcome}}}") for outcome in ("ROLLBACK", "RETRY"))
 BACK_IF = yaml(ship=f"on_failure: {{result: ROLLBACK, rules: {RULE}}}")
 CASES = [
     (PLAIN, DONE, "Succeeded deploy"),
@@ -188,15 +189,15 @@ CASES = [
 ]
 
 
-@pytest.mark.parametrize(("text", "script", "state"), CASES, ids=[each[1] for each in CASES])
+@pytest.mark.parametrize(("text", "script", "state"), CASES, ids=[case[1] for case in CASES])
 def test_executions_move_as_at_codepipeline(text: str, script: str, state: str) -> None:
-    line = Line(text)
+    line = PipelineDriver(text)
     line.do(script)
     assert line.state() == state
 
 
 def test_a_rollback_deploys_the_artifact_of_its_target_and_posts_no_status() -> None:
-    line = Line(PLAIN)
+    line = PipelineDriver(PLAIN)
     line.do(f"{DONE}; push; 2 make; 2 ship")
     posted = len(line.emitted(CommitStatusPosted))
     line.do("rollback 1 deploy new; rollback 1 deploy new; 3 ship")
@@ -205,7 +206,7 @@ def test_a_rollback_deploys_the_artifact_of_its_target_and_posts_no_status() -> 
 
 
 def test_a_failed_stage_goes_back_to_its_own_branch_although_another_has_passed_it_since() -> None:
-    line = Line(BACK)
+    line = PipelineDriver(BACK)
     line.do(f"{DONE}; push dev; 2 make; 2 ship; push; 3 make; 3 ship Failed")
     assert line[4].rollback_to == line[1].id
 
@@ -220,85 +221,88 @@ def test_a_failed_stage_goes_back_to_its_own_branch_although_another_has_passed_
     ],
 )
 def test_a_commit_is_pending_until_its_executions_have_ended_and_succeeds_if_all_do(script: str, last: str) -> None:
-    line = Line(yaml("mode: PARALLEL"))
+    line = PipelineDriver(yaml("mode: PARALLEL"))
     line.push("main", commit="c")
     line.push("dev", commit="c")
     line.do(script)
     posted = line.emitted(CommitStatusPosted)
-    assert " ".join(each.state for each in posted).endswith(last)
-    assert {(each.commit, each.context, each.creator) for each in posted} == {("c", "pipeline/web", "pipeline:web")}
+    assert " ".join(event.state for event in posted).endswith(last)
+    assert {(event.commit, event.context, event.creator) for event in posted} == {("c", "pipeline/web", "pipeline:web")}
 
 
 def test_a_chosen_revision_does_not_run_as_the_branch_of_another_source() -> None:
-    line = Line(PLAIN)
+    line = PipelineDriver(PLAIN)
     declared = msgspec.json.decode(line.declaration)
     declared["stages"][0]["actions"].append({**declared["stages"][0]["actions"][0], "name": "other"})
     line.send(PipelineDefined(pipeline="web", change="create", declaration=msgspec.json.encode(declared).decode()))
     line.push(declaration="", origin=None, revisions={"source": "c"})
     line.report(1, "other", origin=Origin(repository="tools", commit="d", ref="refs/heads/main"))
-    line.report(1, "source", origin=(chosen := Origin(repository="web", commit="c")))
-    assert line.work().origin == chosen
+    line.report(1, "source", origin=(origin := Origin(repository="web", commit="c")))
+    assert line.work().origin == origin
 
 
 def test_each_run_has_a_timer_until_it_ends_and_a_deployment_whose_time_is_over_is_stopped() -> None:
-    line = Line(PLAIN)
+    line = PipelineDriver(PLAIN)
     line.do("push; 1 make")
-    [(at_ms, late)] = filter(None, line.machine.timers.values())
-    assert isinstance(late, ActionReported)
-    line.send(late)
+    [(at_ms, timeout_report)] = filter(None, line.machine.timers.values())
+    assert isinstance(timeout_report, ActionReported)
+    line.send(timeout_report)
     assert (at_ms, line.state(), any(line.machine.timers.values())) == (5 * 86_400_000, "Failed deploy", False)
-    assert [each.deployment_id for each in line.emitted(DeploymentStopRequested)] == [line.run(1, "ship").id]
+    assert [event.deployment_id for event in line.emitted(DeploymentStopRequested)] == [line.run(1, "ship").id]
 
 
 def test_variables_reach_later_actions_and_commands_get_them_only_through_the_environment() -> None:
     last = """{name: last, category: Build, env: {TAG: "#{make.TAG}-#{variables.LEVEL}"},
         commands: ['echo "#{source.CommitMessage}" #{ruby.code}']}"""
-    line = Line(yaml("variables: {LEVEL: info}", f"{MAKE}, {last}"))
+    line = PipelineDriver(yaml("variables: {LEVEL: info}", f"{MAKE}, {last}"))
     line.push(message="$(date)", variables={"LEVEL": "debug"})
     line.report(1, "make", variables={"TAG": "v1"})
     action = line.work().action
     assert action.commands == ['echo "${SIXFOLD_VALUE_1}" #{ruby.code}']
-    found = {each.name: each.value for each in action.environment_variables}
-    assert found == {"LEVEL": "debug", "TAG": "v1-debug", "SIXFOLD_VALUE_1": "$(date)"}
+    environment = {variable.name: variable.value for variable in action.environment_variables}
+    assert environment == {"LEVEL": "debug", "TAG": "v1-debug", "SIXFOLD_VALUE_1": "$(date)"}
     line.do("1 last; push; 2 make")
     assert line[2].reason == "build/last: #{make.TAG} has no value; the variables in make are: none"
 
 
 def test_a_commit_message_becomes_neither_a_command_of_an_inline_buildspec_nor_the_buildspec() -> None:
-    def pushed(text: str) -> Line:
+    def push_with_buildspec(text: str) -> PipelineDriver:
         rule = f"{{provider: CodeBuild, configuration: {{BuildspecOverride: '{text}'}}}}"
-        (line := Line(yaml(ship=f"before_entry: {{rules: [{rule}]}}"))).push(message="{$(date)}")
+        (line := PipelineDriver(yaml(ship=f"before_entry: {{rules: [{rule}]}}"))).push(message="{$(date)}")
         line.do("1 make")
         return line
 
-    said = '"#{source.CommitMessage}"'
-    text = f"{{version: 0.2, env: {{variables: {{A: {said}}}}}, phases: {{build: {{commands: [{said}]}}}}}}"
-    spec = buildspec.of_action(pushed(text).work().action, model.BuildOptions(), lambda _: b"")
+    reference = '"#{source.CommitMessage}"'
+    text = f"{{version: 0.2, env: {{variables: {{A: {reference}}}}}, phases: {{build: {{commands: [{reference}]}}}}}}"
+    spec = buildspec.load_for_action(push_with_buildspec(text).work().action, model.BuildOptions(), lambda _: b"")
     assert (spec.phases[0].commands, spec.variables["A"]) == (("${SIXFOLD_VALUE_2}",), "{$(date)}")
-    assert "expected a path" in pushed("#{source.CommitMessage}")[1].reason
+    assert "expected a path" in push_with_buildspec("#{source.CommitMessage}")[1].reason
 
 
 def test_a_rollback_goes_back_from_the_last_execution_that_did_not_skip_the_stage() -> None:
-    line, known = Line(SKIP), client.History(mock.Mock())
+    line, history = PipelineDriver(SKIP), client.History(mock.Mock())
     line.do("push; 1 make; 1 check; 1 ship; push; 2 make; 2 check; 2 ship; push dev; 3 make; 3 check Failed")
     for entry, state in {"web": line.machine.pipeline, **{f"web/{line[n].id}": line[n] for n in (1, 2, 3)}}.items():
-        known._apply(PipelineStatusChanged(entry=entry, document=msgspec.json.encode(state).decode()))
-    assert list(filter(known.rollback_filter("web", "deploy"), known.executions("web"))) == [line[1]]
+        history._apply(PipelineStatusChanged(entry=entry, document=msgspec.json.encode(state).decode()))
+    assert list(filter(history.rollback_filter("web", "deploy"), history.executions("web"))) == [line[1]]
 
 
 @pytest.mark.parametrize(
-    ("given", "words"), [({}, "required variables haven't been provided: [KEY]"), ({"X": "1"}, "has no variable X")]
+    ("variables", "message"),
+    [({}, "required variables haven't been provided: [KEY]"), ({"X": "1"}, "has no variable X")],
 )
-def test_a_start_that_is_refused_by_hand_is_shown_as_failed_after_a_push(given: dict[str, str], words: str) -> None:
-    line = Line(yaml("variables: {KEY: }"))
-    assert line.push(variables=given, trigger="StartPipelineExecution") == "Validation"
-    line.push(variables=given)
+def test_a_start_that_is_rejected_by_hand_is_shown_as_failed_after_a_push(
+    variables: dict[str, str], message: str
+) -> None:
+    line = PipelineDriver(yaml("variables: {KEY: }"))
+    assert line.push(variables=variables, trigger="StartPipelineExecution") == "Validation"
+    line.push(variables=variables)
     assert line.state() == "Failed source"
-    assert words in line[1].reason
+    assert message in line[1].reason
 
 
 def test_an_update_cancels_executions_at_their_next_stage_and_a_file_cannot_replace_the_apis_pipeline() -> None:
-    line = Line(PLAIN)
+    line = PipelineDriver(PLAIN)
     change = {"pipeline": "web", "declaration": line.declaration}
     line.send(PipelineDefined(change="create", **change))
     line.push()
@@ -310,26 +314,26 @@ def test_an_update_cancels_executions_at_their_next_stage_and_a_file_cannot_repl
 
 
 @pytest.mark.parametrize(
-    "told", [{"variables": {"QUOTES": '"' * 8000}}, {"status": "Failed", "log_tail": "\x1b" * 4096}]
+    "fields", [{"variables": {"QUOTES": '"' * 8000}}, {"status": "Failed", "log_tail": "\x1b" * 4096}]
 )
-def test_an_execution_fits_into_a_record_whatever_its_actions_report(told: dict[str, Any]) -> None:
-    line = Line(yaml(build=f"{{name: a, category: Test, commands: [x], matrix: {{N: {list(range(50))}}}}}"))
+def test_an_execution_fits_into_a_record_whatever_its_actions_report(fields: dict[str, Any]) -> None:
+    line = PipelineDriver(yaml(build=f"{{name: a, category: Test, commands: [x], matrix: {{N: {list(range(50))}}}}}"))
     line.push()
-    for number in range(50):
-        line.report(1, f"a-{number}", **told)
+    for index in range(50):
+        line.report(1, f"a-{index}", **fields)
     assert len(msgspec.json.encode(msgspec.json.encode(line[1]).decode())) < 900_000
 
 
 def test_actions_that_start_together_fail_before_their_work_is_too_large(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(execution, "WORK_BYTES_MAX", 15_000)
-    line = Line(yaml(f"variables: {{BIG: {'x' * 5000}}}", f"{LINT}, {DOCS}"))
+    line = PipelineDriver(yaml(f"variables: {{BIG: {'x' * 5000}}}", f"{LINT}, {DOCS}"))
     line.push()
     assert "together exceed" in line.run(1, "docs").summary
 
 
 def test_a_pipeline_forgets_the_oldest_names_of_stages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(execution, "STAGES_KNOWN_MAX", 2)
-    line = Line(PLAIN)
+    monkeypatch.setattr(execution, "TRACKED_STAGES_MAX", 2)
+    line = PipelineDriver(PLAIN)
     line.do(DONE)
     assert list(line.machine.pipeline.latest) == list(line.machine.pipeline.succeeded) == ["build", "deploy"]
 
@@ -347,30 +351,40 @@ STEP = st.tuples(
 def test_no_order_of_requests_puts_two_executions_into_a_stage_or_leaves_one_stuck(
     text: str, steps: list[tuple[str, int, str, str]]
 ) -> None:
-    line = Line(text)
-    for what, pick, stage, option in steps:
-        known = list(line.machine.executions.values())
-        runs = [(each, run) for each in known for run in each.runs if run.status == "InProgress" or pick > 45]
-        if what == "push" or not known:
+    line = PipelineDriver(text)
+    for operation, pick, stage, option in steps:
+        executions = list(line.machine.executions.values())
+        runs = [
+            (instance, run)
+            for instance in executions
+            for run in instance.runs
+            if run.status == "InProgress" or pick > 45
+        ]
+        if operation == "push" or not executions:
             line.push("main" if pick % 3 else "dev")
-        elif what == "delete" and pick > 40:
+        elif operation == "delete" and pick > 40:
             line.send(PipelineDefined(pipeline="web", change="delete"))
             line.machine.executions.clear()
-        elif what in ("Succeeded", "Failed") and runs:
-            each, run = runs[pick % len(runs)]
-            line.report(each.number, run.name, what)
-        elif what in requests._SIGNALS:
-            line.signal(what, known[pick % len(known)].number, stage, next(line.ids) if what == "rollback" else option)
-        active = [each for each in line.machine.executions.values() if each.phase in model.ACTIVE]
-        assert sorted(each.id for each in active) == sorted(line.machine.pipeline.active)
-        held = [each.stage.name for each in active if each.phase is not model.Phase.WAITING]
-        assert len(held) == len(set(held))
-        for each in line.machine.executions.values():
-            is_working = each in active and each.phase is not model.Phase.WAITING
-            assert is_working == any(run.status == "InProgress" for run in each.runs)
-            if each.phase is model.Phase.WAITING:
-                assert each.stage.name in held or line.machine.pipeline.disabled
+        elif operation in ("Succeeded", "Failed") and runs:
+            instance, run = runs[pick % len(runs)]
+            line.report(instance.number, run.name, operation)
+        elif operation in requests._SIGNALS:
+            line.signal(
+                operation,
+                executions[pick % len(executions)].number,
+                stage,
+                next(line.ids) if operation == "rollback" else option,
+            )
+        active = [instance for instance in line.machine.executions.values() if instance.phase in model.ACTIVE]
+        assert sorted(instance.id for instance in active) == sorted(line.machine.pipeline.active)
+        occupied_stages = [instance.stage.name for instance in active if instance.phase is not model.Phase.WAITING]
+        assert len(occupied_stages) == len(set(occupied_stages))
+        for instance in line.machine.executions.values():
+            is_working = instance in active and instance.phase is not model.Phase.WAITING
+            assert is_working == any(run.status == "InProgress" for run in instance.runs)
+            if instance.phase is model.Phase.WAITING:
+                assert instance.stage.name in occupied_stages or line.machine.pipeline.disabled
 
 
-def test_the_documented_diagram_is_made_from_the_table() -> None:
-    assert execution.diagram() in (ROOT / "docs" / "internals" / "pipelines.md").read_text()
+def test_the_documented_diagram_is_generated_from_the_table() -> None:
+    assert execution.render_diagram() in (ROOT / "docs" / "internals" / "pipelines.md").read_text()

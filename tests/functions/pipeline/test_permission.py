@@ -27,7 +27,7 @@ def deployer(pipeline: str = "web", resource: str = GROUP, ref: str = "*") -> Ro
 
 
 @pytest.mark.parametrize(
-    ("pusher", "named", "defined", "refusal"),
+    ("pusher", "names_role", "defined", "rejection"),
     [
         (OPERATOR, False, None, None),
         ("user:,", False, None, "user is not an operator"),  # git removes punctuation at the end of a name
@@ -43,14 +43,14 @@ def deployer(pipeline: str = "web", resource: str = GROUP, ref: str = "*") -> Ro
     ],
 )
 async def test_a_pipeline_deploys_what_its_role_may(
-    harness: Harness, world: World, pusher: str, *, named: bool, defined: RoleDefined | None, refusal: str | None
+    harness: Harness, world: World, pusher: str, *, names_role: bool, defined: RoleDefined | None, rejection: str | None
 ) -> None:
     if defined is not None:
         await harness.publish(defined)
-    await world.run(f"role: deployer\n{BUILD}" if named else BUILD, pusher=pusher)
+    await world.run(f"role: deployer\n{BUILD}" if names_role else BUILD, pusher=pusher)
     [execution] = await world.executions()
-    assert len(await harness.emitted(DeploymentRequested)) == (refusal is None)
-    assert execution.reason.startswith(f"deploy/deploy: {refusal}") if refusal else execution.status == "InProgress"
+    assert len(await harness.emitted(DeploymentRequested)) == (rejection is None)
+    assert execution.reason.startswith(f"deploy/deploy: {rejection}") if rejection else execution.status == "InProgress"
 
 
 @pytest.mark.parametrize(("env", "allowed"), [("test", True), ("prod", False)])

@@ -45,11 +45,11 @@ FILTERS = [
 ]
 
 
-def change_of(what: str, old: str, new: str, options: tuple[str, ...] = ()) -> triggers.Change:
-    if "/" in what:
-        named = {"repository": "web", "ref": f"refs/{what}", "pusher": "operator:bootstrap"}
-        return GitPushed(**named, old=old, new=new, pushed_at_ms=1, options=list(options))
-    change, destination = what.split()
+def build_change(description: str, old: str, new: str, options: tuple[str, ...] = ()) -> triggers.Change:
+    if "/" in description:
+        fields = {"repository": "web", "ref": f"refs/{description}", "pusher": "operator:bootstrap"}
+        return GitPushed(**fields, old=old, new=new, pushed_at_ms=1, options=list(options))
+    change, destination = description.split()
     return PullRequestChanged(
         repository="web",
         pull_request_id="7",
@@ -66,38 +66,52 @@ def change_of(what: str, old: str, new: str, options: tuple[str, ...] = ()) -> t
 
 async def test_filters_decide_what_starts_a_pipeline_and_say_why_not(harness: Harness, world: World) -> None:
     await harness.stop()
-    commits, without_pipeline = {}, await world.git.head(world.folder)
-    for on in dict.fromkeys(each[0] for each in FILTERS):
-        old = await world.git.commit(world.folder, "pipeline.yaml", f"on: {on}\n{GATE}")
-        commits[on] = old, await world.git.commit(world.folder, "docs/a.md", on)
-    await world.git("push", "--quiet", "origin", "HEAD:main", cwd=world.folder)
-    for on, what, why in FILTERS:
-        [request] = await triggers.of(harness.process, change_of(what, *commits[on]), "id")
-        assert (bool(request.ignored), why in request.ignored) == (bool(why), True), (on, what, request.ignored)
-    [skipped] = await triggers.of(harness.process, change_of("heads/main", *commits["{}"], ("ci.skip",)), "id")
-    [given] = await triggers.of(harness.process, change_of("heads/main", *commits["{}"], ("ci.variable=A=b=c",)), "id")
-    assert ("ci.skip" in skipped.ignored, given.variables) == (True, {"A": "b=c"})
-    assert await triggers.of(harness.process, change_of("heads/main", commits["{}"][0], NO_COMMIT), "id") == []
-    assert await triggers.of(harness.process, change_of("heads/main", NO_COMMIT, without_pipeline), "id") == []
+    commits, without_pipeline = {}, await world.git.head(world.directory)
+    for on in dict.fromkeys(case[0] for case in FILTERS):
+        old = await world.git.commit(world.directory, "pipeline.yaml", f"on: {on}\n{GATE}")
+        commits[on] = old, await world.git.commit(world.directory, "docs/a.md", on)
+    await world.git("push", "--quiet", "origin", "HEAD:main", cwd=world.directory)
+    for on, description, reason in FILTERS:
+        [request] = await triggers.match_triggers(harness.process, build_change(description, *commits[on]), "id")
+        assert (bool(request.ignored), reason in request.ignored) == (bool(reason), True), (
+            on,
+            description,
+            request.ignored,
+        )
+    [skipped] = await triggers.match_triggers(
+        harness.process, build_change("heads/main", *commits["{}"], ("ci.skip",)), "id"
+    )
+    [with_variable] = await triggers.match_triggers(
+        harness.process, build_change("heads/main", *commits["{}"], ("ci.variable=A=b=c",)), "id"
+    )
+    assert ("ci.skip" in skipped.ignored, with_variable.variables) == (True, {"A": "b=c"})
+    assert (
+        await triggers.match_triggers(harness.process, build_change("heads/main", commits["{}"][0], NO_COMMIT), "id")
+        == []
+    )
+    assert (
+        await triggers.match_triggers(harness.process, build_change("heads/main", NO_COMMIT, without_pipeline), "id")
+        == []
+    )
 
 
 async def test_the_default_branch_is_deployed_as_it_is_and_only_once(harness: Harness, world: World) -> None:
-    await world.git("push", "--quiet", "origin", "HEAD:master", cwd=world.folder)
+    await world.git("push", "--quiet", "origin", "HEAD:master", cwd=world.directory)
     await GitRepositories(harness.data_dir).set_default_branch("web", "master")
     commit = await world.run(SHIP, branch="master", page="hello")
     *_, pushed = await harness.records("git.pushed")
     await harness.publish_records(NewRecord(pushed.topic, pushed.value, pushed.key, pushed.headers))
     await harness.until_idle()
-    [asked] = await harness.emitted(DeploymentRequested)
-    with tarfile.open(fileobj=io.BytesIO(await harness.process.objects.get(asked.artifact))) as packed:
-        assert (asked.revision, sorted(packed.getnames())) == (commit, ["README.md", "page", "pipeline.yaml"])
-    named = {name: getattr(asked, name) for name in ("deployment_id", "application", "group", "revision", "creator")}
-    rollback = named | {"creator": f"rollback:{asked.deployment_id}", "deployment_id": "r"}
+    [request] = await harness.emitted(DeploymentRequested)
+    with tarfile.open(fileobj=io.BytesIO(await harness.process.objects.get(request.artifact))) as packed:
+        assert (request.revision, sorted(packed.getnames())) == (commit, ["README.md", "page", "pipeline.yaml"])
+    fields = {name: getattr(request, name) for name in ("deployment_id", "application", "group", "revision", "creator")}
+    rollback = fields | {"creator": f"rollback:{request.deployment_id}", "deployment_id": "r"}
     await harness.publish(DeploymentFinished(**rollback, status="Failed", reason="not of this execution"))
-    await harness.publish(DeploymentFinished(**named, status="Failed", reason="i-1 failed"))
+    await harness.publish(DeploymentFinished(**fields, status="Failed", reason="i-1 failed"))
     await harness.until_idle()
     [execution] = await world.executions()
-    assert execution.reason == f"deploy/ship: deployment {asked.deployment_id} to live failed: i-1 failed"
+    assert execution.reason == f"deploy/ship: deployment {request.deployment_id} to live failed: i-1 failed"
 
 
 async def test_a_branch_with_the_name_of_a_commit_or_a_ref_does_not_stand_in_for_it(
@@ -114,7 +128,7 @@ async def test_a_branch_with_the_name_of_a_commit_or_a_ref_does_not_stand_in_for
 
 async def test_an_operators_pull_request_does_not_get_the_operators_permissions(harness: Harness, world: World) -> None:
     commit = await world.run(f"on: {{pull_requests: }}\n{SHIP}")
-    await harness.publish(change_of("OPEN main", commit, commit))
+    await harness.publish(build_change("OPEN main", commit, commit))
     await harness.until_idle()
     [execution] = await world.executions()
     assert "a pull request is not an operator" in execution.reason
@@ -135,7 +149,7 @@ async def test_rules_pass_or_fail_with_their_reason(harness: Harness, world: Wor
         "Commands, commands: ['test -f pipeline.yaml', 'exit 3']": "exit code 3",
     }
     for name, state in (("calm", "OK"), ("errors", "ALARM")):
-        document = json.dumps({"AlarmName": name, "StateValue": state, "StateReason": "why"})
+        document = json.dumps({"AlarmName": name, "StateValue": state, "StateReason": "reason"})
         await harness.publish(DeployCatalogChanged(entry=f"alarm/{name}", document=document))
     check = "{name: check, category: Approval}"
     stages = [
@@ -147,17 +161,17 @@ async def test_rules_pass_or_fail_with_their_reason(harness: Harness, world: Wor
         approval = ActionReported(pipeline="web", execution=execution.id, run=execution.runs[-1].id, status="Succeeded")
         await client.send(harness.process, approval)
         await harness.until_idle()
-    found = [each for each in execution.runs if each.kind == "BEFORE_ENTRY"]
-    for run, words in zip(found, rules.values(), strict=True):
-        assert words in run.summary
-        assert (run.status == "Succeeded") == words.endswith(("true", "is open", "OK"))
+    rule_runs = [rule_run for rule_run in execution.runs if rule_run.kind == "BEFORE_ENTRY"]
+    for run, expected_text in zip(rule_runs, rules.values(), strict=True):
+        assert expected_text in run.summary
+        assert (run.status == "Succeeded") == expected_text.endswith(("true", "is open", "OK"))
 
 
 def test_a_window_opens_at_the_first_minute_that_matches_in_its_time_zone() -> None:
     friday = datetime.datetime(2014, 11, 14, 16, 59, 30, tzinfo=datetime.UTC)
-    opens = [tasks.window_opens("* * 9-16 ? * MON-FRI *", zone, friday) for zone in ("UTC", "Europe/Berlin")]
-    assert [f"{each:%d %H:%M}" for each in opens] == ["14 16:59", "17 08:00"]
-    assert f"{tasks.window_opens('0 30 3 ? * 1', 'UTC', friday):%A %H:%M}" == "Sunday 03:30"
+    opens = [tasks.find_window_start("* * 9-16 ? * MON-FRI *", zone, friday) for zone in ("UTC", "Europe/Berlin")]
+    assert [f"{opens_at:%d %H:%M}" for opens_at in opens] == ["14 16:59", "17 08:00"]
+    assert f"{tasks.find_window_start('0 30 3 ? * 1', 'UTC', friday):%A %H:%M}" == "Sunday 03:30"
 
 
 async def test_old_executions_are_dropped_and_a_deleted_pipeline_leaves_only_its_sequence(
@@ -166,12 +180,12 @@ async def test_old_executions_are_dropped_and_a_deleted_pipeline_leaves_only_its
     monkeypatch.setattr(handlers, "EXECUTIONS_MAX", 2)
     for note in "12345":
         await world.run(GATE, note=note)
-    kept = [(each.number, each.phase.value) for each in await world.executions()]
-    assert kept == [(5, "Waiting"), (4, "Superseded"), (1, "Running")]
+    retained = [(execution.number, execution.phase.value) for execution in await world.executions()]
+    assert retained == [(5, "Waiting"), (4, "Superseded"), (1, "Running")]
     oldest = (await world.executions())[-1].id
     await client.send(harness.process, PipelineSignalled(pipeline="web", signal="abandon", actor="x", execution=oldest))
     await harness.until_idle()
-    assert [each.number for each in await world.executions()] == [5, 4]
+    assert [execution.number for execution in await world.executions()] == [5, 4]
     await client.send(harness.process, PipelineDefined(pipeline="web", change="delete"))
     await harness.until_idle()
     assert (await world.executions(), list(await harness.table(handlers.advance, "state"))) == ([], ["web"])

@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 from sixfold_functions.policy import conditions, explain, wildcards
 from sixfold_functions.policy import document as policy
 
-# The second engine reads the JSON document anew for each question, and shares no code with ours. It is written from the
+# The second engine reads the JSON document again for each question, and shares no code with ours. It is written from the
 # AWS IAM User Guide ("Policy evaluation logic", "IAM JSON policy elements: Condition operators", "Multivalued context
 # keys") and the AWS KMS Developer Guide, for documents that are well formed.
 
@@ -31,87 +31,96 @@ class Question(NamedTuple):
     action: str
     resource: str
     context: Context
-    who: set[tuple[str, str]]
+    principals: set[tuple[str, str]]
 
 
-def decide(documents: Sequence[str], asked: Question) -> tuple[bool, bool]:
+def decide(documents: Sequence[str], question: Question) -> tuple[bool, bool]:
     """(allowed, denied by a statement)."""
-    statements = [each for document in documents for each in listed(json.loads(document)["Statement"])]
-    effects = {each["Effect"] for each in statements if fits(each, asked)}
+    statements = [statement for document in documents for statement in as_list(json.loads(document)["Statement"])]
+    effects = {statement["Effect"] for statement in statements if applies(statement, question)}
     return effects == {"Allow"}, "Deny" in effects
 
 
-def fits(statement: dict[str, Any], asked: Question) -> bool:
+def applies(statement: dict[str, Any], question: Question) -> bool:
     """Whether a statement is about the question."""
-    for element, value, flags in (("Action", asked.action, re.IGNORECASE), ("Resource", asked.resource, 0)):
-        for name, wanted in ((element, True), (f"Not{element}", False)):
-            patterns = listed(statement.get(name, []))
-            if patterns and any(wild(each, value, flags, asked.context) for each in patterns) is not wanted:
+    for element, value, flags in (("Action", question.action, re.IGNORECASE), ("Resource", question.resource, 0)):
+        for name, must_match in ((element, True), (f"Not{element}", False)):
+            patterns = as_list(statement.get(name, []))
+            if (
+                patterns
+                and any(matches_wildcard(pattern, value, flags, question.context) for pattern in patterns)
+                is not must_match
+            ):
                 return False
-    if "Principal" in statement and not about(statement["Principal"], asked.who):
+    if "Principal" in statement and not matches_principal(statement["Principal"], question.principals):
         return False
     block = statement.get("Condition", {})
-    return all(line(name, key, wanted, asked.context) for name in block for key, wanted in block[name].items())
+    return all(
+        evaluate_line(name, key, expected, question.context) for name in block for key, expected in block[name].items()
+    )
 
 
-def about(principal: Any, who: set[tuple[str, str]]) -> bool:
+def matches_principal(principal: Any, principals: set[tuple[str, str]]) -> bool:
     """Whether a Principal element names the caller."""
     if principal == "*":
         return True
-    named = {(kind, name) for kind in principal for name in listed(principal[kind])}
-    named |= {("AWS", f"arn:aws:iam::{name}:root") for _, name in named if re.fullmatch("[0-9]{12}", name)}
-    return ("AWS", "*") in named or bool(named & who)
+    names = {(kind, name) for kind in principal for name in as_list(principal[kind])}
+    names |= {("AWS", f"arn:aws:iam::{name}:root") for _, name in names if re.fullmatch("[0-9]{12}", name)}
+    return ("AWS", "*") in names or bool(names & principals)
 
 
-def line(operator: str, key: str, wanted: Any, context: Context) -> bool:
+def evaluate_line(operator: str, key: str, expected: Any, context: Context) -> bool:
     """Whether one line of a condition block holds."""
     values = [value for name in context if name.lower() == key.lower() for value in context[name]]
-    texts = [str(each).lower() if isinstance(each, bool) else str(each) for each in listed(wanted)]
+    texts = [
+        str(expected_value).lower() if isinstance(expected_value, bool) else str(expected_value)
+        for expected_value in as_list(expected)
+    ]
     if operator == "Null":
         return ("true" if not values else "false") in [text.lower() for text in texts]
     present = operator.removesuffix("IfExists")
     if not values and present != operator:
         return True
     if present.startswith("ForAllValues:"):
-        return all(single(present.removeprefix("ForAllValues:"), value, texts, context) for value in values)
+        return all(evaluate_value(present.removeprefix("ForAllValues:"), value, texts, context) for value in values)
     if present.startswith("ForAnyValue:"):
-        return any(single(present.removeprefix("ForAnyValue:"), value, texts, context) for value in values)
+        return any(evaluate_value(present.removeprefix("ForAnyValue:"), value, texts, context) for value in values)
     positive = present.replace("Not", "")
     if positive != present:
-        return not line(positive, key, wanted, context)
-    return any(single(present, value, texts, context) for value in values)
+        return not evaluate_line(positive, key, expected, context)
+    return any(evaluate_value(present, value, texts, context) for value in values)
 
 
-def single(operator: str, value: str, wanted: Sequence[str], context: Context) -> bool:
+def evaluate_value(operator: str, value: str, expected: Sequence[str], context: Context) -> bool:
     """Whether one value fits an operator without a prefix."""
     positive = operator.replace("Not", "")
     if positive != operator:
-        return not single(positive, value, wanted, context)
-    return any(agree(operator, value, each, context) for each in wanted)
+        return not evaluate_value(positive, value, expected, context)
+    return any(compare(operator, value, expected_value, context) for expected_value in expected)
 
 
-def agree(operator: str, value: str, wanted: str, context: Context) -> bool:
+def compare(operator: str, value: str, expected: str, context: Context) -> bool:
     """Whether one value of the request and one of the policy agree."""
     if operator.startswith("StringEquals"):
-        spelled = spell(wanted, context)
+        spelled = expand(expected, context)
         text = None if spelled is None else "".join(char for char, _ in spelled)
         return text is not None and (value == text or ("Ignore" in operator and value.lower() == text.lower()))
     if operator == "StringLike":
-        return wild(wanted, value, 0, context)
+        return matches_wildcard(expected, value, 0, context)
     if operator == "Bool":
-        return value.lower() in ("true", "false") and value.lower() == wanted.lower()
+        return value.lower() in ("true", "false") and value.lower() == expected.lower()
     if operator in ("ArnEquals", "ArnLike"):
-        left, right = value.split(":"), wanted.split(":")
+        left, right = value.split(":"), expected.split(":")
         left, right = [*left[:5], ":".join(left[5:])], [*right[:5], ":".join(right[5:])]
-        return value.startswith("arn:") and all(wild(right[place], left[place], 0) for place in range(6))
+        return value.startswith("arn:") and all(matches_wildcard(right[index], left[index], 0) for index in range(6))
     if operator == "IpAddress":
         try:
-            return ipaddress.ip_address(value) in ipaddress.ip_network(wanted)
+            return ipaddress.ip_address(value) in ipaddress.ip_network(expected)
         except ValueError:
             return False
-    for kind, read in (("Numeric", number), ("Date", moment)):
+    for kind, read in (("Numeric", parse_number), ("Date", parse_time)):
         if operator.startswith(kind):
-            left_, right_ = read(value), read(wanted)
+            left_, right_ = read(value), read(expected)
             if left_ is None or right_ is None:
                 return False
             order = "Equals" if left_ == right_ else "LessThan" if left_ < right_ else "GreaterThan"
@@ -119,12 +128,12 @@ def agree(operator: str, value: str, wanted: str, context: Context) -> bool:
     raise AssertionError(operator)
 
 
-def number(text: str) -> Fraction | None:
+def parse_number(text: str) -> Fraction | None:
     """A decimal number."""
     return Fraction(text) if re.fullmatch(r"-?[0-9]+(\.[0-9]+)?", text) else None
 
 
-def moment(text: str) -> Fraction | None:
+def parse_time(text: str) -> Fraction | None:
     """Seconds since 1970."""
     if re.fullmatch("[0-9]+", text):
         return Fraction(text)
@@ -133,9 +142,9 @@ def moment(text: str) -> Fraction | None:
     return Fraction(int(datetime.datetime.strptime(text, "%Y-%m-%dT%H:%M:%S%z").timestamp()))
 
 
-def wild(pattern: str, value: str, flags: int, context: Context = types.MappingProxyType({})) -> bool:
+def matches_wildcard(pattern: str, value: str, flags: int, context: Context = types.MappingProxyType({})) -> bool:
     """* is any text, ? any one character, unless a variable brought it."""
-    spelled = spell(pattern, context)
+    spelled = expand(pattern, context)
     if spelled is None:
         return False
     expression = "".join(
@@ -144,7 +153,7 @@ def wild(pattern: str, value: str, flags: int, context: Context = types.MappingP
     return re.fullmatch(expression, value, flags | re.DOTALL) is not None
 
 
-def spell(text: str, context: Context) -> list[tuple[str, bool]] | None:
+def expand(text: str, context: Context) -> list[tuple[str, bool]] | None:
     """The characters of a text with its variables' values, each with whether it may be a wildcard."""
     if "${" not in text:
         return [(char, True) for char in text]
@@ -153,13 +162,13 @@ def spell(text: str, context: Context) -> list[tuple[str, bool]] | None:
     name, _, default = inside.partition(", ")
     values = [value for key in context if key.lower() == name.lower() for value in context[key]]
     value = inside if inside in "*?$" else values[0] if len(values) == 1 else default.strip("'") if default else None
-    others = spell(after, context)
+    others = expand(after, context)
     if value is None or others is None:
         return None
     return [*((char, True) for char in before), *((char, False) for char in value), *others]
 
 
-def listed(value: Any) -> list[Any]:
+def as_list(value: Any) -> list[Any]:
     """A value, or a list of them, as a list."""
     return value if isinstance(value, list) else [value]
 
@@ -219,11 +228,11 @@ VALUES: dict[str, tuple[str, ...]] = {
     "IpAddress": ("10.0.0.0/8", "10.1.2.3", "192.168.0.0/24", "2001:db8::/32"),
 }
 VALUES["NotIpAddress"] = VALUES["IpAddress"]
-FOUND = ("1", "2", "a*", "isk", "risk", "Risk", "r", "", "axe", "true", "False", "7", "70", "2026-01-31T12:00:00Z", "10.1.2.3", "10.9.9.9",
+REQUEST_VALUES = ("1", "2", "a*", "isk", "risk", "Risk", "r", "", "axe", "true", "False", "7", "70", "2026-01-31T12:00:00Z", "10.1.2.3", "10.9.9.9",
          "2001:db8::1", "arn:aws:iam::000000000000:user/x:role/a", *ROLES, ROOT)  # fmt: skip
 
 
-def some(rng: random.Random, choices: tuple[str, ...], most: int = 3) -> Any:
+def pick_some(rng: random.Random, choices: tuple[str, ...], most: int = 3) -> Any:
     """One of them, or a list of some."""
     picked = [rng.choice(choices) for _ in range(rng.randint(1, most))]
     return picked[0] if len(picked) == 1 and rng.randrange(2) else picked
@@ -241,9 +250,9 @@ def condition(rng: random.Random) -> dict[str, Any]:
         values = next(values for kind, values in VALUES.items() if name.startswith(kind))
         prefix = rng.choice(("", "", "ForAnyValue:", "ForAllValues:"))
         operator = f"{prefix}{name}{rng.choice(('', '', 'IfExists'))}"
-        wanted = [value for value in values if value]
-        if conditions.problem(operator, key, wanted) is None:
-            block.setdefault(operator, {})[key] = some(rng, tuple(wanted))
+        candidates = [value for value in values if value]
+        if conditions.find_problem(operator, key, candidates) is None:
+            block.setdefault(operator, {})[key] = pick_some(rng, tuple(candidates))
     return block
 
 
@@ -251,12 +260,12 @@ def document(rng: random.Random, *, of_key: bool) -> str:
     statements = []
     for _ in range(rng.randint(1, 3)):
         statement: dict[str, Any] = {"Effect": rng.choice(("Allow", "Allow", "Allow", "Deny"))}
-        statement[rng.choice(("Action", "Action", "Action", "NotAction"))] = some(rng, ACTION_PATTERNS)
-        statement[rng.choice(("Resource", "Resource", "Resource", "NotResource"))] = some(rng, RESOURCE_PATTERNS)
+        statement[rng.choice(("Action", "Action", "Action", "NotAction"))] = pick_some(rng, ACTION_PATTERNS)
+        statement[rng.choice(("Resource", "Resource", "Resource", "NotResource"))] = pick_some(rng, RESOURCE_PATTERNS)
         if block := condition(rng):
             statement["Condition"] = block
         if of_key:
-            names = some(rng, (*ROLES, ROOT, "*", "000000000000"))
+            names = pick_some(rng, (*ROLES, ROOT, "*", "000000000000"))
             statement["Principal"] = rng.choice(("*", {"AWS": names}, {"AWS": names}, {"Service": "kms.amazonaws.com"}))
         statements.append(statement)
     return json.dumps({"Version": "2012-10-17", "Statement": statements[0] if len(statements) == 1 else statements})
@@ -271,24 +280,31 @@ def test_two_engines_agree_on_ten_thousand_random_cases() -> None:
         if number % REQUESTS == 0:
             of_key = bool(rng.randrange(2))
             documents = [document(rng, of_key=of_key) for _ in range(rng.choice((1, 1, 2)))]
-            read = [policy.of_key(each) if of_key else policy.permission(each) for each in documents]
-            operators.update(each.operator for one in read for statement in one for each in statement.conditions)
-        context = {key: [rng.choice(FOUND) for _ in range(rng.choice((0, 1, 1, 1, 2, 3)))] for key in KEYS}
+            policies = [
+                policy.parse_key_policy(text) if of_key else policy.parse_permission_policy(text) for text in documents
+            ]
+            operators.update(
+                used_condition.operator
+                for parsed in policies
+                for statement in parsed
+                for used_condition in statement.conditions
+            )
+        context = {key: [rng.choice(REQUEST_VALUES) for _ in range(rng.choice((0, 1, 1, 1, 2, 3)))] for key in KEYS}
         context = {key: values for key, values in context.items() if rng.randrange(3)}
         action, resource = rng.choice(ACTIONS), rng.choice(RESOURCES)
-        who = {("AWS", name) for name in rng.sample((*ROLES, ROOT), rng.randrange(3))}
-        callers = [policy.Principal(*each) for each in who]
+        principals = {("AWS", name) for name in rng.sample((*ROLES, ROOT), rng.randrange(3))}
+        callers = [policy.Principal(*pair) for pair in principals]
         request = policy.Request(action, resource, context, callers)
-        found = policy.evaluate(read, request)
-        wanted = decide(documents, Question(action, resource, context, who))
-        assert (found.allowed, found.denied) == wanted, (number, documents, action, resource, context, who)
-        verdicts[wanted] += 1
+        verdict = policy.evaluate(policies, request)
+        expected = decide(documents, Question(action, resource, context, principals))
+        assert (verdict.allowed, verdict.denied) == expected, (number, documents, action, resource, context, principals)
+        verdicts[expected] += 1
         if number % 20 == 0 and not of_key:  # the explanation agrees, too
-            findings = explain.findings([("p", each) for each in read], request)
-            assert explain.decision(findings) == DECISIONS[wanted], (number, documents, request)
-            assert all(each.applies != bool(each.misses) for each in findings)
+            findings = explain.evaluate_statements([("p", parsed) for parsed in policies], request)
+            assert explain.decide(findings) == DECISIONS[expected], (number, documents, request)
+            assert all(finding.applies != bool(finding.misses) for finding in findings)
     assert min(verdicts[True, False], verdicts[False, True], verdicts[False, False]) > CASES // 20, verdicts
-    assert {conditions.split(each)[1] for each in operators} == {*conditions.OPERATORS, "Null"}
+    assert {conditions.split(operator)[1] for operator in operators} == {*conditions.OPERATORS, "Null"}
 
 
 LENGTH = 8_000
@@ -298,7 +314,7 @@ COSTLY = ["*" + "a" * 4_000 + "b*", "*?" + "a" * 4_000 + "b*", "*a?" * 2_000 + "
 @settings(max_examples=200)
 @given(st.text("ab\n", max_size=10), st.text("ab*?", max_size=9))
 def test_a_pattern_fits_what_the_reference_says(value: str, pattern: str) -> None:
-    assert wildcards.like(value, pattern) == wild(pattern, value, 0)
+    assert wildcards.like(value, pattern) == matches_wildcard(pattern, value, 0)
 
 
 @pytest.mark.parametrize("pattern", COSTLY, ids=lambda pattern: f"{pattern[:6]}…")

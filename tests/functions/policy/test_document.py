@@ -1,4 +1,4 @@
-"""Policy documents: what is refused, and what conditions and variables mean."""
+"""Policy documents: what is rejected, and what conditions and variables mean."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def trust(**condition: Any) -> str:
 
 
 def permission(*statements: dict[str, Any]) -> policy.Policy:
-    return policy.permission(json.dumps({"Version": policy.VERSION, "Statement": list(statements)}))
+    return policy.parse_permission_policy(json.dumps({"Version": policy.VERSION, "Statement": list(statements)}))
 
 
 def allow(**more: Any) -> dict[str, Any]:
@@ -47,7 +47,7 @@ TEAM = "aws:PrincipalTag/team"
         {"StringNotEquals": {"login.example.com:sub": "mallory"}},
     ],
 )
-def test_a_trust_policy_that_does_not_pin_the_subject_is_refused(condition: dict[str, Any]) -> None:
+def test_a_trust_policy_that_does_not_pin_the_subject_is_rejected(condition: dict[str, Any]) -> None:
     with pytest.raises(policy.MalformedPolicyError, match="the statement trusts every token"):
         trust_policy.parse(trust(**condition))
 
@@ -60,12 +60,12 @@ def test_a_trust_policy_that_does_not_pin_the_subject_is_refused(condition: dict
         ("ForAnyValue:StringLike", "login.example.com:sub", ["repo:shop/*"]),
     ],
 )
-def test_a_trust_policy_that_pins_the_subject_is_taken(operator: str, key: str, subject: str | list[str]) -> None:
+def test_trust_policy_that_pins_the_subject_is_accepted(operator: str, key: str, subject: str | list[str]) -> None:
     assert trust_policy.parse(trust(**{operator: {key: subject}}))
 
 
 @pytest.mark.parametrize("key", ["other.example.com:sub", "login.example.com:", "aws:PrincipalTag/team", "sub"])
-def test_a_trust_policy_with_a_condition_key_that_no_token_gives_is_refused(key: str) -> None:
+def test_a_trust_policy_with_a_condition_key_that_no_token_gives_is_rejected(key: str) -> None:
     """Its condition would never hold, so a Deny of it would never apply."""
     with pytest.raises(policy.MalformedPolicyError, match=r"expected login\.example\.com:CLAIM"):
         trust_policy.parse(trust(StringEquals={"login.example.com:sub": "alice", key: "alice"}))
@@ -102,7 +102,7 @@ def test_a_trust_policy_with_a_condition_key_that_no_token_gives_is_refused(key:
         (allow(Action=7), "Action"),
     ],
 )
-def test_a_permission_policy_with_an_unknown_element_is_refused(statement: dict[str, Any], message: str) -> None:
+def test_a_permission_policy_with_an_unknown_element_is_rejected(statement: dict[str, Any], message: str) -> None:
     with pytest.raises(policy.MalformedPolicyError, match=re.escape(message)):
         permission(statement)
 
@@ -148,20 +148,20 @@ IAM_ARN = "expected arn:aws:iam::ACCOUNT:TYPE/NAME"
         ("Resource", ["*", "user/x"], ARN),
     ],
 )
-def test_a_useless_statement_is_refused(element: str, value: str | list[str], message: str | None) -> None:
+def test_a_useless_statement_is_rejected(element: str, value: str | list[str], message: str | None) -> None:
     """A Deny of no call would leave the call allowed. The same in permission policies and key policies, and in NotAction and NotResource."""
-    plain = {"Effect": "Deny", "Action": "iam:GetUser", "Resource": "*"}
-    other = {name: text for name, text in plain.items() if name != element}
-    for statement in ({**plain, element: value}, {**other, f"Not{element}": value}):
+    base = {"Effect": "Deny", "Action": "iam:GetUser", "Resource": "*"}
+    other = {name: text for name, text in base.items() if name != element}
+    for statement in ({**base, element: value}, {**other, f"Not{element}": value}):
         text = json.dumps({"Version": policy.VERSION, "Statement": statement})
-        of_key = json.dumps({"Version": policy.VERSION, "Statement": {**statement, "Principal": "*"}})
-        for read, given_text in ((policy.permission, text), (policy.of_key, of_key)):
+        key_policy_text = json.dumps({"Version": policy.VERSION, "Statement": {**statement, "Principal": "*"}})
+        for read, document_text in ((policy.parse_permission_policy, text), (policy.parse_key_policy, key_policy_text)):
             if message is None:
-                assert read(given_text)
+                assert read(document_text)
                 continue
-            with pytest.raises(policy.MalformedPolicyError, match=re.escape(f"statement 0: {element} is ")) as refused:
-                read(given_text)
-            assert message in str(refused.value)
+            with pytest.raises(policy.MalformedPolicyError, match=re.escape(f"statement 0: {element} is ")) as rejected:
+                read(document_text)
+            assert message in str(rejected.value)
 
 
 @pytest.mark.parametrize(
@@ -176,15 +176,15 @@ def test_a_useless_statement_is_refused(element: str, value: str | list[str], me
 )
 def test_statement_ids_are_unique_words_except_in_key_policies(sids: tuple[str, ...], message: str | None) -> None:
     trusting = json.loads(trust())["Statement"][0]
-    for read, statement in ((policy.permission, allow()), (trust_policy.parse, trusting)):
+    for read, statement in ((policy.parse_permission_policy, allow()), (trust_policy.parse, trusting)):
         text = json.dumps({"Version": policy.VERSION, "Statement": [{**statement, "Sid": sid} for sid in sids]})
         if message is None:
-            assert [each.sid for each in read(text)] == list(sids)
+            assert [parsed.sid for parsed in read(text)] == list(sids)
             continue
         with pytest.raises(policy.MalformedPolicyError, match=re.escape(message)):
             read(text)
     statements = [allow(Principal="*", Sid=sid) for sid in sids]
-    assert policy.of_key(json.dumps({"Version": policy.VERSION, "Statement": statements}))
+    assert policy.parse_key_policy(json.dumps({"Version": policy.VERSION, "Statement": statements}))
 
 
 @pytest.mark.parametrize(
@@ -200,36 +200,36 @@ def test_statement_ids_are_unique_words_except_in_key_policies(sids: tuple[str, 
         '{"Version": "2012-10-17", "Statement": "' + "x" * 20_000 + '"}',
     ],
 )
-def test_a_text_that_is_no_policy_is_refused(text: str) -> None:
+def test_a_text_that_is_no_policy_is_rejected(text: str) -> None:
     with pytest.raises(policy.MalformedPolicyError):
-        policy.permission(text)
+        policy.parse_permission_policy(text)
 
 
 @pytest.mark.parametrize("version", ['"Version": "2012-10-17", ', '"Version": "2008-10-17", ', ""])
 def test_documents_of_the_older_version_mean_the_same(version: str) -> None:
     text = f'{{{version}"Statement": [{{"Effect": "Allow", "Action": "kms:*", "Resource": "*"}}]}}'
-    assert policy.evaluate([policy.permission(text)], policy.Request("kms:Decrypt", "*", {})).allowed
+    assert policy.evaluate([policy.parse_permission_policy(text)], policy.Request("kms:Decrypt", "*", {})).allowed
 
 
 def test_a_verdict_that_rests_on_a_variable_holds_for_one_caller() -> None:
-    read = permission(allow(Resource="arn:aws:kms:*:*:key/${aws:PrincipalTag/team}"))
-    verdict = policy.evaluate([read], policy.Request("kms:Decrypt", "arn:aws:kms:x:0:key/risk", {TEAM: ("risk",)}))
+    parsed = permission(allow(Resource="arn:aws:kms:*:*:key/${aws:PrincipalTag/team}"))
+    verdict = policy.evaluate([parsed], policy.Request("kms:Decrypt", "arn:aws:kms:x:0:key/risk", {TEAM: ("risk",)}))
     assert (verdict.allowed, verdict.conditional) == (True, True)
 
 
 @pytest.mark.parametrize(("team", "name", "allowed"), [("*", "*-1", True), ("*", "a-1", False), ("a:?", "a:b-", False)])
 def test_a_variable_is_no_wildcard_in_an_arn_condition(team: str, name: str, allowed: bool) -> None:
-    read = permission(allow(Condition={"ArnLike": {"aws:SourceArn": f"arn:aws:iam::*:role/${{{TEAM}}}-*"}}))
+    parsed = permission(allow(Condition={"ArnLike": {"aws:SourceArn": f"arn:aws:iam::*:role/${{{TEAM}}}-*"}}))
     context = {TEAM: (team,), "aws:SourceArn": (f"{ROLE}/{name}",)}
-    assert policy.evaluate([read], policy.Request("kms:Decrypt", "*", context)).allowed is allowed
+    assert policy.evaluate([parsed], policy.Request("kms:Decrypt", "*", context)).allowed is allowed
 
 
-def test_variables_need_the_version_that_knows_them_and_trust_nobody() -> None:
+def test_variables_need_the_new_version_and_are_rejected_in_trust_policies() -> None:
     """The older version, which a document without one is of, takes them for text; a trust policy names whom it trusts."""
     statement = allow(Resource="arn:aws:kms:*:*:key/${aws:username}")
     for version in ({}, {"Version": "2008-10-17"}):
         with pytest.raises(policy.MalformedPolicyError, match="need Version 2012-10-17"):
-            policy.permission(json.dumps({**version, "Statement": statement}))
+            policy.parse_permission_policy(json.dumps({**version, "Statement": statement}))
     with pytest.raises(policy.MalformedPolicyError, match="not supported in trust policies"):
         trust_policy.parse(trust(StringEquals={"login.example.com:sub": "${aws:username}"}))
 
@@ -255,9 +255,9 @@ CASES = [
 ]
 
 
-@pytest.mark.parametrize(("operator", "value", "wanted", "expected"), CASES)
-def test_an_operator_takes_the_forms_that_awss_page_names(
-    operator: str, value: str, wanted: str, expected: bool
+@pytest.mark.parametrize(("operator", "value", "policy_value", "expected"), CASES)
+def test_operators_accept_the_forms_that_aws_documents(
+    operator: str, value: str, policy_value: str, expected: bool
 ) -> None:
-    assert conditions.problem(operator, TEAM, [wanted]) is None
-    assert conditions.holds(Condition(operator, TEAM, (wanted,)), {TEAM.casefold(): (value,)}) is expected
+    assert conditions.find_problem(operator, TEAM, [policy_value]) is None
+    assert conditions.evaluate(Condition(operator, TEAM, (policy_value,)), {TEAM.casefold(): (value,)}) is expected

@@ -23,8 +23,8 @@ from sixfold_functions.root_key import root_key, vault
 
 CHEAP = root_key.Cost(memory_kib=64, iterations=1, lanes=1)
 PASSPHRASE = "correct horse battery"
-FACTS = {"salt": "AAAAAAAAAAAAAAAAAAAAAA==", "memory_kib": "64", "iterations": "1", "lanes": "1"}
-BAD_FACTS = [
+SEAL_PARAMETERS = {"salt": "AAAAAAAAAAAAAAAAAAAAAA==", "memory_kib": "64", "iterations": "1", "lanes": "1"}
+BAD_SEAL_PARAMETERS = [
     ("salt", "AAAA"),
     ("salt", "!!"),
     ("memory_kib", "1000000000"),
@@ -36,38 +36,38 @@ BAD_FACTS = [
 """Another salt, costs that would exhaust the machine, or that cannot be."""
 
 
-def open_or_create(data_dir: Path) -> root_key.Root:
+def open_or_create(data_dir: Path) -> root_key.KeySet:
     """The root key as a start opens it: the first one makes a key file."""
     root_key.ensure(data_dir)
     return root_key.open_root(data_dir)
 
 
 def test_the_first_start_makes_a_private_root_key_and_later_ones_open_it(tmp_path: Path) -> None:
-    """Whoever starts the system is told once which file to back up."""
-    with structlog.testing.capture_logs() as said:
+    """The log says once which file to back up."""
+    with structlog.testing.capture_logs() as logs:
         first = open_or_create(tmp_path)
         again = open_or_create(tmp_path)
-    path = root_key.path_of(tmp_path)
+    path = root_key.file_path(tmp_path)
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert stat.S_IMODE(path.parent.stat().st_mode) == 0o700
     assert list(path.parent.iterdir()) == [path]
     assert (again.id, again.derive("sts")) == (first.id, first.derive("sts"))
     assert first.derive("sts") != first.derive("session")
-    [told] = said
-    assert (told["action"], told["log_level"], told["path"]) == ("kms.root.created", "warning", str(path))
-    assert json.loads(path.read_text())["facts"]["key"] not in str(told)
+    [log_line] = logs
+    assert (log_line["action"], log_line["log_level"], log_line["path"]) == ("kms.root.created", "warning", str(path))
+    assert json.loads(path.read_text())["facts"]["key"] not in str(log_line)
 
 
-async def test_a_start_that_cannot_write_its_root_key_goes_on_sealed(tmp_path: Path) -> None:
+async def test_start_that_cannot_write_its_root_key_continues_sealed(tmp_path: Path) -> None:
     """A full disk at the first start: nothing is left half-made, and a later start makes the key."""
     with disks.small(tmp_path / "data", size="64k") as data_dir:
-        root_key.path_of(data_dir).parent.mkdir()
+        root_key.file_path(data_dir).parent.mkdir()
         disks.fill(data_dir / "ballast")
         process = Process(name="test", data_dir=data_dir, registry=TypeRegistry([]))
         sealed = await vault.open_vault(process)
         with pytest.raises(root_key.RootKeyError, match=r"cannot be written: No space left .*start this process again"):
             sealed.session_keys()
-        assert list(root_key.path_of(data_dir).parent.iterdir()) == []
+        assert list(root_key.file_path(data_dir).parent.iterdir()) == []
         (data_dir / "ballast").unlink()
         later = await vault.open_vault(process)
         assert later.session_keys()
@@ -81,7 +81,7 @@ def test_a_passphrase_opens_what_it_sealed(tmp_path: Path, monkeypatch: pytest.M
     with pytest.raises(root_key.RootKeyError, match="expected at least 12"):
         root_key.create(tmp_path, passphrase="short", cost=CHEAP)
     path = root_key.create(tmp_path, passphrase=PASSPHRASE, cost=CHEAP)
-    before, opened = path.read_bytes(), root_key.open_root(tmp_path, passphrase=PASSPHRASE)
+    before, root = path.read_bytes(), root_key.open_root(tmp_path, passphrase=PASSPHRASE)
     with pytest.raises(root_key.RootKeyError, match="sixfold kms unseal"):
         open_or_create(tmp_path)
     file = tmp_path / "passphrase"
@@ -91,7 +91,7 @@ def test_a_passphrase_opens_what_it_sealed(tmp_path: Path, monkeypatch: pytest.M
     with pytest.raises(root_key.RootKeyError, match="expected 0600"):
         root_key.open_root(tmp_path)
     file.chmod(0o600)
-    assert root_key.open_root(tmp_path).id == opened.id
+    assert root_key.open_root(tmp_path).id == root.id
     assert path.read_bytes() == before
 
 
@@ -108,7 +108,7 @@ def test_a_passphrase_opens_what_it_sealed(tmp_path: Path, monkeypatch: pytest.M
         {"facts": {}},
         {"clear": {"epoch": 2}},
         {"clear": {"epoch_since_ms": 1}},
-        *({"facts": {**FACTS, name: value}} for name, value in BAD_FACTS),
+        *({"facts": {**SEAL_PARAMETERS, name: value}} for name, value in BAD_SEAL_PARAMETERS),
     ],
 )
 def test_a_changed_file_does_not_open(tmp_path: Path, changes: dict[str, Any]) -> None:
@@ -121,17 +121,17 @@ def test_a_changed_file_does_not_open(tmp_path: Path, changes: dict[str, Any]) -
 @pytest.mark.parametrize("content", [b"", b"{}", b"\xff\xfe", b'{"format":"sixfold-root-v1","seal":"none"}'])
 def test_a_broken_file_does_not_open_and_is_not_replaced(tmp_path: Path, content: bytes) -> None:
     open_or_create(tmp_path)
-    root_key.path_of(tmp_path).write_bytes(content)
+    root_key.file_path(tmp_path).write_bytes(content)
     with pytest.raises(root_key.RootKeyError):
         open_or_create(tmp_path)
-    assert root_key.path_of(tmp_path).read_bytes() == content
+    assert root_key.file_path(tmp_path).read_bytes() == content
 
 
 async def test_a_failed_self_test_lets_no_process_serve_keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(self_tests, "MESSAGE", b"another message")
     with pytest.raises(root_key.RootKeyError, match="self-test of RSA-PSS failed"):
         await engine.open_engine(Process(name="test", data_dir=tmp_path, registry=TypeRegistry([])))
-    assert not root_key.path_of(tmp_path).exists()
+    assert not root_key.file_path(tmp_path).exists()
 
 
 def test_a_process_that_opens_the_root_key_leaves_no_core(tmp_path: Path) -> None:
@@ -140,20 +140,20 @@ import asyncio, ctypes, pathlib, resource, sys
 from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_functions.root_key import vault
-async def main(folder):
-    opened = await vault.open_vault(Process(name="test", data_dir=pathlib.Path(folder), registry=TypeRegistry([])))
+async def main(directory):
+    opened = await vault.open_vault(Process(name="test", data_dir=pathlib.Path(directory), registry=TypeRegistry([])))
     await opened.close()
     print(ctypes.CDLL(None).prctl(3, 0, 0, 0, 0), resource.getrlimit(resource.RLIMIT_CORE)[0])
 asyncio.run(main(sys.argv[1]))
 """
-    ran = subprocess.run([sys.executable, "-c", code, str(tmp_path)], capture_output=True, check=True, text=True)
-    assert ran.stdout.split()[-2:] == ["0", "0"]
+    completed = subprocess.run([sys.executable, "-c", code, str(tmp_path)], capture_output=True, check=True, text=True)
+    assert completed.stdout.split()[-2:] == ["0", "0"]
 
 
 KEEP_MS = 600_000
 
 
-class Rows:
+class EmptyRowStore:
     """What a bus has stored."""
 
     get_row_nowait = None
@@ -166,15 +166,15 @@ class Rows:
 
 
 async def test_a_request_is_remembered_and_then_forgotten() -> None:
-    table = Table("state", 0, Rows())
+    table = Table("state", 0, EmptyRowStore())
     table.put("alias/alias/a", "key")
-    memory, now_ms = ReplayCache(table), 1_790_000_000_000
-    assert not await memory.has("first")
-    await memory.add("first", now_ms, keep_ms=KEEP_MS)
+    replay_cache, now_ms = ReplayCache(table), 1_790_000_000_000
+    assert not await replay_cache.has("first")
+    await replay_cache.add("first", now_ms, keep_ms=KEEP_MS)
     for minute in range(1, 11):
-        await memory.add(f"r{minute}", now_ms + minute * SWEEP_MS, keep_ms=KEEP_MS)
-        assert await memory.has("first")
-    await memory.add("last", now_ms + 11 * SWEEP_MS, keep_ms=KEEP_MS)
-    assert not await memory.has("first")
-    assert await memory.has("r1")
+        await replay_cache.add(f"r{minute}", now_ms + minute * SWEEP_MS, keep_ms=KEEP_MS)
+        assert await replay_cache.has("first")
+    await replay_cache.add("last", now_ms + 11 * SWEEP_MS, keep_ms=KEEP_MS)
+    assert not await replay_cache.has("first")
+    assert await replay_cache.has("r1")
     assert await table.get("alias/alias/a") == "key"

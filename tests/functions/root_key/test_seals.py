@@ -30,41 +30,43 @@ PASSPHRASE, PIN = "correct horse battery", "482915"
 
 
 @dataclass
-class Kept:
+class SealCase:
     """A seal that was made, what opens it, and what does not."""
 
-    made: Seal
-    opening: UnsealSecret
+    seal: Seal
+    secret: UnsealSecret
     wrong: UnsealSecret | None
     insufficient: UnsealSecret | None
 
-    def again(self) -> Seal:
+    def reload(self) -> Seal:
         """The same seal, as another process finds it."""
-        return seals.found(self.made.kind, self.made.facts())
+        return seals.load_seal(self.seal.kind, self.seal.parameters())
 
 
-def _key_file(tmp_path: Path) -> Kept:
+def _key_file(tmp_path: Path) -> SealCase:
     seal = KeyFileSeal.new()
     seal.open(UnsealSecret())
-    return Kept(seal, UnsealSecret(), None, None)
+    return SealCase(seal, UnsealSecret(), None, None)
 
 
-def _passphrase(tmp_path: Path) -> Kept:
+def _passphrase(tmp_path: Path) -> SealCase:
     seal = PassphraseSeal.new(PASSPHRASE, Cost(memory_kib=64, iterations=1, lanes=1))
-    return Kept(seal, UnsealSecret(passphrase=PASSPHRASE), UnsealSecret(passphrase=PASSPHRASE + " "), UnsealSecret())
+    return SealCase(
+        seal, UnsealSecret(passphrase=PASSPHRASE), UnsealSecret(passphrase=PASSPHRASE + " "), UnsealSecret()
+    )
 
 
-def _shares(tmp_path: Path) -> Kept:
+def _shares(tmp_path: Path) -> SealCase:
     seal = shamir.SharesSeal.new(2, 3)
-    lines = seal.handed_out()
+    lines = seal.new_shares()
     read = shamir.read(lines[2])
-    forged = shamir.written(read._replace(data=bytes(32)))
-    return Kept(
+    forged = shamir.format_share(read._replace(data=bytes(32)))
+    return SealCase(
         seal, UnsealSecret(shares=lines[:2]), UnsealSecret(shares=(lines[0], forged)), UnsealSecret(shares=lines[:1])
     )
 
 
-def _credential(tmp_path: Path) -> Kept:
+def _credential(tmp_path: Path) -> SealCase:
     wrong = tmp_path / "wrong"
     wrong.mkdir()
     for path, byte in ((tmp_path / NAME, b"k"), (tmp_path / f"{NAME}.next", b"n"), (wrong / NAME, b"w")):
@@ -72,15 +74,15 @@ def _credential(tmp_path: Path) -> Kept:
         path.chmod(0o400)
     seal = CredentialSeal()
     seal.open(UnsealSecret(credentials=tmp_path))
-    return Kept(seal, UnsealSecret(credentials=tmp_path), UnsealSecret(credentials=wrong), UnsealSecret())
+    return SealCase(seal, UnsealSecret(credentials=tmp_path), UnsealSecret(credentials=wrong), UnsealSecret())
 
 
-def _token(tmp_path: Path) -> Kept:
+def _token(tmp_path: Path) -> SealCase:
     seal = TokenSeal.new(softhsm_module(), "sixfold", PIN)
-    return Kept(seal, UnsealSecret(pin=PIN), UnsealSecret(pin="000000"), UnsealSecret())
+    return SealCase(seal, UnsealSecret(pin=PIN), UnsealSecret(pin="000000"), UnsealSecret())
 
 
-KINDS: dict[str, Callable[[Path], Kept]] = {
+KINDS: dict[str, Callable[[Path], SealCase]] = {
     "key-file": _key_file,
     "passphrase": _passphrase,
     "shares": _shares,
@@ -102,7 +104,7 @@ def softhsm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     tokens.mkdir()
     config.write_text(f"directories.tokendir = {tokens}\nobjectstore.backend = file\nlog.level = ERROR\n")
     monkeypatch.setenv("SOFTHSM2_CONF", str(config))
-    made = [
+    command = [
         "softhsm2-util",
         "--module",
         softhsm_module(),
@@ -115,97 +117,101 @@ def softhsm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         "--so-pin",
         "73519204",
     ]
-    subprocess.run(made, check=True, capture_output=True)
+    subprocess.run(command, check=True, capture_output=True)
     return tokens
 
 
 @pytest.fixture(params=KINDS)
-def kept(request: pytest.FixtureRequest, tmp_path: Path) -> Kept:
+def case(request: pytest.FixtureRequest, tmp_path: Path) -> SealCase:
     """A seal of each kind."""
     if request.param == "pkcs11":
         request.getfixturevalue("softhsm")
     return KINDS[request.param](tmp_path)
 
 
-def test_what_a_seal_wraps_another_process_unwraps_once_it_is_open(kept: Kept) -> None:
-    wrapped = kept.made.wrap(CONTENT, AAD)
-    assert wrapped != kept.made.wrap(CONTENT, AAD)
+def test_what_a_seal_wraps_another_process_unwraps_once_it_is_open(case: SealCase) -> None:
+    wrapped = case.seal.wrap(CONTENT, AAD)
+    assert wrapped != case.seal.wrap(CONTENT, AAD)
     assert CONTENT[:16] not in wrapped
-    found = kept.again()
-    assert found.status().sealed
-    found.open(kept.opening)
-    found.open(kept.opening)
-    assert not found.status().sealed
-    assert found.unwrap(wrapped, AAD) == CONTENT
-    elsewhere = kept.again()
-    elsewhere.open(UnsealSecret(held=found.held()))
-    assert elsewhere.unwrap(found.wrap(b"!", AAD), AAD) == b"!"
-    shown = f"{found!r} {found.status()} {kept.opening!r}"
-    assert [secret for secret in (PASSPHRASE, PIN, found.held().hex()) if secret in shown] == []
+    reloaded = case.reload()
+    assert reloaded.status().sealed
+    reloaded.open(case.secret)
+    reloaded.open(case.secret)
+    assert not reloaded.status().sealed
+    assert reloaded.unwrap(wrapped, AAD) == CONTENT
+    elsewhere = case.reload()
+    elsewhere.open(UnsealSecret(shared_secret=reloaded.shared_secret()))
+    assert elsewhere.unwrap(reloaded.wrap(b"!", AAD), AAD) == b"!"
+    text = f"{reloaded!r} {reloaded.status()} {case.secret!r}"
+    assert [secret for secret in (PASSPHRASE, PIN, reloaded.shared_secret().hex()) if secret in text] == []
 
 
-def test_a_closed_seal_refuses_at_once(kept: Kept) -> None:
-    wrapped, found = kept.made.wrap(CONTENT, AAD), kept.again()
-    for attempt in (partial(found.wrap, CONTENT, AAD), partial(found.unwrap, wrapped, AAD), found.held):
+def test_closed_seal_rejects_immediately(case: SealCase) -> None:
+    wrapped, reloaded = case.seal.wrap(CONTENT, AAD), case.reload()
+    for attempt in (
+        partial(reloaded.wrap, CONTENT, AAD),
+        partial(reloaded.unwrap, wrapped, AAD),
+        reloaded.shared_secret,
+    ):
         with pytest.raises(SealedError, match=r"sealed|enter its PIN"):
             attempt()
-    if kept.insufficient is not None:
+    if case.insufficient is not None:
         with pytest.raises(SealedError):
-            found.open(kept.insufficient)
-        assert found.status().sealed
+            reloaded.open(case.insufficient)
+        assert reloaded.status().sealed
 
 
-def test_what_is_wrong_opens_nothing(kept: Kept) -> None:
-    wrapped, found = kept.made.wrap(CONTENT, AAD), kept.again()
-    if kept.wrong is None:
-        assert found.kind == "key-file", "only a key file needs nothing"
+def test_wrong_secret_opens_nothing(case: SealCase) -> None:
+    wrapped, reloaded = case.seal.wrap(CONTENT, AAD), case.reload()
+    if case.wrong is None:
+        assert reloaded.kind == "key-file", "only a key file needs nothing"
         return
     try:
-        found.open(kept.wrong)
+        reloaded.open(case.wrong)
     except RootKeyError:
-        assert found.status().sealed
+        assert reloaded.status().sealed
         return
     with pytest.raises(RootKeyError, match="the file was changed"):
-        found.unwrap(wrapped, AAD)
+        reloaded.unwrap(wrapped, AAD)
 
 
-def test_changed_bytes_or_data_do_not_unwrap(kept: Kept) -> None:
-    wrapped = kept.made.wrap(CONTENT, AAD)
+def test_changed_bytes_or_data_do_not_unwrap(case: SealCase) -> None:
+    wrapped = case.seal.wrap(CONTENT, AAD)
     damaged = [wrapped[:at] + bytes([wrapped[at] ^ 1]) + wrapped[at + 1 :] for at in (0, 12, len(wrapped) - 1)]
-    for bad, aad in [*((each, AAD) for each in (*damaged, wrapped[:-1], b"")), (wrapped, AAD + b"x")]:
+    for bad, aad in [*((damaged_bytes, AAD) for damaged_bytes in (*damaged, wrapped[:-1], b"")), (wrapped, AAD + b"x")]:
         with pytest.raises(RootKeyError):
-            kept.made.unwrap(bad, aad)
+            case.seal.unwrap(bad, aad)
 
 
-def test_a_rotation_makes_another_key_and_leaves_the_old_seal_as_it_was(kept: Kept) -> None:
-    wrapped = kept.made.wrap(CONTENT, AAD)
-    rotated = kept.made.rotate(kept.opening)
-    assert rotated.kind == kept.made.kind
-    assert rotated.facts() != kept.made.facts()
-    again = seals.found(rotated.kind, rotated.facts())
-    again.open(UnsealSecret(shares=lines) if (lines := rotated.handed_out()) else kept.opening)
+def test_a_rotation_makes_another_key_and_leaves_the_old_seal_as_it_was(case: SealCase) -> None:
+    wrapped = case.seal.wrap(CONTENT, AAD)
+    rotated = case.seal.rotate(case.secret)
+    assert rotated.kind == case.seal.kind
+    assert rotated.parameters() != case.seal.parameters()
+    again = seals.load_seal(rotated.kind, rotated.parameters())
+    again.open(UnsealSecret(shares=lines) if (lines := rotated.new_shares()) else case.secret)
     assert again.unwrap(rotated.wrap(b"new", AAD), AAD) == b"new"
-    assert kept.made.unwrap(wrapped, AAD) == CONTENT
-    for seal, foreign in ((rotated, wrapped), (kept.made, rotated.wrap(CONTENT, AAD))):
+    assert case.seal.unwrap(wrapped, AAD) == CONTENT
+    for seal, foreign in ((rotated, wrapped), (case.seal, rotated.wrap(CONTENT, AAD))):
         with pytest.raises(RootKeyError):
             seal.unwrap(foreign, AAD)
 
 
 def test_shares_may_come_one_after_another_and_say_where_they_belong() -> None:
-    made, other = shamir.SharesSeal.new(3, 5), shamir.SharesSeal.new(3, 5)
-    lines, found = made.handed_out(), shamir.SharesSeal.found(made.facts())
-    for line, given in ((lines[4], 1), (lines[4], 1), (lines[0].upper() + "\n", 2)):
-        with pytest.raises(SealedError, match=f"{given} of 3"):
-            found.open(UnsealSecret(shares=(line,)))
-        assert (found.status().given, found.status().needed) == (given, 3)
+    original, other = shamir.SharesSeal.new(3, 5), shamir.SharesSeal.new(3, 5)
+    lines, reloaded = original.new_shares(), shamir.SharesSeal.from_parameters(original.parameters())
+    for line, entered in ((lines[4], 1), (lines[4], 1), (lines[0].upper() + "\n", 2)):
+        with pytest.raises(SealedError, match=f"{entered} of 3"):
+            reloaded.open(UnsealSecret(shares=(line,)))
+        assert (reloaded.status().shares_entered, reloaded.status().needed) == (entered, 3)
     with pytest.raises(RootKeyError, match="expected set"):
-        found.open(UnsealSecret(shares=other.handed_out()[:1]))
+        reloaded.open(UnsealSecret(shares=other.new_shares()[:1]))
     for at in range(len(lines[1])):
         letter = "2" if lines[1][at] != "2" else "3"
         with pytest.raises(RootKeyError, match="this is not a valid share"):
             shamir.read(lines[1][:at] + letter + lines[1][at + 1 :])
-    found.open(UnsealSecret(shares=(lines[1],)))
-    assert found.held() == made.held()
+    reloaded.open(UnsealSecret(shares=(lines[1],)))
+    assert reloaded.shared_secret() == original.shared_secret()
 
 
 def test_the_root_key_cannot_be_read_out_of_the_token(softhsm: Path) -> None:
@@ -214,7 +220,7 @@ def test_the_root_key_cannot_be_read_out_of_the_token(softhsm: Path) -> None:
     import pkcs11
 
     with pkcs11.lib(softhsm_module()).get_token(token_label="sixfold").open(user_pin=PIN) as session:
-        key = session.get_key(object_class=pkcs11.ObjectClass.SECRET_KEY, id=bytes.fromhex(seal.facts()["key"]))
+        key = session.get_key(object_class=pkcs11.ObjectClass.SECRET_KEY, id=bytes.fromhex(seal.parameters()["key"]))
         assert (key[pkcs11.Attribute.SENSITIVE], key[pkcs11.Attribute.EXTRACTABLE]) == (True, False)
         with pytest.raises(pkcs11.exceptions.AttributeSensitive):
             _ = key[pkcs11.Attribute.VALUE]
@@ -223,13 +229,13 @@ def test_the_root_key_cannot_be_read_out_of_the_token(softhsm: Path) -> None:
         ({"module": "/nowhere.so"}, "cannot open shared object"),
         ({"key": "00" * 16}, "no key with the id"),
     ):
-        strange = TokenSeal.found({**seal.facts(), **changes})
+        misconfigured = TokenSeal.from_parameters({**seal.parameters(), **changes})
         with pytest.raises(RootKeyError, match=problem):
-            strange.open(UnsealSecret(pin=PIN))
-        assert strange.status().sealed
+            misconfigured.open(UnsealSecret(pin=PIN))
+        assert misconfigured.status().sealed
     with pytest.raises(RootKeyError, match="PIN is wrong"):
-        TokenSeal.found(seal.facts()).open(UnsealSecret(pin="000000"))
-    seal.forget()
+        TokenSeal.from_parameters(seal.parameters()).open(UnsealSecret(pin="000000"))
+    seal.destroy_key()
     with pytest.raises(RootKeyError, match="no key with the id"):
         seal.unwrap(wrapped, AAD)
 
@@ -241,29 +247,29 @@ def test_a_wrong_pin_is_sent_to_the_token_only_once(softhsm: Path, monkeypatch: 
             seal.open(UnsealSecret(pin="000000"))
         monkeypatch.setattr(sys, "executable", "/bin/false")
     with pytest.raises(SealedError):
-        seal.open(UnsealSecret(held=b"\xff" * 32))  # the key of another seal is no PIN
+        seal.open(UnsealSecret(shared_secret=b"\xff" * 32))  # the key of another seal is no PIN
 
 
 async def test_a_process_gets_its_keys_when_the_token_is_back(
     softhsm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     root_key.create(tmp_path, seal=TokenSeal.new(softhsm_module(), "sixfold", PIN))
-    monkeypatch.setattr(root_key, "given", lambda _: UnsealSecret(pin=PIN))
+    monkeypatch.setattr(root_key, "unseal_secret", lambda _: UnsealSecret(pin=PIN))
     monkeypatch.setattr(vault, "WATCH_S", 0.01)
     monkeypatch.setattr(vault, "RETRY_S", 0, raising=False)
     keys = vault.Vault(tmp_path, SystemClock())
     with mock.patch.object(sys, "executable", "/bin/false"), pytest.raises(RootKeyError, match="crashed"):
         keys.domain()
     keys.watch()
-    await eventually(lambda: isinstance(keys._opened, vault.Opened), "the vault is open")
+    await eventually(lambda: isinstance(keys._keys, vault.UnsealedKeys), "the vault is open")
     await keys.close()
 
 
-def test_a_module_that_kills_its_process_takes_nobody_with_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_crashing_module_does_not_kill_the_caller(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "executable", "/bin/false")
     with pytest.raises(RootKeyError, match="crashed"):
         TokenSeal.new(softhsm_module(), "sixfold", PIN)
-    assert "problem" in pkcs11_process.answer(
+    assert "problem" in pkcs11_process.handle(
         {"do": "find", "module": str(tmp_path), "token": "x", "key": "", "pin": ""}
     )
 
@@ -277,19 +283,19 @@ def test_every_subset_of_enough_shares_gives_the_secret_and_no_smaller_one_does(
         shares = shamir.split(secret, needed, total, RNG.randbytes)
         assert list(shares) == list(range(1, total + 1))
         for size in range(1, total + 1):
-            for chosen in itertools.combinations(shares, size):
-                combined = shamir.combine({number: shares[number] for number in chosen})
-                assert (combined == secret) == (size >= needed), (needed, total, chosen)
+            for subset in itertools.combinations(shares, size):
+                combined = shamir.combine({number: shares[number] for number in subset})
+                assert (combined == secret) == (size >= needed), (needed, total, subset)
 
 
 def test_fewer_shares_than_are_needed_say_nothing_about_a_byte() -> None:
     """Over all polynomials of a threshold of two one share takes each value once, whatever the secret is."""
     for secret in (0, 1, 0x80, 0xFF):
-        seen = {shamir.split(bytes([secret]), 2, 3, bytes([slope]).__mul__)[3] for slope in range(256)}
-        assert len(seen) == 256
+        share_values = {shamir.split(bytes([secret]), 2, 3, bytes([slope]).__mul__)[3] for slope in range(256)}
+        assert len(share_values) == 256
 
 
-def test_numbers_and_shares_that_cannot_be_are_refused() -> None:
+def test_numbers_and_shares_that_cannot_be_are_rejected() -> None:
     for needed, total in ((1, 3), (4, 3), (2, 256), (0, 0)):
         with pytest.raises(shamir.SharesError, match="expected 2 <= needed"):
             shamir.split(b"secret", needed, total, RNG.randbytes)

@@ -41,27 +41,27 @@ async def running(app: Any, listen: socket.socket, **options: Any) -> AsyncItera
         await serving
 
 
-class Served(NamedTuple):
+class RunningRegistry(NamedTuple):
     url: str
     """With the path, as clients take it."""
     token: str
     http: httpx.AsyncClient
     """Shows the operator's credential; paths are relative to `url`."""
 
-    async def ask(self, method: str, path: str, body: Any = None, *, status: int = 200) -> Any:
-        answer = await self.http.request(method, self.url + path, json=body)
-        assert answer.status_code == status, answer.text
-        return answer.json()
+    async def request(self, method: str, path: str, body: Any = None, *, status: int = 200) -> Any:
+        response = await self.http.request(method, self.url + path, json=body)
+        assert response.status_code == status, response.text
+        return response.json()
 
-    async def refused(self, method: str, path: str, body: Any = None) -> tuple[int, int]:
-        answer = await self.http.request(method, self.url + path, json=body)
-        found = answer.json()
-        assert found["message"]
-        return answer.status_code, found["error_code"]
+    async def request_error(self, method: str, path: str, body: Any = None) -> tuple[int, int]:
+        response = await self.http.request(method, self.url + path, json=body)
+        error_body = response.json()
+        assert error_body["message"]
+        return response.status_code, error_body["error_code"]
 
     async def register(self, subject: str, schema: Any) -> dict[str, Any]:
-        found: dict[str, Any] = await self.ask("POST", f"/subjects/{subject}/versions", posted(schema))
-        return found
+        registered: dict[str, Any] = await self.request("POST", f"/subjects/{subject}/versions", build_body(schema))
+        return registered
 
 
 def record(*fields: dict[str, Any]) -> dict[str, Any]:
@@ -75,24 +75,24 @@ NEEDED = record(ID, {"name": "price", "type": "long"})
 """It cannot read what the others wrote."""
 
 
-def posted(schema: Any, **more: Any) -> dict[str, Any]:
+def build_body(schema: Any, **more: Any) -> dict[str, Any]:
     return {"schema": json.dumps(schema), **more}
 
 
 @contextlib.asynccontextmanager
-async def served(place: buses.Place) -> AsyncIterator[Served]:
-    token = credentials.token(credentials.bootstrap(place.data_dir))
-    known = Catalog([capability])
-    async with buses.open_bus(place) as opened:
-        await opened.create_topics(known.topics)
-        process = Process(name="gateway", data_dir=place.data_dir, registry=known.registry, bus=opened)
-        with listener.listening("127.0.0.1", 0) as listen:
-            url, bearer = listener.url_of(listen), {"Authorization": f"Bearer {token}"}
+async def serve_registry(place: buses.BusLocation) -> AsyncIterator[RunningRegistry]:
+    token = credentials.read_token(credentials.bootstrap(place.data_dir))
+    catalog = Catalog([capability])
+    async with buses.open_bus(place) as bus:
+        await bus.create_topics(catalog.topics)
+        process = Process(name="gateway", data_dir=place.data_dir, registry=catalog.registry, bus=bus)
+        with listener.open_listener("127.0.0.1", 0) as listen:
+            url, bearer = listener.get_local_url(listen), {"Authorization": f"Bearer {token}"}
             try:
                 async with (
                     running(create_app(process, [capability], url), listen, lifespan="on"),
                     httpx.AsyncClient(headers=bearer, trust_env=False, verify=False, timeout=30) as http,
                 ):
-                    yield Served(f"{url}/registry", token, http)
+                    yield RunningRegistry(f"{url}/registry", token, http)
             finally:
                 await process.resources.close()

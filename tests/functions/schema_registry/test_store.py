@@ -11,54 +11,54 @@ import hypothesis
 import pytest
 from hypothesis import strategies
 from tests.functions.schema_registry import local_server
-from tests.functions.schema_registry.local_server import posted
+from tests.functions.schema_registry.local_server import build_body
 from tests.support import buses
 
 from sixfold.testing import Harness
 from sixfold_events import Event
 from sixfold_events.types.schema_registry import SchemaRegistered, SubjectChanged
 from sixfold_functions.schema_registry import subjects, topics
-from sixfold_functions.schema_registry.errors import RefusedError
+from sixfold_functions.schema_registry.errors import RejectedError
 from sixfold_functions.schema_registry.routes import Store
-from sixfold_functions.schema_registry.subjects import Decision, State
+from sixfold_functions.schema_registry.subjects import Decision, RegistryState
 
 
 def schema(name: str, *fields: str) -> dict[str, Any]:
-    made = [{"name": each, "type": "string", "default": ""} for each in fields]
-    return {"type": "record", "name": name, "fields": made}
+    schema_fields = [{"name": field_name, "type": "string", "default": ""} for field_name in fields]
+    return {"type": "record", "name": name, "fields": schema_fields}
 
 
-async def test_a_gateway_that_starts_again_knows_everything(place: buses.Place) -> None:
+async def test_a_gateway_that_starts_again_knows_everything(sandbox: buses.BusLocation) -> None:
     subject, name = f"again-{uuid.uuid4().hex}", f"R{uuid.uuid4().hex}"
-    async with local_server.served(place) as first:
+    async with local_server.serve_registry(sandbox) as first:
         ids = [(await first.register(subject, schema(name, *"abc"[:count])))["id"] for count in (1, 2, 3)]
-        await first.ask("DELETE", f"/subjects/{subject}/versions/2")
-        await first.ask("PUT", f"/config/{subject}", {"compatibility": "FORWARD"})
-    async with local_server.served(place) as second:
-        assert await second.ask("GET", f"/subjects/{subject}/versions") == [1, 3]
-        assert await second.ask("GET", f"/config/{subject}") == {"compatibilityLevel": "FORWARD"}
+        await first.request("DELETE", f"/subjects/{subject}/versions/2")
+        await first.request("PUT", f"/config/{subject}", {"compatibility": "FORWARD"})
+    async with local_server.serve_registry(sandbox) as second:
+        assert await second.request("GET", f"/subjects/{subject}/versions") == [1, 3]
+        assert await second.request("GET", f"/config/{subject}") == {"compatibilityLevel": "FORWARD"}
         for identifier in ids:
-            assert (await second.ask("GET", f"/schemas/ids/{identifier}"))["id"] == identifier
+            assert (await second.request("GET", f"/schemas/ids/{identifier}"))["id"] == identifier
         assert (await second.register(subject, schema(name, *"abc")))["version"] == 3
 
 
-async def test_two_gateways_at_once_give_each_schema_a_version_of_its_own(place: buses.Place) -> None:
+async def test_two_gateways_at_once_give_each_schema_a_version_of_its_own(sandbox: buses.BusLocation) -> None:
     subject, name = f"race-{uuid.uuid4().hex}", f"R{uuid.uuid4().hex}"
-    async with local_server.served(place) as one, local_server.served(place) as two:
-        await one.ask("PUT", f"/config/{subject}", {"compatibility": "NONE"})
-        answers = await asyncio.gather(
+    async with local_server.serve_registry(sandbox) as one, local_server.serve_registry(sandbox) as two:
+        await one.request("PUT", f"/config/{subject}", {"compatibility": "NONE"})
+        responses = await asyncio.gather(
             *((one, two)[number % 2].register(subject, schema(name, f"field_{number}")) for number in range(12))
         )
-        assert sorted(each["version"] for each in answers) == list(range(1, 13))
+        assert sorted(registered["version"] for registered in responses) == list(range(1, 13))
         for served in (one, two):
-            for each in answers:
-                found = await served.ask("GET", f"/subjects/{subject}/versions/{each['version']}")
-                assert found["id"] == each["id"]
+            for registered in responses:
+                version = await served.request("GET", f"/subjects/{subject}/versions/{registered['version']}")
+                assert version["id"] == registered["id"]
 
 
 @pytest.mark.parametrize(("order", "subject"), [("purge first", "b"), ("purge last", "b"), ("purge last", "a")])
 async def test_a_schema_that_is_purged_and_registered_at_once_keeps_its_text(order: str, subject: str) -> None:
-    sent = subjects.posted(posted(schema("R")))
+    sent = subjects.parse_schema(build_body(schema("R")))
     async with Harness(events=[SchemaRegistered, SubjectChanged], topics=topics.topics) as harness:
         store = Store(harness.process)
         await store.write(lambda state, now_ms: subjects.register(state, "a", sent, now_ms))
@@ -68,7 +68,7 @@ async def test_a_schema_that_is_purged_and_registered_at_once_keeps_its_text(ord
         register = subjects.register(state, subject, sent, 0)
         for decision in (purge, register) if order == "purge first" else (register, purge):
             decisions = iter([decision, Decision((), None)])  # a rejected request gives up
-            await store.write(lambda *_, left=decisions: next(left))
+            await store.write(lambda *_, remaining=decisions: next(remaining))
         await store.close()
         assert state.uses(sent.wire_id)
         assert state.schemas[sent.wire_id].schema == sent.text
@@ -86,9 +86,9 @@ class Log:
     records: list[Event | None] = dataclasses.field(default_factory=list)
 
     def compact(self) -> None:
-        newest = {entry_of(event): index for index, event in enumerate(self.records) if event is not None}
-        kept = set(newest.values())
-        self.records = [event if index in kept else None for index, event in enumerate(self.records)]
+        newest = {get_entry(event): index for index, event in enumerate(self.records) if event is not None}
+        retained = set(newest.values())
+        self.records = [event if index in retained else None for index, event in enumerate(self.records)]
 
 
 @dataclasses.dataclass
@@ -96,11 +96,11 @@ class Gateway:
     """A gateway as far as the core goes: its fold, and what it is about to write."""
 
     log: Log
-    state: State = dataclasses.field(default_factory=State)
+    state: RegistryState = dataclasses.field(default_factory=RegistryState)
     offset: int = 0
     subject: str = ""
     sent: subjects.RegisterRequest | None = None
-    wants: tuple[Event, ...] = ()
+    pending_events: tuple[Event, ...] = ()
 
     def catch_up(self) -> None:
         for event in self.log.records[self.offset :]:
@@ -118,27 +118,27 @@ class Gateway:
         assert self.sent is not None
         self.state.rejected.clear()
         try:
-            self.wants = subjects.register(self.state, self.subject, self.sent, len(self.log.records)).events
-        except RefusedError:
-            self.wants = ()
+            self.pending_events = subjects.register(self.state, self.subject, self.sent, len(self.log.records)).events
+        except RejectedError:
+            self.pending_events = ()
 
     def append(self) -> tuple[Event, ...]:
         """The first half of a write."""
-        mine, self.wants = self.wants, ()
-        self.log.records.extend([*self.state.shadowed.values(), *mine])
-        return mine
+        events, self.pending_events = self.pending_events, ()
+        self.log.records.extend([*self.state.shadowed.values(), *events])
+        return events
 
     def write(self) -> SubjectChanged | None:
-        while self.wants:
-            mine = self.append()
+        while self.pending_events:
+            events = self.append()
             self.catch_up()
-            if not any(event in self.state.rejected for event in mine):
-                return next(event for event in mine if isinstance(event, SubjectChanged))
+            if not any(event in self.state.rejected for event in events):
+                return next(event for event in events if isinstance(event, SubjectChanged))
             self.decide()
         return None
 
 
-def entry_of(event: Event) -> str:
+def get_entry(event: Event) -> str:
     assert isinstance(event, SchemaRegistered | SubjectChanged)
     return event.entry
 
@@ -156,17 +156,20 @@ STEP = strategies.tuples(
 def test_concurrent_gateways_crashes_and_compaction_lose_nothing(steps: list[tuple[str, int, str, Any]]) -> None:
     log = Log()
     gateways = [Gateway(log), Gateway(log)]
-    promised: dict[tuple[str, int], int] = {}
+    acknowledged: dict[tuple[str, int], int] = {}
     for verb, number, subject, text in steps:
         gateway = gateways[number]
-        if verb == "decide" and not gateway.wants:
+        if verb == "decide" and not gateway.pending_events:
             gateway.read()
-            gateway.subject, gateway.sent = subject, subjects.posted(posted(text))
+            gateway.subject, gateway.sent = subject, subjects.parse_schema(build_body(text))
             gateway.decide()
         elif verb == "write":
-            done = gateway.write()
-            if done is not None:
-                promised |= {(done.subject, each.version): each.schema_id for each in done.versions}
+            change = gateway.write()
+            if change is not None:
+                acknowledged |= {
+                    (change.subject, subject_version.version): subject_version.schema_id
+                    for subject_version in change.versions
+                }
         elif verb == "die":
             gateway.append()  # what it wrote last, nobody was told of
             gateways[number] = Gateway(log)
@@ -176,7 +179,10 @@ def test_concurrent_gateways_crashes_and_compaction_lose_nothing(steps: list[tup
     gateways.append(Gateway(log))
     for gateway in gateways:
         gateway.read()
-        for (subject, version), schema_id in promised.items():
-            found = {each.version: each.schema_id for each in gateway.state.versions(subject)}
-            assert found[version] == schema_id
+        for (subject, version), schema_id in acknowledged.items():
+            schema_ids = {
+                subject_version.version: subject_version.schema_id
+                for subject_version in gateway.state.versions(subject)
+            }
+            assert schema_ids[version] == schema_id
             assert gateway.state.schema(schema_id) is not None

@@ -12,14 +12,14 @@ from tests.support import buses
 
 
 @pytest.fixture
-async def volume(tmp_path: Path) -> AsyncIterator[in_process_cluster.InsideVolume]:
-    async with in_process_cluster.running(tmp_path) as made:
-        yield made
+async def volume(tmp_path: Path) -> AsyncIterator[in_process_cluster.InProcessVolume]:
+    async with in_process_cluster.running(tmp_path) as cluster:
+        yield cluster
 
 
 @pytest.fixture
 async def kms(tmp_path: Path) -> AsyncIterator[System]:
     """The key service with the key `alias/volume`, and a gateway that issues sessions."""
-    async with running_system(buses.Place("embedded:", tmp_path)) as running:
-        await running.key("alias/volume")
+    async with running_system(buses.BusLocation("embedded:", tmp_path)) as running:
+        await running.create_key("alias/volume")
         yield running

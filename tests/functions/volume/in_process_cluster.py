@@ -1,4 +1,4 @@
-"""A volume inside one process: its services as tasks, on a real embedded bus with real folders, and faults of both."""
+"""A volume inside one process: its services as tasks, on a real embedded bus with real directories, and faults of both."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ from sixfold.process import Process
 from sixfold_functions.volume import services
 from sixfold_functions.volume.cli import status as drawing
 from sixfold_functions.volume.client import VolumeClient, VolumeWriter, WriterSettings
-from sixfold_functions.volume.disk import OsFile, folder_of
+from sixfold_functions.volume.disk import OsFile, node_directory
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.protocol.retention import ReadPoints
 from sixfold_functions.volume.status import VolumeState
 from sixfold_functions.volume.storage.node import StorageNode
 from sixfold_functions.volume.writer import retention
 
-PATIENT = WriterSettings(append_timeout_s=60.0, takeover_timeout_s=60.0)
+LONG_TIMEOUTS = WriterSettings(append_timeout_s=60.0, takeover_timeout_s=60.0)
 
 
-class _Ahead(clocks.SystemClock):
+class _SkewedClock(clocks.SystemClock):
     def __init__(self, ahead_s: float) -> None:
         self._ahead_s = ahead_s
 
@@ -42,22 +42,22 @@ class _Ahead(clocks.SystemClock):
         return super().now() + self._ahead_s
 
 
-class InsideVolume:
+class InProcessVolume:
     """Services by name: the six copies, and `writer`."""
 
     def __init__(self, bus: Bus, data_dir: Path, name: str = placement.DEFAULT_VOLUME) -> None:
         self.bus = bus
         self.name = name
         self.data_dir = data_dir
-        self.registry = capability.installed().registry
+        self.registry = capability.load_catalog().registry
         self.options: dict[str, str] = {}
-        """Further options of the copies."""
+        """Further options of the nodes."""
         self._running: dict[str, tuple[Process, asyncio.Task[None]]] = {}
 
     def process(self, name: str, options: Mapping[str, str] | None = None) -> Process:
         """The context of a service or a command of this volume."""
-        chosen = {"volume": self.name, **(options or {})}
-        return Process(name=name, data_dir=self.data_dir, registry=self.registry, bus=self.bus, options=chosen)
+        all_options = {"volume": self.name, **(options or {})}
+        return Process(name=name, data_dir=self.data_dir, registry=self.registry, bus=self.bus, options=all_options)
 
     async def start(self, *names: str) -> None:
         """Start services; returns once each is ready. Raises what made one end instead."""
@@ -65,7 +65,7 @@ class InsideVolume:
 
     async def _start(self, name: str) -> None:
         ready = asyncio.Event()
-        process = self.process(name, {} if name == "writer" else {"copy": name, **self.options})
+        process = self.process(name, {} if name == "writer" else {"node": name, **self.options})
         process.ready = ready.set
         run = services.run_writer if name == "writer" else services.run_storage
         task = asyncio.create_task(run(process), name=name)
@@ -77,8 +77,8 @@ class InsideVolume:
         self._running[name] = process, task
 
     async def run_to_end(self, name: str) -> None:
-        """Run a copy until it ends by itself. Raises what made it."""
-        await services.run_storage(self.process(name, {"copy": name}))
+        """Run a node until it ends by itself. Raises what made it."""
+        await services.run_storage(self.process(name, {"node": name}))
 
     async def stop(self, *names: str) -> None:
         """Stop services as a SIGTERM would."""
@@ -87,7 +87,7 @@ class InsideVolume:
             process.stopping.set()
             await asyncio.gather(task, return_exceptions=True)
 
-    def ended(self, name: str) -> bool:
+    def has_finished(self, name: str) -> bool:
         """Whether a service returned by itself, for good."""
         process, task = self._running[name]
         return task.done() and task.exception() is None and process.finished
@@ -95,71 +95,71 @@ class InsideVolume:
     async def close(self) -> None:
         await self.stop(*self._running)
 
-    def folder(self, copy: str) -> Path:
-        return folder_of(self.data_dir, self.name, copy)
+    def directory(self, node: str) -> Path:
+        return node_directory(self.data_dir, self.name, node)
 
-    async def lose(self, copy: str) -> None:
-        await self.stop(copy)
-        shutil.rmtree(self.folder(copy))
+    async def lose(self, node: str) -> None:
+        await self.stop(node)
+        shutil.rmtree(self.directory(node))
 
     def writer(self, name: str = "test", settings: WriterSettings | None = None) -> VolumeWriter:
         return VolumeWriter(self.bus, registry=self.registry, name=name, volume=self.name, settings=settings)
 
     def client(self, ahead_s: float = 0.0) -> VolumeClient:
         """One on a machine whose clock is so far ahead."""
-        return VolumeClient(self.bus, registry=self.registry, volume=self.name, clock=_Ahead(ahead_s))
+        return VolumeClient(self.bus, registry=self.registry, volume=self.name, clock=_SkewedClock(ahead_s))
 
     async def append_each(self, records: Iterable[bytes]) -> None:
         """Each record in an append of its own; returns once all six copies know them to be durable."""
-        async with self.writer(settings=PATIENT) as writer, self.client() as client:
+        async with self.writer(settings=LONG_TIMEOUTS) as writer, self.client() as client:
             for record in records:
                 last = await writer.append([record])
 
-            async def known() -> bool:
-                words = [answer.status.commit_lsn for answer in (await client.reader.ask_all()).values()]
-                return len(words) == len(placement.COPIES) and min(words) >= last.last_lsn
+            async def is_durable_everywhere() -> bool:
+                commit_lsns = [reply.status.commit_lsn for reply in (await client.node_client.request_all()).values()]
+                return len(commit_lsns) == len(placement.NODES) and min(commit_lsns) >= last.last_lsn
 
-            await eventually(known, "all know that all is durable", 60.0)
+            await eventually(is_durable_everywhere, "all know that all is durable", 60.0)
 
-    async def read(self, copy: str | None = None, first_lsn: int = 1) -> list[bytes]:
-        """All records from one on, of any copy or of this one."""
+    async def read(self, node: str | None = None, first_lsn: int = 1) -> list[bytes]:
+        """All records from one on, of any node or of this one."""
         async with self.client() as client:
-            return (await client.read(first_lsn, 1_000, copy=copy, timeout_s=10.0)).payloads
+            return (await client.read(first_lsn, 1_000, node=node, timeout_s=10.0)).payloads
 
     async def status(self, ahead_s: float = 0.0) -> VolumeState:
         async with self.client(ahead_s) as client:
             return await client.status()
 
-    async def state_of(self, copy: str) -> str:
-        return next(each.state for each in (await self.status()).copies if each.copy == copy)
+    async def get_node_state(self, node: str) -> str:
+        return next(node_state.state for node_state in (await self.status()).nodes if node_state.node == node)
 
-    async def is_level(self, last_lsn: int) -> bool:
+    async def is_caught_up(self, last_lsn: int) -> bool:
         """Whether all six copies are up and hold everything up to `last_lsn`."""
-        return all(copy.state == "up" and copy.complete_lsn >= last_lsn for copy in (await self.status()).copies)
+        return all(node.state == "up" and node.complete_lsn >= last_lsn for node in (await self.status()).nodes)
 
 
-def drawn(state: VolumeState) -> str:
+def render_status(state: VolumeState) -> str:
     """What a person sees, in one line."""
     console = Console(width=400)
     with console.capture() as captured:
-        console.print(drawing.volume(state))
+        console.print(drawing.render_volume(state))
     return captured.get()
 
 
 def collect_soon(monkeypatch: pytest.MonkeyPatch, segment_bytes: int) -> None:
-    """Have copies begin a new segment after so many bytes, and writers give up what nobody reads after 0.2 s, not 10."""
+    """Have nodes begin a new segment after so many bytes, and writers give up what nobody reads after 0.2 s, not 10."""
     init = StorageNode.__init__
     monkeypatch.setattr(init, "__kwdefaults__", {**(init.__kwdefaults__ or {}), "segment_bytes_max": segment_bytes})
-    monkeypatch.setattr(retention, "ReadPoints", lambda patience_s: ReadPoints(0.2))
+    monkeypatch.setattr(retention, "ReadPoints", lambda timeout_s: ReadPoints(0.2))
 
 
 @contextlib.asynccontextmanager
-async def opened(data_dir: Path, *specs: TopicSpec, name: str = "default") -> AsyncIterator[InsideVolume]:
+async def open_volume(data_dir: Path, *specs: TopicSpec, name: str = "default") -> AsyncIterator[InProcessVolume]:
     """A volume whose services do not run yet; `specs` are topics that are made before it makes its own."""
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
-    async with buses.open_bus(buses.Place("embedded:", data_dir)) as bus:
+    async with buses.open_bus(buses.BusLocation("embedded:", data_dir)) as bus:
         await bus.create_topics(specs)
-        volume = InsideVolume(bus, data_dir, name)
+        volume = InProcessVolume(bus, data_dir, name)
         try:
             yield volume
         finally:
@@ -167,10 +167,10 @@ async def opened(data_dir: Path, *specs: TopicSpec, name: str = "default") -> As
 
 
 @contextlib.asynccontextmanager
-async def running(data_dir: Path, *specs: TopicSpec, name: str = "default") -> AsyncIterator[InsideVolume]:
+async def running(data_dir: Path, *specs: TopicSpec, name: str = "default") -> AsyncIterator[InProcessVolume]:
     """A volume whose six copies run."""
-    async with opened(data_dir, *specs, name=name) as volume:
-        await volume.start(*placement.COPIES)
+    async with open_volume(data_dir, *specs, name=name) as volume:
+        await volume.start(*placement.NODES)
         yield volume
 
 
@@ -179,10 +179,10 @@ class FaultyBus:
 
     def __init__(self, bus: Bus) -> None:
         self._bus = bus
-        self._whole = asyncio.Event()
-        self._whole.set()
+        self._healthy = asyncio.Event()
+        self._healthy.set()
         self._hanging: set[tuple[str, int | None]] = set()
-        self.refused: set[str] = set()
+        self.rejected: set[str] = set()
         """Topics whose records are not taken."""
         self._silent: set[TopicPartition] = set()
         self.calls: list[list[int]] = []
@@ -191,31 +191,31 @@ class FaultyBus:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._bus, name)
 
-    def hang(self, topic: str, copies: Iterable[str]) -> None:
-        """The leaders of these copies' partitions are away: a call with one of them waits for `heal`."""
-        self._hanging = {(topic, placement.PARTITION[copy]) for copy in copies}
-        self._whole.clear()
+    def hang(self, topic: str, nodes: Iterable[str]) -> None:
+        """The leaders of these nodes' partitions are away: a call with one of them waits for `heal`."""
+        self._hanging = {(topic, placement.PARTITION[node]) for node in nodes}
+        self._healthy.clear()
 
-    def silence(self, topic: str, copies: Iterable[str]) -> None:
-        """Whoever reads these copies' partitions gets nothing any more."""
-        self._silent = {TopicPartition(topic, placement.PARTITION[copy]) for copy in copies}
+    def silence(self, topic: str, nodes: Iterable[str]) -> None:
+        """Readers of these nodes' partitions get nothing any more."""
+        self._silent = {TopicPartition(topic, placement.PARTITION[node]) for node in nodes}
 
-    def assign(self, partitions: Sequence[TopicPartition], **given: Any) -> Any:
-        consumer = self._bus.assign(partitions, **given)
+    def assign(self, partitions: Sequence[TopicPartition], **options: Any) -> Any:
+        consumer = self._bus.assign(partitions, **options)
         fetch = consumer.fetch
 
-        async def fetched(**how: Any) -> dict[TopicPartition, list[Record]]:
-            found = await fetch(**how)
-            return {partition: records for partition, records in found.items() if partition not in self._silent}
+        async def filtered_fetch(**options: Any) -> dict[TopicPartition, list[Record]]:
+            fetched = await fetch(**options)
+            return {partition: records for partition, records in fetched.items() if partition not in self._silent}
 
-        consumer.fetch = fetched  # type: ignore[method-assign]
+        consumer.fetch = filtered_fetch  # type: ignore[method-assign]
         return consumer
 
     def channel(self, partition: TopicPartition, offset: int | None = None) -> Any:
         channel = self._bus.channel(partition, offset)
         store, receive = channel.store, channel.receive
 
-        async def stored(records: Sequence[NewRecord], partitions: Sequence[int]) -> None:
+        async def faulty_store(records: Sequence[NewRecord], partitions: Sequence[int]) -> None:
             topic = records[0].topic
             self.calls.append(list(partitions))
             self._check({topic})
@@ -223,27 +223,27 @@ class FaultyBus:
             if len(stuck) < len(partitions):
                 await store(records, [number for number in partitions if number not in stuck])
             if stuck:  # what the other brokers took is stored; the call as a whole is not over
-                await self._whole.wait()
+                await self._healthy.wait()
                 await store(records, stuck)
 
-        async def received(**how: Any) -> list[Record]:
-            found = await receive(**how)
-            return [] if partition in self._silent else found
+        async def filtered_receive(**options: Any) -> list[Record]:
+            records = await receive(**options)
+            return [] if partition in self._silent else records
 
-        channel.store, channel.receive = stored, received  # type: ignore[method-assign]
+        channel.store, channel.receive = faulty_store, filtered_receive  # type: ignore[method-assign]
         return channel
 
     def heal(self) -> None:
         self._hanging = set()
-        self._whole.set()
+        self._healthy.set()
 
     async def publish(self, records: Sequence[NewRecord]) -> list[Position]:
         self._check({record.topic for record in records})
         return await self._bus.publish(records)
 
     def _check(self, topics: set[str]) -> None:
-        if refused := self.refused & topics:
-            raise BusUnavailableError(f"no broker has {', '.join(sorted(refused))}")
+        if rejected := self.rejected & topics:
+            raise BusUnavailableError(f"no broker has {', '.join(sorted(rejected))}")
 
 
 SECTOR_BYTES = 4096
@@ -266,11 +266,11 @@ class BadSectors:
             write_at(file, position, data)
             self._bad -= self._sectors(file, position, len(data))
 
-        def appended(file: OsFile, data: bytes) -> None:
+        def patched_append(file: OsFile, data: bytes) -> None:
             self._bad -= self._sectors(file, file.size(), len(data))  # a new file may have the number of an old one
             append(file, data)
 
-        patch.setattr(OsFile, "append", appended)
+        patch.setattr(OsFile, "append", patched_append)
         patch.setattr(OsFile, "read_at", read)
         patch.setattr(OsFile, "write_at", write)
 

@@ -11,9 +11,9 @@ from sixfold_events.types.volume import (
     VolumeRedoBatch,
 )
 from sixfold_functions.volume.protocol import epoch as epochs
-from sixfold_functions.volume.protocol.membership import Membership, event_of
+from sixfold_functions.volume.protocol.membership import Membership, to_event
 
-E1, E2, E3 = (epochs.make(counter, 7) for counter in (1, 2, 3))
+E1, E2, E3 = (epochs.make_epoch(counter, 7) for counter in (1, 2, 3))
 
 
 def batch(first: int, last: int, *, epoch: int = E1, origin: int = 0, back: int | None = None, vdl: int = 0,
@@ -40,27 +40,27 @@ def bump(epoch: int) -> VolumeEpochStarted:
 
 
 def truncation(epoch: int, durable_lsn: int, *, source: int) -> VolumeLogTruncated:
-    """The volume of `epoch` begins at `durable_lsn`, as a copy with log epoch `source` had it."""
+    """The volume of `epoch` begins at `durable_lsn`, as a node with log epoch `source` had it."""
     return VolumeLogTruncated(
         volume="default", epoch=epoch, source_epoch=source, durable_lsn=durable_lsn, upper_lsn=durable_lsn + 100
     )
 
 
-def admission(last_lsn: int, *, epoch: int = E1, incarnation: int = 1, copy: str = "a1") -> VolumeNodeAdmitted:
-    return VolumeNodeAdmitted(volume="default", epoch=epoch, copy=copy, incarnation=incarnation, last_lsn=last_lsn)
+def admission(last_lsn: int, *, epoch: int = E1, incarnation: int = 1, node: str = "a1") -> VolumeNodeAdmitted:
+    return VolumeNodeAdmitted(volume="default", epoch=epoch, node=node, incarnation=incarnation, last_lsn=last_lsn)
 
 
-def membership(told: Membership) -> VolumeMembershipChanged:
-    """A writer's word on the copies of the volume."""
-    return event_of(told, "default")
+def membership(members: Membership) -> VolumeMembershipChanged:
+    """A writer's event with the nodes of the volume."""
+    return to_event(members, "default")
 
 
-def ack(copy: str, lsn: int, *, epoch: int = E1, log_epoch: int | None = None, sequence: int = 1, cpl: int | None = None,
+def ack(node: str, lsn: int, *, epoch: int = E1, log_epoch: int | None = None, sequence: int = 1, cpl: int | None = None,
         incarnation: int = 1, missing: tuple[int, int] = (0, 0), joining: bool = False) -> VolumeNodeAcknowledged:  # fmt: skip
-    """`copy` holds all up to `lsn`."""
+    """`node` holds all up to `lsn`."""
     return VolumeNodeAcknowledged(
         volume="default",
-        copy=copy,
+        node=node,
         incarnation=incarnation,
         sequence=sequence,
         epoch=epoch,

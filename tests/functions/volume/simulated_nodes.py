@@ -1,4 +1,4 @@
-"""Copies in a simulated world, in plain or encrypted at rest, whose records begin with a mark."""
+"""Nodes in a simulated world, in plain or encrypted at rest, whose records begin with a mark."""
 
 from __future__ import annotations
 
@@ -7,20 +7,20 @@ from pathlib import Path
 
 from tests.simulation.lossy import LossyDisk
 from tests.simulation.world import World
-from tests.simulation.writer import Writer, settle
+from tests.simulation.writer import Writer, stabilize
 
 from sixfold_functions.volume.disk import Disk, LogDamagedError
 from sixfold_functions.volume.encryption.keyring import Keyring
 from sixfold_functions.volume.storage import frames, segment_log
-from sixfold_functions.volume.storage.reencryption import Rewriter
+from sixfold_functions.volume.storage.reencryption import SegmentRewriter
 
 A1 = Path("/volume/a1")
-LABEL = "copy a1 of volume default"
+LABEL = "node a1 of volume default"
 SEGMENT_BYTES = 3000
 MARK = b"secret-payload"
 
 
-def grown(appends: int = 60, *, encrypted: bool = True, size: int = SEGMENT_BYTES) -> World:
+def build_world(appends: int = 60, *, encrypted: bool = True, size: int = SEGMENT_BYTES) -> World:
     """A volume whose records begin with MARK."""
     world = World(3, segment_bytes_max=size, encrypted=encrypted)
     append(world, appends, "w")
@@ -29,31 +29,31 @@ def grown(appends: int = 60, *, encrypted: bool = True, size: int = SEGMENT_BYTE
 
 def append(world: World, appends: int, name: str, *, records: int = 1) -> None:
     writer = Writer(world, f"{MARK.decode()}-{name}")
-    settle(world, writer)
+    stabilize(world, writer)
     for _ in range(appends):
         writer.append(records)
         world.deliver_all()
         writer.listen()
-    settle(world, writer, rounds=3)
+    stabilize(world, writer, rounds=3)
 
 
-def restart(world: World, copy: str = "a1", *, lost: str = "") -> None:
-    """Start a copy again, where it has lost a file without that one."""
-    if copy in world.copies:
-        world.copies[copy].close()
-    world.disks[copy].end_process()
+def restart(world: World, node: str = "a1", *, lost: str = "") -> None:
+    """Start a node again, where it has lost a file without that one."""
+    if node in world.nodes:
+        world.nodes[node].close()
+    world.disks[node].end_process()
     if lost:
-        world.disks[copy].lose(Path("/volume") / copy / lost)
-    world.start(copy)
+        world.disks[node].lose(Path("/volume") / node / lost)
+    world.start(node)
 
 
-def payloads(world: World, copy: str = "a1", first: int = 1, count: int = 5000) -> list[bytes]:
+def payloads(world: World, node: str = "a1", first: int = 1, count: int = 5000) -> list[bytes]:
     """What a reader gets who knows that all is durable. Raises LogDamagedError."""
-    epoch = world.copies[copy].node.epoch
-    answer = world.ask(copy, first, count, whole=False, epoch=epoch, durable_lsn=1 << 40)
-    if answer.error:
-        raise LogDamagedError(answer.error)
-    return answer.payloads
+    epoch = world.nodes[node].acceptor.epoch
+    reply = world.request(node, first, count, raw=False, epoch=epoch, durable_lsn=1 << 40)
+    if reply.error:
+        raise LogDamagedError(reply.error)
+    return reply.payloads
 
 
 def content(disk: LossyDisk) -> dict[str, bytes]:
@@ -62,10 +62,10 @@ def content(disk: LossyDisk) -> dict[str, bytes]:
 
 def boundaries(data: bytes) -> list[int]:
     """Where the frames of a segment begin, and where the last one ends."""
-    found = [0]
-    while (frame := frames.decode(data, found[-1])) is not None:
-        found.append(found[-1] + frame.size)
-    return found
+    positions = [0]
+    while (frame := frames.decode(data, positions[-1])) is not None:
+        positions.append(positions[-1] + frame.size)
+    return positions
 
 
 class Crash(BaseException):
@@ -84,21 +84,21 @@ def crash_at(disk: LossyDisk, change: int) -> None:
 
 
 def log(
-    disk: Disk, keyring: Keyring | None, *, size: int = SEGMENT_BYTES, label: str = LABEL, folder: Path = A1
+    disk: Disk, keyring: Keyring | None, *, size: int = SEGMENT_BYTES, label: str = LABEL, directory: Path = A1
 ) -> segment_log.SegmentLog:
-    return segment_log.SegmentLog(disk, folder, label=label, segment_bytes_max=size, keyring=keyring)
+    return segment_log.SegmentLog(disk, directory, label=label, segment_bytes_max=size, keyring=keyring)
 
 
-def rewrite(rewriter: Rewriter) -> int:
+def rewrite(rewriter: SegmentRewriter) -> int:
     """Everything that is to be; how many segments it was."""
     stale = rewriter.stale()
-    for held in stale:
-        for _ in rewriter.rewrite(held.segment):
+    for segment_key in stale:
+        for _ in rewriter.rewrite(segment_key.segment):
             pass
     assert rewriter.stale() == []
     return len(stale)
 
 
 def rotate(world: World, *, reencrypt: bool = True) -> None:
-    """Copy a1 takes a new data key."""
-    world.copies["a1"].rotate(world.keys["a1"].fresh(), reencrypt=reencrypt)
+    """Node a1 takes a new data key."""
+    world.nodes["a1"].rotate(world.keys["a1"].fresh(), reencrypt=reencrypt)

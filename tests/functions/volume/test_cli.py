@@ -33,9 +33,9 @@ def environment(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def sixfold(tmp_path: Path) -> Iterator[Sixfold]:
     """The command line, with the volume's part of the system up."""
-    made = Sixfold(tmp_path / "data")
-    with running(made, *UP, ready="Sixfold is up"):
-        yield made
+    cli = Sixfold(tmp_path / "data")
+    with running(cli, *UP, ready="Sixfold is up"):
+        yield cli
 
 
 def test_the_volume_from_the_command_line(sixfold: Sixfold, tmp_path: Path) -> None:
@@ -53,31 +53,33 @@ def test_the_volume_from_the_command_line(sixfold: Sixfold, tmp_path: Path) -> N
 
 def _appends_and_reads(sixfold: Sixfold) -> None:
     """In words and as JSON."""
-    said = sixfold.good("volume", "append", "--data", "hello", "--timeout", "60")
-    assert re.fullmatch(r"1 record durable, LSN 1 to 1, in \d+\.\d\d s\n", said)
-    done = sixfold.json("volume", "append", "--file", "-", text="two\nthree\n")
-    assert done["acknowledged"] == [{"first_record": 1, "last_record": 2, "first_lsn": 2, "last_lsn": 3}]
+    stdout = sixfold.run_ok("volume", "append", "--data", "hello", "--timeout", "60")
+    assert re.fullmatch(r"1 record durable, LSN 1 to 1, in \d+\.\d\d s\n", stdout)
+    report = sixfold.json("volume", "append", "--file", "-", text="two\nthree\n")
+    assert report["acknowledged"] == [{"first_record": 1, "last_record": 2, "first_lsn": 2, "last_lsn": 3}]
     eventually(lambda: len(sixfold.json("volume", "read")["records"]) == 3, "all is durable for readers")
-    read = sixfold.json("volume", "read", "--from", "2", "--count", "1", "--copy", "b1")
-    assert read == {"copy": "b1", "records": [{"lsn": 2, "data": "dHdv"}]}
-    words = [line.split() for line in sixfold.good("volume", "read", "--from", "2").splitlines()]
-    assert words[0][:2] == ["from", "copy"]
-    assert words[1:] == [["LSN", "Record"], ["2", "two"], ["3", "three"]]
-    assert "no durable records from LSN 4 on" in sixfold.good("volume", "read", "--from", "4")
+    read = sixfold.json("volume", "read", "--from", "2", "--count", "1", "--node", "b1")
+    assert read == {"node": "b1", "records": [{"lsn": 2, "data": "dHdv"}]}
+    rows = [line.split() for line in sixfold.run_ok("volume", "read", "--from", "2").splitlines()]
+    assert rows[0][:2] == ["from", "node"]
+    assert rows[1:] == [["LSN", "Record"], ["2", "two"], ["3", "three"]]
+    assert "no durable records from LSN 4 on" in sixfold.run_ok("volume", "read", "--from", "4")
 
 
 def _follows(sixfold: Sixfold) -> None:
     """As a replica sees them; a replica that runs is shown with its lag until it stops."""
-    followed = sixfold.good("volume", "follow", "--from", "2", "--count", "2", "--json")
+    followed = sixfold.run_ok("volume", "follow", "--from", "2", "--count", "2", "--json")
     assert [json.loads(line)["data"] for line in followed.splitlines()] == ["dHdv", "dGhyZWU="]
     process = sixfold.start("volume", "follow", "--from", "3")
     try:
 
-        def at() -> list[tuple[int, int]]:
-            return [(each["applied_lsn"], each["lag"]) for each in sixfold.json("volume", "status")["replicas"]]
+        def replica_positions() -> list[tuple[int, int]]:
+            return [
+                (replica["applied_lsn"], replica["lag"]) for replica in sixfold.json("volume", "status")["replicas"]
+            ]
 
-        eventually(lambda: at() == [(3, 0)], "the replica has caught up")
-        assert ": at LSN 3, level, lag" in sixfold.good("volume", "status")
+        eventually(lambda: replica_positions() == [(3, 0)], "the replica has caught up")
+        assert ": at LSN 3, level, lag" in sixfold.run_ok("volume", "status")
     finally:
         process.send_signal(signal.SIGINT)
         process.communicate(timeout=60)
@@ -88,21 +90,21 @@ def _many_records(sixfold: Sixfold, tmp_path: Path) -> None:
     """Far more than a table could show, made up and read back."""
     assert sixfold.json("volume", "append", "--count", "3000", "--size", "1", "--timeout", "60")["last_lsn"] == 3003
     eventually(lambda: sixfold.json("volume", "read", "--from", "3003")["records"], "all is durable for readers")
-    lines = sixfold.good("volume", "read", "--from", "4", "--count", "1000000").splitlines()
+    lines = sixfold.run_ok("volume", "read", "--from", "4", "--count", "1000000").splitlines()
     assert [line.split() for line in lines[1:]] == [[str(lsn), "0"] for lsn in range(4, 3004)]
 
 
 def _wrong_input_changes_nothing(sixfold: Sixfold, tmp_path: Path) -> None:
     """Exit code 2, what was expected, and the volume is as before."""
-    for words, said in (
+    for args, message in (
         ((), "use one of --data"),
         (("--data", "x", "--count", "1"), "use one of --data"),
         (("--file", "-"), "is empty"),
         (("--file", str(tmp_path / "none")), "cannot read"),
         (("--data", "x", "--skip", "9"), "--skip 9 skips all 1 records"),
     ):
-        assert said in sixfold.bad("volume", "append", *words, code=2)
-    assert "'d' is neither a zone nor a copy" in sixfold.bad("volume", "stop", "d", code=2)
+        assert message in sixfold.run_failing("volume", "append", *args, code=2)
+    assert "'d' is neither a zone nor a node" in sixfold.run_failing("volume", "stop", "d", code=2)
     assert sixfold.json("volume", "status")["durable_lsn"] == 3003
 
 
@@ -111,126 +113,138 @@ def _a_zone_stops(sixfold: Sixfold) -> None:
     assert sixfold.json("volume", "stop", "a") == {"volume.storage.a1": "stopped", "volume.storage.a2": "stopped"}
     assert sixfold.json("volume", "append", "--data", "without zone a", "--timeout", "60")["last_lsn"] == 3004
     status = sixfold.json("volume", "status")
-    assert (status["answering"], status["writable"], status["durable_lsn"]) == (4, True, 3004)
-    drawn = sixfold.good("volume", "status").splitlines()
-    states = next(line for line in drawn if "down" in line)
+    assert (status["responding_nodes"], status["writable"], status["durable_lsn"]) == (4, True, 3004)
+    lines = sixfold.run_ok("volume", "status").splitlines()
+    states = next(line for line in lines if "down" in line)
     assert states.replace("│", " ").split() == ["down", "down", "up", "up", "up", "up"]
 
 
 def _the_quorum_is_lost(sixfold: Sixfold, tmp_path: Path) -> None:
-    """Nothing is called unchanged that may be there: exit code 1, who answers, where to go on; as JSON too."""
-    assert sixfold.good("volume", "stop", "b1", "c").split("\n")[0] == "volume.storage.b1: stopped"
+    """Nothing is called unchanged that may be there: exit code 1, which nodes respond, where to continue; as JSON too."""
+    assert sixfold.run_ok("volume", "stop", "b1", "c").split("\n")[0] == "volume.storage.b1: stopped"
     failed = sixfold.run("volume", "append", "--count", "900", "--timeout", "1", "--json")
     assert failed.returncode == 1
-    done = json.loads(failed.stdout)
-    assert (done["records"], done["acknowledged"], done["skip"]) == (0, [], 0)
-    assert done["unknown"][0] == {"first_record": 1, "last_record": 200}
-    assert "sixfold volume start a b1 c" in done["error"]
+    report = json.loads(failed.stdout)
+    assert (report["records"], report["acknowledged"], report["skip"]) == (0, [], 0)
+    assert report["unknown"][0] == {"first_record": 1, "last_record": 200}
+    assert "sixfold volume start a b1 c" in report["error"]
     assert "--skip 0" in failed.stderr
-    assert sixfold.json("volume", "read", "--from", "3003", "--count", "1")["copy"] == "b2"
+    assert sixfold.json("volume", "read", "--from", "3003", "--count", "1")["node"] == "b2"
 
 
 def _all_start_again(sixfold: Sixfold) -> None:
     """They catch up by themselves, and a run behind what was acknowledged goes on."""
     started = sixfold.json("volume", "start", "all")
-    assert started == {f"volume.storage.{copy}": "running" for copy in placement.COPIES}
-    done = sixfold.json("volume", "append", "--file", "-", "--skip", "1", "--timeout", "60", text="one\ntwo\nthree\n")
-    assert (done["records"], done["acknowledged"][0]["first_record"], done["skip"]) == (2, 2, 3)
+    assert started == {f"volume.storage.{node}": "running" for node in placement.NODES}
+    report = sixfold.json("volume", "append", "--file", "-", "--skip", "1", "--timeout", "60", text="one\ntwo\nthree\n")
+    assert (report["records"], report["acknowledged"][0]["first_record"], report["skip"]) == (2, 2, 3)
 
-    def level() -> bool:
-        copies = sixfold.json("volume", "status")["copies"]
-        return all(copy["state"] == "up" and copy["complete_lsn"] >= done["last_lsn"] for copy in copies)
+    def is_caught_up() -> bool:
+        nodes = sixfold.json("volume", "status")["nodes"]
+        return all(node["state"] == "up" and node["complete_lsn"] >= report["last_lsn"] for node in nodes)
 
-    eventually(level, "all six copies are level")
+    eventually(is_caught_up, "all six copies are level")
 
 
 def _backups_are_restored(sixfold: Sixfold, tmp_path: Path) -> None:
     """A clone has what was acknowledged just now, a volume restored to a moment what was there then."""
     last_lsn = sixfold.json("volume", "append", "--data", "newest", "--timeout", "60")["last_lsn"]
-    eventually(lambda: backed_up(sixfold) >= last_lsn, "the backup has the newest record")
+    eventually(lambda: get_backed_up_lsn(sixfold) >= last_lsn, "the backup has the newest record")
     cloned = sixfold.json("volume", "clone", "experiment")
     assert (cloned["last_lsn"], cloned["shared"]) == (last_lsn, True)
     (listed,) = sixfold.json("volume", "backups")
     assert (listed["volume"], listed["gap"], listed["clones"]) == ("default", False, ["experiment"])
-    made = sixfold.json("volume", "restore", "yesterday", "--to", listed["earliest"])
-    assert (made["last_lsn"], made["at"], len(made["folders"])) == (1, listed["earliest"], len(placement.COPIES))
-    assert "yesterday already exists" in " ".join(sixfold.bad("volume", "restore", "yesterday", code=1).split())
+    created = sixfold.json("volume", "restore", "yesterday", "--to", listed["earliest"])
+    assert (created["last_lsn"], created["at"], len(created["directories"])) == (
+        1,
+        listed["earliest"],
+        len(placement.NODES),
+    )
+    assert "yesterday already exists" in " ".join(sixfold.run_failing("volume", "restore", "yesterday", code=1).split())
     wrong: list[tuple[tuple[str, ...], str]] = [
         (("restore", "x.g1"), "volume 'x.g1': expected 1 to 64 lower-case letters"),
         (("restore", "x", "--to", "noon"), "'noon' is not a time; expected for example 2026-11-25T12:00:03Z"),
         (("restore", "x", "--to", "2026-11-25T12:00:03"), "end it with Z or an offset"),
         (("clone", "default"), "choose another name for the new one"),
-        (("backups", "--from", "ftp://x/y"), "expected a folder or a URL"),
+        (("backups", "--from", "ftp://x/y"), "expected a directory or a URL"),
         (("serve", "default"), "sixfold up"),
     ]
-    for words, said in wrong:
-        assert said in " ".join(sixfold.bad("volume", *words, code=2).split())
+    for args, message in wrong:
+        assert message in " ".join(sixfold.run_failing("volume", *args, code=2).split())
 
 
 def _snapshots_are_stored_and_a_lost_volume_comes_back(sixfold: Sixfold, tmp_path: Path) -> None:
     """A restore begins at the snapshot, under another name and on another machine under its own."""
-    state, got = tmp_path / "state", tmp_path / "got"
+    state, downloaded = tmp_path / "state", tmp_path / "got"
     state.write_bytes(b"the state")
-    sixfold.good("volume", "snapshot", "put", "3", str(state), "--label", "[first]")
-    assert "[first]" in sixfold.good("volume", "snapshot", "list")
-    assert "cannot read" in sixfold.bad("volume", "snapshot", "put", "1", str(got), code=2)
-    assert "already exists" in " ".join(sixfold.bad("volume", "snapshot", "get", "3", str(state), code=2).split())
-    assert "and 1 snapshot are valid" in " ".join(sixfold.good("volume", "verify").split())
-    made = sixfold.json("volume", "restore", "third", "--to-lsn", "3")
-    assert (made["first_lsn"], made["last_lsn"]) == (2, 3)
-    sixfold.good("volume", "snapshot", "get", "3", str(got), "--volume", "third")
-    assert got.read_bytes() == b"the state"
+    sixfold.run_ok("volume", "snapshot", "put", "3", str(state), "--label", "[first]")
+    assert "[first]" in sixfold.run_ok("volume", "snapshot", "list")
+    assert "cannot read" in sixfold.run_failing("volume", "snapshot", "put", "1", str(downloaded), code=2)
+    assert "already exists" in " ".join(
+        sixfold.run_failing("volume", "snapshot", "get", "3", str(state), code=2).split()
+    )
+    assert "and 1 snapshot are valid" in " ".join(sixfold.run_ok("volume", "verify").split())
+    created = sixfold.json("volume", "restore", "third", "--to-lsn", "3")
+    assert (created["first_lsn"], created["last_lsn"]) == (2, 3)
+    sixfold.run_ok("volume", "snapshot", "get", "3", str(downloaded), "--volume", "third")
+    assert downloaded.read_bytes() == b"the state"
     shutil.copytree(tmp_path / "data" / "backups", tmp_path / "store")
     other = Sixfold(tmp_path / "other")
-    assert "volume default is back" in other.good("volume", "restore", "default", "--from", str(tmp_path / "store"))
-    other.good("volume", "snapshot", "delete", "3")
+    assert "volume default is back" in other.run_ok("volume", "restore", "default", "--from", str(tmp_path / "store"))
+    other.run_ok("volume", "snapshot", "delete", "3")
     assert other.json("volume", "snapshot", "list") == []
 
 
 def _damage_to_a_backup_is_named(sixfold: Sixfold, tmp_path: Path) -> None:
-    """A sound one is the same as in the copies; a flipped bit ends the command with 1 and the object's name."""
-    found = sixfold.json("volume", "verify", "--deep")
-    assert (found["findings"], found["copies"]) == ([], list(placement.COPIES))
+    """A sound one is the same as in the nodes; a flipped bit ends the command with 1 and the object's name."""
+    report = sixfold.json("volume", "verify", "--deep")
+    assert (report["findings"], report["nodes"]) == ([], list(placement.NODES))
     broken = next(path for path in (tmp_path / "data" / "backups" / "default").glob("redo/*/*") if "#" not in path.name)
     data = bytearray(broken.read_bytes())
     data[-3] ^= 1
     copied = tmp_path / "damaged"
     shutil.copytree(tmp_path / "data" / "backups", copied)
     next(copied.glob(f"default/redo/*/{broken.name}")).write_bytes(data)
-    done = sixfold.run("volume", "verify", "--from", str(copied), "--json")
-    assert done.returncode == 1
-    findings = json.loads(done.stdout)["findings"]
-    assert any(broken.name in each["object"] and "CRC-32 does not match" in each["problem"] for each in findings)
-    assert "has no backup of volume nobody" in sixfold.bad("volume", "verify", "--volume", "nobody", code=1)
+    completed = sixfold.run("volume", "verify", "--from", str(copied), "--json")
+    assert completed.returncode == 1
+    findings = json.loads(completed.stdout)["findings"]
+    assert any(
+        broken.name in finding["object"] and "CRC-32 does not match" in finding["problem"] for finding in findings
+    )
+    assert "has no backup of volume nobody" in sixfold.run_failing("volume", "verify", "--volume", "nobody", code=1)
 
 
-def test_a_volume_that_lost_four_folders_is_deleted_and_comes_back_from_its_backup(tmp_path: Path) -> None:
+def test_a_volume_that_lost_four_directories_is_deleted_and_comes_back_from_its_backup(tmp_path: Path) -> None:
     sixfold = Sixfold(tmp_path / "data")
     with running(sixfold, *UP, ready="Sixfold is up"):
-        sixfold.good("volume", "append", "--data", "before", "--timeout", "60")
-        eventually(lambda: backed_up(sixfold) == 1, "it is backed up")
-        assert "sixfold down" in sixfold.bad("volume", "delete", "default", "--yes", code=2)
+        sixfold.run_ok("volume", "append", "--data", "before", "--timeout", "60")
+        eventually(lambda: get_backed_up_lsn(sixfold) == 1, "it is backed up")
+        assert "sixfold down" in sixfold.run_failing("volume", "delete", "default", "--yes", code=2)
         with running(sixfold, "volume", "serve", "other", ready="volume other is running"):
-            assert "stop them first" in " ".join(sixfold.bad("volume", "delete", "other", "--yes", code=2).split())
-        assert "add --force" in " ".join(sixfold.bad("volume", "delete", "other", "--yes", code=2).split())
+            assert "stop them first" in " ".join(
+                sixfold.run_failing("volume", "delete", "other", "--yes", code=2).split()
+            )
+        assert "add --force" in " ".join(sixfold.run_failing("volume", "delete", "other", "--yes", code=2).split())
         assert sixfold.json("volume", "delete", "other", "--yes", "--force") == {"deleted": "other"}
-        assert "there is no volume other" in sixfold.bad("volume", "delete", "other", "--yes", code=2)
-    for copy in placement.COPIES[:4]:
-        shutil.rmtree(tmp_path / "data" / "volume" / "default" / copy)
+        assert "there is no volume other" in sixfold.run_failing("volume", "delete", "other", "--yes", code=2)
+    for node in placement.NODES[:4]:
+        shutil.rmtree(tmp_path / "data" / "volume" / "default" / node)
     assert sixfold.run("volume", "delete", "default", text="n\n").returncode == 2
-    assert "sixfold volume delete default" in " ".join(sixfold.bad("volume", "restore", "default", code=1).split())
-    sixfold.good("volume", "delete", "default", "--yes")
-    sixfold.good("volume", "restore", "default")
+    assert "sixfold volume delete default" in " ".join(
+        sixfold.run_failing("volume", "restore", "default", code=1).split()
+    )
+    sixfold.run_ok("volume", "delete", "default", "--yes")
+    sixfold.run_ok("volume", "restore", "default")
     with running(sixfold, *UP, ready="Sixfold is up"):
         assert sixfold.json("volume", "append", "--data", "after", "--timeout", "60")["first_lsn"] == 2
-        eventually(lambda: backed_up(sixfold) == 2, "the backup continues")
-        assert "before" in sixfold.good("volume", "read")
+        eventually(lambda: get_backed_up_lsn(sixfold) == 2, "the backup continues")
+        assert "before" in sixfold.run_ok("volume", "read")
 
 
 def test_without_a_running_system_the_commands_say_so(tmp_path: Path) -> None:
-    made = Sixfold(tmp_path / "data")
-    assert "no copy responds; start it: sixfold volume start all" in made.bad("volume", "read", code=1)
-    assert "sixfold up" in made.bad("volume", "stop", "a", code=2)
+    cli = Sixfold(tmp_path / "data")
+    assert "no node responds; start it: sixfold volume start all" in cli.run_failing("volume", "read", code=1)
+    assert "sixfold up" in cli.run_failing("volume", "stop", "a", code=2)
 
 
 class Encrypted(Sixfold):
@@ -244,69 +258,69 @@ class Encrypted(Sixfold):
 @pytest.fixture
 def encrypted(tmp_path: Path) -> Iterator[Encrypted]:
     """The command line, and a system that starts."""
-    made = Encrypted(tmp_path / "data")
-    with running(made, "up", "--port", "0", "--without", "deploy.agent", ready="gateway running"):
-        yield made
+    cli = Encrypted(tmp_path / "data")
+    with running(cli, "up", "--port", "0", "--without", "deploy.agent", ready="gateway running"):
+        yield cli
 
 
-def told(sixfold: Sixfold, *words: str) -> Any:
-    ran = sixfold.run(*words, "--json")
-    return json.loads(ran.stdout) if ran.returncode == 0 else None
+def try_json(sixfold: Sixfold, *args: str) -> Any:
+    completed = sixfold.run(*args, "--json")
+    return json.loads(completed.stdout) if completed.returncode == 0 else None
 
 
-def backed_up(sixfold: Sixfold) -> int:
+def get_backed_up_lsn(sixfold: Sixfold) -> int:
     """The last LSN in the backup."""
-    found = told(sixfold, "volume", "backups")
-    return int(found[0]["last_lsn"]) if found else 0
+    summaries = try_json(sixfold, "volume", "backups")
+    return int(summaries[0]["last_lsn"]) if summaries else 0
 
 
-def all_answer(sixfold: Sixfold) -> bool:
-    status = told(sixfold, "volume", "status")
-    return status is not None and status["answering"] == len(placement.COPIES)
+def all_nodes_respond(sixfold: Sixfold) -> bool:
+    status = try_json(sixfold, "volume", "status")
+    return status is not None and status["responding_nodes"] == len(placement.NODES)
 
 
 @pytest.mark.timeout(600)
 def test_up_waits_for_its_key_serves_rotates_and_comes_back_after_kill_nine(encrypted: Encrypted) -> None:
-    def lacking() -> bool:
+    def is_key_missing() -> bool:
         log = encrypted.data_dir / "logs" / "volume.storage.a1.log"
         return log.exists() and "sixfold kms create-key --alias alias/volume" in log.read_text()
 
-    eventually(lacking, "a copy says that its key is not there")
-    eventually(lambda: told(encrypted, "kms", "create-key", "--alias", "alias/volume"), "the key is made")
-    eventually(lambda: all_answer(encrypted), "the copies start by themselves")
-    encrypted.good("volume", "append", "--data", f"{MARK.decode()}-1")
-    rotated = told(encrypted, "volume", "rotate-key", "--reencrypt")
-    assert [each["state"]["left_files"] for each in rotated] == [0] * 6
-    uses = told(encrypted, "volume", "keys")
-    assert [[use["current"] for use in each["state"]["keys"]] for each in uses] == [[True]] * 6
+    eventually(is_key_missing, "a node says that its key is not there")
+    eventually(lambda: try_json(encrypted, "kms", "create-key", "--alias", "alias/volume"), "the key is made")
+    eventually(lambda: all_nodes_respond(encrypted), "the nodes start by themselves")
+    encrypted.run_ok("volume", "append", "--data", f"{MARK.decode()}-1")
+    rotated = try_json(encrypted, "volume", "rotate-key", "--reencrypt")
+    assert [report["state"]["left_files"] for report in rotated] == [0] * 6
+    uses = try_json(encrypted, "volume", "keys")
+    assert [[use["current"] for use in report["state"]["keys"]] for report in uses] == [[True]] * 6
     system = json.loads((encrypted.data_dir / "system.json").read_text())
     for killed in ("volume.storage.a1", "volume.backup"):
         os.kill(system["processes"][killed], signal.SIGKILL)
-    encrypted.good("volume", "append", "--data", f"{MARK.decode()}-2")
-    eventually(lambda: all_answer(encrypted), "the copy that was killed is back")
+    encrypted.run_ok("volume", "append", "--data", f"{MARK.decode()}-2")
+    eventually(lambda: all_nodes_respond(encrypted), "the node that was killed is back")
 
-    def records(copy: str) -> list[Any]:
-        found = told(encrypted, "volume", "read", "--copy", copy)
-        return found["records"] if found is not None else []
+    def records(node: str) -> list[Any]:
+        result = try_json(encrypted, "volume", "read", "--node", node)
+        return result["records"] if result is not None else []
 
     eventually(lambda: len(records("a1")) == 2, "it has what it had, and what was written meanwhile")
     assert records("a1") == records("b1")
 
-    eventually(lambda: backed_up(encrypted) >= 2, "the backup, that was killed as well, has both records")
-    assert json.loads(encrypted.good("volume", "verify", "--deep", "--json"))["findings"] == []
-    rotated = told(encrypted, "volume", "rotate-backup-key", "--reencrypt")
+    eventually(lambda: get_backed_up_lsn(encrypted) >= 2, "the backup, that was killed as well, has both records")
+    assert json.loads(encrypted.run_ok("volume", "verify", "--deep", "--json"))["findings"] == []
+    rotated = try_json(encrypted, "volume", "rotate-backup-key", "--reencrypt")
     assert (rotated["rewritten"] > 0, rotated["left"]) == (True, [])
-    verified = told(encrypted, "volume", "verify")
+    verified = try_json(encrypted, "volume", "verify")
     assert (list(verified["keys"]), verified["findings"]) == ([rotated["data_key"]], [])
     for verb, new in (("clone", "cloned"), ("restore", "restored")):
-        encrypted.good("volume", verb, new)
+        encrypted.run_ok("volume", verb, new)
         _serves_its_past(encrypted, new)
     for path in [*(encrypted.data_dir / "volume").rglob("*"), *(encrypted.data_dir / "backups").rglob("*")]:
         if path.is_file():
             assert MARK not in path.read_bytes(), path
     _refuses_to_be_in_plain(encrypted)
-    assert "current" in encrypted.good("volume", "keys", "a1")
-    assert "expected some of: a, b, c" in encrypted.bad("volume", "rotate-key", "z9", code=2)
+    assert "current" in encrypted.run_ok("volume", "keys", "a1")
+    assert "expected some of: a, b, c" in encrypted.run_failing("volume", "rotate-key", "z9", code=2)
 
 
 def _serves_its_past(sixfold: Encrypted, new: str) -> None:
@@ -314,20 +328,22 @@ def _serves_its_past(sixfold: Encrypted, new: str) -> None:
     with running(sixfold, "volume", "serve", new, ready=f"volume {new} is running"):
 
         def readable() -> bool:
-            found = told(sixfold, "volume", "read", "--volume", new)
-            return found is not None and len(found["records"]) == 2
+            result = try_json(sixfold, "volume", "read", "--volume", new)
+            return result is not None and len(result["records"]) == 2
 
         eventually(readable, f"{new} has both records")
-        done = told(sixfold, "volume", "append", "--volume", new, "--data", f"{MARK.decode()}-3", "--timeout", "60")
-        assert done["first_lsn"] == 3
+        report = try_json(
+            sixfold, "volume", "append", "--volume", new, "--data", f"{MARK.decode()}-3", "--timeout", "60"
+        )
+        assert report["first_lsn"] == 3
 
 
 def _refuses_to_be_in_plain(sixfold: Encrypted) -> None:
-    """Whoever serves it without a key is told; nothing of the past is on the disk then."""
+    """Serving it without a key is an error; nothing of the past is on the disk then."""
     for verb, new in (("clone", "plain-clone"), ("restore", "plain")):
-        sixfold.good("volume", verb, new)
-        done = Sixfold(sixfold.data_dir).spawn("volume", "serve", new, timeout_s=120)
-        assert done.returncode == 1, done
-        assert "must be encrypted too; set a key" in " ".join(done.stderr.split()), done
+        sixfold.run_ok("volume", verb, new)
+        completed = Sixfold(sixfold.data_dir).spawn("volume", "serve", new, timeout_s=120)
+        assert completed.returncode == 1, completed
+        assert "must be encrypted too; set a key" in " ".join(completed.stderr.split()), completed
         for path in (sixfold.data_dir / "volume" / new).rglob("*"):
             assert not path.is_file() or MARK not in path.read_bytes(), path

@@ -12,19 +12,19 @@ import boto3
 import pytest
 from botocore.config import Config
 from botocore.exceptions import ClientError
-from tests.functions.kms.local_system import everything
-from tests.runtime.aws_lambda.invoked_app import counting, echo, greet, held, unruly, worked
+from tests.functions.kms.local_system import read_all
+from tests.runtime.aws_lambda.invoked_app import blocking, counting, echo, greet, unruly, worked
 from tests.runtime.cli.conftest import sixfold as sixfold
 from tests.runtime.gateway.conftest import running
-from tests.support.told import FILE
+from tests.support.handler_messages import FILE
 
 from sixfold.bus import Bus, Record
 from sixfold.process import Process
 
-FUNCTIONS = (greet, unruly, counting, echo, worked, held)
+FUNCTIONS = (greet, unruly, counting, echo, worked, blocking)
 
 
-class Served(NamedTuple):
+class LambdaGateway(NamedTuple):
     url: str
     token: str
     bus: Bus
@@ -37,18 +37,18 @@ class Served(NamedTuple):
             aws_secret_access_key=self.token, config=config,
         )  # fmt: skip
         try:
-            answer: dict[str, Any] = await asyncio.to_thread(getattr(client, operation), **arguments)
-            if "Payload" in answer:
-                answer["Payload"] = answer["Payload"].read()
+            response: dict[str, Any] = await asyncio.to_thread(getattr(client, operation), **arguments)
+            if "Payload" in response:
+                response["Payload"] = response["Payload"].read()
         finally:
             client.close()
-        return answer
+        return response
 
     async def invoke(self, name: str, payload: Any = None, **arguments: Any) -> tuple[Any, dict[str, Any]]:
-        answer = await self.call("invoke", FunctionName=name, Payload=json.dumps(payload), **arguments)
-        return json.loads(answer["Payload"] or "null"), answer
+        response = await self.call("invoke", FunctionName=name, Payload=json.dumps(payload), **arguments)
+        return json.loads(response["Payload"] or "null"), response
 
-    async def refused(self, code: str, operation: str = "invoke", **arguments: Any) -> str:
+    async def get_rejection(self, code: str, operation: str = "invoke", **arguments: Any) -> str:
         """Reason of a rejected call, which must have the error `code`."""
         with pytest.raises(ClientError) as caught:
             await self.call(operation, **arguments)
@@ -56,11 +56,11 @@ class Served(NamedTuple):
         return str(caught.value.response["Error"]["Message"])
 
     async def records(self, topic: str) -> list[Record]:
-        return await everything(self.bus, topic) if topic in await self.bus.topics() else []
+        return await read_all(self.bus, topic) if topic in await self.bus.topics() else []
 
 
 @pytest.fixture
-async def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Served]:
+async def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LambdaGateway]:
     monkeypatch.setenv(FILE, str(tmp_path / "told"))
     async with running(tmp_path, functions=FUNCTIONS) as gateway:
-        yield Served(gateway.url, gateway.token, gateway.bus, gateway.process)
+        yield LambdaGateway(gateway.url, gateway.token, gateway.bus, gateway.process)

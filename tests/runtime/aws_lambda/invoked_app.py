@@ -11,13 +11,13 @@ import sys
 import time
 from typing import Any
 
-from tests.support.told import tell, told
+from tests.support.handler_messages import read_messages, send_message
 
 from sixfold import Context, Event, PermanentError, TemporaryError, function
 from sixfold.aws_lambda import lambda_function
 
 
-class Asked(Event, key="name"):
+class GreetingRequested(Event, key="name"):
     name: str
 
 
@@ -26,19 +26,19 @@ class Greeted(Event, key="name"):
     greeting: str
 
 
-@function(on=Asked, emits=[Greeted], name="greet")
-async def greet(asked: Asked, ctx: Context) -> dict[str, str]:
-    if asked.name == "nobody":
+@function(on=GreetingRequested, emits=[Greeted], name="greet")
+async def greet(request: GreetingRequested, ctx: Context) -> dict[str, str]:
+    if request.name == "nobody":
         raise PermanentError("nobody is there")
-    if asked.name == "cut":
+    if request.name == "cut":
         raise PermanentError("cut \ud83d")
-    if asked.name == "later":
+    if request.name == "later":
         raise TemporaryError("not now")
-    print(f"greeting {asked.name}")  # noqa: T201 (as handlers do)
-    ctx.emit(Greeted(name=asked.name, greeting=f"hello {asked.name}"))
-    if asked.name == "tomorrow":
-        ctx.schedule(datetime.timedelta(days=1), Greeted(name=asked.name, greeting="again"))
-    return {"greeting": f"hello {asked.name}"}
+    print(f"greeting {request.name}")  # noqa: T201 (as handlers do)
+    ctx.emit(Greeted(name=request.name, greeting=f"hello {request.name}"))
+    if request.name == "tomorrow":
+        ctx.schedule(datetime.timedelta(days=1), Greeted(name=request.name, greeting="again"))
+    return {"greeting": f"hello {request.name}"}
 
 
 class SilentError(Exception):
@@ -48,17 +48,17 @@ class SilentError(Exception):
         raise ValueError("no text")
 
 
-@function(on=Asked, name="unruly")
-def unruly(asked: Asked, ctx: Context) -> None:
-    if asked.name == "exit":
+@function(on=GreetingRequested, name="unruly")
+def unruly(request: GreetingRequested, ctx: Context) -> None:
+    if request.name == "exit":
         sys.exit(3)
-    if asked.name == "stop":
+    if request.name == "stop":
         next(iter([]))
     raise SilentError
 
 
-@function(on=Asked, name="counting", tables=["counts"])
-async def counting(asked: Asked, ctx: Context) -> None: ...
+@function(on=GreetingRequested, name="counting", tables=["counts"])
+async def counting(request: GreetingRequested, ctx: Context) -> None: ...
 
 
 def handler(event: Any, context: Any) -> Any:
@@ -85,7 +85,7 @@ async def collect(event: Any, context: Any) -> Any:
     for partition, records in event["records"].items():
         for record in records:
             number = json.loads(base64.b64decode(record["value"]))["n"]
-            tell({"name": context.function_name, "n": number})
+            send_message({"name": context.function_name, "n": number})
             if number < 0:
                 failures.append({"itemIdentifier": {"partition": partition, "offset": record["offset"]}})
     return {"batchItemFailures": failures}
@@ -95,9 +95,9 @@ worked = lambda_function(collect, name="worked")
 
 
 def hold(event: Any, context: Any) -> None:
-    tell("began")
-    while "release" not in told():
+    send_message("began")
+    while "release" not in read_messages():
         time.sleep(0.01)
 
 
-held = lambda_function(hold, name="held")
+blocking = lambda_function(hold, name="held")

@@ -11,13 +11,13 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from tests.runtime.aws_lambda.conftest import Served
+from tests.runtime.aws_lambda.conftest import LambdaGateway
 from tests.runtime.aws_lambda.invoked_app import echo, worked
-from tests.support.told import told
+from tests.support.handler_messages import read_messages
 from tests.support.waiting import eventually
 
 from sixfold.aws_lambda import api, event_source_mappings
-from sixfold.aws_lambda.event_source_mappings import EventSourceMappingRunner, function_of
+from sixfold.aws_lambda.event_source_mappings import EventSourceMappingRunner, build_function
 from sixfold.bus import NewRecord, TopicSpec
 from sixfold.bus.base import EARLIEST, LATEST, Start
 from sixfold.errors import DeclarationError
@@ -32,18 +32,18 @@ FILTERED = {"Filters": [{"Pattern": '{"value": {"a": [1]}}'}]}
 CREATE = "create_event_source_mapping"
 
 
-def created(**fields: Any) -> Any:
-    shape = service.service("lambda").operation_model("CreateEventSourceMapping").input_shape
-    asked = parser.json(shape, json.dumps({"FunctionName": "echo", **BODY, **fields}).encode())
-    validation.check(shape, asked, code=api.INVALID)
+def create_mapping(**fields: Any) -> Any:
+    shape = service.load_model("lambda").operation_model("CreateEventSourceMapping").input_shape
+    parameters = parser.parse_json(shape, json.dumps({"FunctionName": "echo", **BODY, **fields}).encode())
+    validation.check(shape, parameters, code=api.INVALID)
     servers = "a:9092,b:9092"
-    return event_source_mappings.created(
-        asked, uuid="u-1", function="echo", topics=["orders"], servers=servers, now_ms=NOW_MS
+    return event_source_mappings.create_mapping(
+        parameters, uuid="u-1", function="echo", topics=["orders"], servers=servers, now_ms=NOW_MS
     )
 
 
 @pytest.mark.parametrize(
-    ("fields", "why"),
+    ("fields", "reason"),
     [
         ({"Topics": ["orders", "more"]}, "'topics'"),
         ({"Topics": ["nothing"]}, "topic 'nothing' does not exist"),
@@ -66,25 +66,29 @@ def created(**fields: Any) -> Any:
         ({"ParallelizationFactor": 2}, "not supported"),
     ],
 )  # fmt: skip
-def test_an_invalid_mapping_is_rejected_as_by_aws(fields: dict[str, Any], why: str) -> None:
+def test_an_invalid_mapping_is_rejected_as_by_aws(fields: dict[str, Any], reason: str) -> None:
     with pytest.raises(AwsError) as caught:
-        created(**fields)
+        create_mapping(**fields)
     assert caught.value.code == "InvalidParameterValueException"
-    assert why in str(caught.value)
+    assert reason in str(caught.value)
 
 
 def test_a_mapping_has_the_defaults_and_settings_of_aws() -> None:
-    plain = function_of(created(), echo)
-    assert (plain.name, plain.topics, plain.start) == ("u-1", ("orders",), EARLIEST)
-    assert plain.batch is not None
-    assert (plain.batch.size, plain.batch.window_s, plain.batch.bisect) == (100, 0.5, False)
-    assert plain.retry.attempts_max > 2**30
-    assert plain.retry.age_max_s is None
-    assert plain.dead_letter_topic == "lambda.u-1.dlq"
-    assert function_of(created(DestinationConfig=FAILED), echo).retry.attempts_max == 10
-    assert function_of(created(StartingPosition="LATEST"), echo).start == LATEST
-    full = function_of(
-        created(
+    default_function = build_function(create_mapping(), echo)
+    assert (default_function.name, default_function.topics, default_function.start) == ("u-1", ("orders",), EARLIEST)
+    assert default_function.batch is not None
+    assert (default_function.batch.size, default_function.batch.window_s, default_function.batch.bisect) == (
+        100,
+        0.5,
+        False,
+    )
+    assert default_function.retry.attempts_max > 2**30
+    assert default_function.retry.age_max_s is None
+    assert default_function.dead_letter_topic == "lambda.u-1.dlq"
+    assert build_function(create_mapping(DestinationConfig=FAILED), echo).retry.attempts_max == 10
+    assert build_function(create_mapping(StartingPosition="LATEST"), echo).start == LATEST
+    full = build_function(
+        create_mapping(
             StartingPosition="AT_TIMESTAMP", StartingPositionTimestamp=1.5, BatchSize=7, MaximumBatchingWindowInSeconds=9,
             MaximumRetryAttempts=2, MaximumRecordAgeInSeconds=60, BisectBatchOnFunctionError=True,
             DestinationConfig=FAILED, SelfManagedKafkaEventSourceConfig={"ConsumerGroupId": "mine"},
@@ -101,58 +105,64 @@ def test_a_mapping_has_the_defaults_and_settings_of_aws() -> None:
 
 def test_an_update_changes_only_the_given_settings() -> None:
     report = [event_source_mappings.REPORT]
-    before = created(BatchSize=5, DestinationConfig=FAILED, FilterCriteria=FILTERED, FunctionResponseTypes=report)
-    after = event_source_mappings.updated(before, {"MaximumRetryAttempts": 1}, function=None, now_ms=NOW_MS)
+    before = create_mapping(
+        BatchSize=5, DestinationConfig=FAILED, FilterCriteria=FILTERED, FunctionResponseTypes=report
+    )
+    after = event_source_mappings.update_mapping(before, {"MaximumRetryAttempts": 1}, function=None, now_ms=NOW_MS)
     assert (after.batch_size, after.on_failure, after.retry_attempts) == (5, "failed", 1)
-    taken = {"DestinationConfig": {"OnFailure": {}}, "FilterCriteria": {}, "FunctionResponseTypes": []}
-    after = event_source_mappings.updated(after, taken, function="other", now_ms=NOW_MS)
+    cleared = {"DestinationConfig": {"OnFailure": {}}, "FilterCriteria": {}, "FunctionResponseTypes": []}
+    after = event_source_mappings.update_mapping(after, cleared, function="other", now_ms=NOW_MS)
     assert (after.on_failure, after.filters, after.report_failures, after.function) == ("", [], False, "other")
     for name in event_source_mappings.ONLY_ON_CREATE:
         with pytest.raises(AwsError, match=name):
-            event_source_mappings.updated(before, {name: BODY.get(name, 1)}, function=None, now_ms=NOW_MS)
+            event_source_mappings.update_mapping(before, {name: BODY.get(name, 1)}, function=None, now_ms=NOW_MS)
 
 
-async def test_boto3_creates_lists_changes_and_deletes_mappings(served: Served) -> None:
+async def test_boto3_creates_lists_changes_and_deletes_mappings(served: LambdaGateway) -> None:
     await served.bus.create_topics([TopicSpec(name=name, partitions=1) for name in ("orders", "returns")])
     first = await served.call(CREATE, FunctionName="echo", **BODY)
     assert (first["State"], first["ResponseMetadata"]["HTTPStatusCode"]) == ("Creating", 202)
     group = {"ConsumerGroupId": "mine"}
-    at = datetime.datetime(2014, 11, 13, 17, tzinfo=datetime.UTC)
+    start_time = datetime.datetime(2014, 11, 13, 17, tzinfo=datetime.UTC)
     second = await served.call(
         CREATE, FunctionName=first["FunctionArn"], Topics=["returns"], Enabled=False,
-        StartingPosition="AT_TIMESTAMP", StartingPositionTimestamp=at, SelfManagedKafkaEventSourceConfig=group,
+        StartingPosition="AT_TIMESTAMP", StartingPositionTimestamp=start_time, SelfManagedKafkaEventSourceConfig=group,
         SelfManagedEventSource={"Endpoints": {"KAFKA_BOOTSTRAP_SERVERS": ["embedded:0"]}},
         DestinationConfig=FAILED,
     )  # fmt: skip
-    got = await served.call("get_event_source_mapping", UUID=second["UUID"])
-    assert (got["State"], got["Topics"], got["StartingPositionTimestamp"]) == ("Disabled", ["returns"], at)
-    assert got["SelfManagedKafkaEventSourceConfig"] == group
-    assert got["DestinationConfig"] == FAILED
-    assert isinstance(got["LastModified"], datetime.datetime)
+    mapping = await served.call("get_event_source_mapping", UUID=second["UUID"])
+    assert (mapping["State"], mapping["Topics"], mapping["StartingPositionTimestamp"]) == (
+        "Disabled",
+        ["returns"],
+        start_time,
+    )
+    assert mapping["SelfManagedKafkaEventSourceConfig"] == group
+    assert mapping["DestinationConfig"] == FAILED
+    assert isinstance(mapping["LastModified"], datetime.datetime)
     for clash in (
         {"Topics": ["orders"]},
         {"Topics": ["kms.keys"], "SelfManagedKafkaEventSourceConfig": group},
         {"Topics": ["kms.keys"], "SelfManagedKafkaEventSourceConfig": {"ConsumerGroupId": "pipeline.source"}},
     ):
-        await served.refused("ResourceConflictException", CREATE, FunctionName="echo", **{**BODY, **clash})
-    await served.refused("ResourceNotFoundException", CREATE, FunctionName="no", **BODY)
-    said = await served.refused("InvalidParameterValueException", CREATE, FunctionName="greet", **BODY)
-    assert "expected a Lambda handler" in said
+        await served.get_rejection("ResourceConflictException", CREATE, FunctionName="echo", **{**BODY, **clash})
+    await served.get_rejection("ResourceNotFoundException", CREATE, FunctionName="no", **BODY)
+    message = await served.get_rejection("InvalidParameterValueException", CREATE, FunctionName="greet", **BODY)
+    assert "expected a Lambda handler" in message
     page = await served.call("list_event_source_mappings", MaxItems=1)
     rest = await served.call("list_event_source_mappings", FunctionName="echo", Marker=page["NextMarker"])
-    found = {each["UUID"] for each in (*page["EventSourceMappings"], *rest["EventSourceMappings"])}
-    assert found == {first["UUID"], second["UUID"]}
+    uuids = {listed["UUID"] for listed in (*page["EventSourceMappings"], *rest["EventSourceMappings"])}
+    assert uuids == {first["UUID"], second["UUID"]}
     assert "NextMarker" not in rest
     changed = await served.call("update_event_source_mapping", UUID=second["UUID"], Enabled=True, BatchSize=7)
     assert (changed["State"], changed["BatchSize"]) == ("Updating", 7)
     assert (await served.call("get_event_source_mapping", UUID=second["UUID"]))["State"] == "Enabled"
     assert (await served.call("delete_event_source_mapping", UUID=second["UUID"]))["State"] == "Deleting"
     for operation in ("get_event_source_mapping", "update_event_source_mapping", "delete_event_source_mapping"):
-        await served.refused("ResourceNotFoundException", operation, UUID=second["UUID"])
+        await served.get_rejection("ResourceNotFoundException", operation, UUID=second["UUID"])
 
 
 @contextlib.asynccontextmanager
-async def working(served: Served) -> AsyncIterator[None]:
+async def run_mappings(served: LambdaGateway) -> AsyncIterator[None]:
     stopping = asyncio.Event()
     work = asyncio.create_task(EventSourceMappingRunner(served.process, {"worked": worked}).run(stopping))
     try:
@@ -166,36 +176,41 @@ def order(n: int) -> NewRecord:
     return NewRecord("orders", json.dumps({"n": n}).encode())
 
 
-async def test_a_mapping_runs_and_follows_its_changes(served: Served) -> None:
+async def test_a_mapping_runs_and_follows_its_changes(served: LambdaGateway) -> None:
     await served.bus.create_topics([TopicSpec(name="orders", partitions=1)])
     await served.bus.publish([order(n) for n in range(4)])
 
     def numbers() -> list[int]:
-        return [each["n"] for each in told()]
+        return [call["n"] for call in read_messages()]
 
-    async with working(served):
-        made = await served.call(
+    async with run_mappings(served):
+        mapping = await served.call(
             CREATE, FunctionName="worked", **BODY, BatchSize=2, MaximumRetryAttempts=0,
             FilterCriteria={"Filters": [{"Pattern": '{"value": {"n": [{"numeric": [">", 1]}]}}'}]},
             FunctionResponseTypes=["ReportBatchItemFailures"],
             DestinationConfig=FAILED,
         )  # fmt: skip
         await eventually(lambda: numbers() == [2, 3], "both records that the filter lets through were handled")
-        assert {each["name"] for each in told()} == {"worked"}
-        group = made["SelfManagedKafkaEventSourceConfig"]["ConsumerGroupId"]
+        assert {call["name"] for call in read_messages()} == {"worked"}
+        group = mapping["SelfManagedKafkaEventSourceConfig"]["ConsumerGroupId"]
         counters = (await served.process.resources.get(runner.RunningFunctions)).counters
-        await eventually(lambda: any(each.function == group and each.attempts for each in counters), "it is reported")
-        await served.call("update_event_source_mapping", UUID=made["UUID"], Enabled=False)
+        await eventually(
+            lambda: any(counter.function == group and counter.attempts for counter in counters), "it is reported"
+        )
+        await served.call("update_event_source_mapping", UUID=mapping["UUID"], Enabled=False)
         await served.bus.publish([order(-9), order(4)])
         changed = {"Enabled": True, "FilterCriteria": {}, "BatchSize": 1}
-        await served.call("update_event_source_mapping", UUID=made["UUID"], **changed)
+        await served.call("update_event_source_mapping", UUID=mapping["UUID"], **changed)
         await eventually(lambda: numbers() == [2, 3, -9, 4], "it went on where it was, without its filter")
         [letter] = await eventually(lambda: served.records("failed"), "what the handler named went to the destination")
-        assert (dead_letters.read(letter).offset, dead_letters.read(letter).attempts) == (4, 1)
-        await served.call("delete_event_source_mapping", UUID=made["UUID"])
+        assert (dead_letters.parse_dead_letter(letter).offset, dead_letters.parse_dead_letter(letter).attempts) == (
+            4,
+            1,
+        )
+        await served.call("delete_event_source_mapping", UUID=mapping["UUID"])
         again = await served.call(CREATE, FunctionName="worked", **{**BODY, "StartingPosition": "LATEST"})
-        assert again["UUID"] != made["UUID"]
-    async with working(served):  # another process finds what is, and not what was deleted
+        assert again["UUID"] != mapping["UUID"]
+    async with run_mappings(served):  # another process finds what is, and not what was deleted
 
         async def joined() -> bool:
             await served.bus.publish([order(7)])
@@ -206,27 +221,27 @@ async def test_a_mapping_runs_and_follows_its_changes(served: Served) -> None:
     assert set(numbers()[4:]) == {7}
 
 
-async def test_a_mapping_that_cannot_start_says_why_and_is_retried(
-    served: Served, monkeypatch: pytest.MonkeyPatch
+async def test_a_mapping_that_cannot_start_reports_the_reason_and_is_retried(
+    served: LambdaGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await served.bus.create_topics([TopicSpec(name="orders", partitions=1)])
     await served.bus.publish([order(1)])
-    monkeypatch.setattr(event_source_mappings, "AGAIN_S", 0.05)
+    monkeypatch.setattr(event_source_mappings, "RETRY_DELAY_S", 0.05)
     await served.call(CREATE, FunctionName="worked", **BODY)
     counters = (await served.process.resources.get(runner.RunningFunctions)).counters
-    async with working(served):
+    async with run_mappings(served):
         with monkeypatch.context() as patch:
             patch.setattr(runner.FunctionRunner, "run", mock.AsyncMock(side_effect=OSError("no space")))
             await eventually(lambda: counters and "OSError: no space" in counters[0].halted, "its state has the error")
-        await eventually(told, "it handles the record")
+        await eventually(read_messages, "it handles the record")
         assert not counters[0].halted
 
 
-async def test_a_halted_mapping_stays_in_the_reports(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_halted_mapping_stays_in_the_reports(served: LambdaGateway, monkeypatch: pytest.MonkeyPatch) -> None:
     await served.bus.create_topics([TopicSpec(name="orders", partitions=1)])
     monkeypatch.setattr(runner, "Worker", worker := mock.Mock(side_effect=DeclarationError("no module")))
     await served.call(CREATE, FunctionName="worked", **BODY)
-    async with working(served):
+    async with run_mappings(served):
         await eventually(lambda: worker.called, "it halts")
         counters = (await served.process.resources.get(runner.RunningFunctions)).counters
-        assert [each.halted for each in counters] == ["no module"]
+        assert [counter.halted for counter in counters] == ["no module"]

@@ -76,58 +76,58 @@ class Sixfold:
     def environment(self) -> dict[str, str]:
         return {name: value for name, value in os.environ.items() if not name.startswith("SIXFOLD_")}
 
-    def run(self, *words: str, text: str = "") -> subprocess.CompletedProcess[str]:
+    def run(self, *args: str, text: str = "") -> subprocess.CompletedProcess[str]:
         """Run a command in this process, because a new process costs a second."""
         _log_to_standard_error()
-        out, problems = io.StringIO(), io.StringIO()
+        out, err = io.StringIO(), io.StringIO()
         standard_input = io.TextIOWrapper(io.BytesIO(text.encode()))
         with (
             mock.patch.object(sys, "stdin", standard_input),
             contextlib.redirect_stdout(out),
-            contextlib.redirect_stderr(problems),
+            contextlib.redirect_stderr(err),
         ):
             try:
-                main.main(["--data-dir", str(self.data_dir), *words])
+                main.main(["--data-dir", str(self.data_dir), *args])
                 code: Any = 0
             except SystemExit as end:
                 code = end.code or 0
-        return subprocess.CompletedProcess(words, code, out.getvalue(), problems.getvalue())
+        return subprocess.CompletedProcess(args, code, out.getvalue(), err.getvalue())
 
-    def spawn(self, *words: str, timeout_s: float = 60) -> subprocess.CompletedProcess[str]:
-        command = [*self.command, *words]
+    def spawn(self, *args: str, timeout_s: float = 60) -> subprocess.CompletedProcess[str]:
+        command = [*self.command, *args]
         return subprocess.run(
             command, capture_output=True, text=True, timeout=timeout_s, check=False, env=self.environment
         )
 
-    def good(self, *words: str, text: str = "") -> str:
+    def run_ok(self, *args: str, text: str = "") -> str:
         """Output of a command that must succeed."""
-        done = self.run(*words, text=text)
-        assert done.returncode == 0, f"{words}: {done.returncode}\n{done.stdout}\n{done.stderr}"
-        return done.stdout
+        result = self.run(*args, text=text)
+        assert result.returncode == 0, f"{args}: {result.returncode}\n{result.stdout}\n{result.stderr}"
+        return result.stdout
 
-    def json(self, *words: str, text: str = "") -> Any:
-        return json.loads(self.good(*words, "--json", text=text))
+    def json(self, *args: str, text: str = "") -> Any:
+        return json.loads(self.run_ok(*args, "--json", text=text))
 
-    def bad(self, *words: str, code: int, text: str = "") -> str:
+    def run_failing(self, *args: str, code: int, text: str = "") -> str:
         """Error of a command that must fail with `code` and without a traceback."""
-        done = self.run(*words, text=text)
-        assert done.returncode == code, f"{words}: {done.returncode}\n{done.stdout}\n{done.stderr}"
-        assert done.stdout == ""
-        assert "Traceback" not in done.stderr
-        return done.stderr
+        result = self.run(*args, text=text)
+        assert result.returncode == code, f"{args}: {result.returncode}\n{result.stdout}\n{result.stderr}"
+        assert result.stdout == ""
+        assert "Traceback" not in result.stderr
+        return result.stderr
 
-    def make(self, *topics: bus.TopicSpec, records: Sequence[bus.NewRecord] = ()) -> None:
+    def create_topics(self, *topics: bus.TopicSpec, records: Sequence[bus.NewRecord] = ()) -> None:
 
         async def work() -> None:
-            async with bus.open_bus("embedded:", data_dir=self.data_dir) as opened:
-                await opened.create_topics(topics)
-                await opened.publish(records)
+            async with bus.open_bus("embedded:", data_dir=self.data_dir) as event_bus:
+                await event_bus.create_topics(topics)
+                await event_bus.publish(records)
 
         asyncio.run(work())
 
-    def start(self, *words: str, errors: int = subprocess.STDOUT) -> subprocess.Popen[str]:
+    def start(self, *args: str, errors: int = subprocess.STDOUT) -> subprocess.Popen[str]:
         process = subprocess.Popen(
-            [*self.command, *words],
+            [*self.command, *args],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=errors,
@@ -147,34 +147,34 @@ class Sixfold:
 def _log_to_standard_error() -> None:
     """Otherwise what runs beside a command logs to that command's standard output."""
     if not structlog.is_configured():
-        logs.to_terminal(level=logging.WARNING, everything=False)
+        logs.to_terminal(level=logging.WARNING, include_stdlib=False)
 
 
-def until(process: subprocess.Popen[str], words: str) -> str:
-    """Output of a process up to a line with `words`."""
+def read_until(process: subprocess.Popen[str], marker: str) -> str:
+    """Output of a process up to a line with `marker`."""
     assert process.stdout is not None
     lines: list[str] = []
     for line in process.stdout:
         lines.append(line)
-        if words in line:
+        if marker in line:
             return "".join(lines)
-    raise AssertionError(f"ended without {words!r}:\n{''.join(lines)}")
+    raise AssertionError(f"ended without {marker!r}:\n{''.join(lines)}")
 
 
-def end(process: subprocess.Popen[str], number: signal.Signals = signal.SIGTERM) -> str:
+def terminate(process: subprocess.Popen[str], signal_number: signal.Signals = signal.SIGTERM) -> str:
     """The rest of the output of a process that a signal ends, which must go well."""
-    process.send_signal(number)
-    said, _ = process.communicate(timeout=60)
-    assert process.returncode == 0, said
-    return said
+    process.send_signal(signal_number)
+    output, _ = process.communicate(timeout=60)
+    assert process.returncode == 0, output
+    return output
 
 
 @contextlib.contextmanager
-def running(sixfold: Sixfold, *words: str, ready: str) -> Iterator[subprocess.Popen[str]]:
+def running(sixfold: Sixfold, *args: str, ready: str) -> Iterator[subprocess.Popen[str]]:
     """Run a command during the block, from the line with `ready` on."""
-    process = sixfold.start(*words)
+    process = sixfold.start(*args)
     try:
-        until(process, ready)
+        read_until(process, ready)
         yield process
     finally:
         process.terminate()
@@ -184,21 +184,21 @@ def running(sixfold: Sixfold, *words: str, ready: str) -> Iterator[subprocess.Po
             process.kill()
 
 
-def eventually(check: Callable[[], Any], what: str) -> Any:
-    """First true answer of `check`, which calls a command."""
+def eventually(check: Callable[[], Any], description: str) -> Any:
+    """First true result of `check`, which calls a command."""
     deadline = time.monotonic() + 150  # noqa: TID251 (the test's own time)
-    while not (found := check()):
-        assert time.monotonic() < deadline, what  # noqa: TID251
+    while not (result := check()):
+        assert time.monotonic() < deadline, description  # noqa: TID251
         time.sleep(POLL_S)
-    return found
+    return result
 
 
 def protect_root_key(sixfold: Sixfold) -> Path:
-    """Create a root key that a backup accepts. Returns the folder that `CREDENTIALS_DIRECTORY` must name."""
-    folder = sixfold.data_dir.parent
-    (folder / key_file.NAME).touch(0o600)
-    (folder / key_file.NAME).write_bytes(bytes(range(32)))
+    """Create a root key that a backup accepts. Returns the directory that `CREDENTIALS_DIRECTORY` must name."""
+    directory = sixfold.data_dir.parent
+    (directory / key_file.NAME).touch(0o600)
+    (directory / key_file.NAME).write_bytes(bytes(range(32)))
     credential = key_file.CredentialSeal()
-    credential.open(seal.UnsealSecret(credentials=folder))
+    credential.open(seal.UnsealSecret(credentials=directory))
     root_key.create(sixfold.data_dir, seal=credential)
-    return folder
+    return directory

@@ -12,14 +12,14 @@ from tests.runtime.cli import commands
 
 @pytest.fixture
 def sixfold(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[commands.Sixfold]:
-    """The command line with a new data folder, and an application next to it. What it started ends with the test."""
+    """The command line with a new data directory, and an application next to it. What it started ends with the test."""
     monkeypatch.delitem(sys.modules, "orders", raising=False)
     monkeypatch.setattr(sys, "path", [*sys.path])
     for name in ("SIXFOLD_DATA_DIR", "SIXFOLD_BUS", "SIXFOLD_APP"):
         monkeypatch.delenv(name, raising=False)
-    made = commands.Sixfold(tmp_path / "data")
-    yield made
-    made.kill()
+    cli = commands.Sixfold(tmp_path / "data")
+    yield cli
+    cli.kill()
 
 
 @pytest.fixture

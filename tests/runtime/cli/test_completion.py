@@ -17,13 +17,13 @@ from sixfold.files import system_file
 
 
 def complete(sixfold: Sixfold, line: str) -> list[str]:
-    """Returns the answer to the request that the script for bash sends for Tab at the end of `line`."""
-    words = ["sixfold", "--data-dir", str(sixfold.data_dir), *line.split(" ")]
+    """Returns the response to the request that the script for bash sends for Tab at the end of `line`."""
+    args = ["sixfold", "--data-dir", str(sixfold.data_dir), *line.split(" ")]
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("_SIXFOLD_COMPLETE", "complete_bash")
-        patch.setenv("COMP_WORDS", shlex.join(words))
-        patch.setenv("COMP_CWORD", str(len(words) - 1))
-        return sixfold.good().split()
+        patch.setenv("COMP_WORDS", shlex.join(args))
+        patch.setenv("COMP_CWORD", str(len(args) - 1))
+        return sixfold.run_ok().split()
 
 
 @pytest.mark.parametrize(
@@ -51,7 +51,7 @@ def test_commands_options_and_names_are_completed(sixfold: Sixfold, line: str, e
 
 def test_the_functions_of_the_running_system_are_completed(sixfold: Sixfold) -> None:
     sixfold.data_dir.mkdir()
-    functions = capability.installed().declared
+    functions = capability.load_catalog().declared
     system = system_file.System(pid=os.getpid(), bus_url="embedded:", gateway_url="", functions=functions)
     system_file.write(sixfold.data_dir, system)
     assert complete(sixfold, "dlq list pipeline.sou") == ["pipeline.source"]
@@ -59,7 +59,7 @@ def test_the_functions_of_the_running_system_are_completed(sixfold: Sixfold) -> 
 
 def test_the_list_of_commands_imports_none_of_them(sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(main, "load")
-    assert set(main.VERBS) < set(complete(sixfold, ""))
+    assert set(main.COMMANDS) < set(complete(sixfold, ""))
 
 
 def test_bash_completes_with_the_printed_script(tmp_path: Path) -> None:

@@ -34,35 +34,35 @@ async def ship(order: OrderPlaced, ctx: Context) -> None:
 """
 
 
-def examined(sixfold: Sixfold, *words: str, options: tuple[str, ...] = ()) -> dict[str, Any]:
+def run_doctor(sixfold: Sixfold, *args: str, options: tuple[str, ...] = ()) -> dict[str, Any]:
     """The results by check. The exit code says whether one is a fault."""
-    done = sixfold.run(*options, "doctor", "--json", "--port", "0", *words)
-    results = {each["check"]: each for each in json.loads(done.stdout)}
-    assert done.returncode == any(each["status"] == "fault" for each in results.values()), done.stderr
+    completed = sixfold.run(*options, "doctor", "--json", "--port", "0", *args)
+    results = {result["check"]: result for result in json.loads(completed.stdout)}
+    assert completed.returncode == any(result["status"] == "fault" for result in results.values()), completed.stderr
     return results
 
 
-def says(result: dict[str, Any], status: str, found: str, fix: str) -> bool:
+def has_problem(result: dict[str, Any], status: str, description: str, fix: str) -> bool:
     return result["status"] == status and any(
-        found in each["found"] and fix in each["fix"] for each in result["problems"]
+        description in problem["found"] and fix in problem["fix"] for problem in result["problems"]
     )
 
 
 @pytest.fixture(autouse=True)
-def programs_are_looked_up_again() -> Iterator[None]:
+def cleared_program_caches() -> Iterator[None]:
     """What is known of the machine's programs is cached for a process."""
-    caches = (sandbox.missing, command.version)
-    for each in caches:
-        each.cache_clear()
+    caches = (sandbox.unavailable_reason, command.version)
+    for cache in caches:
+        cache.cache_clear()
     yield
-    for each in caches:
-        each.cache_clear()
+    for cache in caches:
+        cache.cache_clear()
 
 
-def test_a_machine_without_a_data_folder_has_no_fault_and_gets_no_folder(sixfold: Sixfold) -> None:
-    said = sixfold.good("doctor", "--port", "0")
-    assert "skipped processes: no system of `sixfold up` runs" in said
-    assert "ok      root-key" in said
+def test_a_machine_without_a_data_directory_has_no_fault_and_gets_no_directory(sixfold: Sixfold) -> None:
+    output = sixfold.run_ok("doctor", "--port", "0")
+    assert "skipped processes: no system of `sixfold up` runs" in output
+    assert "ok      root-key" in output
     assert not sixfold.data_dir.exists()
 
 
@@ -79,22 +79,22 @@ def newer_version(sixfold: Sixfold) -> None:
 
 
 def damaged_log(sixfold: Sixfold) -> None:
-    sixfold.make(bus.TopicSpec(name="orders"))
+    sixfold.create_topics(bus.TopicSpec(name="orders"))
     with (sixfold.data_dir / "bus" / "log.sqlite").open("r+b") as file:
         file.write(bytes(64))
 
 
 def topic_without_compaction(sixfold: Sixfold) -> None:
     """As a Kafka creates one by itself."""
-    sixfold.make(bus.TopicSpec(name="system.schemas", partitions=1))
+    sixfold.create_topics(bus.TopicSpec(name="system.schemas", partitions=1))
 
 
 def topic_with_other_partitions(sixfold: Sixfold) -> None:
-    sixfold.make(bus.TopicSpec(name="system.replies", partitions=7))
+    sixfold.create_topics(bus.TopicSpec(name="system.replies", partitions=7))
 
 
 def join_of_unequal_topics(sixfold: Sixfold) -> None:
-    sixfold.make(bus.TopicSpec(name="order.paid", partitions=4))
+    sixfold.create_topics(bus.TopicSpec(name="order.paid", partitions=4))
     sixfold.rewrite(ORDERS + JOIN)
 
 
@@ -118,17 +118,19 @@ def no_passphrase(sixfold: Sixfold) -> None:
 
 def sealed(sixfold: Sixfold) -> None:
     no_passphrase(sixfold)
-    sixfold.good("kms", "seal")
+    sixfold.run_ok("kms", "seal")
 
 
 def failing_backup(sixfold: Sixfold) -> None:
-    backup.write(sixfold.data_dir, backup.Settings(url=(sixfold.data_dir.parent / "store").as_uri(), started_ms=0))
-    backup.write_status(sixfold.data_dir, backup.Status(problem="the store is full"))
+    backup.write(
+        sixfold.data_dir, backup.SystemBackupSettings(url=(sixfold.data_dir.parent / "store").as_uri(), started_ms=0)
+    )
+    backup.write_status(sixfold.data_dir, backup.SystemBackupStatus(problem="the store is full"))
 
 
 CASES = [
-    (open_token, "data-folder", "fault", "lets other users read it", "chmod 600"),
-    (unfinished_restore, "data-folder", "fault", "has not finished", "sixfold restore"),
+    (open_token, "data-directory", "fault", "lets other users read it", "chmod 600"),
+    (unfinished_restore, "data-directory", "fault", "has not finished", "sixfold restore"),
     (newer_version, "formats", "fault", "Sixfold 9.0 has used tables in format 7", "use that version"),
     (damaged_log, "bus", "fault", "cannot read the log", "restore it from a copy"),
     (topic_without_compaction, "topics", "fault", "cleanup is delete, expected compact", "topics apply"),
@@ -143,55 +145,63 @@ CASES = [
 ]
 
 
-@pytest.mark.parametrize(("provoke", "check", "status", "found", "fix"), CASES, ids=[c[0].__name__ for c in CASES])
+@pytest.mark.parametrize(
+    ("provoke", "check", "status", "description", "fix"), CASES, ids=[c[0].__name__ for c in CASES]
+)
 def test_a_fault_is_found_without_a_running_system_and_nothing_is_changed(
-    sixfold: Sixfold, app: list[str], provoke: Callable[[Sixfold], None], check: str, status: str, found: str, fix: str
+    sixfold: Sixfold,
+    app: list[str],
+    provoke: Callable[[Sixfold], None],
+    check: str,
+    status: str,
+    description: str,
+    fix: str,
 ) -> None:
     sixfold.data_dir.mkdir(mode=0o700)
     provoke(sixfold)
     before = disks.contents(sixfold.data_dir)
-    results = examined(sixfold, *app)
-    assert says(results[check], status, found, fix), results[check]
-    assert {name for name, each in results.items() if each["status"] == "fault"} <= {check}
+    results = run_doctor(sixfold, *app)
+    assert has_problem(results[check], status, description, fix), results[check]
+    assert {name for name, result in results.items() if result["status"] == "fault"} <= {check}
     assert disks.contents(sixfold.data_dir) == before
 
 
 def test_a_full_disk_is_found_and_one_that_is_nearly_full_gets_a_warning(sixfold: Sixfold) -> None:
     with disks.small(sixfold.data_dir, size="101m"):
-        assert says(examined(sixfold)["disk"], "warning", "106 MB free", "free some space")
+        assert has_problem(run_doctor(sixfold)["disk"], "warning", "106 MB free", "free some space")
         (sixfold.data_dir / "ballast").write_bytes(bytes(7_000_000))
-        assert says(examined(sixfold)["disk"], "fault", "99 MB free", "free some space")
+        assert has_problem(run_doctor(sixfold)["disk"], "fault", "99 MB free", "free some space")
 
 
 def test_a_port_in_use_is_found(sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(listener, "_HEALTH_S", 0.05)  # it asks who listens there
+    monkeypatch.setattr(listener, "_HEALTH_TIMEOUT_S", 0.05)  # it asks who listens there
     with socket.create_server(("127.0.0.1", 0)) as other:
-        result = examined(sixfold, "--port", str(other.getsockname()[1]))["port"]
-    assert says(result, "fault", "in use by another process", "--port"), result
+        result = run_doctor(sixfold, "--port", str(other.getsockname()[1]))["port"]
+    assert has_problem(result, "fault", "in use by another process", "--port"), result
 
 
 def test_missing_programs_are_found(sixfold: Sixfold, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    results = examined(sixfold)
-    assert says(results["git"], "fault", "git is not on PATH", "apt install git")
-    assert says(results["sandbox"], "warning", "no bubblewrap", "apt install bubblewrap")
-    assert "git" not in examined(sixfold, "--only", "kms")
+    results = run_doctor(sixfold)
+    assert has_problem(results["git"], "fault", "git is not on PATH", "apt install git")
+    assert has_problem(results["sandbox"], "warning", "no bubblewrap", "apt install bubblewrap")
+    assert "git" not in run_doctor(sixfold, "--only", "kms")
 
 
-def test_a_kafka_that_does_not_answer_is_found(sixfold: Sixfold) -> None:
+def test_unreachable_kafka_is_found(sixfold: Sixfold) -> None:
     with socket.socket() as reserved:
         reserved.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{reserved.getsockname()[1]}"
-        results = examined(sixfold, options=("--bus", f"kafka://{address}"))
-    assert says(results["bus"], "fault", address, "address"), results["bus"]
+        results = run_doctor(sixfold, options=("--bus", f"kafka://{address}"))
+    assert has_problem(results["bus"], "fault", address, "address"), results["bus"]
     assert results["topics"]["status"] == "skipped"
     assert not sixfold.data_dir.exists()
 
 
 def test_a_check_of_a_capability_that_breaks_hides_no_other(sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch) -> None:
     broken = capability.Capability(name="theirs", summary="", checks={"theirs": "not_installed:problems"})
-    monkeypatch.setattr(capability, "installed", lambda *_, **__: capability.Catalog([broken]))
-    results = examined(sixfold)
+    monkeypatch.setattr(capability, "load_catalog", lambda *_, **__: capability.Catalog([broken]))
+    results = run_doctor(sixfold)
     assert "not_installed:problems cannot be imported" in results["theirs"]["problems"][0]["found"]
     assert results["port"]["status"] == "ok"
 
@@ -199,11 +209,11 @@ def test_a_check_of_a_capability_that_breaks_hides_no_other(sixfold: Sixfold, mo
 def test_a_halted_function_and_dead_letters_are_found_beside_sixfold_run(sixfold: Sixfold, app: list[str]) -> None:
     sixfold.rewrite(ORDERS + UNDECLARED)
     with running(sixfold, "run", str(sixfold.app), ready="ready"):
-        assert examined(sixfold)["functions"]["status"] == "ok"
-        sixfold.good(*app, "publish", "order.placed", "--data", ORDER.replace("5", "-5"))
-        eventually(lambda: len(examined(sixfold, "--only", "iam")["functions"]["problems"]) == 2, "both are found")
-        result = examined(sixfold)["functions"]
-        assert says(result, "fault", "ship is halted", "start it again"), result
-        assert says(result, "fault", "dead letters wait in accept.dlq", "dlq redrive")
-        sixfold.good(*app, "dlq", "drop", "accept", "--all")
-        assert "dead letters" not in str(examined(sixfold)["functions"])
+        assert run_doctor(sixfold)["functions"]["status"] == "ok"
+        sixfold.run_ok(*app, "publish", "order.placed", "--data", ORDER.replace("5", "-5"))
+        eventually(lambda: len(run_doctor(sixfold, "--only", "iam")["functions"]["problems"]) == 2, "both are found")
+        result = run_doctor(sixfold)["functions"]
+        assert has_problem(result, "fault", "ship is halted", "start it again"), result
+        assert has_problem(result, "fault", "dead letters wait in accept.dlq", "dlq redrive")
+        sixfold.run_ok(*app, "dlq", "drop", "accept", "--all")
+        assert "dead letters" not in str(run_doctor(sixfold)["functions"])

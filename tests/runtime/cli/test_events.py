@@ -27,23 +27,23 @@ from sixfold.worker import dead_letters
 
 @pytest.fixture
 def sample(sixfold: Sixfold) -> dict[str, Any]:
-    found: dict[str, Any] = json.loads(sixfold.good("event", "sample", "git.pushed"))
-    return found
+    sample_event: dict[str, Any] = json.loads(sixfold.run_ok("event", "sample", "git.pushed"))
+    return sample_event
 
 
-def stored(sixfold: Sixfold, topic: str = "git.pushed", *app: str) -> list[dict[str, Any]]:
-    return [json.loads(line) for line in sixfold.good(*app, "tail", topic, "--json").splitlines()]
+def read_events(sixfold: Sixfold, topic: str = "git.pushed", *app: str) -> list[dict[str, Any]]:
+    return [json.loads(line) for line in sixfold.run_ok(*app, "tail", topic, "--json").splitlines()]
 
 
 def test_a_sample_event_can_be_published_many_times_and_shown(sixfold: Sixfold, sample: dict[str, Any]) -> None:
     positions = sixfold.json("publish", "git.pushed", "--count", "25", "--data", json.dumps(sample))
-    events = stored(sixfold)
-    assert [{name: each[name] for name in ("topic", "partition", "offset", "id")} for each in events] == positions
-    assert len({each["id"] for each in events}) == 25
+    events = read_events(sixfold)
+    assert [{name: event[name] for name in ("topic", "partition", "offset", "id")} for event in events] == positions
+    assert len({event["id"] for event in events}) == 25
     assert (events[0]["data"], events[0]["type"], events[0]["source"]) == (sample, "git.pushed", "/cli")
     assert events[0]["partitionkey"] == sample["repository"]
-    assert sample["repository"] in sixfold.good("tail", "git.pushed")
-    assert "git.pushed" in sixfold.bad("tail", "git.pushd", code=2)
+    assert sample["repository"] in sixfold.run_ok("tail", "git.pushed")
+    assert "git.pushed" in sixfold.run_failing("tail", "git.pushd", code=2)
 
 
 def test_a_file_of_events_is_published_in_order(sixfold: Sixfold, sample: dict[str, Any]) -> None:
@@ -52,21 +52,21 @@ def test_a_file_of_events_is_published_in_order(sixfold: Sixfold, sample: dict[s
     path.write_text("\n\n".join(lines))
     assert len(sixfold.json("publish", "git.pushed", "--file", str(path))) == 1200
     assert len(sixfold.json("publish", "git.pushed", "--file", "-", text=lines[0])) == 1
-    assert [event["data"]["pushed_at_ms"] for event in stored(sixfold)] == [*range(1200), 0]
+    assert [event["data"]["pushed_at_ms"] for event in read_events(sixfold)] == [*range(1200), 0]
 
 
 @pytest.mark.parametrize(
-    ("more", "said"),
+    ("extra_fields", "message"),
     [({"noet": "x"}, "mean note"), ({"amount_cents": 2**80}, ""), ({"note": "x" * 1_000_001}, "1,000,000")],
     ids=["an unknown field", "a number beyond 64 bits", "too large"],
 )
 def test_an_invalid_event_is_named_and_nothing_is_published(
-    sixfold: Sixfold, app: list[str], more: dict[str, Any], said: str
+    sixfold: Sixfold, app: list[str], extra_fields: dict[str, Any], message: str
 ) -> None:
-    text = f"{ORDER}\n{ORDER}\n{json.dumps(json.loads(ORDER) | more)}\n"
-    error = sixfold.bad(*app, "publish", "order.placed", "--file", "-", code=2, text=text)
+    text = f"{ORDER}\n{ORDER}\n{json.dumps(json.loads(ORDER) | extra_fields)}\n"
+    error = sixfold.run_failing(*app, "publish", "order.placed", "--file", "-", code=2, text=text)
     assert "line 3" in error
-    assert said in error
+    assert message in error
     assert not (sixfold.data_dir / "bus").exists()
 
 
@@ -74,28 +74,28 @@ def test_an_invalid_event_is_named_and_nothing_is_published(
 def test_json_that_is_nested_too_deeply_is_reported_with_its_line(sixfold: Sixfold, depth: int, app: list[str]) -> None:
     deep = "[" * depth + "]" * depth
     for text in (deep, '{"order_id": ' + deep + "}", '{"order_id": "o-1", "amount_cents": 1, "x": ' + deep + "}"):
-        said = sixfold.bad(*app, "publish", "order.placed", "--file", "-", code=2, text=text)
-        assert "line 1" in said
-        said += sixfold.bad(*app, "invoke", "accept", "--event", "-", code=2, text=text)
-        assert "Internal error" not in said
-    assert depth < 100_000 or "nested too deeply" in said
+        message = sixfold.run_failing(*app, "publish", "order.placed", "--file", "-", code=2, text=text)
+        assert "line 1" in message
+        message += sixfold.run_failing(*app, "invoke", "accept", "--event", "-", code=2, text=text)
+        assert "Internal error" not in message
+    assert depth < 100_000 or "nested too deeply" in message
     assert not (sixfold.data_dir / "bus").exists()
 
 
 def test_a_topic_and_its_event_type_can_be_named_in_each_others_place(sixfold: Sixfold) -> None:
-    sample = sixfold.good("event", "sample", "kms.audit.checkpoints")
-    sixfold.good("publish", "kms.audit.checkpoints", "--data", sample)
-    assert "audit.checkpointed" in sixfold.good("tail", "audit.checkpointed")
-    assert "access.key.used" in sixfold.bad("event", "sample", "iam.directory", code=2)
+    sample = sixfold.run_ok("event", "sample", "kms.audit.checkpoints")
+    sixfold.run_ok("publish", "kms.audit.checkpoints", "--data", sample)
+    assert "audit.checkpointed" in sixfold.run_ok("tail", "audit.checkpointed")
+    assert "access.key.used" in sixfold.run_failing("event", "sample", "iam.directory", code=2)
 
 
 def test_tail_starts_and_stops_at_the_given_positions(sixfold: Sixfold, sample: dict[str, Any]) -> None:
-    sixfold.good("publish", "git.pushed", "--count", "5", "--data", json.dumps(sample))
-    assert len(sixfold.good("tail", "git.pushed", "--count", "2").splitlines()) == 2
-    assert sixfold.good("tail", "git.pushed", "--from", "2100-01-01T00:00:00Z") == ""
-    assert len(sixfold.good("tail", "git.pushed", "--from", "2014-11-12T17:00:00Z").splitlines()) == 5
-    assert len(sixfold.good("tail", "git.pushed", "--from", "0").splitlines()) == 5
-    assert "expected earliest" in sixfold.bad("tail", "git.pushed", "--from", "tomorrow", code=2)
+    sixfold.run_ok("publish", "git.pushed", "--count", "5", "--data", json.dumps(sample))
+    assert len(sixfold.run_ok("tail", "git.pushed", "--count", "2").splitlines()) == 2
+    assert sixfold.run_ok("tail", "git.pushed", "--from", "2100-01-01T00:00:00Z") == ""
+    assert len(sixfold.run_ok("tail", "git.pushed", "--from", "2014-11-12T17:00:00Z").splitlines()) == 5
+    assert len(sixfold.run_ok("tail", "git.pushed", "--from", "0").splitlines()) == 5
+    assert "expected earliest" in sixfold.run_failing("tail", "git.pushed", "--from", "tomorrow", code=2)
 
 
 def test_an_undecodable_record_is_shown_as_bytes(sixfold: Sixfold) -> None:
@@ -105,13 +105,13 @@ def test_an_undecodable_record_is_shown_as_bytes(sixfold: Sixfold) -> None:
         bus.NewRecord("odd", b"\x00\x00\x00\x00\x01", headers=[("ce_type", b"git.pushed"), ("ce_id", b"\xff")]),
         bus.NewRecord("odd", b"\xff", headers=[("ce_type", b"no.such\x1b]0;x\x07")]),
     ]
-    sixfold.make(bus.TopicSpec(name="odd", partitions=1), records=odd)
-    events = stored(sixfold, "odd")
-    assert ["data_base64" in each for each in events] == [True, False, True, True]
-    assert ["tombstone" in each for each in events] == [False, True, False, False]
-    assert all("decodeerror" in each for each in events if "data_base64" in each)
+    sixfold.create_topics(bus.TopicSpec(name="odd", partitions=1), records=odd)
+    events = read_events(sixfold, "odd")
+    assert ["data_base64" in event for event in events] == [True, False, True, True]
+    assert ["tombstone" in event for event in events] == [False, True, False, False]
+    assert all("decodeerror" in event for event in events if "data_base64" in event)
     assert events[1]["partitionkey"] == "\\xffgone"
-    text = sixfold.good("tail", "odd")
+    text = sixfold.run_ok("tail", "odd")
     assert len(text.splitlines()) == 4
     assert "\x1b" not in text
     assert "\x07" not in text
@@ -121,21 +121,21 @@ def test_any_topic_can_be_created_written_and_read(sixfold: Sixfold) -> None:
     """JSON, text, keys, headers and tombstones of other programs; no function and no event type is needed."""
     created = sixfold.json("topics", "create", "orders", "--partitions", "1", "--compact")
     assert (created["partitions"], created["cleanup"], created["retention_ms"]) == (1, "compact", None)
-    assert "exists already" in sixfold.bad("topics", "create", "orders", code=2)
+    assert "exists already" in sixfold.run_failing("topics", "create", "orders", code=2)
     raw = ("publish", "--topic", "orders")
-    sixfold.good(*raw, "--key", "o-1", "--data", '{"id": "o-1"}', "--header", "tenant=acme")
-    sixfold.good(*raw, "--key", "o-2", "--file", "-", text="first\nsecond\n")
-    sixfold.good(*raw, "--key", "o-1", "--delete")
-    events = stored(sixfold, "orders")
-    assert [(each["partitionkey"], each.get("data")) for each in events] == [
+    sixfold.run_ok(*raw, "--key", "o-1", "--data", '{"id": "o-1"}', "--header", "tenant=acme")
+    sixfold.run_ok(*raw, "--key", "o-2", "--file", "-", text="first\nsecond\n")
+    sixfold.run_ok(*raw, "--key", "o-1", "--delete")
+    events = read_events(sixfold, "orders")
+    assert [(event["partitionkey"], event.get("data")) for event in events] == [
         ("o-1", {"id": "o-1"}),
         ("o-2", "first"),
         ("o-2", "second"),
         ("o-1", None),
     ]
     assert events[3]["tombstone"]
-    assert '"id"' in sixfold.good("tail", "orders")
-    assert "orders" in sixfold.bad("publish", "--topic", "order", "--data", "x", code=2)
+    assert '"id"' in sixfold.run_ok("tail", "orders")
+    assert "orders" in sixfold.run_failing("publish", "--topic", "order", "--data", "x", code=2)
 
 
 def test_lists_and_samples_of_an_application_are_available_as_json(sixfold: Sixfold, app: list[str]) -> None:
@@ -144,17 +144,17 @@ def test_lists_and_samples_of_an_application_are_available_as_json(sixfold: Sixf
     assert functions["accept"]["emits"] == ["order.accepted"]
     types = {row["type"]: row for row in sixfold.json(*app, "event", "types")}
     assert types["order.placed"]["fields"] == ["order_id", "amount_cents", "note"]
-    sixfold.good(*app, "publish", "order.placed", "--count", "3", "--data", '{"order_id": "o-1", "amount_cents": 1}')
+    sixfold.run_ok(*app, "publish", "order.placed", "--count", "3", "--data", '{"order_id": "o-1", "amount_cents": 1}')
     topics = {row["name"]: row for row in sixfold.json(*app, "topics")}
     assert (topics["order.placed"]["records"], topics["order.placed"]["lag"]) == (3, {"accept": 3})
-    made = json.loads(sixfold.good("event", "sample", "order.placed", *app))
-    assert made == {"order_id": "a order_id", "amount_cents": 1, "note": ""}
+    sample_event = json.loads(sixfold.run_ok("event", "sample", "order.placed", *app))
+    assert sample_event == {"order_id": "a order_id", "amount_cents": 1, "note": ""}
 
 
 @pytest.mark.parametrize("hint", [uuid.UUID, datetime.date, datetime.time, decimal.Decimal])
 def test_a_sample_fits_its_class(hint: type) -> None:
     cls: Any = type("Odd", (Event,), {"__annotations__": {"odd": hint}})
-    assert isinstance(msgspec.convert(publish.sample(cls), cls).odd, hint)
+    assert isinstance(msgspec.convert(publish.build_sample(cls), cls).odd, hint)
 
 
 def test_schemas_of_avro_and_json_events_are_frozen_and_checked(sixfold: Sixfold, app: list[str]) -> None:
@@ -169,17 +169,17 @@ def test_schemas_of_avro_and_json_events_are_frozen_and_checked(sixfold: Sixfold
     second = text.replace('format="json"', 'format="json", version=2')
     for fields, code in (("note: str = ''\n    shop: str = ''", 0), ("note: str = ''\n    shop: str", 1), ("", 0)):
         sixfold.rewrite(second.replace('note: str = ""', fields))
-        frozen(sixfold, 2).unlink()
+        write_frozen_schema(sixfold, 2).unlink()
         sixfold.run(*app, "schema", "freeze")
-        done = sixfold.run(*app, "schema", "check")
-        assert done.returncode == code, done.stdout + done.stderr
-        assert ("shop has no default" in " ".join(done.stdout.split())) == bool(code)
+        result = sixfold.run(*app, "schema", "check")
+        assert result.returncode == code, result.stdout + result.stderr
+        assert ("shop has no default" in " ".join(result.stdout.split())) == bool(code)
         assert sixfold.run(*app, "schema", "diff", "order.placed").returncode == code
     sixfold.rewrite("from typing import Any\n" + text.replace("amount_cents: int", "amount_cents: Any"))
     assert "order.placed is not checked: OrderPlaced.amount_cents" in sixfold.run(*app, "schema", "check").stderr
 
 
-def frozen(sixfold: Sixfold, version: int, *more: dict[str, Any]) -> Path:
+def write_frozen_schema(sixfold: Sixfold, version: int, *more: dict[str, Any]) -> Path:
     """Writes a schema of orders with the fields `more`."""
     fields = [{"name": "order_id", "type": "string"}, {"name": "amount_cents", "type": "long"}, *more]
     path = sixfold.app.parent / "schemas" / "order.placed" / f"v{version}.avsc"
@@ -189,21 +189,21 @@ def frozen(sixfold: Sixfold, version: int, *more: dict[str, Any]) -> Path:
 
 
 def test_schema_diff_shows_changes_and_what_they_break(sixfold: Sixfold, app: list[str]) -> None:
-    path = frozen(sixfold, 1)
-    found = sixfold.json(*app, "schema", "diff", str(path), "order.placed")
-    assert found["changes"] == [
+    path = write_frozen_schema(sixfold, 1)
+    report = sixfold.json(*app, "schema", "diff", str(path), "order.placed")
+    assert report["changes"] == [
         {"place": "", "what": "doc", "before": "", "after": '"An order."'},
         {"place": "note", "what": "added", "before": "", "after": 'string, default ""'},
     ]
-    assert (found["compatible"], found["level"], found["breaks"]) == (True, "FULL", {"BACKWARD": [], "FORWARD": []})
+    assert (report["compatible"], report["level"], report["breaks"]) == (True, "FULL", {"BACKWARD": [], "FORWARD": []})
     assert sixfold.json(*app, "schema", "diff", "order.placed")["old"] == "order.placed@1"
-    needed = frozen(sixfold, 2, {"name": "shop", "type": "string"})
-    found = json.loads(sixfold.run(*app, "schema", "diff", "order.placed@1", "--json").stdout)
-    assert (found["old"], found["new"]) == ("order.placed@1", "order.placed")
+    needed = write_frozen_schema(sixfold, 2, {"name": "shop", "type": "string"})
+    report = json.loads(sixfold.run(*app, "schema", "diff", "order.placed@1", "--json").stdout)
+    assert (report["old"], report["new"]) == ("order.placed@1", "order.placed")
     broken = sixfold.run(*app, "schema", "diff", "order.placed@1", str(needed), "--json")
     assert broken.returncode == 1
-    found = json.loads(broken.stdout)
-    assert found["breaks"] == {"BACKWARD": ["shop has no default, but is missing in the data"], "FORWARD": []}
+    report = json.loads(broken.stdout)
+    assert report["breaks"] == {"BACKWARD": ["shop has no default, but is missing in the data"], "FORWARD": []}
     for level, code in (("forward", 0), ("none", 0), ("backward", 1)):
         assert sixfold.run(*app, "schema", "diff", "order.placed@1", str(needed), "--level", level).returncode == code
 
@@ -211,31 +211,31 @@ def test_schema_diff_shows_changes_and_what_they_break(sixfold: Sixfold, app: li
 async def test_schema_register_does_what_it_planned(
     sixfold: Sixfold, app: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    frozen(sixfold, 1)
-    frozen(sixfold, 2, {"name": "note", "type": "string", "default": ""})
+    write_frozen_schema(sixfold, 1)
+    write_frozen_schema(sixfold, 2, {"name": "note", "type": "string", "default": ""})
     subject = "order.placed-order.OrderPlaced"
-    async with local_server.served(buses.Place("embedded:", sixfold.data_dir)) as served:
+    async with local_server.serve_registry(buses.BusLocation("embedded:", sixfold.data_dir)) as served:
         url = served.url.removesuffix("/registry")
         system_file.write(sixfold.data_dir, system_file.System(pid=1, bus_url="embedded:", gateway_url=url))
         command = (*app, "schema", "register", "--registry", "embedded:")
 
-        async def registered(*more: str) -> list[tuple[int, str, bool]]:
+        async def register(*more: str) -> list[tuple[int, str, bool]]:
             steps = await asyncio.to_thread(sixfold.json, *command, *more)
             assert {step["subject"] for step in steps} == {subject}
             return [(step["version"], step["action"], step["id"] is not None) for step in steps]
 
-        assert await registered() == [(1, "register", False), (2, "register", False)]
-        assert "2 to register" in await asyncio.to_thread(sixfold.good, *command)
-        assert await served.ask("GET", "/subjects") == []
-        assert await registered("--apply") == [(1, "register", True), (2, "register", True)]
-        assert await served.ask("GET", f"/subjects/{subject}/versions") == [1, 2]
-        assert await registered("--apply", "order.placed") == [(1, "known", True), (2, "known", True)]
+        assert await register() == [(1, "register", False), (2, "register", False)]
+        assert "2 to register" in await asyncio.to_thread(sixfold.run_ok, *command)
+        assert await served.request("GET", "/subjects") == []
+        assert await register("--apply") == [(1, "register", True), (2, "register", True)]
+        assert await served.request("GET", f"/subjects/{subject}/versions") == [1, 2]
+        assert await register("--apply", "order.placed") == [(1, "known", True), (2, "known", True)]
 
         monkeypatch.setenv("SIXFOLD_REGISTRY_URL", f"http://me:{served.token}@{served.url.removeprefix('http://')}")
         diff = (*app, "schema", "diff", f"registry:{subject}@1", f"registry:{subject}", "--json")
-        found = json.loads(await asyncio.to_thread(sixfold.good, *diff))
-        assert (found["old"], found["new"]) == (f"registry:{subject}@1", f"registry:{subject}@2")
-        assert [each["place"] for each in found["changes"]] == ["note"]
+        report = json.loads(await asyncio.to_thread(sixfold.run_ok, *diff))
+        assert (report["old"], report["new"]) == (f"registry:{subject}@1", f"registry:{subject}@2")
+        assert [change["place"] for change in report["changes"]] == ["note"]
         topic = await asyncio.to_thread(sixfold.json, *app, "schema", "register", "--subjects", "topic")
         assert {step["subject"] for step in topic} == {"order.placed-value"}
 
@@ -243,21 +243,21 @@ async def test_schema_register_does_what_it_planned(
 async def test_an_incompatible_schema_prevents_all_registrations(
     sixfold: Sixfold, app: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    frozen(sixfold, 1)
-    frozen(sixfold, 2, {"name": "shop", "type": "string"})
-    async with local_server.served(buses.Place("embedded:", sixfold.data_dir)) as served:
+    write_frozen_schema(sixfold, 1)
+    write_frozen_schema(sixfold, 2, {"name": "shop", "type": "string"})
+    async with local_server.serve_registry(buses.BusLocation("embedded:", sixfold.data_dir)) as served:
         monkeypatch.setenv("SIXFOLD_REGISTRY_URL", served.url)
         monkeypatch.setenv("SIXFOLD_REGISTRY_TOKEN", served.token)
-        done = await asyncio.to_thread(sixfold.run, *app, "schema", "register", "--json")
-        assert done.returncode == 1
-        first, second = json.loads(done.stdout)
+        result = await asyncio.to_thread(sixfold.run, *app, "schema", "register", "--json")
+        assert result.returncode == 1
+        first, second = json.loads(result.stdout)
         assert (first["action"], second["action"]) == ("register", "incompatible")
         [reason] = second["reasons"]
         assert reason == "the new schema cannot read version 1: shop has no default, but is missing in the data"
-        shown = await asyncio.to_thread(sixfold.run, *app, "schema", "register", "--apply")
-        assert (shown.returncode, "nothing was registered" in shown.stdout) == (1, True)
-        assert await served.ask("GET", "/subjects") == []
-        unknown = await asyncio.to_thread(sixfold.bad, *app, "schema", "register", "order.plaecd", code=2)
+        applied = await asyncio.to_thread(sixfold.run, *app, "schema", "register", "--apply")
+        assert (applied.returncode, "nothing was registered" in applied.stdout) == (1, True)
+        assert await served.request("GET", "/subjects") == []
+        unknown = await asyncio.to_thread(sixfold.run_failing, *app, "schema", "register", "order.plaecd", code=2)
         assert "order.placed" in unknown
 
 
@@ -272,24 +272,24 @@ def test_old_and_new_versions_of_an_application_read_each_others_events(
         source.replace("    amount_cents: int\n", "    amount_cents: int\n    shop: str | None = None\n")
     )
     order = {"order_id": "o-1", "amount_cents": 5, "note": "x"}
-    [at] = sixfold.json("--app", str(apps[writer]), "publish", "order.placed", "--data", json.dumps(order))
+    [position] = sixfold.json("--app", str(apps[writer]), "publish", "order.placed", "--data", json.dumps(order))
     app, capture = ["--app", str(apps[reader])], str(sixfold.app.with_name("capture.ndjson"))
-    [event] = stored(sixfold, "order.placed", *app)
+    [event] = read_events(sixfold, "order.placed", *app)
     assert event["data"] == {**order, **({"shop": None} if reader == "new" else {})}
-    place = f"order.placed:{at['partition']}:{at['offset']}"
-    assert sixfold.json(*app, "invoke", "accept", "--from", place)["verdict"] == "ack"
-    sixfold.good(*app, "record", "--topic", "order.placed", "--out", capture)
+    position_text = f"order.placed:{position['partition']}:{position['offset']}"
+    assert sixfold.json(*app, "invoke", "accept", "--from", position_text)["verdict"] == "ack"
+    sixfold.run_ok(*app, "record", "--topic", "order.placed", "--out", capture)
     outcome = sixfold.run(*app, "replay", capture, "accept", "--expect", f"{capture}.json", "--update")
     assert outcome.returncode == 0, outcome.stderr
 
 
-def peak_bytes(sixfold: Sixfold, *words: str) -> int:
+def measure_peak_bytes(sixfold: Sixfold, *args: str) -> int:
     """Highest memory use of a command."""
     with Path(os.devnull).open("w") as nowhere, contextlib.redirect_stdout(nowhere):
         tracemalloc.start(1)
         try:
             with pytest.raises(SystemExit) as end:
-                main.main(["--data-dir", str(sixfold.data_dir), "--app", str(sixfold.app), *words])
+                main.main(["--data-dir", str(sixfold.data_dir), "--app", str(sixfold.app), *args])
             peak = tracemalloc.get_traced_memory()[1]
         finally:
             tracemalloc.stop()
@@ -304,34 +304,37 @@ def test_memory_does_not_grow_with_the_number_of_events(
     file = sixfold.app.with_name("orders.ndjson")
     topic = bus.TopicSpec(name="accept.dlq", partitions=1)
 
-    def words(count: int) -> list[str]:
+    def prepare_args(count: int) -> list[str]:
         if source == "dlq":
-            sixfold.make(topic, records=[bus.NewRecord(topic.name, bytes(500))] * count)
+            sixfold.create_topics(topic, records=[bus.NewRecord(topic.name, bytes(500))] * count)
             return ["dlq", "list", "--json"]
         file.write_text(f"{ORDER}\n" * count)
-        given = ["--file", str(file)] if source == "--file" else ["--data", ORDER, "--count", str(count)]
-        return ["publish", "order.placed", "--json", *given]
+        source_args = ["--file", str(file)] if source == "--file" else ["--data", ORDER, "--count", str(count)]
+        return ["publish", "order.placed", "--json", *source_args]
 
     monkeypatch.setattr(publish, "CHECKED_EVENTS_MAX", 1_000)
-    peak_bytes(sixfold, *words(1_000))  # what is imported and cached once
-    some, many = peak_bytes(sixfold, *words(3_000)), peak_bytes(sixfold, *words(9_000))
-    assert many - some < 3_000_000, f"{some:,} and {many:,} bytes"
+    measure_peak_bytes(sixfold, *prepare_args(1_000))  # what is imported and cached once
+    small_peak, large_peak = (
+        measure_peak_bytes(sixfold, *prepare_args(3_000)),
+        measure_peak_bytes(sixfold, *prepare_args(9_000)),
+    )
+    assert large_peak - small_peak < 3_000_000, f"{small_peak:,} and {large_peak:,} bytes"
 
 
 def test_a_dead_letter_cannot_control_the_terminal(sixfold: Sixfold, app: list[str]) -> None:
     names = ("ce_type", *(dead_letters.PREFIX + name for name in ("error-message", "error-stack", "original-topic")))
     letter = bus.NewRecord("accept.dlq", b"{}", headers=[(name, b"\x1bx") for name in names])
-    sixfold.make(bus.TopicSpec(name="accept.dlq", partitions=1), records=[letter])
-    for words in (("list",), ("show", "accept", "0")):
-        assert "\x1bx" not in sixfold.good(*app, "dlq", *words)
+    sixfold.create_topics(bus.TopicSpec(name="accept.dlq", partitions=1), records=[letter])
+    for args in (("list",), ("show", "accept", "0")):
+        assert "\x1bx" not in sixfold.run_ok(*app, "dlq", *args)
 
 
 def test_a_long_list_of_dead_letters_is_complete(sixfold: Sixfold, app: list[str]) -> None:
     count = output.ROWS_MAX + 1
     name = f"{dead_letters.PREFIX}error-message"
     records = [bus.NewRecord("accept.dlq", None, headers=[(name, b"m-%d." % number)]) for number in range(count)]
-    sixfold.make(bus.TopicSpec(name="accept.dlq", partitions=1), records=records)
-    text = sixfold.good(*app, "dlq", "list")
+    sixfold.create_topics(bus.TopicSpec(name="accept.dlq", partitions=1), records=records)
+    text = sixfold.run_ok(*app, "dlq", "list")
     assert all(f"m-{number}." in text for number in range(count))
     assert [row["offset"] for row in sixfold.json(*app, "dlq", "list")] == list(range(count))
 
@@ -341,10 +344,10 @@ def test_a_partly_published_file_reports_what_was_stored(
 ) -> None:
     monkeypatch.setattr(publish, "CHECKED_EVENTS_MAX", 600)
     text = f"{ORDER}\n" * 1_200 + "oops\n"
-    done = sixfold.run(*app, "publish", "order.placed", "--file", "-", "--json", text=text)
-    assert done.returncode == 2
-    assert "line 1201: not valid JSON" in done.stderr
-    assert "lines up to 1200 were published (1,200 events), the rest was not" in done.stderr
-    assert [each["offset"] for each in json.loads(done.stdout)] == list(range(1_200))
+    result = sixfold.run(*app, "publish", "order.placed", "--file", "-", "--json", text=text)
+    assert result.returncode == 2
+    assert "line 1201: not valid JSON" in result.stderr
+    assert "lines up to 1200 were published (1,200 events), the rest was not" in result.stderr
+    assert [position["offset"] for position in json.loads(result.stdout)] == list(range(1_200))
     quiet = sixfold.run(*app, "publish", "order.placed", "--file", "-", text=text)
     assert (quiet.returncode, quiet.stdout) == (2, "")

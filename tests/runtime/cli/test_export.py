@@ -21,7 +21,7 @@ from sixfold.bus.kafka import transactions
 from sixfold.bus.kafka.state import changelog
 from sixfold.devtools import asyncapi, kafka_acls
 from sixfold.function import AnyFunction
-from sixfold.schema_registry.settings import Identifier, RegistrySettings, Strategy
+from sixfold.schema_registry.settings import Identifier, RegistrySettings, SubjectStrategy
 from sixfold_events import Event
 from sixfold_events.types.git import GitPushed
 from sixfold_functions.kms.handlers import serve
@@ -43,15 +43,15 @@ class Secret(Event, type="acl.secret", topic="secret"):
 async def handler(event: Event, ctx: Context) -> None: ...
 
 
-def allowed(*declared: Any, **named: Any) -> dict[str, set[str]]:
+def get_specific_grants(*declared: Any, **options: Any) -> dict[str, set[str]]:
     """Operations by resource, without those that every function has."""
-    found = kafka_acls.grants(function(name="f", on=declared, **named)(handler), [])
+    grants = kafka_acls.required_grants(function(name="f", on=declared, **options)(handler), [])
     topics_of_all = ("system.processes", "system.schedule", "system.replies", "system.schemas", "f.dlq")
     common = {("group", "f"), *(("topic", name) for name in topics_of_all)}
     return {
-        f"{each.resource} {each.name}{'…' if each.pattern == 'prefixed' else ''}": set(each.operations)
-        for each in found
-        if (each.resource, each.name) not in common and each.why != "redriven dead letters"
+        f"{grant.resource} {grant.name}{'…' if grant.pattern == 'prefixed' else ''}": set(grant.operations)
+        for grant in grants
+        if (grant.resource, grant.name) not in common and grant.reason != "redriven dead letters"
     }
 
 
@@ -62,51 +62,51 @@ NAMED_TIMERS = {"topic f.sixfold-named-timers.changelog": OWN, **TIMERS}
 
 
 def test_a_function_gets_what_it_declares_and_no_more() -> None:
-    assert allowed(In) == {"topic in": READ}
-    assert allowed(In, emits=[Out]) == {"topic in": READ, "topic out": WRITE, **NAMED_TIMERS}
-    assert allowed(In, reads=[Out]) == {"topic in": READ, "topic out": READ}
-    assert allowed(In, emits=[In]) == {"topic in": READ | WRITE, **NAMED_TIMERS}
-    tables = allowed(In, tables=["rows"])
-    assert tables[f"topic {changelog.topic_of('f', 'rows')}"] == OWN
+    assert get_specific_grants(In) == {"topic in": READ}
+    assert get_specific_grants(In, emits=[Out]) == {"topic in": READ, "topic out": WRITE, **NAMED_TIMERS}
+    assert get_specific_grants(In, reads=[Out]) == {"topic in": READ, "topic out": READ}
+    assert get_specific_grants(In, emits=[In]) == {"topic in": READ | WRITE, **NAMED_TIMERS}
+    tables = get_specific_grants(In, tables=["rows"])
+    assert tables[f"topic {changelog.topic_name('f', 'rows')}"] == OWN
     assert "topic f.sixfold-timers.changelog" not in tables
-    assert "topic f.sixfold-seen.changelog" in allowed(In, delivery="effectively-once")
-    exactly = allowed(In, delivery="exactly-once")
+    assert "topic f.sixfold-seen.changelog" in get_specific_grants(In, delivery="effectively-once")
+    exactly = get_specific_grants(In, delivery="exactly-once")
     assert exactly == {"topic in": READ, "transactional-id sixfold:f:…": {"Write", "Describe"}}
     assert transactions.transactional_id("f", TopicPartition("in", 3)).startswith("sixfold:f:")
-    retries = allowed(In, retry=Retry(mode="topic"))
+    retries = get_specific_grants(In, retry=Retry(mode="topic"))
     assert retries == {"topic in": READ, "topic f.retry": READ | {"Write"}, **TIMERS}
 
 
-def granted(*, key_topics: tuple[str, str] | None = None, **declared: Any) -> dict[str, set[str]]:
+def get_grants(*, key_topics: tuple[str, str] | None = None, **declared: Any) -> dict[str, set[str]]:
     """Operations by name of the resource."""
-    found = kafka_acls.grants(function(name="f", **declared)(handler), [], key_topics=key_topics)
-    return {each.name: set(each.operations) for each in found}
+    grants = kafka_acls.required_grants(function(name="f", **declared)(handler), [], key_topics=key_topics)
+    return {grant.name: set(grant.operations) for grant in grants}
 
 
 def test_every_function_may_write_dead_letters_and_reports() -> None:
-    found = granted(on=In, on_failure="failed")
-    assert found["failed"] == found["system.processes"] == WRITE
-    assert found["f"] == {"Read", "Describe"}
-    assert found["system.schedule"] == {"Describe"}
-    assert found["f.retry"] == READ, "what `sixfold dlq redrive` sends back to it"
-    assert granted(every=datetime.timedelta(seconds=5))["system.schedule"] == READ | {"Write"}
+    operations = get_grants(on=In, on_failure="failed")
+    assert operations["failed"] == operations["system.processes"] == WRITE
+    assert operations["f"] == {"Read", "Describe"}
+    assert operations["system.schedule"] == {"Describe"}
+    assert operations["f.retry"] == READ, "what `sixfold dlq redrive` sends back to it"
+    assert get_grants(every=datetime.timedelta(seconds=5))["system.schedule"] == READ | {"Write"}
 
 
 def test_readers_may_read_schemas_and_writers_may_announce_them() -> None:
     schemas = "system.schemas"
-    assert granted(on=In)[schemas] == READ
-    assert granted(on=In, emits=[Out])[schemas] == granted(on=In, replies=[Out])[schemas] == READ | WRITE
-    assert granted(on=GitPushed, emits=[Out])[schemas] == WRITE
-    assert schemas not in granted(on=GitPushed)
+    assert get_grants(on=In)[schemas] == READ
+    assert get_grants(on=In, emits=[Out])[schemas] == get_grants(on=In, replies=[Out])[schemas] == READ | WRITE
+    assert get_grants(on=GitPushed, emits=[Out])[schemas] == WRITE
+    assert schemas not in get_grants(on=GitPushed)
 
 
 def test_users_of_encrypted_fields_may_request_keys() -> None:
     keys = encryption.key_topics()
     assert keys == ("kms.requests", "kms.replies")
     for more in ({"on": Secret}, {"emits": [Secret]}, {"replies": Secret}, {"reads": Secret}):
-        found = granted(key_topics=keys, **{"on": In, **more})
-        assert (found["kms.requests"], found["kms.replies"]) == (WRITE, READ)
-    assert not granted(key_topics=keys, on=In, emits=[Out]).keys() & set(keys)
+        operations = get_grants(key_topics=keys, **{"on": In, **more})
+        assert (operations["kms.requests"], operations["kms.replies"]) == (WRITE, READ)
+    assert not get_grants(key_topics=keys, on=In, emits=[Out]).keys() & set(keys)
 
 
 @pytest.mark.parametrize(
@@ -115,28 +115,32 @@ def test_users_of_encrypted_fields_may_request_keys() -> None:
     ids=["build", "serve"],
 )
 def test_system_functions_may_read_the_topics_that_they_follow(declared: AnyFunction, read: set[str]) -> None:
-    assert read <= {each.name for each in kafka_acls.grants(declared, []) if set(each.operations) >= READ}
+    assert read <= {grant.name for grant in kafka_acls.required_grants(declared, []) if set(grant.operations) >= READ}
 
 
 def test_topic_patterns_become_prefixes_or_known_topics() -> None:
     topics = ("eu.orders", "us.orders", "orders")
-    made = function(name="f", on=In, topics=["eu.*", "*.orders", "plain"])(handler)
-    found = {(each.name, each.pattern) for each in kafka_acls.grants(made, topics) if each.why == "consumes"}
-    assert found == {("eu.", "prefixed"), ("eu.orders", "literal"), ("us.orders", "literal"), ("plain", "literal")}
+    declared = function(name="f", on=In, topics=["eu.*", "*.orders", "plain"])(handler)
+    resources = {
+        (grant.name, grant.pattern)
+        for grant in kafka_acls.required_grants(declared, topics)
+        if grant.reason == "consumes"
+    }
+    assert resources == {("eu.", "prefixed"), ("eu.orders", "literal"), ("us.orders", "literal"), ("plain", "literal")}
     everything = function(name="f", on=In, topics="*")(handler)
-    assert ("*", "literal") in {(each.name, each.pattern) for each in kafka_acls.grants(everything, topics)}
+    assert ("*", "literal") in {(grant.name, grant.pattern) for grant in kafka_acls.required_grants(everything, topics)}
 
 
 def test_the_output_is_commands_of_kafka_acls(sixfold: Sixfold, app: list[str]) -> None:
-    lines = sixfold.good(*app, "kafka-acls", "accept").splitlines()
-    words = [shlex.split(line) for line in lines]
-    assert all(each[:3] == ["kafka-acls.sh", "--bootstrap-server", "$KAFKA"] for each in words)
-    [placed] = [each for each in words if "order.placed" in each]
+    lines = sixfold.run_ok(*app, "kafka-acls", "accept").splitlines()
+    commands = [shlex.split(line) for line in lines]
+    assert all(args[:3] == ["kafka-acls.sh", "--bootstrap-server", "$KAFKA"] for args in commands)
+    [placed] = [args for args in commands if "order.placed" in args]
     assert placed[3:] == shlex.split(
         "--add --allow-principal User:accept --operation Read --operation Describe --operation DescribeConfigs "
         "--topic order.placed --resource-pattern-type literal"
     )
-    [line, *_] = sixfold.good(
+    [line, *_] = sixfold.run_ok(
         *app,
         *("--bus", "kafka://a:9092,b:9092", "kafka-acls"),
         *("--principal-template", "User:CN={function},O=My Shop", "--command-config", "admin.properties"),
@@ -146,33 +150,35 @@ def test_the_output_is_commands_of_kafka_acls(sixfold: Sixfold, app: list[str]) 
 
 
 def test_json_and_strimzi_formats_agree(sixfold: Sixfold, app: list[str]) -> None:
-    grants = json.loads(sixfold.good(*app, "kafka-acls", "--format", "json"))
+    grants = json.loads(sixfold.run_ok(*app, "kafka-acls", "--format", "json"))
     assert sixfold.json(*app, "kafka-acls") == grants
-    assert {each["function"] for each in grants} == {"accept"}
-    assert {"kms.serve", "volume.tracker"} <= {each["function"] for each in sixfold.json("kafka-acls")}
-    [user] = yaml.safe_load_all(sixfold.good(*app, "kafka-acls", "--format", "strimzi", "--cluster", "mine"))
+    assert {grant["function"] for grant in grants} == {"accept"}
+    assert {"kms.serve", "volume.tracker"} <= {grant["function"] for grant in sixfold.json("kafka-acls")}
+    [user] = yaml.safe_load_all(sixfold.run_ok(*app, "kafka-acls", "--format", "strimzi", "--cluster", "mine"))
     assert user["kind"] == "KafkaUser"
     assert user["metadata"] == {"name": "accept", "labels": {"strimzi.io/cluster": "mine"}}
     kinds = {"topic": "topic", "group": "group", "transactional-id": "transactionalId"}
     patterns = {"literal": "literal", "prefixed": "prefix"}
     assert [
-        (each["resource"]["type"], each["resource"]["name"], each["resource"]["patternType"], each["operations"])
-        for each in user["spec"]["authorization"]["acls"]
-    ] == [(kinds[each["resource"]], each["name"], patterns[each["pattern"]], each["operations"]) for each in grants]
+        (acl["resource"]["type"], acl["resource"]["name"], acl["resource"]["patternType"], acl["operations"])
+        for acl in user["spec"]["authorization"]["acls"]
+    ] == [
+        (kinds[grant["resource"]], grant["name"], patterns[grant["pattern"]], grant["operations"]) for grant in grants
+    ]
 
 
 def resolve(document: Any, reference: dict[str, str]) -> Any:
-    found = document
+    node = document
     for part in reference["$ref"].removeprefix("#/").split("/"):
-        found = found[part.replace("~1", "/").replace("~0", "~")]
-    return found
+        node = node[part.replace("~1", "/").replace("~0", "~")]
+    return node
 
 
 def references(node: Any) -> list[dict[str, str]]:
     if isinstance(node, dict):
         own = [node] if isinstance(node.get("$ref"), str) else []
-        return own + [each for value in node.values() for each in references(value)]
-    return [each for value in node for each in references(value)] if isinstance(node, list) else []
+        return own + [reference for value in node.values() for reference in references(value)]
+    return [reference for value in node for reference in references(value)] if isinstance(node, list) else []
 
 
 class Odd(Event, type="odd/type ~1", topic="odd"):
@@ -182,11 +188,13 @@ class Odd(Event, type="odd/type ~1", topic="odd"):
 def validate(document: Any) -> None:
     """Against the official schema. Each reference must lead somewhere."""
     try:
-        folder = npm.package("@asyncapi/specs", "6.11.1")
+        directory = npm.package("@asyncapi/specs", "6.11.1")
     except npm.NoPackageError as error:
         missing(str(error))
-    jsonschema.Draft7Validator(json.loads((folder / "schemas/3.0.0-without-$id.json").read_text())).validate(document)
-    assert all(resolve(document, each) for each in references(document))
+    jsonschema.Draft7Validator(json.loads((directory / "schemas/3.0.0-without-$id.json").read_text())).validate(
+        document
+    )
+    assert all(resolve(document, reference) for reference in references(document))
 
 
 def test_the_asyncapi_document_of_all_installed_functions_is_valid(sixfold: Sixfold) -> None:
@@ -202,10 +210,14 @@ def test_an_asyncapi_document_with_brokers_registry_patterns_and_lambda_function
         lambda_function(lambda event, context: None, name="raw", topics=["odd", "plain"]),
     ]
     topics = [TopicSpec(name=name, retention_ms=None, replication=3) for name in ("odd", "eu.a", "us.a", "eu.a.dlq")]
-    registry = RegistrySettings(urls=("https://registry",), identifier=Identifier.HEADER, subjects=Strategy.RECORD)
-    document = asyncapi.document(declared, topics, title="t", version="1", brokers=["a:1", "b:2"], registry=registry)
+    registry = RegistrySettings(
+        urls=("https://registry",), identifier=Identifier.HEADER, subjects=SubjectStrategy.RECORD
+    )
+    document = asyncapi.build_document(
+        declared, topics, title="t", version="1", brokers=["a:1", "b:2"], registry=registry
+    )
     validate(document)
-    messages = {name: len(each["messages"]) for name, each in document["channels"].items()}
+    messages = {name: len(channel["messages"]) for name, channel in document["channels"].items()}
     assert messages == {"odd": 1, "git.pushed": 1, "eu.a": 1, "plain": 0}
     assert "messages" not in document["operations"]["raw.receive.odd"], "then it is all messages of the channel"
     server, binding = document["servers"]["broker-2"], document["channels"]["odd"]["bindings"]["kafka"]
@@ -238,11 +250,11 @@ def test_the_asyncapi_document_contains_the_declarations(sixfold: Sixfold, app: 
 
 
 def test_asyncapi_check_compares_a_file(sixfold: Sixfold, app: list[str]) -> None:
-    kept = sixfold.app.parent / "asyncapi.yaml"
-    kept.write_text(sixfold.good(*app, "asyncapi"))
-    assert sixfold.good(*app, "asyncapi", "--check", str(kept)) == ""
-    kept.write_text(sixfold.good(*app, "asyncapi", "--json").replace('"partitions": 6', '"partitions": 12', 1))
-    done = sixfold.run(*app, "asyncapi", "--check", str(kept))
-    assert done.returncode == 1
-    assert "-        partitions: 12" in done.stdout.splitlines()
-    assert "+        partitions: 6" in done.stdout.splitlines()
+    path = sixfold.app.parent / "asyncapi.yaml"
+    path.write_text(sixfold.run_ok(*app, "asyncapi"))
+    assert sixfold.run_ok(*app, "asyncapi", "--check", str(path)) == ""
+    path.write_text(sixfold.run_ok(*app, "asyncapi", "--json").replace('"partitions": 6', '"partitions": 12', 1))
+    result = sixfold.run(*app, "asyncapi", "--check", str(path))
+    assert result.returncode == 1
+    assert "-        partitions: 12" in result.stdout.splitlines()
+    assert "+        partitions: 6" in result.stdout.splitlines()

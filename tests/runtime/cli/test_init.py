@@ -46,9 +46,9 @@ def test_a_new_project_has_the_code_of_the_quickstart_and_no_sixfold_from_an_ind
 
 
 def test_the_wheel_of_a_project_has_the_files_of_a_released_wheel(sixfold: Sixfold, workspace: Path) -> None:
-    sixfold.good("init", "shop")
+    sixfold.run_ok("init", "shop")
     [path] = workspace.glob("shop/vendor/*.whl")
-    released_path = releases.wheel(ROOT, workspace / "dist")
+    released_path = releases.build_wheel(ROOT, workspace / "dist")
     with zipfile.ZipFile(path) as wheel, zipfile.ZipFile(released_path) as released:
         assert (path.name, sorted(wheel.namelist())) == (released_path.name, sorted(released.namelist()))
         code = [name for name in released.namelist() if ".dist-info/" not in name]
@@ -59,7 +59,7 @@ def test_the_wheel_of_a_project_has_the_files_of_a_released_wheel(sixfold: Sixfo
     "name", ["Shop", "1shop", "my shop", "shop-", "a.b", "x" * 65, "class", "json", "sixfold", "msgspec", "tests", "/"]
 )
 def test_a_name_that_cannot_be_a_package_is_rejected(sixfold: Sixfold, workspace: Path, name: str) -> None:
-    assert "name" in sixfold.bad("init", name, code=2)
+    assert "name" in sixfold.run_failing("init", name, code=2)
     assert list(workspace.iterdir()) == []
 
 
@@ -68,7 +68,7 @@ def test_nothing_is_written_if_one_file_exists(sixfold: Sixfold, workspace: Path
     path = workspace / existing
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text("mine")
-    assert f"{path} already exists" in sixfold.bad("init", "shop", code=2)
+    assert f"{path} already exists" in sixfold.run_failing("init", "shop", code=2)
     assert {file: file.read_text() for file in workspace.rglob("*") if file.is_file()} == {path: "mine"}
 
 

@@ -8,7 +8,7 @@ import stat
 from pathlib import Path
 
 import pytest
-from tests.runtime.cli.commands import ORDER, ORDERS, Sixfold, running, until
+from tests.runtime.cli.commands import ORDER, ORDERS, Sixfold, read_until, running
 
 from sixfold import bus
 
@@ -20,10 +20,12 @@ def test_invoke_shows_the_outcome_and_the_logs_and_stores_nothing(sixfold: Sixfo
     path.write_text(ORDER)
     outcome = sixfold.json("invoke", f"{sixfold.app}:accept", "--event", str(path))
     assert (outcome["result"], outcome["verdict"], outcome["emitted"]) == ("taken", "ack", False)
-    assert [(each["type"], each["data"]) for each in outcome["outputs"]] == [("order.accepted", {"order_id": "o-1"})]
-    shown = sixfold.run("invoke", str(sixfold.app), "--event", "-", text=ORDER)
-    assert "would emit order.accepted" in shown.stdout
-    assert "took it" in shown.stderr
+    assert [(output["type"], output["data"]) for output in outcome["outputs"]] == [
+        ("order.accepted", {"order_id": "o-1"})
+    ]
+    result = sixfold.run("invoke", str(sixfold.app), "--event", "-", text=ORDER)
+    assert "would emit order.accepted" in result.stdout
+    assert "took it" in result.stderr
     assert not sixfold.data_dir.exists()
 
 
@@ -33,27 +35,27 @@ def test_emit_publishes_the_outputs(sixfold: Sixfold, app: list[str]) -> None:
 
 
 def test_a_failed_function_has_exit_code_1(sixfold: Sixfold) -> None:
-    words = ["invoke", f"{sixfold.app}:accept", "--event", "-"]
+    args = ["invoke", f"{sixfold.app}:accept", "--event", "-"]
     bad = '{"order_id": "o-1", "amount_cents": -5}'
-    done = sixfold.run(*words, "--json", text=bad)
-    assert done.returncode == 1
-    outcome = json.loads(done.stdout)
-    assert (outcome["error"]["errorType"], outcome["verdict"]) == ("PermanentError", "park")
-    assert "an order below nothing" in sixfold.run(*words, text=bad).stdout
+    result = sixfold.run(*args, "--json", text=bad)
+    assert result.returncode == 1
+    outcome = json.loads(result.stdout)
+    assert (outcome["error"]["errorType"], outcome["verdict"]) == ("PermanentError", "dead_letter")
+    assert "an order below nothing" in sixfold.run(*args, text=bad).stdout
 
 
 def test_a_stored_record_is_selected_by_its_position(sixfold: Sixfold, app: list[str]) -> None:
     for _ in range(3):
         [position] = sixfold.json(*app, "publish", "order.placed", "--data", ORDER)
-    place = f"order.placed:{position['partition']}"
-    [*_, last] = sixfold.good(*app, "tail", "order.placed", "--json").splitlines()
-    outcome = sixfold.json(*app, "invoke", "accept", "--from", f"{place}:2")
-    assert (outcome["event_id"], outcome["position"]) == (json.loads(last)["id"], f"{place}:2")
+    prefix = f"order.placed:{position['partition']}"
+    [*_, last] = sixfold.run_ok(*app, "tail", "order.placed", "--json").splitlines()
+    outcome = sixfold.json(*app, "invoke", "accept", "--from", f"{prefix}:2")
+    assert (outcome["event_id"], outcome["position"]) == (json.loads(last)["id"], f"{prefix}:2")
     assert sixfold.json(*app, "invoke", "accept", "--event", "-", text=last)["event_id"] == outcome["event_id"]
-    found = sixfold.json(*app, "invoke", "accept", "--from", f"{place}:1", "--count", "5")
-    assert [each["position"] for each in found] == [f"{place}:1", f"{place}:2"]
-    assert "offsets 0 to 2" in sixfold.bad(*app, "invoke", "accept", "--from", f"{place}:9", code=2)
-    assert "partitions 0 to 5" in sixfold.bad(*app, "invoke", "accept", "--from", "order.placed:17:0", code=2)
+    invocations = sixfold.json(*app, "invoke", "accept", "--from", f"{prefix}:1", "--count", "5")
+    assert [invocation["position"] for invocation in invocations] == [f"{prefix}:1", f"{prefix}:2"]
+    assert "offsets 0 to 2" in sixfold.run_failing(*app, "invoke", "accept", "--from", f"{prefix}:9", code=2)
+    assert "partitions 0 to 5" in sixfold.run_failing(*app, "invoke", "accept", "--from", "order.placed:17:0", code=2)
     assert "order.accepted" not in {row["name"] for row in sixfold.json(*app, "topics")}
 
 
@@ -61,18 +63,18 @@ def test_a_stored_record_is_selected_by_its_position(sixfold: Sixfold, app: list
 def test_a_recording_is_replayed_and_shows_changed_outputs(sixfold: Sixfold, app: list[str], tmp_path: Path) -> None:
     for cents in (5, -5):
         order = json.dumps({"order_id": "o-1", "amount_cents": cents})
-        sixfold.good(*app, "publish", "order.placed", "--data", order)
-    with running(sixfold, "run", str(sixfold.app), ready="action=park"):
+        sixfold.run_ok(*app, "publish", "order.placed", "--data", order)
+    with running(sixfold, "run", str(sixfold.app), ready="action=dead_letter.stored"):
         pass
     capture = tmp_path / "capture.ndjson"
-    told = sixfold.json(*app, "record", "accept", "--out", str(capture))
-    assert (told["records"], told["outputs"], told["parked"]) == (2, 1, 1)
+    summary = sixfold.json(*app, "record", "accept", "--out", str(capture))
+    assert (summary["records"], summary["outputs"], summary["dead_letters"]) == (2, 1, 1)
     assert stat.S_IMODE(capture.stat().st_mode) == 0o600
-    assert "never overwritten" in sixfold.bad(*app, "record", "accept", "--out", str(capture), code=2)
-    words = ["record", "--topic", "order.placed", "--count", "1", "--out", str(tmp_path / "topic.ndjson")]
-    assert sixfold.json(*app, *words)["records"] == 1
+    assert "never overwritten" in sixfold.run_failing(*app, "record", "accept", "--out", str(capture), code=2)
+    args = ["record", "--topic", "order.placed", "--count", "1", "--out", str(tmp_path / "topic.ndjson")]
+    assert sixfold.json(*app, *args)["records"] == 1
 
-    other = sixfold.bad("replay", str(capture), "pipeline.source", code=2)
+    other = sixfold.run_failing("replay", str(capture), "pipeline.source", code=2)
     assert "pipeline.source consumes none of the captured topics (order.placed)" in " ".join(other.split())
 
     (tmp_path / "elsewhere").mkdir()
@@ -83,15 +85,15 @@ def test_a_recording_is_replayed_and_shows_changed_outputs(sixfold: Sixfold, app
     assert not elsewhere.data_dir.exists()
 
     elsewhere.rewrite(ORDERS.replace("order_id=order.order_id", "order_id=order.order_id + '!'"))
-    words = ["replay", str(capture), reference]
-    changed = elsewhere.run(*words)
+    args = ["replay", str(capture), reference]
+    changed = elsewhere.run(*args)
     assert changed.returncode == 1
     assert "1 differences" in changed.stdout
     assert re.search(r'- .*"o-1".*\n *\+ .*"o-1!"', changed.stdout)
     expected = ["--expect", str(tmp_path / "expected.json")]
-    assert "--update" in elsewhere.bad(*words, *expected, code=2)
-    elsewhere.good(*words, *expected, "--update")
-    elsewhere.good(*words, *expected)
+    assert "--update" in elsewhere.run_failing(*args, *expected, code=2)
+    elsewhere.run_ok(*args, *expected, "--update")
+    elsewhere.run_ok(*args, *expected)
 
 
 @pytest.mark.slow
@@ -100,10 +102,10 @@ def test_shadow_shows_where_a_new_version_differs_and_emits_nothing(sixfold: Six
     new.write_text(ORDERS.replace("order_id=order.order_id", "order_id=order.order_id.upper()"))
     with running(sixfold, "run", str(sixfold.app), ready="ready"):
         shadow = sixfold.start(*app, "shadow", f"{new}:accept", "--against", "accept", "--count", "1")
-        until(shadow, "is comparing")
-        sixfold.good(*app, "publish", "order.placed", "--data", ORDER)
-        said, _ = shadow.communicate(timeout=60)
-    assert (shadow.returncode, '+ {"topic":"order.accepted"' in said) == (1, True), said
+        read_until(shadow, "is comparing")
+        sixfold.run_ok(*app, "publish", "order.placed", "--data", ORDER)
+        output, _ = shadow.communicate(timeout=60)
+    assert (shadow.returncode, '+ {"topic":"order.accepted"' in output) == (1, True), output
     assert sixfold.json(*app, "tail", "order.accepted")["data"] == {"order_id": "o-1"}
 
 
@@ -113,19 +115,19 @@ OWNED = ("accept.retry", "accept.totals.changelog")
 
 def test_topics_apply_does_what_topics_plan_shows(sixfold: Sixfold, app: list[str]) -> None:
     stored = bus.TopicSpec(name="pipeline.events", retention_ms=None)
-    sixfold.make(stored, *(bus.TopicSpec(name=name) for name in ("mine", *OWNED)))
-    whole = [*app, "topics", "plan", "--all"]
-    plan = sixfold.json(*whole)
+    sixfold.create_topics(stored, *(bus.TopicSpec(name=name) for name in ("mine", *OWNED)))
+    plan_args = [*app, "topics", "plan", "--all"]
+    plan = sixfold.json(*plan_args)
     actions = {step["topic"]: step["action"] for step in plan["steps"]}
     assert actions["pipeline.events"] == "change"
     assert actions["order.accepted"] == actions["accept.dlq"] == actions["git.pushed"] == "create"
     [change] = [step for step in plan["steps"] if step["action"] == "change"]
     assert change["changes"] == {"retention_ms": {"before": None, "after": 31_536_000_000}}
     assert plan["unknown"] == ["mine"]
-    assert "retention_ms none → 31536000000" in sixfold.good(*whole)
+    assert "retention_ms none → 31536000000" in sixfold.run_ok(*plan_args)
     assert [row["name"] for row in sixfold.json("topics")] == [*OWNED, "mine", "pipeline.events"]
     assert sixfold.json(*app, "topics", "apply", "--all") == plan
-    after = sixfold.json(*whole)
+    after = sixfold.json(*plan_args)
     assert (after["steps"], after["unknown"]) == ([], ["mine"])
     assert after["unchanged"] == len(plan["steps"])
 
@@ -143,22 +145,22 @@ async def balance(order: OrderBuilt, ctx: Context) -> None:
 
 def test_adding_partitions_needs_an_option(sixfold: Sixfold, app: list[str]) -> None:
     sixfold.app.write_text(sixfold.app.read_text() + KEYED)
-    sixfold.make(bus.TopicSpec(name="pipeline.events", partitions=2, retention_ms=5))
-    done = sixfold.run(*app, "topics", "apply", "--json")
-    assert done.returncode == 1
-    [conflict] = [step for step in json.loads(done.stdout)["steps"] if step["action"] == "conflict"]
+    sixfold.create_topics(bus.TopicSpec(name="pipeline.events", partitions=2, retention_ms=5))
+    result = sixfold.run(*app, "topics", "apply", "--json")
+    assert result.returncode == 1
+    [conflict] = [step for step in json.loads(result.stdout)["steps"] if step["action"] == "conflict"]
     assert (conflict["topic"], conflict["changes"]) == ("pipeline.events", {"partitions": {"before": 2, "after": 6}})
-    assert "--allow-partitions" in conflict["why"]
-    assert "balance (balances)" in conflict["why"]
+    assert "--allow-partitions" in conflict["reason"]
+    assert "balance (balances)" in conflict["reason"]
     rows = {row["name"]: row for row in sixfold.json("topics")}
     assert (rows["pipeline.events"]["partitions"], rows["pipeline.events"]["retention_ms"]) == (2, 31_536_000_000)
-    shown = sixfold.good(*app, "topics", "apply", "--allow-partitions")
-    assert "restart the publishers to pipeline.events" in " ".join(shown.split())
+    output = sixfold.run_ok(*app, "topics", "apply", "--allow-partitions")
+    assert "restart the publishers to pipeline.events" in " ".join(output.split())
     assert {row["name"]: row for row in sixfold.json("topics")}["pipeline.events"]["partitions"] == 6
 
 
 def test_a_recording_starts_at_a_position_in_a_topic_with_a_capital_t(sixfold: Sixfold, tmp_path: Path) -> None:
     records = [bus.NewRecord(topic="Tickets", value=b"{}")] * 3
-    sixfold.make(bus.TopicSpec(name="Tickets", partitions=1), records=records)
-    words = ["record", "--topic", "Tickets", "--from", "Tickets:0:1", "--out", str(tmp_path / "capture.ndjson")]
-    assert sixfold.json(*words)["records"] == 2
+    sixfold.create_topics(bus.TopicSpec(name="Tickets", partitions=1), records=records)
+    args = ["record", "--topic", "Tickets", "--from", "Tickets:0:1", "--out", str(tmp_path / "capture.ndjson")]
+    assert sixfold.json(*args)["records"] == 2

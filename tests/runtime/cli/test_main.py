@@ -15,7 +15,7 @@ from typing import Any, cast
 import msgspec
 import pytest
 from rich.table import Table
-from tests.runtime.cli.commands import ORDER, ORDERS, Sixfold, until
+from tests.runtime.cli.commands import ORDER, ORDERS, Sixfold, read_until
 from tests.support import commandline, disks
 
 from sixfold import bus, capability
@@ -55,27 +55,27 @@ SLOW = {
 )
 async def test_a_command_imports_only_what_it_uses(tmp_path: Path, command: str, used: set[str]) -> None:
     program = "import sys, sixfold.cli.main\ntry: sixfold.cli.main.main(sys.argv[1:])\nfinally: print(*sys.modules)"
-    words, known = (
+    args, catalog = (
         [sys.executable, "-c", program, "--data-dir", str(tmp_path), *command.split()],
-        capability.installed(),
+        capability.load_catalog(),
     )
-    async with bus.open_bus(data_dir=tmp_path) as opened:  # this process stands in for a running system
-        await opened.create_topics(known.topics)
-        system = system_file.System(pid=os.getpid(), bus_url="embedded:", gateway_url="", functions=known.declared)
+    async with bus.open_bus(data_dir=tmp_path) as event_bus:  # this process stands in for a running system
+        await event_bus.create_topics(catalog.topics)
+        system = system_file.System(pid=os.getpid(), bus_url="embedded:", gateway_url="", functions=catalog.declared)
         system_file.write(tmp_path, system)
-        said = await asyncio.to_thread(lambda: subprocess.check_output(words, text=True))
-    assert {*said.splitlines()[-1].split()} & {*SLOW} <= used
+        stdout = await asyncio.to_thread(lambda: subprocess.check_output(args, text=True))
+    assert {*stdout.splitlines()[-1].split()} & {*SLOW} <= used
 
 
-def test_a_system_that_was_killed_says_nothing_of_functions(sixfold: Sixfold) -> None:
+def test_functions_of_a_killed_system_are_not_listed(sixfold: Sixfold) -> None:
     """Its file stays behind. `functions` then lists what is installed."""
     with subprocess.Popen(["true"]) as ended:
         pass
     sixfold.data_dir.mkdir()
-    old = msgspec.structs.replace(capability.installed().declared[0], name="of-yesterday")
+    old = msgspec.structs.replace(capability.load_catalog().declared[0], name="of-yesterday")
     recorded = system_file.System(pid=ended.pid, bus_url="embedded:", gateway_url="", functions=(old,))
     system_file.write(sixfold.data_dir, recorded)
-    names = {each["name"] for each in sixfold.json("functions")}
+    names = {row["name"] for row in sixfold.json("functions")}
     assert "of-yesterday" not in names
     assert "pipeline.source" in names
 
@@ -95,12 +95,12 @@ WRONG = [
     ("run gateway --port x", "expected a number, found 'x'"),
     ("run --all pipeline.source", "omit the names"),
     ("run /no/such.py", "does not exist"),
-    ("run volume.storage --zone a", "--copy"),
-    ("run volume.storage --copy", "needs a value"),
-    ("run volume.storage --copy --zone", "needs a value"),
+    ("run volume.storage --zone a", "--node"),
+    ("run volume.storage --node", "needs a value"),
+    ("run volume.storage --node --zone", "needs a value"),
     ("run volume.storage pipeline.source", "must run alone"),
     ("run volume.writer --workers 2", "must run alone"),
-    ("run pipeline.source --copy a1", "unknown option --copy"),
+    ("run pipeline.source --node a1", "unknown option --node"),
     ("run --reload pipeline.source", "pipeline.source is installed"),
     ("run --lambda APP:accept", "needs --topic"),
     ("run --lambda APP --topic orders", "MODULE:HANDLER"),
@@ -157,22 +157,22 @@ WRONG = [
 ]
 
 
-@pytest.mark.parametrize(("line", "said"), WRONG, ids=[line for line, _ in WRONG])
-def test_a_command_that_cannot_work_says_why_and_what_to_do(sixfold: Sixfold, line: str, said: str) -> None:
+@pytest.mark.parametrize(("line", "message"), WRONG, ids=[line for line, _ in WRONG])
+def test_a_usage_error_reports_the_reason_and_the_fix(sixfold: Sixfold, line: str, message: str) -> None:
     """APP is the file of an application."""
-    words = shlex.split(line.replace("APP", str(sixfold.app)))
-    assert said in sixfold.bad("--app", str(sixfold.app), *words, code=2)
+    args = shlex.split(line.replace("APP", str(sixfold.app)))
+    assert message in sixfold.run_failing("--app", str(sixfold.app), *args, code=2)
 
 
 def test_the_help_lists_the_commands_and_the_version_is_shown(sixfold: Sixfold) -> None:
-    assert {*main.VERBS, "volume", "git", "pipeline", "deploy", "kms"} <= {*sixfold.good("--help").split()}
-    assert sixfold.good("--version").startswith("sixfold 0.")
+    assert {*main.COMMANDS, "volume", "git", "pipeline", "deploy", "kms"} <= {*sixfold.run_ok("--help").split()}
+    assert sixfold.run_ok("--version").startswith("sixfold 0.")
 
 
 def test_help_and_version_are_also_commands(sixfold: Sixfold) -> None:
-    for words in ([], ["publish"], ["dlq", "redrive"]):
-        assert sixfold.good("help", *words) == sixfold.good(*words, "--help")
-    assert sixfold.good("version") == sixfold.good("--version") == f"sixfold {sixfold.json('version')['version']}\n"
+    for args in ([], ["publish"], ["dlq", "redrive"]):
+        assert sixfold.run_ok("help", *args) == sixfold.run_ok(*args, "--help")
+    assert sixfold.run_ok("version") == sixfold.run_ok("--version") == f"sixfold {sixfold.json('version')['version']}\n"
 
 
 def test_every_command_accepts_the_global_options() -> None:
@@ -187,8 +187,8 @@ def test_a_global_option_has_the_same_effect_in_every_position(
     """It replaces the value of its variable."""
 
     def insert(*options: str) -> list[str]:
-        words = ["topics", "plan"]
-        return [*words[:position], *options, *words[position:]]
+        args = ["topics", "plan"]
+        return [*args[:position], *options, *args[position:]]
 
     monkeypatch.setenv("SIXFOLD_APP", "missing.py")
     monkeypatch.setenv("SIXFOLD_BUS", "http://variable")
@@ -196,7 +196,7 @@ def test_a_global_option_has_the_same_effect_in_every_position(
     assert "accept.dlq" in {step["topic"] for step in plan["steps"]}
     assert (tmp_path / "other" / "bus").is_dir()
     assert not sixfold.data_dir.exists()
-    assert "http://option" in sixfold.bad(*insert(*app, "--bus", "http://option"), code=2)
+    assert "http://option" in sixfold.run_failing(*insert(*app, "--bus", "http://option"), code=2)
 
 
 def test_apps_before_and_after_the_command_add_up(sixfold: Sixfold, app: list[str], tmp_path: Path) -> None:
@@ -206,8 +206,8 @@ def test_apps_before_and_after_the_command_add_up(sixfold: Sixfold, app: list[st
 
 
 def test_the_value_of_an_option_is_not_taken_for_a_global_option(sixfold: Sixfold) -> None:
-    sixfold.good("topics", "create", "words")
-    sixfold.good("publish", "--topic", "words", "--data", "--bus")
+    sixfold.run_ok("topics", "create", "words")
+    sixfold.run_ok("publish", "--topic", "words", "--data", "--bus")
     assert sixfold.json("tail", "words")["data"] == "--bus"
 
 
@@ -224,7 +224,7 @@ def test_the_value_of_an_option_is_not_taken_for_a_global_option(sixfold: Sixfol
     ],
 )
 def test_an_unknown_name_without_an_app_mentions_the_option(sixfold: Sixfold, line: str) -> None:
-    error = sixfold.bad(*line.split(), code=2)
+    error = sixfold.run_failing(*line.split(), code=2)
     assert "add --app" in error
     assert "key.replied" not in error
 
@@ -235,7 +235,7 @@ def test_functions_lists_sixfolds_own_only_on_request_or_if_there_are_no_others(
     installed = [row["name"] for row in sixfold.json("functions")]
     assert "pipeline.source" in installed
     assert [row["name"] for row in sixfold.json(*app, "functions")] == ["accept"]
-    assert f"--all also lists the {len(installed)} functions" in sixfold.good(*app, "functions")
+    assert f"--all also lists the {len(installed)} functions" in sixfold.run_ok(*app, "functions")
     assert [row["name"] for row in sixfold.json(*app, "functions", "--all")] == ["accept", *installed]
 
 
@@ -252,14 +252,14 @@ def test_a_module_is_recognized_without_running_it(sixfold: Sixfold, monkeypatch
         Path(name).write_text("1 / 0")
     modules = ["orders", "store", "store.steps.stock"]
     others = ["store.steps", "store.nope", "orders.inner", "check-limit", "pipeline.source", ".", "", "__main__"]
-    assert [name for name in (*modules, *others) if base.is_module(name, capability.installed())] == modules
+    assert [name for name in (*modules, *others) if base.is_module(name, capability.load_catalog())] == modules
 
 
 def test_tail_waits_for_a_declared_topic_and_misses_none_of_its_events(sixfold: Sixfold, app: list[str]) -> None:
     tail = sixfold.start("tail", "order.placed", "--from", "latest", "--count", "1", *app)
-    until(tail, "waiting for the topic order.placed")
-    sixfold.good("publish", "order.placed", "--data", ORDER, *app)
-    until(tail, "o-1")
+    read_until(tail, "waiting for the topic order.placed")
+    sixfold.run_ok("publish", "order.placed", "--data", ORDER, *app)
+    read_until(tail, "o-1")
     assert tail.wait(timeout=60) == 0
 
 
@@ -267,7 +267,7 @@ def test_the_traceback_of_an_internal_error_is_in_a_file(sixfold: Sixfold, monke
     def broken(*_: object) -> None:
         raise ZeroDivisionError("oops")
 
-    monkeypatch.setattr(base, "resolved", broken)
+    monkeypatch.setattr(base, "resolve_settings", broken)
     with pytest.raises(SystemExit) as end:
         main.main(["topics", "--json", "--data-dir", str(sixfold.data_dir)])
     assert end.value.code == 1
@@ -277,9 +277,9 @@ def test_the_traceback_of_an_internal_error_is_in_a_file(sixfold: Sixfold, monke
 
 
 def test_an_interrupt_has_exit_code_130(sixfold: Sixfold) -> None:
-    sixfold.good("publish", "git.pushed", "--data", sixfold.good("event", "sample", "git.pushed"))
+    sixfold.run_ok("publish", "git.pushed", "--data", sixfold.run_ok("event", "sample", "git.pushed"))
     with sixfold.start("tail", "git.pushed", "--follow") as tail:
-        until(tail, "git.pushed")
+        read_until(tail, "git.pushed")
         tail.send_signal(signal.SIGINT)
         rest, _ = tail.communicate(timeout=20)
     assert tail.returncode == 130
@@ -287,7 +287,9 @@ def test_an_interrupt_has_exit_code_130(sixfold: Sixfold) -> None:
 
 
 def test_a_closed_pipe_ends_a_command_without_an_error(sixfold: Sixfold) -> None:
-    sixfold.good("publish", "git.pushed", "--count", "2000", "--data", sixfold.good("event", "sample", "git.pushed"))
+    sixfold.run_ok(
+        "publish", "git.pushed", "--count", "2000", "--data", sixfold.run_ok("event", "sample", "git.pushed")
+    )
     for form in ([], ["--json"]):
         command = [*sixfold.command, "tail", "git.pushed", *form]
         with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=sixfold.environment) as tail:
@@ -302,7 +304,7 @@ def test_a_closed_pipe_ends_a_command_without_an_error(sixfold: Sixfold) -> None
 def test_an_option_has_priority_over_its_variable(sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch) -> None:
     other = sixfold.data_dir.with_name("from-environment")
     monkeypatch.setenv("SIXFOLD_DATA_DIR", str(other))
-    sixfold.good("topics")
+    sixfold.run_ok("topics")
     assert ((sixfold.data_dir / "bus").is_dir(), other.exists()) == (True, False)
     with pytest.raises(SystemExit):
         main.main(["topics"])
@@ -312,48 +314,50 @@ def test_an_option_has_priority_over_its_variable(sixfold: Sixfold, monkeypatch:
 def test_functions_are_found_by_file_module_and_attribute(sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(sixfold.app.parent)
     for reference in (str(sixfold.app), f"{sixfold.app}:accept", "orders:accept", "orders.py"):
-        assert [function.name for function in base.functions_in(reference)] == ["accept"]
-    for reference, said in [
+        assert [function.name for function in base.load_functions(reference)] == ["accept"]
+    for reference, message in [
         ("nope.py", "does not exist"),
         ("nope:x", "cannot import nope"),
         ("orders:nope", "its functions are: accept$"),
         ("orders:OrderPlaced", "expected a Function"),
         ("json", "no function"),
     ]:
-        with pytest.raises(base.AppReferenceError, match=said):
-            base.functions_in(reference)
+        with pytest.raises(base.AppReferenceError, match=message):
+            base.load_functions(reference)
     broken = sixfold.app.parent / "broken.py"
-    for source, said in [
+    for source, message in [
         ("\n\n1 / 0\n", r"broken\.py:3"),
         ("import json\njson.loads('{')\n", r"broken\.py:2"),
         ("from sixfold import function\n\n\n@function()\ndef take(event, ctx): ...\n", r"on= is empty.*broken\.py:4"),
         ("def\n", r"SyntaxError: .*\(broken\.py, line 1\)$"),
     ]:
         broken.write_text(source)
-        with pytest.raises(base.AppReferenceError, match=said):
-            base.functions_in(str(broken))
+        with pytest.raises(base.AppReferenceError, match=message):
+            base.load_functions(str(broken))
 
 
 def test_two_files_cannot_be_one_module(sixfold: Sixfold, app: list[str], tmp_path: Path) -> None:
     (tmp_path / "other").mkdir()
     (tmp_path / "other" / "orders.py").write_text(ORDERS.replace("accept(", "take("))
-    assert "both the module orders" in sixfold.bad(*app, "--app", f"{tmp_path}/other/orders.py", "functions", code=2)
+    assert "both the module orders" in sixfold.run_failing(
+        *app, "--app", f"{tmp_path}/other/orders.py", "functions", code=2
+    )
 
 
 def test_a_class_cannot_replace_one_of_sixfolds(sixfold: Sixfold, app: list[str]) -> None:
     sixfold.rewrite(ORDERS.replace("OrderAccepted", "UserChanged"))
-    assert "user.changed, which belongs to" in sixfold.bad(*app, "up", "--dry-run", code=1)
+    assert "user.changed, which belongs to" in sixfold.run_failing(*app, "up", "--dry-run", code=1)
 
 
 def test_an_app_without_functions_cannot_be_invoked(sixfold: Sixfold) -> None:
     sixfold.rewrite("from sixfold import App\napp = App('none', ())")
-    assert "contains no function" in sixfold.bad("invoke", f"{sixfold.app}:app", "--event", "-", code=2)
+    assert "contains no function" in sixfold.run_failing("invoke", f"{sixfold.app}:app", "--event", "-", code=2)
 
 
 def test_an_error_in_a_users_package_is_theirs(sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(sixfold.app.parent)
     sixfold.rewrite("1 / 0")
-    assert "cannot import orders.inner: ZeroDivisionError" in sixfold.bad(
+    assert "cannot import orders.inner: ZeroDivisionError" in sixfold.run_failing(
         "--app", "orders.inner:app", "functions", code=2
     )
 
@@ -373,63 +377,63 @@ def test_a_table_loses_no_text_and_is_wrapped_only_in_a_terminal(
     assert ("".join(cells), len(cells) > 1) == (key, bool(columns))
 
 
-class Sips(io.RawIOBase):
+class ShortWriter(io.RawIOBase):
     """Accepts seven bytes at a time, like a pipe with a slow reader."""
 
     def __init__(self) -> None:
-        self.taken = b""
+        self.received = b""
 
     def writable(self) -> bool:
         return True
 
     def write(self, data: object) -> int:
         part = bytes(data)[:7]  # type: ignore[call-overload]
-        self.taken += part
+        self.received += part
         return len(part)
 
 
 def test_a_partly_written_text_is_completed(monkeypatch: pytest.MonkeyPatch) -> None:
     """The system may accept fewer bytes than were written."""
-    raw = Sips()
+    raw = ShortWriter()
     unbuffered = io.TextIOWrapper(cast("Any", raw), encoding="utf-8", write_through=True)
     monkeypatch.setattr(sys, "stdout", unbuffered)
     monkeypatch.setattr(sys, "__stdout__", unbuffered)
     main.buffer_streams()
     sys.stdout.write("all of this arrives, at the end of its line\n")
-    assert raw.taken == b"all of this arrives, at the end of its line\n"
+    assert raw.received == b"all of this arrives, at the end of its line\n"
 
 
 VERBS = ["topics", "run pipeline.source", "up --port 0 --detach"]
 
 
 @pytest.mark.parametrize("verb", VERBS)
-def test_an_unusable_data_folder_is_one_error_line(sixfold: Sixfold, tmp_path: Path, verb: str) -> None:
+def test_an_unusable_data_directory_is_one_error_line(sixfold: Sixfold, tmp_path: Path, verb: str) -> None:
     (tmp_path / "file").touch()
     (tmp_path / "circle").symlink_to(tmp_path / "circle")
     others = [str(tmp_path / name) for name in ("file", "file/below", "x" * 300, "circle/below")]
-    for folder in ["/proc/nope", *(others if verb == "topics" else [])]:
-        [line] = sixfold.bad("--data-dir", folder, *verb.split(), code=1).splitlines()
-        assert line.startswith("error: "), folder
-        assert folder.removesuffix("/below") in line
+    for directory in ["/proc/nope", *(others if verb == "topics" else [])]:
+        [line] = sixfold.run_failing("--data-dir", directory, *verb.split(), code=1).splitlines()
+        assert line.startswith("error: "), directory
+        assert directory.removesuffix("/below") in line
 
 
 @pytest.mark.parametrize("verb", VERBS)
 def test_a_full_disk_is_one_error_line(sixfold: Sixfold, tmp_path: Path, verb: str) -> None:
-    with disks.small(tmp_path / "small", size="1m") as folder:
-        disks.fill(folder / "ballast")
-        done = sixfold.run("--data-dir", str(folder / "data"), *verb.split())
-    assert done.returncode == 1
-    assert "free space" in done.stderr or "No space left on device" in done.stderr
-    assert len([line for line in done.stderr.splitlines() if line.startswith("error")]) == 1
+    with disks.small(tmp_path / "small", size="1m") as directory:
+        disks.fill(directory / "ballast")
+        result = sixfold.run("--data-dir", str(directory / "data"), *verb.split())
+    assert result.returncode == 1
+    assert "free space" in result.stderr or "No space left on device" in result.stderr
+    assert len([line for line in result.stderr.splitlines() if line.startswith("error")]) == 1
     for word in ("Traceback", "Internal error"):
-        assert word not in done.stderr
+        assert word not in result.stderr
 
 
 @pytest.mark.parametrize(("form", "unbuffered"), [([], "1"), (["--json"], "")])
 def test_a_failed_write_to_standard_output_is_reported(sixfold: Sixfold, form: list[str], unbuffered: str) -> None:
     command, environ = [*sixfold.command, "functions", *form], {**os.environ, "PYTHONUNBUFFERED": unbuffered}
     with Path("/dev/full").open("wb") as full:
-        done = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True, env=environ, check=False)
-    assert done.returncode == 1
-    assert "No space left on device" in done.stderr
-    assert "Traceback" not in done.stderr
+        result = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True, env=environ, check=False)
+    assert result.returncode == 1
+    assert "No space left on device" in result.stderr
+    assert "Traceback" not in result.stderr

@@ -36,7 +36,7 @@ JAVA = {
 }
 
 
-def event_of(source: str, name: str) -> type[Event]:
+def load_event_class(source: str, name: str) -> type[Event]:
     """The event class in `source`."""
     module = sys.modules["written"] = types.ModuleType("written")
     exec(compile(source, "written.py", "exec"), vars(module))
@@ -45,48 +45,50 @@ def event_of(source: str, name: str) -> type[Event]:
 
 def test_the_class_of_json_samples_reads_all_of_them() -> None:
     """Names become Python's. What is missing in a sample is optional."""
-    cls = event_of(event_class.from_json([ORDER, LATER], "orders"), "Orders")
+    cls = load_event_class(event_class.from_json([ORDER, LATER], "orders"), "Orders")
     assert (cls.__event__.topic, cls.__event__.format) == ("orders", "json")
     for sample in (ORDER, LATER):
-        event: Any = json_format.codec(cls).decode_own(json.dumps(sample).encode())
+        event: Any = json_format.codec(cls).decode_current(json.dumps(sample).encode())
         assert (event.order_id, event.class_, event.net, event.lines[0].sku) == ("o-1", "b", sample["net"], "milk")
         assert event.at.year == 2014
 
 
 def test_unusual_names_give_a_valid_class_and_never_become_code() -> None:
     sample = {"名": 1, "姓": 2, 'a "quoted" key': 3}
-    cls = event_of(event_class.from_json([sample], "2024.orders"), "Record2024Orders")
-    assert json_format.codec(cls).decode_own(json.dumps(sample).encode()) == cast("Any", cls)(field=1, field_1=2)
+    cls = load_event_class(event_class.from_json([sample], "2024.orders"), "Record2024Orders")
+    assert json_format.codec(cls).decode_current(json.dumps(sample).encode()) == cast("Any", cls)(field=1, field_1=2)
     source = event_class.from_avro({"name": "A", "fields": [{"name": 'a"b', "type": "int"}]}, "a")
     assert 'name="a\\"b"' in source
 
 
 def test_the_class_of_an_avro_schema_writes_what_its_owner_reads() -> None:
     """The schema of the class is the owner's, but for names of records."""
-    cls = event_of(event_class.from_avro(JAVA, "shop.orders"), "OrderPlaced")
+    cls = load_event_class(event_class.from_avro(JAVA, "shop.orders"), "OrderPlaced")
     assert cls.__event__.topic == "shop.orders"
-    written = avro.schema_of(cls)["fields"]
+    written = avro.build_schema(cls)["fields"]
     expected: Any = json.loads(json.dumps(JAVA["fields"]))
     expected[2]["type"][1] = "events.Status" if written[2]["type"][1].startswith("events.") else written[2]["type"][1]
     expected[6]["type"]["namespace"] = written[6]["type"]["namespace"]
     expected[7]["type"]["values"]["items"] = "double"
-    for field, found in zip(expected, written, strict=True):
-        assert {"doc": None, **found} == {"doc": None, **field}
+    for field, written_field in zip(expected, written, strict=True):
+        assert {"doc": None, **written_field} == {"doc": None, **field}
 
 
 def test_a_function_is_written_for_a_topic_and_runs(sixfold: Sixfold, tmp_path: Path) -> None:
     """From the JSON that another program has published. The file passes a type check, and is not overwritten."""
-    sixfold.good("topics", "create", "orders", "--partitions", "1")
-    assert "no record with a JSON object" in sixfold.bad("new", "orders", code=2)
-    sixfold.good("publish", "--topic", "orders", "--key", "o-1", "--data", json.dumps(ORDER))
+    sixfold.run_ok("topics", "create", "orders", "--partitions", "1")
+    assert "no record with a JSON object" in sixfold.run_failing("new", "orders", code=2)
+    sixfold.run_ok("publish", "--topic", "orders", "--key", "o-1", "--data", json.dumps(ORDER))
     file = tmp_path / "written_app.py"
-    sixfold.good("new", "orders", "--output", str(file))
-    assert "exists already" in sixfold.bad("new", "orders", "--output", str(file), code=2)
+    sixfold.run_ok("new", "orders", "--output", str(file))
+    assert "exists already" in sixfold.run_failing("new", "orders", "--output", str(file), code=2)
     assert 'key="order_id"' in file.read_text()
     event = sixfold.json("--app", str(file), "invoke", "handle-orders", "--from", "orders:0:0")
     assert event["error"] is None
-    done = subprocess.run([sys.executable, "-m", "ruff", "check", "--no-cache", "--select", "E,F,I", file], check=False)
-    assert done.returncode == 0
+    result = subprocess.run(
+        [sys.executable, "-m", "ruff", "check", "--no-cache", "--select", "E,F,I", file], check=False
+    )
+    assert result.returncode == 0
 
 
 @pytest.mark.parametrize(
@@ -99,4 +101,4 @@ def test_a_function_is_written_for_a_topic_and_runs(sixfold: Sixfold, tmp_path: 
     ],
 )
 def test_the_key_is_the_field_that_equals_it_in_all_records(samples: Any, key: str) -> None:
-    assert event_class.key_field(samples) == key
+    assert event_class.find_key_field(samples) == key

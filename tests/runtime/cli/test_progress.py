@@ -17,7 +17,7 @@ class Terminal(io.StringIO):
         return True
 
 
-def _tick(reporter: progress.Reporter, clock: ManualClock, *, seconds: int) -> None:
+def _tick(reporter: progress.ProgressReporter, clock: ManualClock, *, seconds: int) -> None:
     for _ in range(seconds):
         reporter.tick()
         clock.advance(1)
@@ -25,7 +25,7 @@ def _tick(reporter: progress.Reporter, clock: ManualClock, *, seconds: int) -> N
 
 def test_pipe_gets_current_reason_repeatedly() -> None:
     stream, clock = io.StringIO(), ManualClock()
-    reporter = progress.Reporter(stream, clock)
+    reporter = progress.ProgressReporter(stream, clock)
     with Wait("starting", "a is slow") as wait:
         _tick(reporter, clock, seconds=3)
         wait.update("b is slow")
@@ -37,14 +37,14 @@ def test_pipe_gets_current_reason_repeatedly() -> None:
 def test_stream_is_announced_once_and_prompt_never(wait: Wait, expected: str) -> None:
     stream, clock = Terminal(), ManualClock()
     with wait:
-        _tick(progress.Reporter(stream, clock), clock, seconds=20)
+        _tick(progress.ProgressReporter(stream, clock), clock, seconds=20)
     assert stream.getvalue() == expected
 
 
 def test_output_replaces_spinner(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TERM", "xterm")
     stream, clock = Terminal(), ManualClock()
-    reporter = progress.Reporter(stream, clock)
+    reporter = progress.ProgressReporter(stream, clock)
     _tick(reporter, clock, seconds=3)
     reporter.write(stream, "result\n", is_terminal=True)
     _tick(reporter, clock, seconds=2)
@@ -60,9 +60,9 @@ def test_request_fails_when_its_process_is_stopped(sixfold: commands.Sixfold) ->
     (revision / "appspec.yml").write_text("version: 0.0\nos: linux\n")
     create = ("deploy", "create", "--application", "shop", "--group", "web", "--directory", str(revision))
     try:
-        sixfold.good("deploy", "register", "web-1", "--fleet", "web")
-        sixfold.good("stop", "functions")
-        assert "the process functions is stopped" in sixfold.bad(*create, code=1)
+        sixfold.run_ok("deploy", "register", "web-1", "--fleet", "web")
+        sixfold.run_ok("stop", "functions")
+        assert "the process functions is stopped" in sixfold.run_failing(*create, code=1)
     finally:
-        sixfold.good("down")
-    assert "no system runs" in sixfold.bad(*create, code=1)
+        sixfold.run_ok("down")
+    assert "no system runs" in sixfold.run_failing(*create, code=1)

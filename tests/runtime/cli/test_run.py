@@ -15,7 +15,7 @@ from pathlib import Path
 import msgspec
 import pytest
 from tests.runtime.cli import commands
-from tests.runtime.cli.commands import ORDER, ORDERS, Sixfold, end, running, until
+from tests.runtime.cli.commands import ORDER, ORDERS, Sixfold, read_until, running, terminate
 from tests.support.waiting import eventually
 
 from sixfold import bus
@@ -26,21 +26,21 @@ from sixfold.worker import dead_letters
 pytestmark = pytest.mark.timeout(180)
 
 
-def accepted(sixfold: Sixfold, count: int) -> list[str]:
+def wait_for_accepted(sixfold: Sixfold, count: int) -> list[str]:
     """The orders that were accepted, once there are `count`."""
-    words = ("tail", "order.accepted", "--follow", "--count", str(count), "--json")
-    lines = sixfold.good("--app", str(sixfold.app), *words).splitlines()
+    args = ("tail", "order.accepted", "--follow", "--count", str(count), "--json")
+    lines = sixfold.run_ok("--app", str(sixfold.app), *args).splitlines()
     return sorted(json.loads(line)["data"]["order_id"] for line in lines)
 
 
 def test_a_function_runs_until_a_signal_and_prints_to_standard_output(sixfold: Sixfold, app: list[str]) -> None:
     sixfold.app.write_text(ORDERS.replace('"""Take an order."""', 'print("shipped", order.order_id, flush=True)'))
-    sixfold.good(*app, "publish", "order.placed", "--data", ORDER)
+    sixfold.run_ok(*app, "publish", "order.placed", "--data", ORDER)
     planned = {step["topic"] for step in sixfold.json(*app, "topics", "plan")["steps"]}
     process = sixfold.start(*app, "run", errors=subprocess.DEVNULL)
-    assert until(process, "shipped") == "shipped o-1\n"
-    assert accepted(sixfold, 1) == ["o-1"]
-    end(process)
+    assert read_until(process, "shipped") == "shipped o-1\n"
+    assert wait_for_accepted(sixfold, 1) == ["o-1"]
+    terminate(process)
     topics = {row["name"] for row in sixfold.json("topics")}
     assert topics >= planned >= {"order.accepted", "accept.dlq"}
     assert "git.pushed" not in topics
@@ -54,8 +54,8 @@ def test_detached_functions_are_replaced_by_a_working_version_and_stopped_by_dow
 
     def check(*versions: str) -> None:
         """Publish an order. Each of `versions` has then handled one."""
-        sixfold.good(*app, "publish", "order.placed", "--data", ORDER)
-        assert accepted(sixfold, len(versions)) == [*versions]
+        sixfold.run_ok(*app, "publish", "order.placed", "--data", ORDER)
+        assert wait_for_accepted(sixfold, len(versions)) == [*versions]
 
     try:
         for versions in (["v1"], ["v1", "v2"]):
@@ -63,18 +63,18 @@ def test_detached_functions_are_replaced_by_a_working_version_and_stopped_by_dow
             sixfold.spawn("run", "--detach", str(sixfold.app)).check_returncode()
             check(*versions)
         sixfold.app.write_text(f"{ORDERS}\nraise RuntimeError('no good')\n")
-        done = sixfold.spawn("run", "--detach", str(sixfold.app))
-        assert (done.returncode, "RuntimeError: no good" in done.stderr) == (2, True)
+        result = sixfold.spawn("run", "--detach", str(sixfold.app))
+        assert (result.returncode, "RuntimeError: no good" in result.stderr) == (2, True)
         check("v1", "v2", "v2")
         [process] = sixfold.json("status")["processes"]
         assert (process["name"].startswith("run.accept."), process["state"]) == (True, "running")
-        assert "sixfold down" in sixfold.good("status")
-        assert "run --detach" in sixfold.bad("stop", "run.accept", code=2)
+        assert "sixfold down" in sixfold.run_ok("status")
+        assert "run --detach" in sixfold.run_failing("stop", "run.accept", code=2)
     finally:
-        done = sixfold.spawn("down")
-    assert done.returncode == 0, done.stderr
-    assert "sixfold up" in sixfold.bad("down", code=2), "nothing runs any more"
-    assert "no system runs" in sixfold.bad("status", code=2)
+        result = sixfold.spawn("down")
+    assert result.returncode == 0, result.stderr
+    assert "sixfold up" in sixfold.run_failing("down", code=2), "nothing runs any more"
+    assert "no system runs" in sixfold.run_failing("status", code=2)
 
 
 @pytest.mark.slow
@@ -100,24 +100,24 @@ def test_status_follows_a_detached_module_until_its_parent_is_killed(
 @pytest.mark.slow
 def test_dead_letters_can_be_listed_shown_redriven_and_dropped(sixfold: Sixfold, app: list[str]) -> None:
     [position] = sixfold.json(*app, "publish", "order.placed", "--data", ORDER.replace("5", "-5"))
-    with running(sixfold, "run", f"{sixfold.app}:accept", ready="action=park"):
+    with running(sixfold, "run", f"{sixfold.app}:accept", ready="action=dead_letter.stored"):
         pass
     [row] = sixfold.json(*app, "dlq", "list")
     assert (row["function"], row["topic"], row["original_offset"]) == ("accept", "order.placed", position["offset"])
     assert row["error_message"] == "an order below nothing"
     assert sixfold.json("dlq", "list") == sixfold.json("dlq", "list", "accept") == [row], "also without an app"
-    assert "with --app" in sixfold.bad("dlq", "redrive", "accept", "--all", code=2)
-    shown = sixfold.json(*app, "dlq", "show", "accept", str(row["offset"]))
-    assert shown["event"]["data"]["amount_cents"] == -5
-    assert "PermanentError" in shown["error_stack"]
-    assert "dlq list" in sixfold.bad(*app, "dlq", "show", "accept", "7", code=2)
-    assert "no unhandled dead letter 7" in sixfold.bad(*app, "dlq", "redrive", "accept", "7", code=2)
+    assert "with --app" in sixfold.run_failing("dlq", "redrive", "accept", "--all", code=2)
+    details = sixfold.json(*app, "dlq", "show", "accept", str(row["offset"]))
+    assert details["event"]["data"]["amount_cents"] == -5
+    assert "PermanentError" in details["error_stack"]
+    assert "dlq list" in sixfold.run_failing(*app, "dlq", "show", "accept", "7", code=2)
+    assert "no unhandled dead letter 7" in sixfold.run_failing(*app, "dlq", "redrive", "accept", "7", code=2)
     redriven = sixfold.json(*app, "dlq", "redrive", "accept", "--all")
     assert redriven == {"function": "accept", "redriven": [0], "looping": [], "gone": []}
     assert sixfold.json(*app, "dlq", "list") == []
-    assert "it was redriven or discarded since" in sixfold.good(*app, "dlq", "show", "accept", "0")
-    assert "nothing to run" in sixfold.bad("run", code=2)
-    with running(sixfold, *app, "run", ready="action=park"):
+    assert "it was redriven or discarded since" in sixfold.run_ok(*app, "dlq", "show", "accept", "0")
+    assert "nothing to run" in sixfold.run_failing("run", code=2)
+    with running(sixfold, *app, "run", ready="action=dead_letter.stored"):
         pass
     [row] = sixfold.json(*app, "dlq", "list")
     assert (row["offset"], row["redrives"], row["original_offset"]) == (1, 1, position["offset"])
@@ -126,90 +126,95 @@ def test_dead_letters_can_be_listed_shown_redriven_and_dropped(sixfold: Sixfold,
     assert len(sixfold.json(*app, "dlq", "list", "--all")) == 2
 
 
-def parked(record: bus.Record, function: str, topic: str) -> bus.NewRecord:
+def build_dead_letter(record: bus.Record, function: str, topic: str) -> bus.NewRecord:
     """The dead letter of a function that no app declares."""
-    taker = Function(name=function, handler=print, on=(), raw_topics=(record.topic,), on_failure=topic)
-    return dead_letters.to_dead_letter(taker, record, 2, ValueError("down"))
+    declared = Function(name=function, handler=print, on=(), raw_topics=(record.topic,), on_failure=topic)
+    return dead_letters.to_dead_letter(declared, record, 2, ValueError("down"))
 
 
 def test_dead_letters_of_an_event_source_mapping_can_be_redriven(sixfold: Sixfold) -> None:
-    letter = parked(bus.Record("orders", 2, 7, 1, None, b"!", []), "u-1", "lambda.u-1.dlq")
-    sixfold.make(bus.TopicSpec(name="orders", partitions=3), bus.TopicSpec(name=letter.topic), records=[letter])
+    letter = build_dead_letter(bus.Record("orders", 2, 7, 1, None, b"!", []), "u-1", "lambda.u-1.dlq")
+    sixfold.create_topics(
+        bus.TopicSpec(name="orders", partitions=3), bus.TopicSpec(name=letter.topic), records=[letter]
+    )
     [row] = sixfold.json("dlq", "list")
     assert (row["function"], row["topic"], row["original_offset"]) == ("u-1", "orders", 7)
     redriven = sixfold.json("dlq", "redrive", "u-1", "--all")
     assert redriven == {"function": "u-1", "redriven": [0], "looping": [], "gone": []}
-    assert json.loads(sixfold.good("tail", "u-1.retry", "--json"))["partition"] == 2, "in the partition of its number"
+    assert json.loads(sixfold.run_ok("tail", "u-1.retry", "--json"))["partition"] == 2, "in the partition of its number"
 
 
 def test_a_dead_letter_without_a_value_is_read_from_its_source(sixfold: Sixfold, app: list[str]) -> None:
-    whole = parked(bus.Record("orders", 0, 0, 7, None, b'{"id": "o-1"}', []), "accept", "accept.dlq")
-    headers = [*whole.headers, (dead_letters.MISSING, b"takes 9 bytes")]
-    place = f"{dead_letters.PREFIX}original-offset"
-    gone = [(name, b"9" if name == place else value) for name, value in headers]
-    sixfold.make(
+    letter = build_dead_letter(bus.Record("orders", 0, 0, 7, None, b'{"id": "o-1"}', []), "accept", "accept.dlq")
+    headers = [*letter.headers, (dead_letters.MISSING, b"takes 9 bytes")]
+    offset_header = f"{dead_letters.PREFIX}original-offset"
+    deleted_source_headers = [(name, b"9" if name == offset_header else value) for name, value in headers]
+    sixfold.create_topics(
         bus.TopicSpec(name="orders", partitions=1, retention_ms=None),
         bus.TopicSpec(name="accept.dlq", partitions=1),
         records=[
-            bus.NewRecord("orders", whole.value, timestamp_ms=7),
-            *(msgspec.structs.replace(whole, value=None, headers=each) for each in (headers, gone)),
+            bus.NewRecord("orders", letter.value, timestamp_ms=7),
+            *(
+                msgspec.structs.replace(letter, value=None, headers=variant)
+                for variant in (headers, deleted_source_headers)
+            ),
         ],
     )
-    assert "value only there" in " ".join(sixfold.good(*app, "dlq", "list").replace("│", " ").split())
+    assert "value only there" in " ".join(sixfold.run_ok(*app, "dlq", "list").replace("│", " ").split())
     first = sixfold.json(*app, "dlq", "show", "accept", "0")
     assert (first["event"]["data"], first["gone"], first["missing"]) == ({"id": "o-1"}, False, "takes 9 bytes")
-    second = " ".join(sixfold.good(*app, "dlq", "show", "accept", "1").split())
+    second = " ".join(sixfold.run_ok(*app, "dlq", "show", "accept", "1").split())
     assert "only in orders:0:9 (it takes 9 bytes), which no longer has it" in second
-    done = " ".join(sixfold.good(*app, "dlq", "redrive", "accept", "--all").split())
-    assert "letters sent back to accept: 1; 1 cannot be sent (1)" in done
-    assert json.loads(sixfold.good("tail", "accept.retry", "--json"))["data"] == {"id": "o-1"}
+    output = " ".join(sixfold.run_ok(*app, "dlq", "redrive", "accept", "--all").split())
+    assert "letters sent back to accept: 1; 1 cannot be sent (1)" in output
+    assert json.loads(sixfold.run_ok("tail", "accept.retry", "--json"))["data"] == {"id": "o-1"}
 
 
 def test_a_storage_node_runs_only_once(sixfold: Sixfold) -> None:
-    with running(sixfold, "run", "volume.storage", "--copy", "a1", ready="ready") as first:
-        second = sixfold.spawn("run", "volume.storage", "--copy=a1")
+    with running(sixfold, "run", "volume.storage", "--node", "a1", ready="ready") as first:
+        second = sixfold.spawn("run", "volume.storage", "--node=a1")
         assert second.returncode == 1
         assert str(first.pid) in second.stderr
 
 
-def worker_of(process: subprocess.Popen[str]) -> tuple[str, int]:
+def wait_for_worker(process: subprocess.Popen[str]) -> tuple[str, int]:
     """Name and process id of the next worker that runs."""
-    line = re.sub(r"\x1b\[\d*m", "", until(process, "state=running").splitlines()[-1])
+    line = re.sub(r"\x1b\[\d*m", "", read_until(process, "state=running").splitlines()[-1])
     return re.findall(r"name=(\S+)", line)[0], int(re.findall(r"pid=(\d+)", line)[0])
 
 
 @pytest.mark.slow
 def test_workers_share_partitions_and_restart_after_a_crash(sixfold: Sixfold, app: list[str]) -> None:
     process = sixfold.start("run", "--workers", "2", "--member-prefix", "here", str(sixfold.app))
-    pids = dict([worker_of(process), worker_of(process)])
+    pids = dict([wait_for_worker(process), wait_for_worker(process)])
     assert sorted(pids) == ["here.accept.0", "here.accept.1"]
     os.kill(pids["here.accept.0"], signal.SIGKILL)
-    name, pid = worker_of(process)
+    name, pid = wait_for_worker(process)
     assert name == "here.accept.0"
     assert pid != pids[name]
-    sixfold.good(*app, "publish", "order.placed", "--data", ORDER, "--count", "20")
-    assert accepted(sixfold, 20) == ["o-1"] * 20
-    said = end(process, signal.SIGINT)
-    assert said.count("state=stopped") == said.count("action=ended") == 2
+    sixfold.run_ok(*app, "publish", "order.placed", "--data", ORDER, "--count", "20")
+    assert wait_for_accepted(sixfold, 20) == ["o-1"] * 20
+    output = terminate(process, signal.SIGINT)
+    assert output.count("state=stopped") == output.count("action=ended") == 2
 
 
 @pytest.mark.slow
 def test_reload_runs_an_edited_function_and_survives_broken_edits(sixfold: Sixfold, app: list[str]) -> None:
-    sixfold.good(*app, "publish", "order.placed", "--data", ORDER)  # from now on this process knows the event types
+    sixfold.run_ok(*app, "publish", "order.placed", "--data", ORDER)  # from now on this process knows the event types
     process = sixfold.start("run", "--reload", str(sixfold.app))
-    until(process, "ready")
-    assert accepted(sixfold, 1) == ["o-1"]
+    read_until(process, "ready")
+    assert wait_for_accepted(sixfold, 1) == ["o-1"]
     sixfold.app.write_text(ORDERS + "\ndef broken(:\n")
-    assert "SyntaxError" in until(process, "the running version continues")
-    sixfold.good(*app, "publish", "order.placed", "--data", ORDER)
-    assert accepted(sixfold, 2) == ["o-1", "o-1"]
+    assert "SyntaxError" in read_until(process, "the running version continues")
+    sixfold.run_ok(*app, "publish", "order.placed", "--data", ORDER)
+    assert wait_for_accepted(sixfold, 2) == ["o-1", "o-1"]
     sixfold.app.write_text(ORDERS + "\nraise RuntimeError('at the start')\n")
-    assert "at the start" in until(process, "waiting for a change")
+    assert "at the start" in read_until(process, "waiting for a change")
     sixfold.app.write_text(ORDERS.replace("order_id=order.order_id", "order_id=order.order_id + '!'"))
-    until(process, "ready")
-    sixfold.good(*app, "publish", "order.placed", "--data", ORDER)
-    assert accepted(sixfold, 3) == ["o-1", "o-1", "o-1!"]
-    assert "action=ended" in end(process)
+    read_until(process, "ready")
+    sixfold.run_ok(*app, "publish", "order.placed", "--data", ORDER)
+    assert wait_for_accepted(sixfold, 3) == ["o-1", "o-1", "o-1!"]
+    assert "action=ended" in terminate(process)
 
 
 async def test_reload_restarts_once_for_quick_edits_of_a_source_file(tmp_path: Path) -> None:
@@ -218,16 +223,16 @@ async def test_reload_restarts_once_for_quick_edits_of_a_source_file(tmp_path: P
     program = f"import time; open({str(starts)!r}, 'a').write('x'); time.sleep(60)"
     running = asyncio.create_task(run.run_reloading([sys.executable, "-c", program], [tmp_path]))
 
-    async def started(count: int) -> None:
+    async def wait_for_starts(count: int) -> None:
         await eventually(lambda: starts.exists() and len(starts.read_text()) >= count, f"{count} starts")
 
-    await started(1)
+    await wait_for_starts(1)
     source.write_text("")
-    await asyncio.sleep(run.SETTLE_S / 4)
+    await asyncio.sleep(run.DEBOUNCE_S / 4)
     source.write_text("number = 2")
-    await started(2)
+    await wait_for_starts(2)
     source.unlink()
-    await started(3)
+    await wait_for_starts(3)
     os.kill(os.getpid(), signal.SIGTERM)
     assert await running == 0
     assert starts.read_text() == "xxx"
@@ -243,16 +248,16 @@ def test_reload_watches_the_users_source_files_only(tmp_path: Path) -> None:
 
 
 def test_reload_finds_modules_in_the_current_directory(sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch) -> None:
-    folder = sixfold.app.parent
-    (folder / "no_init").mkdir()
-    monkeypatch.chdir(folder)
-    monkeypatch.setattr(sys, "path", [each for each in sys.path if each])
-    assert run.roots_of(["orders:accept", "no_init.orders:accept"]) == [folder, folder / "no_init"]
+    directory = sixfold.app.parent
+    (directory / "no_init").mkdir()
+    monkeypatch.chdir(directory)
+    monkeypatch.setattr(sys, "path", [directory_name for directory_name in sys.path if directory_name])
+    assert run.find_watch_roots(["orders:accept", "no_init.orders:accept"]) == [directory, directory / "no_init"]
 
 
 def test_the_functions_end_if_reload_is_killed(sixfold: Sixfold) -> None:
     process = sixfold.start("run", "--reload", str(sixfold.app))
-    until(process, "ready")
+    read_until(process, "ready")
     process.kill()
     assert "action=ended" in process.communicate(timeout=60)[0]
 
@@ -260,9 +265,9 @@ def test_the_functions_end_if_reload_is_killed(sixfold: Sixfold) -> None:
 def test_a_syntax_error_is_reported_with_its_line(tmp_path: Path) -> None:
     path = tmp_path / "one.py"
     path.write_text("a = 1\ndef b(:\n")
-    assert run.broken([tmp_path / "gone.py", path]).startswith(f"{path}:2: SyntaxError: ")
+    assert run.find_compile_error([tmp_path / "gone.py", path]).startswith(f"{path}:2: SyntaxError: ")
     path.write_text("a = 1\n")
-    assert run.broken([path]) == ""
+    assert run.find_compile_error([path]) == ""
 
 
 APP = """
@@ -315,25 +320,25 @@ IMAGES = ["a", "b", "bomb", "c", "d"]
 async def images(sixfold: Sixfold, app: list[str]) -> AsyncIterator[bus.Bus]:
     """An application and five images in one partition, one of which breaks each function."""
     sixfold.app.write_text(APP)
-    async with bus.open_bus("embedded:", data_dir=sixfold.data_dir) as opened:
-        await opened.create_topics([bus.TopicSpec(name="image", partitions=1)])
+    async with bus.open_bus("embedded:", data_dir=sixfold.data_dir) as event_bus:
+        await event_bus.create_topics([bus.TopicSpec(name="image", partitions=1)])
         lines = "\n".join(json.dumps({"name": name}) for name in IMAGES)
-        await asyncio.to_thread(lambda: sixfold.good(*app, "publish", "image", "--file", "-", text=lines))
-        yield opened
+        await asyncio.to_thread(lambda: sixfold.run_ok(*app, "publish", "image", "--file", "-", text=lines))
+        yield event_bus
 
 
-def seen(sixfold: Sixfold, function: str) -> list[tuple[str, int]]:
+def read_calls(sixfold: Sixfold, function: str) -> list[tuple[str, int]]:
     """Images that a function was called for, with the number of the attempt."""
     lines = [line.split() for line in sixfold.app.with_name("seen").read_text().splitlines()]
     return [(name, int(attempt)) for called, name, attempt in lines if called == function]
 
 
-async def letters(opened: bus.Bus, function: str) -> Sequence[dead_letters.DeadLetter]:
-    place = bus.TopicPartition(f"{function}.dlq", 0)
-    if place.topic not in await opened.topics() or not (await opened.offsets(place)).end:
+async def read_dead_letters(event_bus: bus.Bus, function: str) -> Sequence[dead_letters.DeadLetter]:
+    partition = bus.TopicPartition(f"{function}.dlq", 0)
+    if partition.topic not in await event_bus.topics() or not (await event_bus.offsets(partition)).end:
         return []
-    async with opened.assign([place]) as consumer:
-        return [dead_letters.read(record) for record in (await consumer.fetch())[place]]
+    async with event_bus.assign([partition]) as consumer:
+        return [dead_letters.parse_dead_letter(record) for record in (await consumer.fetch())[partition]]
 
 
 @pytest.mark.slow
@@ -350,33 +355,33 @@ async def test_an_event_that_kills_its_process_becomes_a_dead_letter(
     sixfold: Sixfold, images: bus.Bus, function: str, reason: str
 ) -> None:
     process = sixfold.start("run", f"{sixfold.app}:{function}", f"{sixfold.app}:count")
-    found = await eventually(lambda: letters(images, function), "the bad image is parked", 30)
+    letters = await eventually(lambda: read_dead_letters(images, function), "the bad image is a dead letter", 30)
 
-    async def settled() -> bool:
+    async def is_committed() -> bool:
         return not any((await images.lag(function, ["image"])).values())
 
-    await eventually(settled, "the others are handled", 30)
-    said = await asyncio.to_thread(end, process)
-    assert [(each.offset, each.attempts) for each in found] == [(2, 2)], said
-    assert reason in said
-    calls = seen(sixfold, function)
+    await eventually(is_committed, "the others are handled", 30)
+    output = await asyncio.to_thread(terminate, process)
+    assert [(letter.offset, letter.attempts) for letter in letters] == [(2, 2)], output
+    assert reason in output
+    calls = read_calls(sixfold, function)
     assert [attempt for name, attempt in calls if name == "bomb"] == [1, 2], calls
     assert {name for name, _ in calls} == set(IMAGES)
-    assert seen(sixfold, "count") == [(name, 1) for name in IMAGES], "another function notices nothing"
-    assert re.search(r"topic=image|image:0:2", said)
+    assert read_calls(sixfold, "count") == [(name, 1) for name in IMAGES], "another function notices nothing"
+    assert re.search(r"topic=image|image:0:2", output)
 
 
 def test_an_app_that_exits_at_its_import_is_an_error(sixfold: Sixfold) -> None:
     sixfold.rewrite("import sys\nsys.exit(0)\n")
-    assert "SystemExit" in sixfold.bad("run", str(sixfold.app), code=2)
+    assert "SystemExit" in sixfold.run_failing("run", str(sixfold.app), code=2)
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_an_interrupted_detach_leaves_no_process(sixfold: Sixfold, number: signal.Signals) -> None:
+@pytest.mark.parametrize("signal_number", [signal.SIGINT, signal.SIGTERM])
+def test_an_interrupted_detach_leaves_no_process(sixfold: Sixfold, signal_number: signal.Signals) -> None:
     """The output ends only when the child, which shares it, has ended too."""
     sixfold.rewrite("import threading\nthreading.Event().wait(300)\n")
     process = sixfold.start("run", "--detach", str(sixfold.app))
-    until(process, "waiting for the functions to start")
-    process.send_signal(number)
+    read_until(process, "waiting for the functions to start")
+    process.send_signal(signal_number)
     process.communicate(timeout=30)
-    assert process.returncode == 128 + number
+    assert process.returncode == 128 + signal_number

@@ -21,11 +21,11 @@ def test_functions_that_run_alone_are_shown_without_a_gateway(sixfold: Sixfold, 
     """The user's own come first in the list of all functions."""
     assert sixfold.json(*app, "functions")[0]["name"] == "accept"
     with running(sixfold, "run", str(sixfold.app), ready="assigned"):
-        [found] = sixfold.json("top", "--once")["functions"]
-        assert (found["name"], found["status"], found["lag"]) == ("accept", "ok", 0)
+        [status] = sixfold.json("top", "--once")["functions"]
+        assert (status["name"], status["status"], status["lag"]) == ("accept", "ok", 0)
         listed = sixfold.json("functions")[0]
         assert (listed["name"], listed["running"]["status"], listed["running"]["lag"]) == ("accept", "ok", 0)
-        assert "accept" in sixfold.good("functions")
+        assert "accept" in sixfold.run_ok("functions")
         assert {row["name"]: row["lag"] for row in sixfold.json("topics")}["order.placed"] == {"accept": 0}
 
 
@@ -33,10 +33,10 @@ def test_functions_that_run_alone_are_shown_without_a_gateway(sixfold: Sixfold, 
 def test_live_top_is_redrawn_until_a_key_ends_it_and_restores_the_terminal(sixfold: Sixfold) -> None:
     with running(sixfold, "run", str(sixfold.app), ready="assigned"):
         for key in (b"q", b"\x03"):
-            ours, theirs = pty.openpty()
-            with open(ours, "r+b", buffering=0) as screen, open(theirs, "r+b", buffering=0) as terminal:
+            master_fd, slave_fd = pty.openpty()
+            with open(master_fd, "r+b", buffering=0) as screen, open(slave_fd, "r+b", buffering=0) as terminal:
                 termios.tcsetwinsize(terminal, (40, 240))
-                before, shown = termios.tcgetattr(terminal), b""
+                before, screen_bytes = termios.tcgetattr(terminal), b""
                 top = subprocess.Popen(
                     [*sixfold.command, "top", "--interval", "0.2"],
                     stdin=terminal,
@@ -50,15 +50,15 @@ def test_live_top_is_redrawn_until_a_key_ends_it_and_restores_the_terminal(sixfo
                 typed = 0
                 while top.poll() is None:
                     if select.select([screen], [], [], 0.1)[0]:
-                        shown += screen.read(65536)
-                    if not typed and shown.count(b"accept") >= 3:
+                        screen_bytes += screen.read(65536)
+                    if not typed and screen_bytes.count(b"accept") >= 3:
                         typed = screen.write(key)
-                assert (typed, top.returncode) == (1, 0), shown[-500:]
+                assert (typed, top.returncode) == (1, 0), screen_bytes[-500:]
                 assert termios.tcgetattr(terminal) == before
 
 
 @pytest.mark.parametrize("width", [80, 240])
-def test_the_table_begins_with_unhealthy_functions_and_fits_its_terminal(
+def test_the_table_starts_with_unhealthy_functions_and_fits_its_terminal(
     width: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLUMNS", str(width))
@@ -68,9 +68,9 @@ def test_the_table_begins_with_unhealthy_functions_and_fits_its_terminal(
         FunctionStatus(name="pipeline.deployed", status="ok", lag=5, retrying=1, age_s=300.0, p50_s=0.5, p99_s=3.0),
         FunctionStatus(name="ship", status="halted", lag=1),
     ]
-    with output.console.capture() as shown:
-        output.draw(functions.table_of(functions.by_lag(statuses)))
-    text = shown.get()
+    with output.console.capture() as capture:
+        output.print_view(functions.render_table(functions.sort_by_lag(statuses)))
+    text = capture.get()
     assert max(map(len, text.splitlines())) <= width
     assert ("Process" in text, "Dead" in text) == (width == 240, True)
     assert text.index("│ ship") < text.index("│ pipeline.deployed │ ok, 1 ") < text.index("│ receipt")

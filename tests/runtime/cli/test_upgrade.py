@@ -1,4 +1,4 @@
-"""`sixfold upgrade --check`, and what `up` and `run` do with a folder of another version."""
+"""`sixfold upgrade --check`, and what `up` and `run` do with a directory of another version."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from unittest import mock
 import apsw
 import msgspec
 import pytest
-from tests.runtime.cli.commands import Sixfold, eventually, protect_root_key, running, until
+from tests.runtime.cli.commands import Sixfold, eventually, protect_root_key, read_until, running
 from tests.support import disks
 
 from sixfold import bus
@@ -28,29 +28,29 @@ pytestmark = pytest.mark.slow  # the data comes from a whole system
 
 
 @pytest.fixture(scope="module")
-def written(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with every format, in which this version ran."""
+def template_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A directory with every format, in which this version ran."""
     root = tmp_path_factory.mktemp("upgrade")
-    made = Sixfold(root / "data")
+    cli = Sixfold(root / "data")
     store, copy = root / "store", root / "copy"
     with (
-        mock.patch.dict(os.environ, CREDENTIALS_DIRECTORY=str(protect_root_key(made))),
-        running(made, "up", "--port", "0", "--only", "backup", ready="Next"),
+        mock.patch.dict(os.environ, CREDENTIALS_DIRECTORY=str(protect_root_key(cli))),
+        running(cli, "up", "--port", "0", "--only", "backup", ready="Next"),
     ):
-        made.good("volume", "append", "--data", "one")
-        eventually(lambda: any(made.data_dir.glob("backups/default/redo/*/0*")), "a backup of the volume")
-        made.good("backup", "start", str(store))
+        cli.run_ok("volume", "append", "--data", "one")
+        eventually(lambda: any(cli.data_dir.glob("backups/default/redo/*/0*")), "a backup of the volume")
+        cli.run_ok("backup", "start", str(store))
         eventually(lambda: any(store.glob("system/points/0*")), "a restore point")
-        assert made.json("upgrade", "--check")["readable"], "while it runs"
-    shutil.copytree(made.data_dir, copy, ignore=shutil.ignore_patterns("*.sock"))
+        assert cli.json("upgrade", "--check")["readable"], "while it runs"
+    shutil.copytree(cli.data_dir, copy, ignore=shutil.ignore_patterns("*.sock"))
     shutil.copytree(store, copy / "store")
     return copy
 
 
 @pytest.fixture
-def folder(written: Path, sixfold: Sixfold) -> Path:
+def directory(template_dir: Path, sixfold: Sixfold) -> Path:
     """A copy of it, with the store of its backup inside."""
-    shutil.copytree(written, sixfold.data_dir)
+    shutil.copytree(template_dir, sixfold.data_dir)
     edit_json(sixfold.data_dir / "backup" / "settings.json", url=(sixfold.data_dir / "store").as_uri())
     return sixfold.data_dir
 
@@ -64,14 +64,14 @@ def sql(data_dir: Path, statement: str, *values: Any) -> Any:
         return connection.execute(statement, values).get
 
 
-def verdicts(sixfold: Sixfold) -> dict[str, dict[str, str]]:
-    done = sixfold.run("upgrade", "--check", "--json")
-    report = json.loads(done.stdout)
-    assert done.returncode == (not report["readable"])
-    return {each["format"]: each for each in report["formats"]}
+def get_verdicts(sixfold: Sixfold) -> dict[str, dict[str, str]]:
+    result = sixfold.run("upgrade", "--check", "--json")
+    report = json.loads(result.stdout)
+    assert result.returncode == (not report["readable"])
+    return {finding["format"]: finding for finding in report["formats"]}
 
 
-def stamped(data_dir: Path, *, schemas: tuple[int, ...] = (), **versions: int) -> None:
+def write_stamp(data_dir: Path, *, schemas: tuple[int, ...] = (), **versions: int) -> None:
     """As another version leaves the stamp."""
     stamp = formats.read(data_dir)
     assert stamp is not None
@@ -80,7 +80,7 @@ def stamped(data_dir: Path, *, schemas: tuple[int, ...] = (), **versions: int) -
 
 
 def newer_tables(sixfold: Sixfold) -> None:
-    stamped(sixfold.data_dir, tables=2)
+    write_stamp(sixfold.data_dir, tables=2)
 
 
 def log_of_format(number: int) -> Callable[[Sixfold], None]:
@@ -107,15 +107,15 @@ def topic_with(**settings: Any) -> Callable[[Sixfold], None]:
 
 def foreign_event(sixfold: Sixfold) -> None:
     """Between events with a known schema."""
-    known = next(number for number, name in formats._frozen().items() if name == TOPIC)
-    values = [b"\0" + number.to_bytes(4) for number in (known, FOREIGN_ID, known)]
+    known_id = next(number for number, name in formats._load_frozen_schemas().items() if name == TOPIC)
+    values = [b"\0" + number.to_bytes(4) for number in (known_id, FOREIGN_ID, known_id)]
     records = [bus.NewRecord(topic="pushes", value=value, headers=[("ce_type", TOPIC.encode())]) for value in values]
-    sixfold.make(bus.TopicSpec(name="pushes", partitions=1), records=records)
+    sixfold.create_topics(bus.TopicSpec(name="pushes", partitions=1), records=records)
 
 
 def newer_event(sixfold: Sixfold) -> None:
     foreign_event(sixfold)
-    stamped(sixfold.data_dir, schemas=(FOREIGN_ID,))
+    write_stamp(sixfold.data_dir, schemas=(FOREIGN_ID,))
 
 
 def event_of_an_unknown_version(sixfold: Sixfold) -> None:
@@ -130,7 +130,7 @@ def root_key_with(**fields: str) -> Callable[[Sixfold], None]:
 def segment_with(kind: Any, about: bytes) -> Callable[[Sixfold], None]:
     def add(sixfold: Sixfold) -> None:
         segment = sixfold.data_dir / "volume" / "default" / "c2" / "00000002.seg"
-        segment.write_bytes(frames.encode(1, [frames.Entry(kind, -1, about)]))
+        segment.write_bytes(frames.encode(1, [frames.FrameEntry(kind, -1, about)]))
 
     return add
 
@@ -145,7 +145,7 @@ def replaced(pattern: str, old: bytes, new: bytes) -> Callable[[Sixfold], None]:
 
 CASES = [
     (newer_tables, "tables", "Sixfold 9.0 has used tables in format 2, expected 1"),
-    (lambda sixfold: stamped(sixfold.data_dir, layout=0), "layout", "format 0, expected 1"),
+    (lambda sixfold: write_stamp(sixfold.data_dir, layout=0), "layout", "format 0, expected 1"),
     (log_of_format(3), "bus.log", "has format 3, expected 2; use a newer version"),
     (log_of_format(1), "bus.log", "has format 1, expected 2; use an older version"),
     (newer_log_after_a_crash, "bus.log", "has format 3"),
@@ -156,70 +156,72 @@ CASES = [
     (event_of_an_unknown_version, "bus.events", "pushes:0:1"),
     (root_key_with(format="sixfold-root-v2"), "root_key", "has format 2"),
     (root_key_with(seal="tpm"), "root_key", "the seal 'tpm'"),
-    (segment_with(frames.Kind.SEGMENT, b'{"format": 4}'), "volume.segments", "has format 4, expected 2 to 3"),
+    (segment_with(frames.EntryKind.SEGMENT, b'{"format": 4}'), "volume.segments", "has format 4, expected 2 to 3"),
     (segment_with(200, b""), "volume.segments", "unknown kind 200"),
     (replaced("backups/default/redo/*/0*", b"S6BACKUP\0\1", b"S6BACKUP\0\2"), "volume.backups", "has format 2"),
 ]
 
 
-def test_the_data_of_this_version_is_readable_and_each_probe_finds_it(sixfold: Sixfold, folder: Path) -> None:
+def test_the_data_of_this_version_is_readable_and_each_probe_finds_it(sixfold: Sixfold, directory: Path) -> None:
     """So the versions that capabilities declare are those that their code writes."""
-    before = disks.contents(folder)
-    found = verdicts(sixfold)
-    assert {each["verdict"] for each in found.values()} == {"ok"}, found
+    before = disks.contents(directory)
+    findings = get_verdicts(sixfold)
+    assert {finding["verdict"] for finding in findings.values()} == {"ok"}, findings
     for name in ("bus.log", "root_key", "volume.segments", "volume.backups", "backup"):
-        assert found[name]["detail"].startswith("found "), name
-    assert "This version can use" in sixfold.good("upgrade", "--check")
-    assert disks.contents(folder) == before
+        assert findings[name]["detail"].startswith("found "), name
+    assert "This version can use" in sixfold.run_ok("upgrade", "--check")
+    assert disks.contents(directory) == before
 
 
 @pytest.mark.parametrize(("change", "name", "detail"), CASES, ids=[case[2] for case in CASES])
-def test_data_of_another_version_is_refused_before_anything_is_changed(
-    sixfold: Sixfold, folder: Path, change: Callable[[Sixfold], None], name: str, detail: str
+def test_data_of_another_version_is_rejected_before_anything_is_changed(
+    sixfold: Sixfold, directory: Path, change: Callable[[Sixfold], None], name: str, detail: str
 ) -> None:
     change(sixfold)
-    before = disks.contents(folder)
-    refused = [each for each in verdicts(sixfold).values() if each["verdict"] == "refused"]
-    assert [each["format"] for each in refused] == [name]
-    assert detail in refused[0]["detail"]
-    assert detail in sixfold.bad("up", "--port", "0", code=1)
-    assert disks.contents(folder) == before
+    before = disks.contents(directory)
+    rejected = [finding for finding in get_verdicts(sixfold).values() if finding["verdict"] == "rejected"]
+    assert [finding["format"] for finding in rejected] == [name]
+    assert detail in rejected[0]["detail"]
+    assert detail in sixfold.run_failing("up", "--port", "0", code=1)
+    assert disks.contents(directory) == before
 
 
-@pytest.mark.parametrize("command", ["up --detach --port 0", "run volume.storage --copy a1", "run volume.tracker"])
-def test_every_way_to_start_refuses_the_folder_of_a_newer_version(sixfold: Sixfold, folder: Path, command: str) -> None:
+@pytest.mark.parametrize("command", ["up --detach --port 0", "run volume.storage --node a1", "run volume.tracker"])
+def test_every_way_to_start_rejects_the_directory_of_a_newer_version(
+    sixfold: Sixfold, directory: Path, command: str
+) -> None:
     newer_tables(sixfold)
-    before = disks.contents(folder)
-    assert "has changed nothing" in sixfold.bad(*command.split(), code=1)
-    assert disks.contents(folder) == before
+    before = disks.contents(directory)
+    assert "has changed nothing" in sixfold.run_failing(*command.split(), code=1)
+    assert disks.contents(directory) == before
 
 
-def test_a_newer_backup_outside_the_folder_is_found(sixfold: Sixfold, folder: Path) -> None:
+def test_a_newer_backup_outside_the_directory_is_found(sixfold: Sixfold, directory: Path) -> None:
     """`up` does not wait for a store, which may be far away."""
     replaced("store/system/points/0*", b"sixfold backup 1", b"sixfold backup 2")(sixfold)
-    assert verdicts(sixfold)["backup"]["verdict"] == "refused"
-    formats.require_readable(folder, "embedded:")
+    assert get_verdicts(sixfold)["backup"]["verdict"] == "rejected"
+    formats.require_readable(directory, "embedded:")
 
 
-def test_damage_and_foreign_records_do_not_prevent_a_start(sixfold: Sixfold, folder: Path) -> None:
+def test_damage_and_foreign_records_do_not_prevent_a_start(sixfold: Sixfold, directory: Path) -> None:
     """A storage node repairs its segment, and functions that need no key work without the root key."""
     foreign_event(sixfold)
     replaced("volume/default/a1/*.seg", b'"format"', b"damaged!")(sixfold)
-    (folder / "kms" / "root").write_bytes(b"\xff")
-    assert {name for name, each in verdicts(sixfold).items() if each["verdict"] != "ok"} == {"root_key"}
-    formats.require_readable(folder, "embedded:")
+    (directory / "kms" / "root").write_bytes(b"\xff")
+    assert {name for name, finding in get_verdicts(sixfold).items() if finding["verdict"] != "ok"} == {"root_key"}
+    formats.require_readable(directory, "embedded:")
 
 
-def test_a_version_can_follow_a_newer_one_that_wrote_nothing_new(sixfold: Sixfold, folder: Path) -> None:
-    """It notes that it uses the folder, and keeps what the stamp says about formats that it does not know."""
-    stamped(folder, schemas=(FOREIGN_ID,), search=4)
-    assert verdicts(sixfold)["search"]["verdict"] == "warning"
-    until(sixfold.start("run", f"{sixfold.app}:accept"), "ready")
-    assert formats.is_current(folder)
-    assert json.loads((folder / formats.FILE).read_bytes())["formats"]["search"] == 4
+def test_a_version_can_follow_a_newer_one_that_wrote_nothing_new(sixfold: Sixfold, directory: Path) -> None:
+    """It notes that it uses the directory, and keeps what the stamp says about formats that it does not know."""
+    write_stamp(directory, schemas=(FOREIGN_ID,), search=4)
+    assert get_verdicts(sixfold)["search"]["verdict"] == "warning"
+    read_until(sixfold.start("run", f"{sixfold.app}:accept"), "ready")
+    assert formats.is_current(directory)
+    assert json.loads((directory / formats.FILE).read_bytes())["formats"]["search"] == 4
 
 
 def test_a_damaged_stamp_is_reported_with_what_to_do(sixfold: Sixfold) -> None:
     sixfold.data_dir.mkdir()
     (sixfold.data_dir / formats.FILE).write_text("{")
-    assert "delete it if" in sixfold.bad("upgrade", "--check", code=1)
+    assert "delete it if" in sixfold.run_failing("upgrade", "--check", code=1)

@@ -23,13 +23,13 @@ from sixfold.process import Process
 from sixfold.supervisor import entrypoint, listener
 
 
-class Running(NamedTuple):
+class RunningGateway(NamedTuple):
     url: str
     token: str
     process: Process
     bus: bus.Bus
     operator: httpx.AsyncClient
-    stranger: httpx.AsyncClient
+    anonymous: httpx.AsyncClient
 
 
 class LateClock(clocks.SystemClock):
@@ -47,33 +47,33 @@ def clock() -> LateClock:
 @contextlib.asynccontextmanager
 async def running(
     data_dir: Path, clock: clocks.Clock | None = None, functions: Sequence[AnyFunction] = ()
-) -> AsyncIterator[Running]:
-    known = capability.installed(functions)
-    token = credentials.token(credentials.bootstrap(data_dir))
+) -> AsyncIterator[RunningGateway]:
+    catalog = capability.load_catalog(functions)
+    token = credentials.read_token(credentials.bootstrap(data_dir))
     ready = asyncio.Event()
-    async with bus.open_bus("embedded:", data_dir=data_dir) as opened:
-        await opened.create_topics(known.topics)
+    async with bus.open_bus("embedded:", data_dir=data_dir) as event_bus:
+        await event_bus.create_topics(catalog.topics)
         process = Process(
             name="gateway",
             data_dir=data_dir,
-            registry=known.registry,
+            registry=catalog.registry,
             clock=clock or clocks.SystemClock(),
-            bus=opened,
+            bus=event_bus,
             ready=ready.set,
         )
-        with listener.listening("127.0.0.1", 0) as listen:
-            url = listener.url_of(listen)
+        with listener.open_listener("127.0.0.1", 0) as listen:
+            url = listener.get_local_url(listen)
             variables = {entrypoint.LISTEN_VARIABLE: str(listen.detach())}
         with mock.patch.dict(os.environ, variables):
-            serving = asyncio.create_task(server.run(process, known=known))
+            serving = asyncio.create_task(server.run(process, catalog=catalog))
             await asyncio.wait((serving, asyncio.ensure_future(ready.wait())), return_when=asyncio.FIRST_COMPLETED)
         bearer = {"Authorization": f"Bearer {token}"}
         try:
             async with (
                 httpx.AsyncClient(base_url=url, headers=bearer, trust_env=False) as operator,
-                httpx.AsyncClient(base_url=url, trust_env=False) as stranger,
+                httpx.AsyncClient(base_url=url, trust_env=False) as anonymous,
             ):
-                yield Running(url, token, process, opened, operator, stranger)
+                yield RunningGateway(url, token, process, event_bus, operator, anonymous)
         finally:
             process.stopping.set()
             await serving
@@ -81,13 +81,13 @@ async def running(
 
 
 @pytest.fixture
-async def gateway(tmp_path: Path, clock: clocks.Clock) -> AsyncIterator[Running]:
-    async with running(tmp_path, clock) as found:
-        yield found
+async def gateway(tmp_path: Path, clock: clocks.Clock) -> AsyncIterator[RunningGateway]:
+    async with running(tmp_path, clock) as running_gateway:
+        yield running_gateway
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Running]:
+async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[RunningGateway]:
     """One gateway for all tests of a module."""
-    async with running(tmp_path_factory.mktemp("gateway")) as found:
-        yield found
+    async with running(tmp_path_factory.mktemp("gateway")) as running_gateway:
+        yield running_gateway

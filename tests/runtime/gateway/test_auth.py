@@ -15,8 +15,8 @@ from botocore.auth import SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 from tests.functions.iam import principals
-from tests.functions.kms.local_system import everything
-from tests.runtime.gateway.conftest import Running
+from tests.functions.kms.local_system import read_all
+from tests.runtime.gateway.conftest import RunningGateway
 
 from sixfold import capability
 from sixfold.files import credentials
@@ -29,45 +29,45 @@ pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 
 @pytest.fixture
-def gateway(shared: Running) -> Running:
+def gateway(shared: RunningGateway) -> RunningGateway:
     return shared
 
 
-def all_routes(gateway: Running) -> list[Route]:
-    made = Gateway(gateway.process, gateway.url)
-    known = capability.installed()
-    observed = MonitoringApi(made, known)
-    routes = [*observed.routes(), *event_routes(made, known, observed)]
+def all_routes(gateway: RunningGateway) -> list[Route]:
+    context = Gateway(gateway.process, gateway.url)
+    catalog = capability.load_catalog()
+    monitoring = MonitoringApi(context, catalog)
+    routes = [*monitoring.routes(), *event_routes(context, catalog, monitoring)]
     routes += dashboard_routes.routes(
-        dashboard_routes.DashboardContext(made, known, observed.monitor, mock.AsyncMock())
+        dashboard_routes.DashboardContext(context, catalog, monitoring.monitor, mock.AsyncMock())
     )
-    for each in known.capabilities:
-        if each.routes:
-            routes += capability.resolve(each.routes)(made)
+    for installed_capability in catalog.capabilities:
+        if installed_capability.routes:
+            routes += capability.resolve(installed_capability.routes)(context)
     return routes
 
 
-def path_of(route: Route) -> str:
+def example_path(route: Route) -> str:
     return re.sub(r"\{[^}]+\}", "x", route.path)
 
 
-async def test_every_route_but_the_public_ones_asks_for_a_credential(gateway: Running) -> None:
+async def test_every_route_but_the_public_ones_requires_a_credential(gateway: RunningGateway) -> None:
     routes = all_routes(gateway)
     assert len(routes) >= 3
     for route in routes:
         for method in route.methods:
             for headers in ({}, {"Authorization": "Bearer wrong"}, {"Authorization": "Basic d3Jvbmc6d3Jvbmc="}):
-                answer = await gateway.stranger.request(method, path_of(route), headers=headers)
+                response = await gateway.anonymous.request(method, example_path(route), headers=headers)
                 if route.public:
-                    assert "WWW-Authenticate" not in answer.headers, route
+                    assert "WWW-Authenticate" not in response.headers, route
                 else:
-                    assert answer.status_code == 401, route
-                    assert "Bearer" in answer.headers["WWW-Authenticate"]
-                    assert "Basic" in answer.headers["WWW-Authenticate"]
-                    assert answer.headers["Content-Type"] == "application/problem+json"
+                    assert response.status_code == 401, route
+                    assert "Bearer" in response.headers["WWW-Authenticate"]
+                    assert "Basic" in response.headers["WWW-Authenticate"]
+                    assert response.headers["Content-Type"] == "application/problem+json"
 
 
-async def test_only_health_webhooks_and_web_identity_calls_are_public(gateway: Running) -> None:
+async def test_only_health_webhooks_and_web_identity_calls_are_public(gateway: RunningGateway) -> None:
     """A new public route is a decision, so this list must be changed with it."""
     public = {(method, route.path) for route in all_routes(gateway) if route.public for method in route.methods}
     # AssumeRoleWithWebIdentity, which AWS's clients send to the root, brings its own proof.
@@ -82,29 +82,29 @@ async def test_only_health_webhooks_and_web_identity_calls_are_public(gateway: R
 @pytest.mark.parametrize(
     "path", ["/", "/nothing/here", "/health/", "//health", "/health/..%2Fmetrics", "/metrics?x=/health"]
 )
-async def test_an_unknown_path_says_nothing_to_a_stranger(gateway: Running, path: str) -> None:
-    assert (await gateway.stranger.get(path)).status_code == 401
+async def test_an_unknown_path_reveals_nothing_without_a_credential(gateway: RunningGateway, path: str) -> None:
+    assert (await gateway.anonymous.get(path)).status_code == 401
 
 
-async def test_an_agent_may_not_do_what_an_operator_may(gateway: Running) -> None:
+async def test_an_agent_may_not_do_what_an_operator_may(gateway: RunningGateway) -> None:
     path = credentials.create(gateway.process.data_dir, kind="agent", name="i-7")
-    bearer = {"Authorization": f"Bearer {credentials.token(path)}"}
+    bearer = {"Authorization": f"Bearer {credentials.read_token(path)}"}
     for route in all_routes(gateway):
         if not route.public and "agent" not in route.allow:
-            answer = await gateway.stranger.request(route.methods[0], path_of(route), headers=bearer)
-            assert answer.status_code == 403, route
-            assert "agent i-7" in answer.json()["detail"]
+            response = await gateway.anonymous.request(route.methods[0], example_path(route), headers=bearer)
+            assert response.status_code == 403, route
+            assert "agent i-7" in response.json()["detail"]
     form, target = {"Action": "ListUsers", "Version": "2010-05-08"}, {"X-Amz-Target": "TrentService.ListKeys"}
     assert (await gateway.operator.post("/", data=form)).status_code == 200
-    assert "AccessDenied" in (await gateway.stranger.post("/", data=form, headers=bearer)).text
+    assert "AccessDenied" in (await gateway.anonymous.post("/", data=form, headers=bearer)).text
     assert (await gateway.operator.post("/", json={}, headers=target)).status_code == 200
-    assert "AccessDenied" in (await gateway.stranger.post("/", json={}, headers={**target, **bearer})).text
+    assert "AccessDenied" in (await gateway.anonymous.post("/", json={}, headers={**target, **bearer})).text
 
 
-async def test_a_user_or_role_may_not_do_what_an_operator_may(gateway: Running) -> None:
+async def test_a_user_or_role_may_not_do_what_an_operator_may(gateway: RunningGateway) -> None:
     """Its policies allow all that there is, and let it in to the routes of git and of logs alone: a further one is a decision."""
 
-    def signed_in() -> list[Credentials]:
+    def create_credentials() -> list[Credentials]:
         system: Any = gateway
         iam = principals.client(system, "iam", {"AccessKeyId": "bootstrap", "SecretAccessKey": gateway.token})
         iam.create_user(UserName="ann")
@@ -115,17 +115,17 @@ async def test_a_user_or_role_may_not_do_what_an_operator_may(gateway: Running) 
         sts = principals.client(system, "sts", user)
         role = sts.assume_role(RoleArn=f"{principals.ACCOUNT}:role/all", RoleSessionName="session")["Credentials"]
         names = ("AccessKeyId", "SecretAccessKey", "SessionToken")
-        return [Credentials(*map(found.get, names)) for found in (user, role)]
+        return [Credentials(*map(keys.get, names)) for keys in (user, role)]
 
-    for each in await asyncio.to_thread(signed_in):
-        let_in = set()
+    for credential in await asyncio.to_thread(create_credentials):
+        allowed_paths = set()
         for route in all_routes(gateway):
             for method in route.methods if not route.public else ():
-                request = AWSRequest(method, gateway.url + path_of(route))
-                SigV4Auth(each, "sixfold", "local").add_auth(request)
-                answer = await gateway.stranger.request(method, path_of(route), headers=dict(request.headers))
-                if answer.status_code != 403:
-                    let_in.add(route.path)
+                request = AWSRequest(method, gateway.url + example_path(route))
+                SigV4Auth(credential, "sixfold", "local").add_auth(request)
+                response = await gateway.anonymous.request(method, example_path(route), headers=dict(request.headers))
+                if response.status_code != 403:
+                    allowed_paths.add(route.path)
         transport: tuple[str, ...] = ("git-upload-pack", "git-receive-pack", "info/lfs/locks{rest:path}")
         transport += tuple(f"info/lfs/objects/{last}" for last in ("batch", "verify", "{oid}"))
         review: tuple[str, ...] = (
@@ -134,55 +134,55 @@ async def test_a_user_or_role_may_not_do_what_an_operator_may(gateway: Running) 
             "commits/{revision:path}/statuses",
         )
         review += ("protections", "pulls/{number}/checks", "pulls/{number}/diff")
-        assert let_in - {f"{prefix}/{{repository}}/info/refs" for prefix in ("/git", "/v1/repos")} == {
+        assert allowed_paths - {f"{prefix}/{{repository}}/info/refs" for prefix in ("/git", "/v1/repos")} == {
             *(f"/git/{{repository}}/{last}" for last in (*transport, *review)),
             *(f"/v1/repos/{{repository}}/{last}" for last in transport),
             *("/git-ssh", "/pipelines/{pipeline}/runs/{run}/log"),
         }
 
 
-async def test_a_credential_without_its_record_is_rejected(gateway: Running) -> None:
+async def test_a_credential_without_its_record_is_rejected(gateway: RunningGateway) -> None:
     path = credentials.create(gateway.process.data_dir, kind="operator", name="second")
-    bearer = {"Authorization": f"Bearer {credentials.token(path)}"}
-    assert (await gateway.stranger.get("/nothing", headers=bearer)).json()["status"] == 404
+    bearer = {"Authorization": f"Bearer {credentials.read_token(path)}"}
+    assert (await gateway.anonymous.get("/nothing", headers=bearer)).json()["status"] == 404
     path.with_suffix(".json").unlink()
-    assert (await gateway.stranger.get("/nothing", headers=bearer)).status_code == 401
+    assert (await gateway.anonymous.get("/nothing", headers=bearer)).status_code == 401
 
 
-async def test_headers_have_a_limit(gateway: Running) -> None:
-    answer = await gateway.stranger.get("/health", headers={"X-Much": "x" * (auth.HEADER_BYTES_MAX + 1)})
-    assert answer.status_code == 431
+async def test_headers_have_a_limit(gateway: RunningGateway) -> None:
+    response = await gateway.anonymous.get("/health", headers={"X-Much": "x" * (auth.HEADER_BYTES_MAX + 1)})
+    assert response.status_code == 431
     async with connected(gateway) as (reader, writer):
         writer.write(b"GET /health HTTP/1.1\r\nhost: x\r\nx-much: ")
         try:
             for _ in range(64):
                 writer.write(b"x" * 64 * 1024)
                 await writer.drain()
-            answered = await reader.read(64)
+            response_bytes = await reader.read(64)
         except ConnectionError:
-            answered = b""
-    assert not answered or b"431" in answered
+            response_bytes = b""
+    assert not response_bytes or b"431" in response_bytes
 
 
-async def test_a_body_has_a_limit_whether_its_length_is_told_or_not(gateway: Running) -> None:
-    much = b"x" * (8 * 1024 * 1024 + 1)
+async def test_a_body_has_a_limit_with_or_without_content_length(gateway: RunningGateway) -> None:
+    large_body = b"x" * (8 * 1024 * 1024 + 1)
     headers = {"Content-Type": "application/cloudevents+json"}
-    assert (await gateway.operator.post("/events", content=much, headers=headers)).status_code == 413
+    assert (await gateway.operator.post("/events", content=large_body, headers=headers)).status_code == 413
 
     async def chunks() -> AsyncIterator[bytes]:
-        for start in range(0, len(much), 1 << 20):
-            yield much[start : start + (1 << 20)]
+        for start in range(0, len(large_body), 1 << 20):
+            yield large_body[start : start + (1 << 20)]
 
-    answer = await gateway.operator.post("/events", content=chunks(), headers=headers)
-    assert answer.status_code == 413
-    assert "8,388,608" in answer.json()["detail"]
+    response = await gateway.operator.post("/events", content=chunks(), headers=headers)
+    assert response.status_code == 413
+    assert "8,388,608" in response.json()["detail"]
 
 
 FORM = {"Action": "ListUsers", "Version": "2010-05-08"}
 
 
 @pytest.mark.parametrize(
-    ("says", "status"),
+    ("origin_headers", "status"),
     [
         ({}, 200),
         ({"Origin": "https://evil.example"}, 403),
@@ -193,37 +193,37 @@ FORM = {"Action": "ListUsers", "Version": "2010-05-08"}
     ],
 )
 async def test_another_sites_page_cannot_use_the_password_that_a_browser_remembers(
-    gateway: Running, says: dict[str, str], status: int
+    gateway: RunningGateway, origin_headers: dict[str, str], status: int
 ) -> None:
     """A form of any page may be sent here, and the browser adds the password; it also says whose page it is."""
-    answer = await gateway.stranger.post("/", data=FORM, auth=("operator", gateway.token), headers=says)
-    assert answer.status_code == status, answer.text
+    response = await gateway.anonymous.post("/", data=FORM, auth=("operator", gateway.token), headers=origin_headers)
+    assert response.status_code == status, response.text
 
 
-async def test_pages_of_the_gateway_itself_may_use_it(gateway: Running) -> None:
+async def test_pages_of_the_gateway_itself_may_use_it(gateway: RunningGateway) -> None:
     """Older browsers send only the origin. Links from other sites change nothing."""
     password, own, link = ("operator", gateway.token), {"Origin": gateway.url}, {"Sec-Fetch-Site": "cross-site"}
-    assert (await gateway.stranger.post("/", data=FORM, auth=password, headers=own)).status_code == 200
-    assert (await gateway.stranger.get("/functions", auth=password, headers=link)).status_code == 200
+    assert (await gateway.anonymous.post("/", data=FORM, auth=password, headers=own)).status_code == 200
+    assert (await gateway.anonymous.get("/functions", auth=password, headers=link)).status_code == 200
 
 
 RANDOM = b'{"NumberOfBytes": 16}'
 
 
 @pytest.fixture
-def taken(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
-    found: list[bytes] = []
-    answer = fast_path.FastPath.answer
+def fast_path_bodies(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
+    bodies: list[bytes] = []
+    original = fast_path.FastPath.handle
 
-    async def noted(self: fast_path.FastPath, call: fast_path.ParsedRequest, ip: str) -> object:
-        found.append(call.body)
-        return await answer(self, call, ip)
+    async def record_call(self: fast_path.FastPath, call: fast_path.ParsedRequest, ip: str) -> object:
+        bodies.append(call.body)
+        return await original(self, call, ip)
 
-    monkeypatch.setattr(fast_path.FastPath, "answer", noted)
-    return found
+    monkeypatch.setattr(fast_path.FastPath, "handle", record_call)
+    return bodies
 
 
-def signed(gateway: Running, operation: str, body: bytes, *, secret: str = "", **more: str) -> bytes:
+def sign_call(gateway: RunningGateway, operation: str, body: bytes, *, secret: str = "", **more: str) -> bytes:
     """A call like one of boto3, with unsigned headers in `more`."""
     target = {"X-Amz-Target": f"TrentService.{operation}", "Content-Type": "application/x-amz-json-1.1"}
     request = AWSRequest("POST", f"{gateway.url}/", data=body, headers=target)
@@ -237,8 +237,8 @@ class Connection(NamedTuple):
     reader: asyncio.StreamReader
     writer: asyncio.StreamWriter
 
-    async def ask(self, request: bytes = b"") -> tuple[int, dict[str, str], bytes]:
-        """The next answer, after `request` is sent."""
+    async def exchange(self, request: bytes = b"") -> tuple[int, dict[str, str], bytes]:
+        """The next response, after `request` is sent."""
         self.writer.write(request)
         first, *lines = (await self.reader.readuntil(b"\r\n\r\n")).decode().rstrip().split("\r\n")
         headers = {name.lower(): value for name, _, value in (line.partition(": ") for line in lines)}
@@ -246,25 +246,25 @@ class Connection(NamedTuple):
 
 
 @contextlib.asynccontextmanager
-async def connected(gateway: Running) -> AsyncIterator[Connection]:
+async def connected(gateway: RunningGateway) -> AsyncIterator[Connection]:
     host, _, port = gateway.url.removeprefix("http://").partition(":")
-    found = Connection(*await asyncio.open_connection(host, int(port)))
-    with contextlib.closing(found.writer):
-        yield found
+    connection = Connection(*await asyncio.open_connection(host, int(port)))
+    with contextlib.closing(connection.writer):
+        yield connection
 
 
-async def ask(gateway: Running, request: bytes) -> tuple[int, dict[str, str], bytes]:
-    """The answer to the only request of a connection."""
+async def send_request(gateway: RunningGateway, request: bytes) -> tuple[int, dict[str, str], bytes]:
+    """The response to the only request of a connection."""
     async with connected(gateway) as connection:
-        return await connection.ask(request)
+        return await connection.exchange(request)
 
 
 HEALTH = b"GET /health HTTP/1.1\r\nHost: localhost\r\n"
 
 
-async def arrived(gateway: Running) -> None:
+async def wait_until_received(gateway: RunningGateway) -> None:
     """Wait until the gateway has read everything sent before."""
-    await ask(gateway, HEALTH + b"\r\n")
+    await send_request(gateway, HEALTH + b"\r\n")
 
 
 @pytest.mark.parametrize(
@@ -277,70 +277,72 @@ async def arrived(gateway: Running) -> None:
         ("ListKeys", b"{}", "another", 403),
     ],
 )
-async def test_the_fast_path_answers_like_the_application(
-    gateway: Running, taken: list[bytes], operation: str, body: bytes, secret: str, status: int
+async def test_the_fast_path_responds_like_the_application(
+    gateway: RunningGateway, fast_path_bodies: list[bytes], operation: str, body: bytes, secret: str, status: int
 ) -> None:
-    found = []
+    responses = []
     for more in ({}, {"X-Forwarded-For": "127.0.0.1"}):
-        code, headers, told = await ask(gateway, signed(gateway, operation, body, secret=secret, **more))
+        code, headers, response_body = await send_request(
+            gateway, sign_call(gateway, operation, body, secret=secret, **more)
+        )
         request_id = uuid.UUID(headers["x-amzn-requestid"])
         assert (str(request_id), request_id.version) == (headers["x-amzn-requestid"], 4)
-        found.append((code, {**headers, "x-amzn-requestid": "", "date": ""}, told))
-    assert taken == [body]
-    assert found[0] == found[1]
-    assert found[0][0] == status
+        responses.append((code, {**headers, "x-amzn-requestid": "", "date": ""}, response_body))
+    assert fast_path_bodies == [body]
+    assert responses[0] == responses[1]
+    assert responses[0][0] == status
 
 
-async def test_who_is_no_known_proxy_does_not_say_where_a_call_came_from(gateway: Running) -> None:
+async def test_x_forwarded_for_of_an_untrusted_client_is_ignored(gateway: RunningGateway) -> None:
     """Policies ask for the address, and the trail has it: it is the connection's."""
-    call = signed(gateway, "ListKeys", b"{}", **{"X-Forwarded-For": "203.0.113.9"})
-    assert (await ask(gateway, call))[0] == 200
-    *_, recorded = await everything(gateway.bus, "kms.calls")
+    call = sign_call(gateway, "ListKeys", b"{}", **{"X-Forwarded-For": "203.0.113.9"})
+    assert (await send_request(gateway, call))[0] == 200
+    *_, recorded = await read_all(gateway.bus, "kms.calls")
     assert b'"sourceIPAddress":"127.0.0.1"' in (recorded.value or b"")
 
 
-async def test_pipelined_calls_are_answered_in_order(
-    gateway: Running, taken: list[bytes], monkeypatch: pytest.MonkeyPatch
+async def test_responses_to_pipelined_calls_are_in_order(
+    gateway: RunningGateway, fast_path_bodies: list[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    go_on, directly = asyncio.Event(), fast_path.FastPath.answer
+    release, original = asyncio.Event(), fast_path.FastPath.handle
 
     async def late(self: fast_path.FastPath, call: fast_path.ParsedRequest, ip: str) -> object:
-        await go_on.wait()
-        return await directly(self, call, ip)
+        await release.wait()
+        return await original(self, call, ip)
 
-    monkeypatch.setattr(fast_path.FastPath, "answer", late)
+    monkeypatch.setattr(fast_path.FastPath, "handle", late)
     random, last = (
-        signed(gateway, "GenerateRandom", RANDOM),
-        signed(gateway, "GenerateRandom", RANDOM, Connection="close"),
+        sign_call(gateway, "GenerateRandom", RANDOM),
+        sign_call(gateway, "GenerateRandom", RANDOM, Connection="close"),
     )
     async with connected(gateway) as connection:
-        for sent in (random, signed(gateway, "ListKeys", b"{}") + last):
+        for sent in (random, sign_call(gateway, "ListKeys", b"{}") + last):
             connection.writer.write(sent)
-            await arrived(gateway)
-        go_on.set()
-        bodies = [await connection.ask() for _ in range(3)]
+            await wait_until_received(gateway)
+        release.set()
+        bodies = [await connection.exchange() for _ in range(3)]
         assert [b"Plaintext" in body for _, _, body in bodies] == [True, False, True]
         assert bodies[2][1]["connection"] == "close"
         assert await connection.reader.read() == b""
-    assert taken == [RANDOM]
+    assert fast_path_bodies == [RANDOM]
 
 
-async def test_a_call_may_arrive_in_parts(gateway: Running, taken: list[bytes]) -> None:
-    call = signed(gateway, "GenerateRandom", RANDOM)
+async def test_a_call_may_arrive_in_parts(gateway: RunningGateway, fast_path_bodies: list[bytes]) -> None:
+    call = sign_call(gateway, "GenerateRandom", RANDOM)
     async with connected(gateway) as connection:
-        for at in (3, 400, len(call) - len(RANDOM), len(call) - 1):
-            connection.writer.write(call[:at])
-            await arrived(gateway)
-            assert (await connection.ask(call[at:]))[0] == 200
-        assert taken == []
-        assert (await connection.ask(call))[0] == 200
-    assert taken == [RANDOM]
+        for split_at in (3, 400, len(call) - len(RANDOM), len(call) - 1):
+            connection.writer.write(call[:split_at])
+            await wait_until_received(gateway)
+            assert (await connection.exchange(call[split_at:]))[0] == 200
+        assert fast_path_bodies == []
+        assert (await connection.exchange(call))[0] == 200
+    assert fast_path_bodies == [RANDOM]
 
 
 @pytest.mark.slow
-async def test_an_incomplete_body_times_out(gateway: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(auth, "BODY_S", 0.05)
+async def test_an_incomplete_body_times_out(gateway: RunningGateway, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(auth, "BODY_TIMEOUT_S", 0.05)
     async with connected(gateway) as connection:
-        status, _, body = await connection.ask(signed(gateway, "GenerateRandom", RANDOM)[:-1])
+        status, _, body = await connection.exchange(sign_call(gateway, "GenerateRandom", RANDOM)[:-1])
         assert (status, b"did not arrive within" in body) == (408, True)
         assert await connection.reader.read() == b""

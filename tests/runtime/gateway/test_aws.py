@@ -26,11 +26,11 @@ from sixfold import errors
 from sixfold.gateway.aws import account, endpoint, parser, validation
 from sixfold.gateway.aws import service as models
 
-KMS, STS, IAM = SERVICES = [models.service(name) for name in ("kms", "sts", "iam")]
+KMS, STS, IAM = SERVICES = [models.load_model(name) for name in ("kms", "sts", "iam")]
 
 TAGS = [{"TagKey": "a", "TagValue": ""}, {"TagKey": "", "TagValue": "b" * 257}]
 ASSUMED = {"RoleArn": "arn:aws:iam::000000000000:role/x", "RoleSessionName": "with space", "DurationSeconds": 899}
-GIVEN: list[tuple[str, str, Mapping[str, Any], list[tuple[str, str]]]] = [
+CASES: list[tuple[str, str, Mapping[str, Any], list[tuple[str, str]]]] = [
     # service, operation and parameters; what is wrong with which value, and what it must be instead
     ("kms", "GenerateRandom", {"NumberOfBytes": 1024}, []),
     ("kms", "GenerateRandom", {"NumberOfBytes": 1025}, [("'1025' at 'numberOfBytes'", "have value less than or equal to 1024")]),
@@ -55,30 +55,35 @@ GIVEN: list[tuple[str, str, Mapping[str, Any], list[tuple[str, str]]]] = [
 ]  # fmt: skip
 
 
-def told(shape: StructureShape | None, parameters: Mapping[str, Any]) -> str:
+def get_validation_message(shape: StructureShape | None, parameters: Mapping[str, Any]) -> str:
     with pytest.raises(models.AwsError) as caught:
         validation.check(shape, parameters)
     assert caught.value.code == "ValidationException"
     return caught.value.message
 
 
-@pytest.mark.parametrize(("service", "operation", "parameters", "expected"), GIVEN)
+@pytest.mark.parametrize(("service", "operation", "parameters", "expected"), CASES)
 def test_a_violated_constraint_has_the_message_of_aws(
     service: str, operation: str, parameters: Mapping[str, Any], expected: list[tuple[str, str]]
 ) -> None:
-    shape = models.service(service).operation_model(operation).input_shape
+    shape = models.load_model(service).operation_model(operation).input_shape
     if expected:
         noun = "error" if len(expected) == 1 else "errors"
-        said = [f"Value {value} failed to satisfy constraint: Member must {must}" for value, must in expected]
-        assert told(shape, parameters) == f"{len(expected)} validation {noun} detected: {'; '.join(said)}"
+        messages = [f"Value {value} failed to satisfy constraint: Member must {must}" for value, must in expected]
+        assert (
+            get_validation_message(shape, parameters)
+            == f"{len(expected)} validation {noun} detected: {'; '.join(messages)}"
+        )
     else:
         validation.check(shape, parameters)
 
 
-def test_an_answer_lists_at_most_ten_violations() -> None:
-    found = told(shape("TagResource"), {"KeyId": "x", "Tags": [{"TagKey": "", "TagValue": ""}] * 1000})
-    assert found.startswith("10 validation errors detected: ")
-    assert len(found) < 2000
+def test_a_response_lists_at_most_ten_violations() -> None:
+    message = get_validation_message(
+        shape("TagResource"), {"KeyId": "x", "Tags": [{"TagKey": "", "TagValue": ""}] * 1000}
+    )
+    assert message.startswith("10 validation errors detected: ")
+    assert len(message) < 2000
 
 
 def test_each_pattern_of_the_models_compiles() -> None:
@@ -91,7 +96,7 @@ def test_a_pattern_that_takes_too_long_does_not_match(monkeypatch: pytest.Monkey
     monkeypatch.setattr(validation, "PATTERN_S_MAX", 0.05)
     slow = DenormalizedStructureBuilder().with_members({"Name": {"type": "string"}}).build_model()
     slow.members["Name"].metadata["pattern"] = r"((a?|aa?)+)+b"
-    assert "Member must satisfy" in told(slow, {"Name": "a" * 60})
+    assert "Member must satisfy" in get_validation_message(slow, {"Name": "a" * 60})
 
 
 def shape(name: str) -> Any:
@@ -102,7 +107,7 @@ def test_an_invalid_body_is_a_serialization_error() -> None:
     deep = (b'{"a": ' * 10_000, b"[" * 100_000)
     for body in (b"[]", b"null", b"\xff", b"{", *deep, b"1e999"):
         with pytest.raises(models.AwsError, match="SerializationException"):
-            parser.json(shape("Encrypt"), body)
+            parser.parse_json(shape("Encrypt"), body)
 
 
 @pytest.mark.parametrize(
@@ -120,25 +125,25 @@ def test_an_invalid_body_is_a_serialization_error() -> None:
 def test_a_json_member_of_another_type_is_rejected(operation: str, member: str, wrong: list[Any]) -> None:
     for value in wrong:
         with pytest.raises(models.AwsError, match="SerializationException"):
-            parser.json(shape(operation), json.dumps({member: value}).encode())
+            parser.parse_json(shape(operation), json.dumps({member: value}).encode())
 
 
 def test_unknown_and_null_members_are_ignored() -> None:
-    assert parser.json(shape("Encrypt"), b'{"KeyId": null, "New": [1], "DryRun": true}') == {"DryRun": True}
-    assert parser.json(shape("Encrypt"), b"") == {}
-    assert parser.json(shape("GenerateRandom"), b'{"NumberOfBytes": 7.0}') == {"NumberOfBytes": 7}
+    assert parser.parse_json(shape("Encrypt"), b'{"KeyId": null, "New": [1], "DryRun": true}') == {"DryRun": True}
+    assert parser.parse_json(shape("Encrypt"), b"") == {}
+    assert parser.parse_json(shape("GenerateRandom"), b'{"NumberOfBytes": 7.0}') == {"NumberOfBytes": 7}
     fields = {"RoleArn": "x", "New.member.1": "y", "Tags.member.7.Key": "b", "Tags.member.2.Key": "a"}
-    found = parser.query(STS.operation_model("AssumeRole").input_shape, fields)
-    assert found == {"RoleArn": "x", "Tags": [{"Key": "a"}, {"Key": "b"}]}
+    parameters = parser.parse_query(STS.operation_model("AssumeRole").input_shape, fields)
+    assert parameters == {"RoleArn": "x", "Tags": [{"Key": "a"}, {"Key": "b"}]}
 
 
 def test_an_invalid_form_field_is_malformed_input() -> None:
     for name in ("Tags.member.x.Key", "Tags.member.-1.Key", "Tags.member." + "9" * 5000, "DurationSeconds"):
         with pytest.raises(models.AwsError, match="MalformedInput"):
-            parser.query(STS.operation_model("AssumeRole").input_shape, {name: "1e3"})
+            parser.parse_query(STS.operation_model("AssumeRole").input_shape, {name: "1e3"})
 
 
-def sent(operation: OperationModel, parameters: Mapping[str, Any]) -> tuple[dict[str, str], bytes]:
+def serialize_request(operation: OperationModel, parameters: Mapping[str, Any]) -> tuple[dict[str, str], bytes]:
     protocol = operation.service_model.metadata["protocol"]
     request = create_serializer(protocol, include_validation=False).serialize_to_request(parameters, operation)
     body = request["body"]
@@ -146,15 +151,15 @@ def sent(operation: OperationModel, parameters: Mapping[str, Any]) -> tuple[dict
     return {name.lower(): value for name, value in request["headers"].items()}, encoded
 
 
-def heard(operation: OperationModel, status: int, body: bytes) -> dict[str, Any]:
+def parse_response(operation: OperationModel, status: int, body: bytes) -> dict[str, Any]:
     parser = create_parser(operation.service_model.metadata["protocol"])
-    answer = {"status_code": status, "headers": {}, "body": body, "context": {"operation_name": operation.name}}
-    parsed: dict[str, Any] = parser.parse(answer, operation.output_shape)
+    response = {"status_code": status, "headers": {}, "body": body, "context": {"operation_name": operation.name}}
+    parsed: dict[str, Any] = parser.parse(response, operation.output_shape)
     return parsed
 
 
-def codec_of(headers: Mapping[str, str], body: bytes) -> tuple[endpoint.Codec, endpoint.Asked]:
-    return next((codec, asked) for codec in endpoint.CODECS if (asked := codec.asked(headers, body)))
+def select_codec(headers: Mapping[str, str], body: bytes) -> tuple[endpoint.Codec, endpoint.RequestTarget]:
+    return next((codec, target) for codec in endpoint.CODECS if (target := codec.target(headers, body)))
 
 
 SCALARS = {
@@ -181,28 +186,28 @@ def example(shape: Shape | None) -> Any:
     return SCALARS[shape.type_name]
 
 
-@pytest.mark.parametrize("model", SERVICES, ids=lambda each: str(each.service_name))
+@pytest.mark.parametrize("model", SERVICES, ids=lambda model: str(model.service_name))
 def test_each_request_of_botocore_is_parsed_and_botocore_parses_its_response(model: ServiceModel) -> None:
     for operation in map(model.operation_model, model.operation_names):
         parameters, result = example(operation.input_shape), example(operation.output_shape)
-        codec, asked = codec_of(*sent(operation, parameters))
-        assert (asked.operation, codec.parameters(operation, asked.content)) == (operation.name, parameters)
-        found = heard(operation, 200, codec.answer(operation, result, "an-id"))
-        del found["ResponseMetadata"]
-        assert found == result, operation.name
+        codec, target = select_codec(*serialize_request(operation, parameters))
+        assert (target.operation, codec.parse_parameters(operation, target.content)) == (operation.name, parameters)
+        response = parse_response(operation, 200, codec.serialize_response(operation, result, "an-id"))
+        del response["ResponseMetadata"]
+        assert response == result, operation.name
 
 
-@pytest.mark.parametrize("model", SERVICES, ids=lambda each: str(each.service_name))
+@pytest.mark.parametrize("model", SERVICES, ids=lambda model: str(model.service_name))
 def test_botocore_raises_the_class_of_each_error(model: ServiceModel) -> None:
     operation = model.operation_model(model.operation_names[0])
-    codec, _ = codec_of(*sent(operation, {}))
+    codec, _ = select_codec(*serialize_request(operation, {}))
     for shape in model.error_shapes:
-        fault = models.AwsError(shape.error_code, "why <it> failed")
-        status = models.status_of(fault, model)
+        error = models.AwsError(shape.error_code, "why <it> failed")
+        status = models.get_status(error, model)
         assert 400 <= status < 600
-        found = heard(operation, status, codec.fault(fault, model, status, "an-id"))
-        assert model.shape_for_error_code(found["Error"]["Code"]) is shape
-        assert found["Error"]["Message"] == "why <it> failed"
+        response = parse_response(operation, status, codec.error(error, model, status, "an-id"))
+        assert model.shape_for_error_code(response["Error"]["Code"]) is shape
+        assert response["Error"]["Message"] == "why <it> failed"
 
 
 def test_an_account_is_twelve_digits_and_has_a_default() -> None:

@@ -9,8 +9,8 @@ from unittest import mock
 import msgspec
 import pytest
 import structlog
-from tests.functions.kms.local_system import everything
-from tests.runtime.gateway.conftest import Running
+from tests.functions.kms.local_system import read_all
+from tests.runtime.gateway.conftest import RunningGateway
 
 from sixfold import bus, capability, errors
 from sixfold_events import avro
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 
 @pytest.fixture
-def gateway(shared: Running) -> Running:
+def gateway(shared: RunningGateway) -> RunningGateway:
     return shared
 
 
@@ -42,7 +42,7 @@ def event(**changes: Any) -> dict[str, Any]:
     return {name: value for name, value in {**plain, **changes}.items() if value is not None}
 
 
-async def post(gateway: Running, body: Any, media: str, **headers: str) -> Any:
+async def post(gateway: RunningGateway, body: Any, media: str, **headers: str) -> Any:
     content = body if isinstance(body, bytes) else msgspec.json.encode(body)
     return await gateway.operator.post("/events", content=content, headers={"Content-Type": media, **headers})
 
@@ -50,25 +50,27 @@ async def post(gateway: Running, body: Any, media: str, **headers: str) -> Any:
 READ: set[tuple[int, int]] = set()
 
 
-async def stored(gateway: Running, count: int) -> list[bus.Record]:
+async def read_new_records(gateway: RunningGateway, count: int) -> list[bus.Record]:
     """Records stored since the last call, which must be `count`."""
-    found = [each for each in await everything(gateway.bus, "git.pushed") if (each.partition, each.offset) not in READ]
-    READ.update((each.partition, each.offset) for each in found)
-    assert len(found) == count
-    return found
+    records = [
+        record for record in await read_all(gateway.bus, "git.pushed") if (record.partition, record.offset) not in READ
+    ]
+    READ.update((record.partition, record.offset) for record in records)
+    assert len(records) == count
+    return records
 
 
-async def test_binary_mode_stores_the_event_and_its_attributes(gateway: Running) -> None:
+async def test_binary_mode_stores_the_event_and_its_attributes(gateway: RunningGateway) -> None:
     headers = {
         **BINARY,
         "ce-correlationid": "c-1",
         "traceparent": "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01",
     }
-    answer = await post(gateway, SAMPLE, "application/json", **headers)
-    assert answer.status_code == 200
-    [record] = await stored(gateway, 1)
+    response = await post(gateway, SAMPLE, "application/json", **headers)
+    assert response.status_code == 200
+    [record] = await read_new_records(gateway, 1)
     position = {"topic": record.topic, "partition": record.partition, "offset": record.offset}
-    assert answer.json() == {"positions": [{"id": "e-1", **position}]}
+    assert response.json() == {"positions": [{"id": "e-1", **position}]}
     assert gateway.process.registry.decode(record.value, record.headers) == PUSHED
     names = dict(record.headers)
     assert (names["ce_id"], names["ce_source"], names["ce_type"]) == (b"e-1", b"/tests", b"git.pushed")
@@ -79,31 +81,33 @@ async def test_binary_mode_stores_the_event_and_its_attributes(gateway: Running)
     assert record.timestamp_ms == 1415811600250
 
 
-async def test_both_modes_accept_json_and_avro(gateway: Running) -> None:
+async def test_both_modes_accept_json_and_avro(gateway: RunningGateway) -> None:
     body = avro.codec(GitPushed).encode(PUSHED)
     await post(gateway, event(), STRUCTURED)
     await post(gateway, event(data=None, data_base64=base64.b64encode(body).decode()), STRUCTURED)
     await post(gateway, body, "application/avro", **BINARY)
-    records = await stored(gateway, 3)
-    assert [each.value for each in records] == [body] * 3
+    records = await read_new_records(gateway, 3)
+    assert [record.value for record in records] == [body] * 3
     assert abs(records[0].timestamp_ms - gateway.process.clock.now() * 1000) < 60_000
 
 
-async def test_a_batch_is_stored_completely_and_in_order(gateway: Running) -> None:
+async def test_a_batch_is_stored_completely_and_in_order(gateway: RunningGateway) -> None:
     events = [event(id=f"e-{number}") for number in range(50)]
-    answer = await post(gateway, events, BATCH)
-    positions = answer.json()["positions"]
-    assert [each["id"] for each in positions] == [f"e-{number}" for number in range(50)]
-    assert [each["offset"] for each in positions] == [each.offset for each in await stored(gateway, 50)]
+    response = await post(gateway, events, BATCH)
+    positions = response.json()["positions"]
+    assert [position["id"] for position in positions] == [f"e-{number}" for number in range(50)]
+    assert [position["offset"] for position in positions] == [
+        position.offset for position in await read_new_records(gateway, 50)
+    ]
     assert (await post(gateway, [], BATCH)).json() == {"positions": []}
 
 
-async def test_a_batch_with_an_invalid_event_is_not_stored(gateway: Running) -> None:
+async def test_a_batch_with_an_invalid_event_is_not_stored(gateway: RunningGateway) -> None:
     bad = event(id="e-2", data={**SAMPLE, "pushed_at_ms": "soon"})
-    answer = await post(gateway, [event(), event(), bad], BATCH)
-    assert answer.status_code == 422
-    assert (answer.json()["index"], answer.json()["field"]) == (2, "data.pushed_at_ms")
-    await stored(gateway, 0)
+    response = await post(gateway, [event(), event(), bad], BATCH)
+    assert response.status_code == 422
+    assert (response.json()["index"], response.json()["field"]) == (2, "data.pushed_at_ms")
+    await read_new_records(gateway, 0)
 
 
 BAD: list[tuple[str, dict[str, Any], int, str]] = [
@@ -129,16 +133,16 @@ BAD: list[tuple[str, dict[str, Any], int, str]] = [
 ]
 
 
-@pytest.mark.parametrize(("name", "changes", "status", "field"), BAD, ids=[each[0] for each in BAD])
+@pytest.mark.parametrize(("name", "changes", "status", "field"), BAD, ids=[case[0] for case in BAD])
 async def test_an_invalid_event_is_named_and_not_stored(
-    gateway: Running, name: str, changes: dict[str, Any], status: int, field: str
+    gateway: RunningGateway, name: str, changes: dict[str, Any], status: int, field: str
 ) -> None:
-    answer = await post(gateway, event(**changes), STRUCTURED)
-    assert answer.status_code == status, (name, answer.text)
-    assert answer.json().get("field", "") == field
-    assert changes.get("type") is None or "git.pushed" in answer.json()["detail"], "the nearest type is named"
-    assert answer.headers["Content-Type"] == "application/problem+json"
-    await stored(gateway, 0)
+    response = await post(gateway, event(**changes), STRUCTURED)
+    assert response.status_code == status, (name, response.text)
+    assert response.json().get("field", "") == field
+    assert changes.get("type") is None or "git.pushed" in response.json()["detail"], "the nearest type is named"
+    assert response.headers["Content-Type"] == "application/problem+json"
+    await read_new_records(gateway, 0)
 
 
 @pytest.mark.parametrize(
@@ -154,28 +158,30 @@ async def test_an_invalid_event_is_named_and_not_stored(
     ],
 )
 async def test_a_request_that_is_not_a_cloudevent_is_rejected(
-    gateway: Running, body: bytes, media: str, status: int
+    gateway: RunningGateway, body: bytes, media: str, status: int
 ) -> None:
-    answer = await post(gateway, body, media)
-    assert answer.status_code == status
-    assert answer.json()["detail"]
+    response = await post(gateway, body, media)
+    assert response.status_code == status
+    assert response.json()["detail"]
 
 
 @pytest.mark.parametrize("media", [STRUCTURED, BATCH, "application/json"])
 @pytest.mark.parametrize("depth", [500, 5_000, 100_000])
-async def test_json_that_is_nested_too_deeply_is_a_client_error(gateway: Running, media: str, depth: int) -> None:
+async def test_json_that_is_nested_too_deeply_is_a_client_error(
+    gateway: RunningGateway, media: str, depth: int
+) -> None:
     deep = b"[" * depth + b"]" * depth
-    whole = msgspec.json.encode(event(data=None))
-    body = {STRUCTURED: whole[:-1] + b',"data":' + deep + b"}", BATCH: deep, "application/json": deep}[media]
-    answer = await post(gateway, body, media, **(BINARY if media == "application/json" else {}))
-    assert answer.status_code in ((400,) if depth == 100_000 else (400, 422)), answer.text
-    assert answer.json()["detail"]
+    encoded = msgspec.json.encode(event(data=None))
+    body = {STRUCTURED: encoded[:-1] + b',"data":' + deep + b"}", BATCH: deep, "application/json": deep}[media]
+    response = await post(gateway, body, media, **(BINARY if media == "application/json" else {}))
+    assert response.status_code in ((400,) if depth == 100_000 else (400, 422)), response.text
+    assert response.json()["detail"]
     created = await gateway.operator.post("/git", content=b'{"name": "web", "other": ' + deep + b"}")
     assert created.status_code < 500
-    await stored(gateway, 0)
+    await read_new_records(gateway, 0)
 
 
-async def test_an_error_that_the_response_hides_is_logged(gateway: Running) -> None:
+async def test_an_error_that_the_response_hides_is_logged(gateway: RunningGateway) -> None:
     failing = mock.patch.object(type(gateway.bus), "publish", side_effect=errors.SixfoldError("the reason"))
     with failing, structlog.testing.capture_logs() as logged:
         assert (await gateway.operator.post("/events", json=SAMPLE, headers=BINARY)).status_code == 500

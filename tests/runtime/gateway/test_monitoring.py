@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from tests.runtime.gateway.conftest import LateClock, Running
+from tests.runtime.gateway.conftest import LateClock, RunningGateway
 from tests.support import waiting
 
 from sixfold import bus, capability, errors
@@ -16,21 +16,21 @@ from sixfold import clock as clocks
 from sixfold.capability import UnknownNameError
 from sixfold.gateway import monitoring_api, problems
 from sixfold.gateway.function_status import (
-    FRESH_S,
-    GONE_S,
-    STALLED_S,
+    LOST_AFTER_S,
+    STALL_TIMEOUT_S,
+    STATUS_CACHE_TTL_S,
     Backlog,
     FunctionStatus,
-    Reports,
+    ProcessReports,
     StallDetector,
-    function_statuses,
+    compute_statuses,
     quantile,
 )
 from sixfold.gateway.routes import Gateway
 from sixfold.publisher import Publisher
 from sixfold.telemetry import metrics
 from sixfold_events.types.system import FunctionReport, ProcessMetricsReported
-from sixfold_events.types.volume import CopyStatus, VolumeStatusChanged
+from sixfold_events.types.volume import NodeStatus, VolumeStatusChanged
 
 PUSHED = json.loads((capability.SAMPLES / "git.pushed.json").read_bytes())
 NOW_MS = 1_415_811_600_000
@@ -49,26 +49,26 @@ def report(process: str = "p", *, stopped: bool = False, at_ms: int = NOW_MS, **
     )
 
 
-async def test_health_depends_on_the_bus(gateway: Running) -> None:
-    answer = await gateway.stranger.get("/health")
-    assert (answer.status_code, answer.json()) == (200, {"status": "ok", "bus": "up", "processes": {}})
+async def test_health_depends_on_the_bus(gateway: RunningGateway) -> None:
+    response = await gateway.anonymous.get("/health")
+    assert (response.status_code, response.json()) == (200, {"status": "ok", "bus": "up", "processes": {}})
     await gateway.bus.__aexit__(None, None, None)
 
-    async def down() -> bool:
-        return (await gateway.stranger.get("/health")).status_code == 503
+    async def is_down() -> bool:
+        return (await gateway.anonymous.get("/health")).status_code == 503
 
-    await waiting.eventually(down, "health says 503")
-    assert (await gateway.stranger.get("/health")).json() == {"status": "down", "bus": "down", "processes": {}}
+    await waiting.eventually(is_down, "health says 503")
+    assert (await gateway.anonymous.get("/health")).json() == {"status": "down", "bus": "down", "processes": {}}
     assert "sixfold_bus_up 0" in (await gateway.operator.get("/metrics")).text
     event = {"specversion": "1.0", "id": "e", "source": "/tests", "type": "git.pushed", "data": PUSHED}
-    answer = await gateway.operator.post(
+    response = await gateway.operator.post(
         "/events", json=event, headers={"Content-Type": "application/cloudevents+json"}
     )
-    assert (answer.status_code, answer.headers["Retry-After"]) == (503, "1"), answer.text
+    assert (response.status_code, response.headers["Retry-After"]) == (503, "1"), response.text
 
 
-async def test_metrics_contain_lag_counters_and_requests(gateway: Running, clock: LateClock) -> None:
-    function = next(iter(capability.installed().functions.values()))
+async def test_metrics_contain_lag_counters_and_requests(gateway: RunningGateway, clock: LateClock) -> None:
+    function = next(iter(capability.load_catalog().functions.values()))
     topic, now_ms = function.topics[0], clocks.now_ms(clock)
     counts: dict[str, Any] = {"records": 7, "failures": 2, "breaker": "open", "breaker_openings": 3}
     counts |= {"duration_sum_s": 1.25, "duration_counts": [3, 2, 1], "batch_records": 5, "batch_counts": [1, 1, 0]}
@@ -77,8 +77,8 @@ async def test_metrics_contain_lag_counters_and_requests(gateway: Running, clock
         report("ended", at_ms=now_ms, function=function.name, stopped=True),
     )
     await gateway.bus.publish([bus.NewRecord(topic, b"x", partition=0, timestamp_ms=now_ms - 3_600_000)])
-    await gateway.stranger.get("/nothing")
-    clock.ahead_s += FRESH_S
+    await gateway.anonymous.get("/nothing")
+    clock.ahead_s += STATUS_CACHE_TTL_S
 
     async def reported() -> str:
         text = (await gateway.operator.get("/metrics")).text
@@ -106,39 +106,43 @@ async def test_metrics_contain_lag_counters_and_requests(gateway: Running, clock
     assert 3600 <= float(age_s) < 3700
 
 
-async def test_a_halted_function_degrades_the_health(gateway: Running, clock: LateClock) -> None:
+async def test_a_halted_function_degrades_the_health(gateway: RunningGateway, clock: LateClock) -> None:
     """Only operators see the details."""
-    name, halted = next(iter(capability.installed().functions)), "emitted what it does not declare"
+    name, halted = next(iter(capability.load_catalog().functions)), "emitted what it does not declare"
     publisher = Publisher(gateway.bus, source="/tests")
     await publisher.publish(report(at_ms=clocks.now_ms(clock), function=name, halted=halted))
 
-    async def degraded() -> bool:
-        clock.ahead_s = min(clock.ahead_s + 1, GONE_S / 2)
-        return (await gateway.stranger.get("/health")).status_code == 503
+    async def is_degraded() -> bool:
+        clock.ahead_s = min(clock.ahead_s + 1, LOST_AFTER_S / 2)
+        return (await gateway.anonymous.get("/health")).status_code == 503
 
-    await waiting.eventually(degraded, "health says 503")
-    assert (await gateway.stranger.get("/health")).json() == {"status": "degraded", "bus": "up", "processes": {}}
+    await waiting.eventually(is_degraded, "health says 503")
+    assert (await gateway.anonymous.get("/health")).json() == {"status": "degraded", "bus": "up", "processes": {}}
     for path in ("/health?verbose", "/functions"):
-        (found,) = [each for each in (await gateway.operator.get(path)).json()["functions"] if each["name"] == name]
-        assert (found["status"], found["reason"], found["processes"]) == ("halted", halted, ["p"])
-        assert (await gateway.stranger.get(path)).status_code == 401
+        (status,) = [
+            function for function in (await gateway.operator.get(path)).json()["functions"] if function["name"] == name
+        ]
+        assert (status["status"], status["reason"], status["processes"]) == ("halted", halted, ["p"])
+        assert (await gateway.anonymous.get(path)).status_code == 401
 
 
-async def test_metrics_show_a_volume_without_running_copies(gateway: Running) -> None:
-    assert "sixfold_volume" not in (await gateway.operator.get("/metrics")).text, "one that nobody began is no alarm"
-    copy = CopyStatus(copy="a1", incarnation=1, epoch=1, log_epoch=1, complete_lsn=7, heard_at_ms=1)
+async def test_metrics_show_a_volume_without_running_nodes(gateway: RunningGateway) -> None:
+    assert "sixfold_volume" not in (await gateway.operator.get("/metrics")).text, (
+        "a volume that was never started is no alarm"
+    )
+    node = NodeStatus(node="a1", incarnation=1, epoch=1, log_epoch=1, complete_lsn=7, received_at_ms=1)
     await Publisher(gateway.bus, source="/tests").publish(
-        VolumeStatusChanged(volume="default", epoch=1, durable_lsn=7, copies=[copy])
+        VolumeStatusChanged(volume="default", epoch=1, durable_lsn=7, nodes=[node])
     )
     text = (await gateway.operator.get("/metrics")).text
     assert 'sixfold_volume_writable{volume="default"} 0' in text
-    assert 'sixfold_volume_copy_up{volume="default",copy="a1",zone="a"} 0' in text
+    assert 'sixfold_volume_node_up{volume="default",node="a1",zone="a"} 0' in text
 
     async def fails() -> list[metrics.Sample]:
         raise errors.SixfoldError("no")
 
-    observed = monitoring_api.MonitoringApi(Gateway(gateway.process, gateway.url), capability.installed())
-    assert await observed._samples_of(metrics.Source((), fails)) == []
+    monitoring = monitoring_api.MonitoringApi(Gateway(gateway.process, gateway.url), capability.load_catalog())
+    assert await monitoring._collect_samples(metrics.MetricSource((), fails)) == []
 
 
 def test_each_metric_has_a_description_and_escaped_labels() -> None:
@@ -155,85 +159,93 @@ WORK = Backlog(lag=3, age_s=7.0, waiting=True, committed=10)
 NOTHING = Backlog(lag=0, age_s=0.0, waiting=False, committed=10)
 
 
-class Seen:
+class StatusProbe:
     def __init__(self) -> None:
-        self.reports = Reports()
-        self.watch = StallDetector()
+        self.reports = ProcessReports()
+        self.detector = StallDetector()
 
-    def at(self, now_s: float, lying: Backlog, *reports: ProcessMetricsReported) -> FunctionStatus:
-        for each in reports:
-            self.reports.fold(each, now_s, NOW_MS)
-        (found,) = function_statuses(["f"], self.reports, {"f": lying}, self.watch, now_s, {"f": 60.0})
-        return found
+    def status_at(self, now_s: float, backlog: Backlog, *reports: ProcessMetricsReported) -> FunctionStatus:
+        for process_report in reports:
+            self.reports.add(process_report, now_s, NOW_MS)
+        (status,) = compute_statuses(["f"], self.reports, {"f": backlog}, self.detector, now_s, {"f": 60.0})
+        return status
 
 
 def test_a_function_without_progress_for_a_minute_is_stalled() -> None:
-    seen = Seen()
-    assert seen.at(0, WORK, report()).status == "ok"
-    assert seen.at(STALLED_S, WORK, report()).status == "ok"
-    stalled = seen.at(STALLED_S + 1, WORK, report())
-    assert (stalled.status, stalled.well) == ("stalled", False)
+    probe = StatusProbe()
+    assert probe.status_at(0, WORK, report()).status == "ok"
+    assert probe.status_at(STALL_TIMEOUT_S, WORK, report()).status == "ok"
+    stalled = probe.status_at(STALL_TIMEOUT_S + 1, WORK, report())
+    assert (stalled.status, stalled.is_healthy) == ("stalled", False)
     assert "3 unhandled records and no progress for 61 s" in stalled.reason
-    assert seen.at(STALLED_S + 2, msgspec.structs.replace(WORK, committed=11), report()).status == "ok"
-    assert seen.at(STALLED_S * 2 + 1, msgspec.structs.replace(WORK, committed=11), report(attempts=1)).status == "ok"
-    assert seen.at(STALLED_S * 4, NOTHING, report(attempts=1)).status == "ok"
-    assert seen.at(STALLED_S * 4 + 1, WORK, report(attempts=1)).status == "ok"
+    assert probe.status_at(STALL_TIMEOUT_S + 2, msgspec.structs.replace(WORK, committed=11), report()).status == "ok"
+    assert (
+        probe.status_at(STALL_TIMEOUT_S * 2 + 1, msgspec.structs.replace(WORK, committed=11), report(attempts=1)).status
+        == "ok"
+    )
+    assert probe.status_at(STALL_TIMEOUT_S * 4, NOTHING, report(attempts=1)).status == "ok"
+    assert probe.status_at(STALL_TIMEOUT_S * 4 + 1, WORK, report(attempts=1)).status == "ok"
 
 
 def test_a_function_that_has_to_wait_is_not_stalled() -> None:
     """For a retry, an open breaker, or a handler within its time limit."""
     for counts in ({"retrying": 1}, {"breaker": "open"}):
-        seen = Seen()
-        seen.at(0, WORK, report(**counts))
-        assert seen.at(1000, WORK, report(**counts)).status == "ok"
-    seen = Seen()
-    for now_s, status in ((0, "ok"), (STALLED_S + 300, "ok"), (STALLED_S + 301, "stalled")):
-        assert seen.at(now_s, WORK, report(running=1, timeout_s=300.0)).status == status
+        probe = StatusProbe()
+        probe.status_at(0, WORK, report(**counts))
+        assert probe.status_at(1000, WORK, report(**counts)).status == "ok"
+    probe = StatusProbe()
+    for now_s, status in ((0, "ok"), (STALL_TIMEOUT_S + 300, "ok"), (STALL_TIMEOUT_S + 301, "stalled")):
+        assert probe.status_at(now_s, WORK, report(running=1, timeout_s=300.0)).status == status
 
 
 def test_a_function_without_a_process_is_idle_until_records_arrive() -> None:
-    seen = Seen()
-    assert (seen.at(0, NOTHING).status, seen.at(0, NOTHING).well) == ("idle", True)
-    assert seen.at(1000, NOTHING).status == "idle"
-    assert seen.at(1000, WORK).status == "idle"
-    assert "no process runs it" in seen.at(1000 + STALLED_S + 1, WORK).reason
+    probe = StatusProbe()
+    assert (probe.status_at(0, NOTHING).status, probe.status_at(0, NOTHING).is_healthy) == ("idle", True)
+    assert probe.status_at(1000, NOTHING).status == "idle"
+    assert probe.status_at(1000, WORK).status == "idle"
+    assert "no process runs it" in probe.status_at(1000 + STALL_TIMEOUT_S + 1, WORK).reason
 
 
 def test_a_process_that_stopped_reporting_is_gone() -> None:
-    seen = Seen()
-    assert seen.at(0, NOTHING, report("p")).status == "ok"
-    gone = seen.at(GONE_S + 1, NOTHING)
+    probe = StatusProbe()
+    assert probe.status_at(0, NOTHING, report("p")).status == "ok"
+    gone = probe.status_at(LOST_AFTER_S + 1, NOTHING)
     assert (gone.status, gone.processes) == ("gone", ())
     assert "p (pid 7) stopped reporting" in gone.reason
-    assert seen.at(GONE_S + 2, NOTHING, report("q")).status == "ok"
-    assert seen.at(GONE_S + 3, NOTHING, report("q", stopped=True), report("p", stopped=True)).status == "idle"
+    assert probe.status_at(LOST_AFTER_S + 2, NOTHING, report("q")).status == "ok"
+    assert (
+        probe.status_at(LOST_AFTER_S + 3, NOTHING, report("q", stopped=True), report("p", stopped=True)).status
+        == "idle"
+    )
 
 
-def test_an_old_report_does_not_count_as_a_sign_of_life() -> None:
-    seen = Seen()
-    assert seen.at(1000, NOTHING, report(at_ms=NOW_MS - 120_000)).status == "gone"
-    assert seen.at(1001, NOTHING, report(at_ms=NOW_MS - 120_000)).status == "ok"
+def test_an_old_report_does_not_count_as_a_heartbeat() -> None:
+    probe = StatusProbe()
+    assert probe.status_at(1000, NOTHING, report(at_ms=NOW_MS - 120_000)).status == "gone"
+    assert probe.status_at(1001, NOTHING, report(at_ms=NOW_MS - 120_000)).status == "ok"
 
 
 def test_the_reports_of_several_processes_are_combined() -> None:
-    found = Seen().at(0, WORK, report("p", records=1, breaker="closed"), report("q", records=2, breaker="half-open"))
-    assert (found.processes, found.records, found.breaker) == (("p", "q"), 3, "half-open")
-    assert (found.lag, found.age_s) == (3, 7.0)
+    status = StatusProbe().status_at(
+        0, WORK, report("p", records=1, breaker="closed"), report("q", records=2, breaker="half-open")
+    )
+    assert (status.processes, status.records, status.breaker) == (("p", "q"), 3, "half-open")
+    assert (status.lag, status.age_s) == (3, 7.0)
 
 
 def test_rates_and_durations_are_of_the_last_two_reports() -> None:
-    seen = Seen()
+    probe = StatusProbe()
     first = report(records=1000, duration_counts=[0, 100, 0])
-    assert seen.at(0, NOTHING, first).records_per_s == 0.0
-    assert seen.at(0, NOTHING).p50_s == pytest.approx(0.55)
+    assert probe.status_at(0, NOTHING, first).records_per_s == 0.0
+    assert probe.status_at(0, NOTHING).p50_s == pytest.approx(0.55)
     second = report(at_ms=NOW_MS + 5000, records=1050, duration_counts=[50, 100, 0])
-    found = seen.at(5, NOTHING, second)
-    assert found.records_per_s == 10.0
-    assert found.p50_s == pytest.approx(0.05)
-    assert found.p99_s == pytest.approx(0.099)
-    assert seen.at(17, NOTHING).records_per_s == 0.0
+    status = probe.status_at(5, NOTHING, second)
+    assert status.records_per_s == 10.0
+    assert status.p50_s == pytest.approx(0.05)
+    assert status.p99_s == pytest.approx(0.099)
+    assert probe.status_at(17, NOTHING).records_per_s == 0.0
     again = msgspec.structs.replace(report(records=5, at_ms=NOW_MS + 9000), started_at_ms=9)
-    assert seen.at(18, NOTHING, again).records_per_s == 0.0, "a new process of that name counts from zero"
+    assert probe.status_at(18, NOTHING, again).records_per_s == 0.0, "a new process of that name counts from zero"
 
 
 def test_quantiles_are_estimated_as_in_prometheus() -> None:
@@ -257,9 +269,9 @@ CASES: list[tuple[Exception, int]] = [
 
 @pytest.mark.parametrize(("error", "status"), CASES, ids=[type(error).__name__ for error, _ in CASES])
 def test_each_error_has_its_status_and_hides_internals(error: Exception, status: int) -> None:
-    answer = problems.response(problems.of(error))
-    body = json.loads(bytes(answer.body))
-    assert (answer.status_code, body["status"], answer.media_type) == (status, status, "application/problem+json")
-    assert ("Retry-After" in answer.headers) == (status == 503)
+    response = problems.to_response(problems.from_exception(error))
+    body = json.loads(bytes(response.body))
+    assert (response.status_code, body["status"], response.media_type) == (status, status, "application/problem+json")
+    assert ("Retry-After" in response.headers) == (status == 503)
     assert body["detail"]
     assert "secret" not in body["detail"]

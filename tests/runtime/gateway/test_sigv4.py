@@ -18,7 +18,7 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.runtime.gateway.conftest import Running
+from tests.runtime.gateway.conftest import RunningGateway
 
 from sixfold import sigv4
 from sixfold.files import credentials
@@ -31,9 +31,9 @@ BODY = b'{"n": 1}'
 URL = "http://127.0.0.1:6480/2015-03-31/functions/a%3Ab/invocations?Qualifier=1&A=x%20y"
 
 
-def signed(
+def sign_request(
     body: bytes = BODY, /, *, url: str = URL, method: str = "POST", **headers: str
-) -> tuple[sigv4.Signed, sigv4.Request, str]:
+) -> tuple[sigv4.AuthorizationHeader, sigv4.Request, str]:
     """A request that botocore signed, as the gateway reads it, with the hash of its body."""
     request = AWSRequest(
         method, url, headers={"Host": "127.0.0.1:6480", "X-Amz-Log-Type": "Tail", **headers}, data=body
@@ -42,12 +42,18 @@ def signed(
         patch.setattr("botocore.auth.get_current_datetime", lambda: NOW.replace(tzinfo=None))
         SigV4Auth(Credentials("bootstrap", SECRET), "lambda", "eu-central-1").add_auth(request)
     path, _, query = url.removeprefix("http://127.0.0.1:6480").partition("?")
-    found = {name.lower(): str(value) for name, value in request.headers.items()}
-    one = sigv4.parse(found.pop("authorization"))
-    return one, sigv4.Request(method, path, query, [*found.items()]), hashlib.sha256(body).hexdigest()
+    request_headers = {name.lower(): str(value) for name, value in request.headers.items()}
+    authorization = sigv4.parse(request_headers.pop("authorization"))
+    return (
+        authorization,
+        sigv4.Request(method, path, query, [*request_headers.items()]),
+        hashlib.sha256(body).hexdigest(),
+    )
 
 
-def refused(request: tuple[sigv4.Signed, sigv4.Request, str], *, secret: str = SECRET, at_s: float = 0) -> str:
+def get_rejection(
+    request: tuple[sigv4.AuthorizationHeader, sigv4.Request, str], *, secret: str = SECRET, at_s: float = 0
+) -> str:
     with pytest.raises(sigv4.SignatureError) as caught:
         sigv4.check(*request, secret, NOW.timestamp() + at_s)
     assert caught.value.code == "InvalidSignatureException"
@@ -55,50 +61,52 @@ def refused(request: tuple[sigv4.Signed, sigv4.Request, str], *, secret: str = S
 
 
 def test_signatures_of_botocore_are_accepted() -> None:
-    sigv4.check(*signed(), SECRET, NOW.timestamp())
-    sigv4.check(*signed(b"", method="GET", **{"X-Amz-B": "  two   spaces "}), SECRET, NOW.timestamp())
-    sigv4.check(*signed(url="http://127.0.0.1:6480/2015-03-31/event-source-mappings/"), SECRET, NOW.timestamp())
+    sigv4.check(*sign_request(), SECRET, NOW.timestamp())
+    sigv4.check(*sign_request(b"", method="GET", **{"X-Amz-B": "  two   spaces "}), SECRET, NOW.timestamp())
+    sigv4.check(*sign_request(url="http://127.0.0.1:6480/2015-03-31/event-source-mappings/"), SECRET, NOW.timestamp())
 
 
 def test_the_example_of_aws_has_the_same_signature() -> None:
-    one = sigv4.Signed("AKIDEXAMPLE", "20150830", "us-east-1", "service", ("host", "x-amz-date"), "")
+    authorization = sigv4.AuthorizationHeader(
+        "AKIDEXAMPLE", "20150830", "us-east-1", "service", ("host", "x-amz-date"), ""
+    )
     request = sigv4.Request("GET", "/", "", [("host", "example.amazonaws.com"), ("x-amz-date", "20150830T123600Z")])
-    one = one._replace(signature="5fa00fa31553b73ebf1942676e86291e8372ff2a2260956d9b8aae1d763fbf31")
+    authorization = authorization._replace(signature="5fa00fa31553b73ebf1942676e86291e8372ff2a2260956d9b8aae1d763fbf31")
     at_s = datetime.datetime(2015, 8, 30, 12, 36, tzinfo=datetime.UTC).timestamp()
     secret = "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY"
-    sigv4.check(one, request, hashlib.sha256(b"").hexdigest(), secret, at_s)
+    sigv4.check(authorization, request, hashlib.sha256(b"").hexdigest(), secret, at_s)
 
 
-def test_anything_that_differs_from_what_was_signed_is_refused() -> None:
-    one, request, digest = signed()
+def test_anything_that_differs_from_what_was_signed_is_rejected() -> None:
+    authorization, request, digest = sign_request()
     other = hashlib.sha256(b'{"n": 2}').hexdigest()
-    changes: list[tuple[sigv4.Signed, sigv4.Request, str]] = [
-        (one, request._replace(method="PUT"), digest),
-        (one, request._replace(path=request.path.replace("a%3Ab", "a%3Ac")), digest),
-        (one, request._replace(query="Qualifier=2&A=x%20y"), digest),
-        (one, request._replace(query=request.query + "&B=1"), digest),
-        (one, request._replace(headers=[(n, "None" if n == "x-amz-log-type" else v) for n, v in request.headers]), digest),
-        (one, request, other),
-        (one._replace(region="us-east-1"), request, digest),
-        (one._replace(service="kms"), request, digest),
-        (one._replace(signature="0" * 64), request, digest),
+    changes: list[tuple[sigv4.AuthorizationHeader, sigv4.Request, str]] = [
+        (authorization, request._replace(method="PUT"), digest),
+        (authorization, request._replace(path=request.path.replace("a%3Ab", "a%3Ac")), digest),
+        (authorization, request._replace(query="Qualifier=2&A=x%20y"), digest),
+        (authorization, request._replace(query=request.query + "&B=1"), digest),
+        (authorization, request._replace(headers=[(n, "None" if n == "x-amz-log-type" else v) for n, v in request.headers]), digest),
+        (authorization, request, other),
+        (authorization._replace(region="us-east-1"), request, digest),
+        (authorization._replace(service="kms"), request, digest),
+        (authorization._replace(signature="0" * 64), request, digest),
     ]  # fmt: skip
     for change in changes:
-        assert "does not match" in refused(change)
-    assert "does not match" in refused((one, request, digest), secret="another secret")
+        assert "does not match" in get_rejection(change)
+    assert "does not match" in get_rejection((authorization, request, digest), secret="another secret")
 
 
 def test_a_signature_is_good_for_five_minutes() -> None:
-    request = signed()
+    request = sign_request()
     for at_s in (-300.0, 0.0, 300.0):
         sigv4.check(*request, SECRET, NOW.timestamp() + at_s)
     for at_s in (-301.0, 301.0, 86_400.0):
-        assert "more than 300 s" in refused(request, at_s=at_s)
-    assert "another day" in refused((request[0]._replace(date="20141112"), *request[1:]))
+        assert "more than 300 s" in get_rejection(request, at_s=at_s)
+    assert "another day" in get_rejection((request[0]._replace(date="20141112"), *request[1:]))
 
 
 @pytest.mark.parametrize(
-    ("change", "why"),
+    ("change", "reason"),
     [
         ({"headers": [("x-amz-extra", "1")]}, "x-amz-extra must be signed"),
         ({"drop": "host"}, "host is not in the request"),
@@ -110,68 +118,75 @@ def test_a_signature_is_good_for_five_minutes() -> None:
         ({"signed": ("x-amz-date", "host")}, "sorted"),
     ],
 )
-def test_required_parts_must_be_signed(change: dict[str, Any], why: str) -> None:
-    one, request, digest = signed()
-    headers = [*(each for each in request.headers if each[0] != change.get("drop")), *change.get("headers", [])]
+def test_required_parts_must_be_signed(change: dict[str, Any], reason: str) -> None:
+    authorization, request, digest = sign_request()
+    headers = [*(header for header in request.headers if header[0] != change.get("drop")), *change.get("headers", [])]
     request = request._replace(headers=headers, path=change.get("path", request.path))
-    assert why in refused((one._replace(headers=change.get("signed", one.headers)), request, digest))
+    assert reason in get_rejection(
+        (authorization._replace(headers=change.get("signed", authorization.headers)), request, digest)
+    )
 
 
 def test_the_content_hash_header_may_be_unsigned() -> None:
     """Some clients sign only the host and the time, such as the package aws-requests-auth."""
-    one, request, digest = signed()
+    authorization, request, digest = sign_request()
     headers = [*request.headers, ("x-amz-content-sha256", digest)]
-    sigv4.check(one, request._replace(headers=headers), digest, SECRET, NOW.timestamp())
+    sigv4.check(authorization, request._replace(headers=headers), digest, SECRET, NOW.timestamp())
 
 
 def test_the_content_hash_header_must_match_the_body() -> None:
-    claimed = signed(**{"X-Amz-Content-SHA256": "UNSIGNED-PAYLOAD"})
-    assert "does not match the body" in refused(claimed)
+    claimed = sign_request(**{"X-Amz-Content-SHA256": "UNSIGNED-PAYLOAD"})
+    assert "does not match the body" in get_rejection(claimed)
 
 
 async def call(
-    gateway: Running, body: bytes = b"", *, access_key: str = "bootstrap", secret: str = "", sent: bytes | None = None
+    gateway: RunningGateway,
+    body: bytes = b"",
+    *,
+    access_key: str = "bootstrap",
+    secret: str = "",
+    sent: bytes | None = None,
 ) -> httpx.Response:
-    """The answer to a signed `body`, in place of which `sent` arrives."""
+    """The response to a signed `body`, in place of which `sent` arrives."""
     request = AWSRequest("POST", f"{gateway.url}/events/nothing", data=body, headers={"Content-Type": "text/plain"})
     SigV4Auth(Credentials(access_key, secret or gateway.token), "events", "local").add_auth(request)
     content = body if sent is None else sent
-    return await gateway.stranger.post("/events/nothing", content=content, headers=dict(request.headers.items()))
+    return await gateway.anonymous.post("/events/nothing", content=content, headers=dict(request.headers.items()))
 
 
-async def test_the_gateway_accepts_signatures_of_the_bootstrap_credential(gateway: Running) -> None:
+async def test_the_gateway_accepts_signatures_of_the_bootstrap_credential(gateway: RunningGateway) -> None:
     assert (await call(gateway, BODY)).status_code == 404
     for changed in ({"secret": "wrong"}, {"access_key": "operator"}, {"sent": b'{"n": 2}'}):
-        answer = await call(gateway, BODY, **changed)
-        assert answer.status_code == 403
-        assert answer.headers["x-amzn-errortype"] in ("InvalidSignatureException", "UnrecognizedClientException")
-        assert gateway.token not in answer.text
+        response = await call(gateway, BODY, **changed)
+        assert response.status_code == 403
+        assert response.headers["x-amzn-errortype"] in ("InvalidSignatureException", "UnrecognizedClientException")
+        assert gateway.token not in response.text
     assert (await call(gateway, b"x" * (9 * 1024 * 1024))).status_code == 413
 
 
-async def test_unverified_bodies_share_a_memory_limit(gateway: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(auth, "HELD_BYTES_MAX", 1000)
-    found = [(await call(gateway, b"x" * size)).status_code for size in (1001, 1000, 1001, 1000)]
-    assert found == [503, 404, 503, 404]
+async def test_unverified_bodies_share_a_memory_limit(gateway: RunningGateway, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(auth, "BUFFERED_BYTES_MAX", 1000)
+    statuses = [(await call(gateway, b"x" * size)).status_code for size in (1001, 1000, 1001, 1000)]
+    assert statuses == [503, 404, 503, 404]
 
 
 def test_a_credential_is_made_once_and_private(tmp_path: Path) -> None:
     path = credentials.create(tmp_path, kind="agent", name="i-1")
-    token = credentials.token(path)
+    token = credentials.read_token(path)
     assert credentials.create(tmp_path, kind="agent", name="i-1") == path
-    assert credentials.token(path) == token
+    assert credentials.read_token(path) == token
     assert len(token) >= 43
-    folder = tmp_path / "credentials"
-    assert folder.stat().st_mode & 0o777 == 0o700
-    assert {each.stat().st_mode & 0o777 for each in folder.iterdir()} == {0o600}
-    assert token not in (folder / "agent-i-1.json").read_text()
+    directory = tmp_path / "credentials"
+    assert directory.stat().st_mode & 0o777 == 0o700
+    assert {child.stat().st_mode & 0o777 for child in directory.iterdir()} == {0o600}
+    assert token not in (directory / "agent-i-1.json").read_text()
     with ThreadPoolExecutor(8) as pool:
-        tokens = set(pool.map(lambda _: credentials.token(credentials.bootstrap(tmp_path)), range(32)))
-    assert len(tokens) == 1, "whoever comes later reads the first one's"
+        tokens = set(pool.map(lambda _: credentials.read_token(credentials.bootstrap(tmp_path)), range(32)))
+    assert len(tokens) == 1, "later callers read the first token"
 
 
 def test_credentials_are_read_again_after_a_passing_error(tmp_path: Path) -> None:
-    token = credentials.token(credentials.bootstrap(tmp_path))
+    token = credentials.read_token(credentials.bootstrap(tmp_path))
     verifier = credentials.Verifier(tmp_path, mock.Mock(now=lambda: 1e12))
     with mock.patch.object(Path, "read_text", side_effect=OSError("too many open files")), contextlib.suppress(OSError):
         verifier.principal(token)
@@ -181,8 +196,8 @@ def test_credentials_are_read_again_after_a_passing_error(tmp_path: Path) -> Non
 def test_the_verifier_finds_a_principal_by_its_token(tmp_path: Path) -> None:
     verifier = credentials.Verifier(tmp_path)
     assert verifier.principal("anything") is None
-    agent = credentials.token(credentials.create(tmp_path, kind="agent", name="i-1"))
-    operator = credentials.token(credentials.bootstrap(tmp_path))
+    agent = credentials.read_token(credentials.create(tmp_path, kind="agent", name="i-1"))
+    operator = credentials.read_token(credentials.bootstrap(tmp_path))
     assert verifier.principal(agent) == Principal("agent", "i-1")
     assert verifier.principal(operator) == Principal("operator", "bootstrap")
     for wrong in ("", agent[:-1], agent + "x", agent.swapcase(), "x" * 100_000, "\udc80"):
@@ -191,19 +206,19 @@ def test_the_verifier_finds_a_principal_by_its_token(tmp_path: Path) -> None:
 
 def test_attributes_of_a_credential_stay_until_they_are_replaced(tmp_path: Path) -> None:
     path = credentials.create(tmp_path, kind="agent", name="i-1", attributes={"group": "a"})
-    verifier, token = credentials.Verifier(tmp_path), credentials.token(path)
-    for attributes, kept in ((None, {"group": "a"}), ({"group": "b"}, {"group": "b"}), ({}, {})):
+    verifier, token = credentials.Verifier(tmp_path), credentials.read_token(path)
+    for attributes, expected in ((None, {"group": "a"}), ({"group": "b"}, {"group": "b"}), ({}, {})):
         credentials.create(tmp_path, kind="agent", name="i-1", attributes=attributes)
-        assert verifier.principal(token) == Principal("agent", "i-1", attributes=kept)
+        assert verifier.principal(token) == Principal("agent", "i-1", attributes=expected)
 
 
 def test_a_lost_record_of_a_credential_is_created_again(tmp_path: Path) -> None:
     path = credentials.bootstrap(tmp_path)
     (tmp_path / "credentials" / "bootstrap.json").write_text("{")
     verifier = credentials.Verifier(tmp_path)
-    assert verifier.principal(credentials.token(path)) is None
+    assert verifier.principal(credentials.read_token(path)) is None
     credentials.bootstrap(tmp_path)
-    assert verifier.principal(credentials.token(path)) == Principal("operator", "bootstrap")
+    assert verifier.principal(credentials.read_token(path)) == Principal("operator", "bootstrap")
 
 
 @pytest.mark.parametrize("name", ["../x", "a/b", "", ".hidden", "x" * 65, "a b", "a\n"])
@@ -214,18 +229,18 @@ def test_an_invalid_credential_name_is_rejected(tmp_path: Path, name: str) -> No
 
 def test_a_missing_token_is_reported_with_its_path(tmp_path: Path) -> None:
     with pytest.raises(credentials.CredentialError, match="sixfold up"):
-        credentials.token(tmp_path / "credentials" / "bootstrap.token")
+        credentials.read_token(tmp_path / "credentials" / "bootstrap.token")
 
 
 def test_a_token_is_read_from_bearer_and_basic_headers() -> None:
     for header, token in (("Bearer abc", "abc"), ("bearer  abc ", "abc"), ("Basic Z2l0OmFiYw==", "abc")):
-        assert auth.shown(header)[1] == token
-    assert auth.shown("Basic Z2l0OmE6Yg==")[1] == "a:b"
+        assert auth.parse_basic_auth(header)[1] == token
+    assert auth.parse_basic_auth("Basic Z2l0OmE6Yg==")[1] == "a:b"
     for header in ("Basic !!!", "Basic /w==", "Digest abc", ""):
-        assert auth.shown(header)[1] == ""
+        assert auth.parse_basic_auth(header)[1] == ""
 
 
-ASKED = b'{"KeyId": "alias/orders"}'
+CALL_BODY = b'{"KeyId": "alias/orders"}'
 LINES = (
     b"POST / HTTP/1.1",
     b"Host: 127.0.0.1:6480",
@@ -235,7 +250,7 @@ LINES = (
     b"amz-sdk-invocation-id: 0fe20198-7fac-47db-a5cd-76c64512f666",
     b"Content-Length: 25",
 )
-CALL = b"\r\n".join(LINES) + b"\r\n\r\n" + ASKED
+CALL = b"\r\n".join(LINES) + b"\r\n\r\n" + CALL_BODY
 
 
 class Parsed:
@@ -262,13 +277,13 @@ class Parsed:
 
 def check(data: bytes) -> bool:
     """Whether the fast parser accepts `data`. Both parsers must then agree."""
-    found = fast_path.read(data)
-    if found is None:
+    request = fast_path.parse_request(data)
+    if request is None:
         return False
     parsed = Parsed(data)
     assert parsed.line == (b"POST", b"/", "1.1", True)
-    assert parsed.headers == list(found.headers.items())
-    assert (parsed.body, parsed.messages) == (found.body, 1)
+    assert parsed.headers == list(request.headers.items())
+    assert (parsed.body, parsed.messages) == (request.body, 1)
     return True
 
 
@@ -299,7 +314,7 @@ def check(data: bytes) -> bool:
         (b"6480", b"6480\r\n: nameless"),
         (b"6480", b"6480\xe9"),
         (b"AWS4-HMAC-SHA256", b"Bearer"),
-        (ASKED, ASKED + CALL),
+        (CALL_BODY, CALL_BODY + CALL),
     ],
 )
 def test_an_unusual_request_is_left_to_the_full_parser(part: bytes, other: bytes) -> None:
@@ -307,7 +322,16 @@ def test_an_unusual_request_is_left_to_the_full_parser(part: bytes, other: bytes
     assert not check(CALL.replace(part, other, 1))
 
 
-PIECES = (*LINES, ASKED, b"\r\n", b": ", b"25", b"GET /", b"a-b", *(bytes([each]) for each in b"\r\n \t:,\0\x7f\xff0"))
+PIECES = (
+    *LINES,
+    CALL_BODY,
+    b"\r\n",
+    b": ",
+    b"25",
+    b"GET /",
+    b"a-b",
+    *(bytes([byte]) for byte in b"\r\n \t:,\0\x7f\xff0"),
+)
 
 
 @given(
@@ -318,8 +342,8 @@ PIECES = (*LINES, ASKED, b"\r\n", b": ", b"25", b"GET /", b"a-b", *(bytes([each]
 )
 def test_both_parsers_agree_on_every_request(edits: list[tuple[int, int, bytes]]) -> None:
     data = CALL
-    for at, size, piece in edits:
-        data = data[:at] + piece + data[at + size :]
+    for position, size, piece in edits:
+        data = data[:position] + piece + data[position + size :]
     check(data)
     head, _, body = data.partition(b"\r\n\r\n")
     check(head.replace(b"Content-Length: 25", b"Content-Length: %d" % len(body)) + b"\r\n\r\n" + body)

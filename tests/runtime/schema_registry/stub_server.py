@@ -1,4 +1,4 @@
-"""A registry server with predefined answers."""
+"""A registry server with predefined responses."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from tests.functions.schema_registry import local_server
 from sixfold.supervisor import listener
 
 
-class Answer(NamedTuple):
+class StubResponse(NamedTuple):
     status: int = 200
     body: Any = None
 
 
-class Answering:
-    """Gives the answers in turn and repeats the last one."""
+class StubRegistry:
+    """Returns the responses in turn and repeats the last one."""
 
-    def __init__(self, *answers: Answer) -> None:
-        self._answers = list(answers)
+    def __init__(self, *responses: StubResponse) -> None:
+        self._responses = list(responses)
         self.requests: list[Request] = []
         self.url = ""
 
@@ -30,17 +30,21 @@ class Answering:
         request = Request(scope, receive)
         await request.body()
         self.requests.append(request)
-        answer = self._answers.pop(0) if len(self._answers) > 1 else self._answers[0]
-        body = answer.body
-        response = Response(body, answer.status) if isinstance(body, bytes) else JSONResponse(body, answer.status)
+        stub_response = self._responses.pop(0) if len(self._responses) > 1 else self._responses[0]
+        body = stub_response.body
+        response = (
+            Response(body, stub_response.status)
+            if isinstance(body, bytes)
+            else JSONResponse(body, stub_response.status)
+        )
         await response(scope, receive, send)
 
 
 @contextlib.asynccontextmanager
-async def answering(*answers: Answer, **tls: Any) -> AsyncIterator[Answering]:
+async def serve_responses(*responses: StubResponse, **tls: Any) -> AsyncIterator[StubRegistry]:
     """The server during the block. `tls` has the `ssl_…` options of uvicorn."""
-    app = Answering(*answers)
-    with listener.listening("127.0.0.1", 0) as listen:
-        app.url = listener.url_of(listen).replace("http:", "https:" if tls else "http:")
+    app = StubRegistry(*responses)
+    with listener.open_listener("127.0.0.1", 0) as listen:
+        app.url = listener.get_local_url(listen).replace("http:", "https:" if tls else "http:")
         async with local_server.running(app, listen, lifespan="off", **tls):
             yield app

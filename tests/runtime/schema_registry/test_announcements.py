@@ -61,19 +61,19 @@ class Price(Event, type="announced.price", key="plate"):
 def record(event: Event, partition: int | None = None) -> NewRecord:
     """An event of a publisher that announces no schema."""
     attributes = cloudevents.Attributes(id="1", type=event.__event__.type, source="/test")
-    made = cloudevents.encode(event, attributes)
-    return NewRecord(made.topic, made.value, made.key, made.headers, partition)
+    encoded = cloudevents.encode(event, attributes)
+    return NewRecord(encoded.topic, encoded.value, encoded.key, encoded.headers, partition)
 
 
 ONE_BY_ONE: list[dict[str, Any]] = [{"ordering": "partition"}, {"ordering": "key"}, {"ordering": "none"}]
-BATCHES = [{**each, "batch": Batch(size=10, window_s=0)} for each in ONE_BY_ONE]
+BATCHES = [{**options, "batch": Batch(size=10, window_s=0)} for options in ONE_BY_ONE]
 
 
 @pytest.mark.parametrize("options", [*ONE_BY_ONE, *BATCHES], ids=str)
 async def test_a_record_with_an_unknown_schema_waits_and_delays_no_other(
     options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(resolver, "AGAIN_S", 0.05)
+    monkeypatch.setattr(resolver, "RETRY_DELAY_S", 0.05)
     handled: list[tuple[str, int]] = []
 
     async def take(cars: Any, ctx: Context | BatchContext) -> None:
@@ -91,25 +91,32 @@ async def test_a_record_with_an_unknown_schema_waits_and_delays_no_other(
             assert handled[5:] == [("new", 1)]
             assert await harness.dead_letters(wash) == []
             assert harness.worker(wash).counters.failures == 0
-    [told] = [each for each in logs if each["action"] == "read.waiting"]
-    assert (told["log_level"], told["topic"], told["partition"], told["offset"]) == ("warning", "announced.car", 0, 0)
-    assert f"announced.car: unknown schema id {avro.codec(NewCar).id}" in told["why"]
-    assert "SIXFOLD_REGISTRY_URL" in told["why"]
+    [log_entry] = [entry for entry in logs if entry["action"] == "read.waiting"]
+    assert (log_entry["log_level"], log_entry["topic"], log_entry["partition"], log_entry["offset"]) == (
+        "warning",
+        "announced.car",
+        0,
+        0,
+    )
+    assert f"announced.car: unknown schema id {avro.codec(NewCar).id}" in log_entry["reason"]
+    assert "SIXFOLD_REGISTRY_URL" in log_entry["reason"]
 
 
 @pytest.mark.parametrize("options", [{}, {"batch": Batch(size=10, window_s=0)}], ids=str)
-async def test_a_schema_that_is_not_announced_within_an_hour_parks_its_records(options: dict[str, Any]) -> None:
+async def test_records_are_dead_lettered_if_their_schema_is_not_announced_within_an_hour(
+    options: dict[str, Any],
+) -> None:
     @function(on=Car, name="wash", **options)
     async def wash(cars: Any, ctx: Any) -> None:
         raise AssertionError("there is nothing to handle")
 
     async with Harness(wash) as harness:
-        began_s = harness.clock.monotonic()
+        started_s = harness.clock.monotonic()
         await deliver(harness, NewRecord("announced.car", b"{}", headers=[("ce_type", b"announced.car")]))
         assert len(await harness.dead_letters(wash)) == 1
-        assert harness.clock.monotonic() - began_s < 1
+        assert harness.clock.monotonic() - started_s < 1
         await deliver(harness, *[record(NewCar(plate="a"))] * 20)
-        assert harness.clock.monotonic() - began_s == pytest.approx(3600, rel=0.1)
+        assert harness.clock.monotonic() - started_s == pytest.approx(3600, rel=0.1)
         letters = await harness.dead_letters(wash)
         assert len(letters) == 21
         assert "configure its schema registry (SIXFOLD_REGISTRY_URL)" in letters[-1].error_message
@@ -122,12 +129,12 @@ async def test_an_announced_schema_can_have_any_field_names() -> None:
     async with Harness(events=[Towed]) as harness:
         await announcements.announce(harness.bus, [Towed], harness.clock)
         schemas = announcements.AnnouncedSchemas(harness.bus, harness.clock)
-        assert await schemas.find(avro.codec(Towed).id) == avro.schema_of(Towed)
+        assert await schemas.find(avro.codec(Towed).id) == avro.build_schema(Towed)
         await schemas.close()
 
 
-async def announced(bus: Bus) -> set[str]:
-    values = await records.contents(bus, topics.SCHEMAS.name)
+async def read_announced_types(bus: Bus) -> set[str]:
+    values = await records.read_values(bus, topics.SCHEMAS.name)
     events = (avro.codec(SchemaAnnounced).decode(value or b"") for value in values)
     return {event.event_type for event in events if isinstance(event, SchemaAnnounced)}
 
@@ -177,7 +184,7 @@ async def test_every_publisher_announces_its_schemas(
         process = Process(name="test", data_dir=tmp_path, registry=registry, bus=bus)
         await publish(process)
         await process.resources.close()
-        assert await announced(bus) == types
+        assert await read_announced_types(bus) == types
 
 
 async def test_a_reader_finds_newly_announced_schemas(bus: Bus, names: Names) -> None:
@@ -187,11 +194,11 @@ async def test_a_reader_finds_newly_announced_schemas(bus: Bus, names: Names) ->
     ]
     schemas = announcements.AnnouncedSchemas(bus, CLOCK)
     for cls in versions:
-        schema = avro.schema_of(cls)
+        schema = avro.build_schema(cls)
         assert await schemas.find(avro.fingerprint(schema)) is None
         await announcements.announce(bus, [cls], CLOCK)
         assert await schemas.find(avro.fingerprint(schema)) == schema
-        assert await schemas.find(canonical.guid(canonical.text(schema))) == schema
+        assert await schemas.find(canonical.guid(canonical.to_text(schema))) == schema
     await schemas.close()
 
 
@@ -209,21 +216,21 @@ print(TypeRegistry([Car]).decode_as(Car, written))
 
 
 @pytest.mark.parametrize(
-    ("file", "folder"),
+    ("file", "directory"),
     [("cars", "schemas"), ("shop/cars", "shop/schemas"), ("shop/cars", "schemas"), ("shop/__init__", "shop/schemas")],
 )
-def test_frozen_schemas_next_to_the_code_are_found(file: str, folder: str, tmp_path: Path) -> None:
+def test_frozen_schemas_next_to_the_code_are_found(file: str, directory: str, tmp_path: Path) -> None:
     path, module = tmp_path / f"{file}.py", file.removesuffix("/__init__").replace("/", ".")
     path.parent.mkdir(exist_ok=True)
     path.write_text(
         "from sixfold_events import Event\n\n"
         'class Car(Event, type="car", key="plate"):\n    plate: str\n    doors: int | None = None\n'
     )
-    frozen = tmp_path / folder / "car" / "v1.avsc"
+    frozen = tmp_path / directory / "car" / "v1.avsc"
     frozen.parent.mkdir(parents=True)
     fields = [{"name": "plate", "type": "string"}]
     frozen.write_text(json.dumps({"type": "record", "name": "Car", "namespace": "events", "fields": fields}))
-    done = subprocess.run(
+    completed = subprocess.run(
         [sys.executable, "-c", FROZEN.format(module=module)], cwd=tmp_path, capture_output=True, text=True, check=False
     )
-    assert done.stdout == "Car(plate='a', doors=None)\n", done.stderr
+    assert completed.stdout == "Car(plate='a', doors=None)\n", completed.stderr

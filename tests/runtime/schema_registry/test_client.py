@@ -11,36 +11,42 @@ from typing import Any
 import pytest
 from tests.functions.schema_registry import local_server
 from tests.functions.schema_registry.local_server import NEEDED, V1
-from tests.runtime.schema_registry.stub_server import Answer, answering
+from tests.runtime.schema_registry.stub_server import StubResponse, serve_responses
 from tests.support import authorities, brokers, buses
 
 from sixfold import errors
 from sixfold.schema_registry import IncompatibleError, NotRegisteredError, RegistryError, RegistryUnavailableError
 from sixfold.schema_registry.client import RegistryClient
-from sixfold.schema_registry.settings import Identifier, RegistrySettings, Strategy, from_environment, subject_of
+from sixfold.schema_registry.settings import (
+    Identifier,
+    RegistrySettings,
+    SubjectStrategy,
+    from_environment,
+    subject_name,
+)
 from sixfold_events import avro, canonical
 
-FOUND = Answer(200, {"schema": canonical.text(V1)})
-AWAY = Answer(503, {"error_code": 50301, "message": "no leader"})
+SCHEMA_RESPONSE = StubResponse(200, {"schema": canonical.to_text(V1)})
+UNAVAILABLE_RESPONSE = StubResponse(503, {"error_code": 50301, "message": "no leader"})
 
 
-def quick(*urls: str, **changes: Any) -> RegistrySettings:
+def build_settings(*urls: str, **changes: Any) -> RegistrySettings:
     return dataclasses.replace(RegistrySettings(urls=urls, backoff_s=0.0, timeout_s=5.0), **changes)
 
 
 async def test_the_client_registers_and_reads_schemas_at_our_own_registry(tmp_path: Path) -> None:
     async with (
-        local_server.served(buses.Place("embedded:", tmp_path)) as served,
-        RegistryClient(quick(served.url, user="me", password=served.token)) as client,
+        local_server.serve_registry(buses.BusLocation("embedded:", tmp_path)) as served,
+        RegistryClient(build_settings(served.url, user="me", password=served.token)) as client,
     ):
         first = await client.register("order/value", V1)
-        assert first == (avro.fingerprint(V1), 1, canonical.guid(canonical.text(V1)))
+        assert first == (avro.fingerprint(V1), 1, canonical.guid(canonical.to_text(V1)))
         assert await client.lookup("order/value", V1) == first
         assert first.guid is not None
         assert await client.schema(first.id) == await client.schema(first.guid) == V1
         with pytest.raises(IncompatibleError, match="price has no default"):
             await client.register("order/value", NEEDED)
-        await served.ask("PUT", "/config/order%2Fvalue", {"compatibility": "NONE"})
+        await served.request("PUT", "/config/order%2Fvalue", {"compatibility": "NONE"})
         assert await client.compatibility("order/value") == "NONE"
         assert await client.compatibility() == await client.compatibility("other") == "BACKWARD"
         assert (await client.register("order/value", NEEDED)).version == 2
@@ -50,16 +56,16 @@ async def test_the_client_registers_and_reads_schemas_at_our_own_registry(tmp_pa
 
 
 async def test_the_embedded_registry_needs_a_running_gateway(tmp_path: Path) -> None:
-    async with RegistryClient(quick("embedded:"), data_dir=tmp_path) as client:
+    async with RegistryClient(build_settings("embedded:"), data_dir=tmp_path) as client:
         with pytest.raises(RegistryUnavailableError, match="sixfold up"):
             await client.schema(7)
 
 
 async def test_credentials_are_sent_as_configured() -> None:
-    async with answering(FOUND) as app:
-        async with RegistryClient(quick(app.url, user="me", password="päss:word")) as client:
+    async with serve_responses(SCHEMA_RESPONSE) as app:
+        async with RegistryClient(build_settings(app.url, user="me", password="päss:word")) as client:
             await client.schema(7)
-        async with RegistryClient(quick(app.url, user="me", password="x", token="t0ken")) as client:
+        async with RegistryClient(build_settings(app.url, user="me", password="x", token="t0ken")) as client:
             await client.schema(7)
         basic, bearer = (request.headers["authorization"] for request in app.requests)
         assert base64.b64decode(basic.removeprefix("Basic ")).decode() == "me:päss:word"
@@ -70,73 +76,84 @@ async def test_tls_uses_the_configured_certificates(tmp_path: Path) -> None:
     authority = authorities.Authority(tmp_path)
     ca = str(authority.certificate)
     server = dict(zip(("ssl_certfile", "ssl_keyfile"), map(str, authority.sign("server", "127.0.0.1")), strict=True))
-    async with answering(FOUND, **server) as app:
-        async with RegistryClient(quick(app.url, ca_file=ca)) as client:
+    async with serve_responses(SCHEMA_RESPONSE, **server) as app:
+        async with RegistryClient(build_settings(app.url, ca_file=ca)) as client:
             assert await client.schema(7) == V1
-        async with RegistryClient(quick(app.url)) as client:
+        async with RegistryClient(build_settings(app.url)) as client:
             with pytest.raises(RegistryUnavailableError, match="certificate"):
                 await client.schema(7)
-    async with answering(FOUND, ssl_ca_certs=ca, ssl_cert_reqs=ssl.CERT_REQUIRED, **server) as app:
-        ours = dict(zip(("certificate_file", "key_file"), map(str, authority.sign("client")), strict=True))
-        async with RegistryClient(quick(app.url, ca_file=ca, **ours)) as client:
+    async with serve_responses(SCHEMA_RESPONSE, ssl_ca_certs=ca, ssl_cert_reqs=ssl.CERT_REQUIRED, **server) as app:
+        client_files = dict(zip(("certificate_file", "key_file"), map(str, authority.sign("client")), strict=True))
+        async with RegistryClient(build_settings(app.url, ca_file=ca, **client_files)) as client:
             assert await client.schema(7) == V1
-        async with RegistryClient(quick(app.url, ca_file=ca)) as client:
+        async with RegistryClient(build_settings(app.url, ca_file=ca)) as client:
             with pytest.raises(RegistryUnavailableError):
                 await client.schema(7)
-    async with RegistryClient(quick("https://127.0.0.1:1", ca_file=str(tmp_path / "no.pem"))) as client:
+    async with RegistryClient(build_settings("https://127.0.0.1:1", ca_file=str(tmp_path / "no.pem"))) as client:
         with pytest.raises(errors.UsageError, match="certificates"):
             await client.schema(7)
 
 
-async def test_a_busy_registry_is_asked_again_and_its_answer_is_kept() -> None:
-    async with answering(AWAY, AWAY, FOUND) as app, RegistryClient(quick(app.url)) as client:
+async def test_a_request_to_a_busy_registry_is_retried_and_its_response_is_cached() -> None:
+    async with (
+        serve_responses(UNAVAILABLE_RESPONSE, UNAVAILABLE_RESPONSE, SCHEMA_RESPONSE) as app,
+        RegistryClient(build_settings(app.url)) as client,
+    ):
         assert await client.schema(7) == await client.schema(7) == V1
         assert len(app.requests) == 3
-    async with answering(AWAY) as app, RegistryClient(quick(app.url, attempts_max=3)) as client:
+    async with (
+        serve_responses(UNAVAILABLE_RESPONSE) as app,
+        RegistryClient(build_settings(app.url, attempts_max=3)) as client,
+    ):
         with pytest.raises(RegistryUnavailableError, match="503: no leader"):
             await client.schema(7)
         assert len(app.requests) == 3
 
 
 async def test_another_registry_replaces_an_unreachable_one() -> None:
-    gone = f"http://127.0.0.1:{brokers.free_port()}"
-    async with answering(FOUND) as app, RegistryClient(quick(gone, app.url, attempts_max=2)) as client:
+    unreachable_url = f"http://127.0.0.1:{brokers.free_port()}"
+    async with (
+        serve_responses(SCHEMA_RESPONSE) as app,
+        RegistryClient(build_settings(unreachable_url, app.url, attempts_max=2)) as client,
+    ):
         assert await client.schema(7) == await client.schema(8) == V1
         assert len(app.requests) == 2
-    async with RegistryClient(quick(gone, attempts_max=1)) as client:
-        with pytest.raises(RegistryUnavailableError, match=f"registry at {gone}"):
+    async with RegistryClient(build_settings(unreachable_url, attempts_max=1)) as client:
+        with pytest.raises(RegistryUnavailableError, match=f"registry at {unreachable_url}"):
             await client.schema(7)
 
 
 @pytest.mark.parametrize(
-    ("answer", "kind", "said"),
+    ("response", "kind", "message"),
     [
-        (Answer(404, {"error_code": 40403, "message": "Schema 7 not found"}), NotRegisteredError, "Schema 7"),
-        (Answer(404, {"error_code": 404, "message": "HTTP 404"}), RegistryError, "rejected GET /schemas/ids/7"),
-        (Answer(401, b"who are you"), RegistryError, "SIXFOLD_REGISTRY_USER"),
-        (Answer(403, {"error_code": 40301, "message": "not yours"}), RegistryError, "not yours"),
-        (Answer(422, {"error_code": 42201, "message": "bad"}), RegistryError, "42201: bad"),
-        (Answer(409, {"error_code": 409, "message": "breaks"}), IncompatibleError, "breaks"),
-        (Answer(200, b"<html>"), RegistryError, "check its URL"),
-        (Answer(200, {"schema": "{}", "schemaType": "JSON"}), RegistryError, "type JSON"),
-        (Answer(200, {"schema": '"x"', "references": [{"name": "x"}]}), RegistryError, "references"),
-        (Answer(200, {"schema": "{"}), RegistryError, "returned an invalid"),
+        (StubResponse(404, {"error_code": 40403, "message": "Schema 7 not found"}), NotRegisteredError, "Schema 7"),
+        (StubResponse(404, {"error_code": 404, "message": "HTTP 404"}), RegistryError, "rejected GET /schemas/ids/7"),
+        (StubResponse(401, b"who are you"), RegistryError, "SIXFOLD_REGISTRY_USER"),
+        (StubResponse(403, {"error_code": 40301, "message": "not yours"}), RegistryError, "not yours"),
+        (StubResponse(422, {"error_code": 42201, "message": "bad"}), RegistryError, "42201: bad"),
+        (StubResponse(409, {"error_code": 409, "message": "breaks"}), IncompatibleError, "breaks"),
+        (StubResponse(200, b"<html>"), RegistryError, "check its URL"),
+        (StubResponse(200, {"schema": "{}", "schemaType": "JSON"}), RegistryError, "type JSON"),
+        (StubResponse(200, {"schema": '"x"', "references": [{"name": "x"}]}), RegistryError, "references"),
+        (StubResponse(200, {"schema": "{"}), RegistryError, "returned an invalid"),
     ],
 )
-async def test_a_rejection_is_reported_with_a_solution(answer: Answer, kind: type[Exception], said: str) -> None:
-    async with answering(answer) as app, RegistryClient(quick(app.url)) as client:
-        with pytest.raises(kind, match=said) as caught:
+async def test_a_rejection_is_reported_with_a_solution(
+    response: StubResponse, kind: type[Exception], message: str
+) -> None:
+    async with serve_responses(response) as app, RegistryClient(build_settings(app.url)) as client:
+        with pytest.raises(kind, match=message) as caught:
             await client.schema(7)
         assert len(app.requests) == 1
-        if answer.status != 200:
+        if response.status != 200:
             assert isinstance(caught.value, RegistryError)
-            assert caught.value.status == answer.status
+            assert caught.value.status == response.status
 
 
 def test_the_environment_selects_the_registry(tmp_path: Path) -> None:
     secret = tmp_path / "password"
     secret.write_text("hunter2\n")
-    found = from_environment(
+    settings = from_environment(
         {
             "SIXFOLD_REGISTRY_URL": "https://a:8081/, https://me:p%40ss@b/path/?x=1",
             "SIXFOLD_REGISTRY_CA_FILE": "ca.pem",
@@ -147,7 +164,7 @@ def test_the_environment_selects_the_registry(tmp_path: Path) -> None:
             "SIXFOLD_REGISTRY_IDENTIFIER": "header",
         }
     )
-    assert found == RegistrySettings(
+    assert settings == RegistrySettings(
         urls=("https://a:8081", "https://b/path"),
         user="me",
         password="p@ss",
@@ -155,7 +172,7 @@ def test_the_environment_selects_the_registry(tmp_path: Path) -> None:
         certificate_file="me.pem",
         key_file="me.key",
         auto_register=False,
-        subjects=Strategy.TOPIC,
+        subjects=SubjectStrategy.TOPIC,
         identifier=Identifier.HEADER,
     )
     files = {"SIXFOLD_REGISTRY_USER": "me", "SIXFOLD_REGISTRY_PASSWORD_FILE": str(secret)}
@@ -166,7 +183,7 @@ def test_the_environment_selects_the_registry(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("environ", "said"),
+    ("environ", "message"),
     [
         ({"URL": "ftp://a"}, "expected http://HOST:PORT"),
         ({"URL": "http://"}, "expected http://HOST:PORT"),
@@ -180,14 +197,18 @@ def test_the_environment_selects_the_registry(tmp_path: Path) -> None:
         ({"TOKEN_FILE": "/no/such", "TOKEN": "x"}, "both set"),
     ],
 )
-def test_an_invalid_setting_is_rejected(environ: dict[str, str], said: str) -> None:
-    with pytest.raises(errors.UsageError, match=said):
+def test_an_invalid_setting_is_rejected(environ: dict[str, str], message: str) -> None:
+    with pytest.raises(errors.UsageError, match=message):
         from_environment({f"SIXFOLD_REGISTRY_{name}": value for name, value in environ.items()})
 
 
 @pytest.mark.parametrize(
     ("strategy", "subject"),
-    [(Strategy.TOPIC, "orders-value"), (Strategy.RECORD, "shop.Order"), (Strategy.TOPIC_RECORD, "orders-shop.Order")],
+    [
+        (SubjectStrategy.TOPIC, "orders-value"),
+        (SubjectStrategy.RECORD, "shop.Order"),
+        (SubjectStrategy.TOPIC_RECORD, "orders-shop.Order"),
+    ],
 )
-def test_the_strategy_determines_the_subject(strategy: Strategy, subject: str) -> None:
-    assert subject_of(strategy, "orders", V1) == subject
+def test_the_strategy_determines_the_subject(strategy: SubjectStrategy, subject: str) -> None:
+    assert subject_name(strategy, "orders", V1) == subject

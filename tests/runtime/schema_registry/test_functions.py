@@ -28,7 +28,7 @@ from confluent_kafka.schema_registry.protobuf import ProtobufDeserializer
 from confluent_kafka.serialization import MessageField, SerializationContext
 from tests.functions.schema_registry import local_server
 from tests.runtime.cli.commands import Sixfold
-from tests.runtime.schema_registry.stub_server import Answer, answering
+from tests.runtime.schema_registry.stub_server import StubResponse, serve_responses
 from tests.support import brokers, buses, orders_pb2
 from tests.support.waiting import deliver
 
@@ -56,22 +56,22 @@ class Accepted(Event, type="registry.accepted", key="order_id"):
     order_id: str
 
 
-def answering_with(result: Any, name: str, **options: Any) -> AnyFunction:
+def build_emitting_function(result: Any, name: str, **options: Any) -> AnyFunction:
     @function(on=Placed, emits=result, name=name, **options)
-    async def answer(order: Placed, ctx: Context) -> None:
+    async def handle(order: Placed, ctx: Context) -> None:
         ctx.emit(result(order_id=order.order_id))
 
-    return answer
+    return handle
 
 
-one = answering_with(Accepted, "registry-one", retry=RETRY)
-some = answering_with(Accepted, "registry-some", filter={"value": {"order_id": ["o-1"]}})
+one = build_emitting_function(Accepted, "registry-one", retry=RETRY)
+some = build_emitting_function(Accepted, "registry-some", filter={"value": {"order_id": ["o-1"]}})
 
 
 @function(on=Placed, emits=[Accepted], name="registry-many", retry=RETRY, batch=Batch(size=10, window_s=0))
 async def many(orders: list[Placed], ctx: BatchContext) -> None:
-    for each, order in zip(ctx, orders, strict=True):
-        each.emit(Accepted(order_id=order.order_id))
+    for event_ctx, order in zip(ctx, orders, strict=True):
+        event_ctx.emit(Accepted(order_id=order.order_id))
 
 
 FOREIGN: dict[str, Any] = {
@@ -82,21 +82,21 @@ FOREIGN: dict[str, Any] = {
 
 
 RECORD = NewRecord(
-    "registry.placed", avro.by_id(7).prefix + b"\x06o-1\x06red", headers=[("ce_type", b"registry.placed")]
+    "registry.placed", avro.prefix_for_id(7).prefix + b"\x06o-1\x06red", headers=[("ce_type", b"registry.placed")]
 )
 """Written with `FOREIGN`."""
 
 
 @pytest.fixture
-async def registry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[local_server.Served]:
-    async with local_server.served(buses.Place("embedded:", tmp_path)) as served:
+async def registry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[local_server.RunningRegistry]:
+    async with local_server.serve_registry(buses.BusLocation("embedded:", tmp_path)) as served:
         monkeypatch.setenv("SIXFOLD_REGISTRY_URL", served.url)
         monkeypatch.setenv("SIXFOLD_REGISTRY_TOKEN", served.token)
         yield served
 
 
 @pytest.fixture
-def confluent(registry: local_server.Served) -> Iterator[Any]:
+def confluent(registry: local_server.RunningRegistry) -> Iterator[Any]:
     """Confluent's client of that registry."""
     with SchemaRegistryClient({"url": registry.url, "basic.auth.user.info": f"anyone:{registry.token}"}) as client:
         yield client
@@ -107,7 +107,7 @@ def harness(function: AnyFunction) -> Harness:
     return Harness(function, clock=clocks.SystemClock())
 
 
-@pytest.mark.parametrize("function", [one, many, some], ids=lambda each: str(each.name))
+@pytest.mark.parametrize("function", [one, many, some], ids=lambda candidate: str(candidate.name))
 async def test_a_function_reads_what_confluents_serializer_writes(confluent: Any, function: AnyFunction) -> None:
     """The schema is named by a prefix, or by a header."""
     async with harness(function) as running:
@@ -122,9 +122,11 @@ async def test_a_function_reads_what_confluents_serializer_writes(confluent: Any
         assert running.worker(function).counters.failures == 0
 
 
-@pytest.mark.parametrize("function", [one, many], ids=lambda each: str(each.name))
-async def test_an_unusable_schema_parks_its_records(monkeypatch: pytest.MonkeyPatch, function: AnyFunction) -> None:
-    async with answering(Answer(200, {"schema": "message A {}", "schemaType": "PROTOBUF"})) as app:
+@pytest.mark.parametrize("function", [one, many], ids=lambda candidate: str(candidate.name))
+async def test_records_with_an_unusable_schema_are_dead_lettered(
+    monkeypatch: pytest.MonkeyPatch, function: AnyFunction
+) -> None:
+    async with serve_responses(StubResponse(200, {"schema": "message A {}", "schemaType": "PROTOBUF"})) as app:
         monkeypatch.setenv("SIXFOLD_REGISTRY_URL", app.url)
         async with harness(function) as running:
             await deliver(running, RECORD)
@@ -132,32 +134,32 @@ async def test_an_unusable_schema_parks_its_records(monkeypatch: pytest.MonkeyPa
             assert "has type PROTOBUF" in letter.error_message
 
 
-BUSY = Answer(503, {"error_code": 50301, "message": "no leader"})
-REFUSED = Answer(401, {"error_code": 401, "message": "expired"})
-UNKNOWN = Answer(404, {"error_code": 40403, "message": "Schema 7 not found"})
+BUSY = StubResponse(503, {"error_code": 50301, "message": "no leader"})
+REJECTED = StubResponse(401, {"error_code": 401, "message": "expired"})
+UNKNOWN = StubResponse(404, {"error_code": 40403, "message": "Schema 7 not found"})
 
 
 @pytest.mark.parametrize(
-    ("function", "answers"), [(one, [BUSY] * 8 + [REFUSED]), (many, [UNKNOWN] * 2)], ids=["away", "registered late"]
+    ("function", "responses"), [(one, [BUSY] * 8 + [REJECTED]), (many, [UNKNOWN] * 2)], ids=["away", "registered late"]
 )
 async def test_records_wait_while_a_registry_cannot_give_their_schema(
-    monkeypatch: pytest.MonkeyPatch, function: AnyFunction, answers: list[Answer]
+    monkeypatch: pytest.MonkeyPatch, function: AnyFunction, responses: list[StubResponse]
 ) -> None:
     """One request is made for all records of a schema."""
-    monkeypatch.setattr(resolver, "AGAIN_S", 0.05)
-    async with answering(*answers, Answer(200, {"schema": json.dumps(FOREIGN)})) as app:
+    monkeypatch.setattr(resolver, "RETRY_DELAY_S", 0.05)
+    async with serve_responses(*responses, StubResponse(200, {"schema": json.dumps(FOREIGN)})) as app:
         monkeypatch.setenv("SIXFOLD_REGISTRY_URL", app.url)
         async with harness(function) as running:
             await deliver(running, *[RECORD] * 20)
             assert await running.emitted(Accepted) == [Accepted(order_id="o-1")] * 20
-            assert len(app.requests) == len(answers) + 1
+            assert len(app.requests) == len(responses) + 1
             assert await running.dead_letters(function) == []
             assert running.worker(function).counters.failures == 0
 
 
-async def written(event: Any) -> Record:
+async def emit_record(event: Any) -> Record:
     """The record of `event` that a function emits, after it has registered the type."""
-    async with harness(answering_with(event, "registry-writer")) as running:
+    async with harness(build_emitting_function(event, "registry-writer")) as running:
         await (await running.process.resources.get(open_schemas)).register([event])
         await deliver(running, Placed(order_id="order-1"))  # Confluent's deserializer needs at least 6 bytes
         assert await running.emitted(event) == [event(order_id="order-1")]
@@ -167,23 +169,23 @@ async def written(event: Any) -> Record:
 
 @pytest.mark.parametrize("identifier", ["prefix", "header"])
 async def test_emitted_events_have_the_id_of_the_registry_and_confluents_deserializer_reads_them(
-    registry: local_server.Served, confluent: Any, monkeypatch: pytest.MonkeyPatch, identifier: str
+    registry: local_server.RunningRegistry, confluent: Any, monkeypatch: pytest.MonkeyPatch, identifier: str
 ) -> None:
     monkeypatch.setenv("SIXFOLD_REGISTRY_IDENTIFIER", identifier)
-    await registry.ask("PUT", "/mode", {"mode": "IMPORT"})
-    text = canonical.text(avro.schema_of(Accepted))
-    taken = {"schema": text, "id": 7, "version": 1}
-    await registry.ask("POST", "/subjects/registry.accepted-registry.Accepted/versions", taken)
-    await registry.ask("PUT", "/mode", {"mode": "READWRITE"})
-    record = await written(Accepted)
-    found = avro.read(record.value or b"", record.headers)
-    assert found == ((7, 5) if identifier == "prefix" else (canonical.guid(text), 0))
+    await registry.request("PUT", "/mode", {"mode": "IMPORT"})
+    text = canonical.to_text(avro.build_schema(Accepted))
+    import_body = {"schema": text, "id": 7, "version": 1}
+    await registry.request("POST", "/subjects/registry.accepted-registry.Accepted/versions", import_body)
+    await registry.request("PUT", "/mode", {"mode": "READWRITE"})
+    record = await emit_record(Accepted)
+    schema_ref = avro.read_schema_id(record.value or b"", record.headers)
+    assert schema_ref == ((7, 5) if identifier == "prefix" else (canonical.guid(text), 0))
     context = SerializationContext(record.topic, MessageField.VALUE, list(record.headers))
     assert await asyncio.to_thread(AvroDeserializer(confluent), record.value, context) == {"order_id": "order-1"}
 
 
 @contextlib.asynccontextmanager
-async def writing(data_dir: Path) -> AsyncIterator[tuple[Process, SchemaResolver]]:
+async def open_writer_process(data_dir: Path) -> AsyncIterator[tuple[Process, SchemaResolver]]:
     """A process and its schemas."""
     process = Process(name="writer", data_dir=data_dir, registry=TypeRegistry([Accepted, ScheduleFired]))
     yield process, await process.resources.get(open_schemas)
@@ -191,46 +193,46 @@ async def writing(data_dir: Path) -> AsyncIterator[tuple[Process, SchemaResolver
 
 
 async def test_an_incompatible_type_is_rejected_before_any_write(
-    registry: local_server.Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    registry: local_server.RunningRegistry, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     subject = "registry.accepted-registry.Accepted"
-    other = {**avro.schema_of(Accepted), "fields": [{"name": "order_id", "type": "long"}]}
+    other = {**avro.build_schema(Accepted), "fields": [{"name": "order_id", "type": "long"}]}
     await registry.register(subject, other)
-    async with writing(tmp_path) as (process, schemas):
+    async with open_writer_process(tmp_path) as (process, schemas):
         with pytest.raises(IncompatibleError, match=f"sixfold schema diff registry:{subject} registry.accepted"):
             await schemas.register([Accepted])
-        assert process.registry.frame_of(Accepted) is None
+        assert process.registry.get_schema_prefix(Accepted) is None
     monkeypatch.setenv("SIXFOLD_REGISTRY_AUTO_REGISTER", "false")
-    async with writing(tmp_path) as (process, schemas):
+    async with open_writer_process(tmp_path) as (process, schemas):
         with pytest.raises(NotRegisteredError, match="schema register --apply"):
             await schemas.register([Accepted])
-        await registry.ask("PUT", "/config", {"compatibility": "NONE"})
-        known = await registry.register(subject, avro.schema_of(Accepted))
+        await registry.request("PUT", "/config", {"compatibility": "NONE"})
+        registered = await registry.register(subject, avro.build_schema(Accepted))
         await schemas.register([Accepted])
-        assert process.registry.frame_of(Accepted) == avro.by_id(known["id"])
+        assert process.registry.get_schema_prefix(Accepted) == avro.prefix_for_id(registered["id"])
 
 
-async def test_events_of_the_system_need_no_registry(registry: local_server.Served, tmp_path: Path) -> None:
-    async with writing(tmp_path) as (_, schemas):
+async def test_events_of_the_system_need_no_registry(registry: local_server.RunningRegistry, tmp_path: Path) -> None:
+    async with open_writer_process(tmp_path) as (_, schemas):
         await schemas.register([ScheduleFired])
-        assert await schemas.frame(ScheduleFired) is None
-    assert await registry.ask("GET", "/subjects") == []
+        assert await schemas.get_schema_prefix(ScheduleFired) is None
+    assert await registry.request("GET", "/subjects") == []
 
 
 async def test_a_starting_process_waits_for_its_registry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SIXFOLD_REGISTRY_URL", f"http://127.0.0.1:{brokers.free_port()}")
-    async with writing(tmp_path) as (process, schemas):
+    async with open_writer_process(tmp_path) as (process, schemas):
         announcing = asyncio.create_task(schemas.register([Accepted]))
-        done, _ = await asyncio.wait([announcing], timeout=0.5)
-        assert not done
+        finished_tasks, _ = await asyncio.wait([announcing], timeout=0.5)
+        assert not finished_tasks
         process.stopping.set()
         await announcing
-        assert process.registry.frame_of(Accepted) is None
+        assert process.registry.get_schema_prefix(Accepted) is None
 
 
 async def test_guids_need_no_registry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SIXFOLD_REGISTRY_IDENTIFIER", "header")
-    assert avro.HEADER in dict((await written(Accepted)).headers)
+    assert avro.HEADER in dict((await emit_record(Accepted)).headers)
 
 
 class Cancelled(Event, topic="shop", format=orders_pb2.OrderPlaced):
@@ -251,9 +253,9 @@ async def test_protobuf_and_json_are_written_with_the_id_of_their_newest_schema(
     version = {"subject": "shop-value", "version": 2, "id": 7, "guid": str(guid), "schemaType": kind}
     monkeypatch.setenv("SIXFOLD_REGISTRY_SUBJECTS", "topic")
     monkeypatch.setenv("SIXFOLD_REGISTRY_IDENTIFIER", identifier)
-    async with answering(Answer(200, version)) as app:
+    async with serve_responses(StubResponse(200, version)) as app:
         monkeypatch.setenv("SIXFOLD_REGISTRY_URL", app.url)
-        record = await written(event)
+        record = await emit_record(event)
         assert app.requests[0].url.path == "/subjects/shop-value/versions/latest"
     context = SerializationContext("shop", MessageField.VALUE, headers=list(record.headers))
     settings = {"schema.id.deserializer": dual_schema_id_deserializer}
@@ -262,41 +264,41 @@ async def test_protobuf_and_json_are_written_with_the_id_of_their_newest_schema(
         assert JSONDeserializer(schema, conf=settings)(record.value, context) == {"order_id": "order-1"}
     else:
         assert ProtobufDeserializer(orders_pb2.OrderPlaced, settings)(record.value, context).order_id == "order-1"
-    schema_id = avro.read(record.value or b"", record.headers).identifier
+    schema_id = avro.read_schema_id(record.value or b"", record.headers).identifier
     assert schema_id == (7 if identifier == "prefix" else guid)
 
 
-async def test_protobuf_without_a_schema_in_the_registry_is_refused(
-    registry: local_server.Served, tmp_path: Path
+async def test_protobuf_without_a_schema_in_the_registry_is_rejected(
+    registry: local_server.RunningRegistry, tmp_path: Path
 ) -> None:
     """The message names the subject. A subject with Avro schemas does not fit either."""
-    async with writing(tmp_path) as (_, schemas):
+    async with open_writer_process(tmp_path) as (_, schemas):
         with pytest.raises(NotRegisteredError, match=r"no subject shop-shop\.OrderPlaced; register the \.proto file"):
             await schemas.register([Cancelled])
         await registry.register("shop-shop.OrderPlaced", FOREIGN)
         with pytest.raises(RegistryError, match="type AVRO; expected PROTOBUF"):
-            await schemas.frame(Cancelled)
+            await schemas.get_schema_prefix(Cancelled)
 
 
 async def test_the_command_line_uses_the_registry(
-    registry: local_server.Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    registry: local_server.RunningRegistry, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sixfold = Sixfold(tmp_path / "data")
     app = ("--app", str(sixfold.app))
     order = '{"order_id": "o-1", "amount_cents": 5}'
     publish = (*app, "publish", "order.placed", "--data", order)
-    await asyncio.to_thread(sixfold.good, *publish)
-    [subject] = await registry.ask("GET", "/subjects")
+    await asyncio.to_thread(sixfold.run_ok, *publish)
+    [subject] = await registry.request("GET", "/subjects")
     assert subject == "order.placed-order.OrderPlaced"
-    shown = await asyncio.to_thread(sixfold.good, *app, "tail", "order.placed", "--json")
-    assert json.loads(shown)["data"]["amount_cents"] == 5
-    await registry.ask("DELETE", f"/subjects/{subject}")
+    output = await asyncio.to_thread(sixfold.run_ok, *app, "tail", "order.placed", "--json")
+    assert json.loads(output)["data"]["amount_cents"] == 5
+    await registry.request("DELETE", f"/subjects/{subject}")
     await registry.register(subject, {**FOREIGN, "name": "OrderPlaced", "namespace": "order"})
-    refused = await asyncio.to_thread(sixfold.bad, *publish, code=1)
-    assert "cannot write order.placed" in refused
+    rejected = await asyncio.to_thread(sixfold.run_failing, *publish, code=1)
+    assert "cannot write order.placed" in rejected
     monkeypatch.setenv("SIXFOLD_REGISTRY_URL", f"http://127.0.0.1:{brokers.free_port()}")
-    assert "did not answer" in await asyncio.to_thread(sixfold.bad, *publish, code=1)
-    assert "amount_cents" in await asyncio.to_thread(sixfold.good, *app, "tail", "order.placed")
+    assert "did not answer" in await asyncio.to_thread(sixfold.run_failing, *publish, code=1)
+    assert "amount_cents" in await asyncio.to_thread(sixfold.run_ok, *app, "tail", "order.placed")
 
 
 MOMENT = datetime.datetime(2014, 11, 12, 17, 0, 0, 123000, tzinfo=datetime.UTC)
@@ -319,24 +321,24 @@ DECIMAL = logical("bytes", "decimal", precision=9, scale=2)
 MILLIS_TYPE = logical("long", "timestamp-millis")
 
 
-async def given(hint: Any, kind: Any, value: Any) -> tuple[list[Any], list[str]]:
+async def deliver_value(hint: Any, kind: Any, value: Any) -> tuple[list[Any], list[str]]:
     """Values that a handler gets in a field of type `hint`, and the errors of dead letters."""
     cls: Any = types.new_class("Reading", (Event,), exec_body=lambda body: body.update(__annotations__={"value": hint}))
-    seen = []
+    values = []
 
     @function(on=cls, name="take")
     async def take(event: Any, ctx: Context) -> None:
-        seen.append(event.value)
+        values.append(event.value)
 
     fields = [{"name": "unread", "type": UUID}, {"name": "value", "type": kind}]
     schema: Any = fastavro.parse_schema({"type": "record", "name": "events.Reading", "fields": fields})
     body = io.BytesIO()
     fastavro.schemaless_writer(body, schema, {"unread": IDENTITY, "value": value})
     async with Harness(take) as harness:
-        harness.process.registry.learn(77, schema)
-        frame = avro.by_id(77).prefix
+        harness.process.registry.add_schema(77, schema)
+        frame = avro.prefix_for_id(77).prefix
         await deliver(harness, NewRecord("reading", frame + body.getvalue(), headers=[("ce_type", b"reading")]))
-        return seen, [letter.error_message for letter in await harness.dead_letters(take)]
+        return values, [letter.error_message for letter in await harness.dead_letters(take)]
 
 
 class Line(msgspec.Struct):
@@ -386,19 +388,19 @@ class Line(msgspec.Struct):
     ],
 )
 async def test_a_value_with_a_logical_type_fits_a_plain_field(kind: Any, value: Any, hint: Any, expected: Any) -> None:
-    assert await given(hint, kind, value) == ([expected], [])
+    assert await deliver_value(hint, kind, value) == ([expected], [])
 
 
 @pytest.mark.parametrize(
-    ("kind", "value", "found"),
+    ("kind", "value", "message"),
     [("long", 5, "found none, so its unit is unknown"), (logical("long", "time-micros"), TIME, "found time-micros")],
 )
-async def test_a_number_without_a_unit_is_rejected_for_a_datetime(kind: Any, value: Any, found: str) -> None:
-    seen, errors = await given(datetime.datetime, kind, value)
-    assert not seen
+async def test_a_number_without_a_unit_is_rejected_for_a_datetime(kind: Any, value: Any, message: str) -> None:
+    values, errors = await deliver_value(datetime.datetime, kind, value)
+    assert not values
     assert len(errors) == 1
     assert "value is a long, but a datetime needs the logicalType timestamp-millis" in errors[0]
-    assert found in errors[0]
+    assert message in errors[0]
     assert "declare the field as int" in errors[0]
 
 
@@ -407,7 +409,7 @@ async def test_a_huge_decimal_is_rejected_as_text() -> None:
     kind = logical("bytes", "decimal", precision=3_000, scale=0)
     long = decimal.Decimal(2**8_000)
     with decimal.localcontext(prec=3_000):
-        seen, errors = await given(str, kind, long)
-        assert await given(bytes, kind, long) == ([(2**8_000).to_bytes(1_001, "big")], [])
-    assert not seen
+        values, errors = await deliver_value(str, kind, long)
+        assert await deliver_value(bytes, kind, long) == ([(2**8_000).to_bytes(1_001, "big")], [])
+    assert not values
     assert "a decimal with 1,001 bytes" in errors[0]

@@ -22,20 +22,20 @@ from tests.support import buses, waiting
 from sixfold import clock as clocks
 from sixfold.process import Process
 from sixfold.supervisor import child, control, entrypoint, function_processes
-from sixfold.supervisor.child import Child, Event, Policy, State
+from sixfold.supervisor.child import Child, ChildEvent, ChildState, RestartPolicy
 from sixfold.supervisor.plan import ProcessSpec
 from sixfold.worker import settings
 from sixfold_events.type_registry import TypeRegistry
 
-QUICK = Policy(backoff_s=0.01, backoff_max_s=0.05, stop_s=0.5)
+QUICK = RestartPolicy(backoff_s=0.01, backoff_max_s=0.05, stop_s=0.5)
 
 READY = """
 import os, signal, threading
-from sixfold.supervisor.entrypoint import Lifeline
-line = Lifeline.from_environment(os.environ)
+from sixfold.supervisor.entrypoint import SupervisorChannel
+line = SupervisorChannel.from_environment(os.environ)
 assert "SIXFOLD_LIFELINE_FD" not in os.environ
 line.watch(lambda: print("lost", flush=True), grace_s=0.2)
-line.ready()
+line.report_ready()
 print("serving as", line.name, flush=True)
 """
 SERVE = READY + "signal.pause()\n"
@@ -43,8 +43,8 @@ STUBBORN = "import signal\nsignal.signal(signal.SIGTERM, signal.SIG_IGN)\n" + RE
 
 
 @contextlib.asynccontextmanager
-async def child_of(tmp_path: Path, *command: str, **options: Any) -> AsyncIterator[Child]:
-    found = Child(
+async def run_child(tmp_path: Path, *command: str, **options: Any) -> AsyncIterator[Child]:
+    supervised = Child(
         ProcessSpec(name="this.child", command=command),
         log=tmp_path / "logs" / "this.child.log",
         clock=clocks.SystemClock(),
@@ -54,10 +54,10 @@ async def child_of(tmp_path: Path, *command: str, **options: Any) -> AsyncIterat
         **options,
     )
     try:
-        yield found
+        yield supervised
     finally:
-        await asyncio.wait_for(found.stop(), 20)
-        await found.close()
+        await asyncio.wait_for(supervised.stop(), 20)
+        await supervised.close()
 
 
 BLOCKS_ONCE = """
@@ -66,7 +66,7 @@ from pathlib import Path
 from sixfold.supervisor import entrypoint
 from sixfold_events.type_registry import TypeRegistry
 
-entrypoint.ALIVE_S = {alive_s}
+entrypoint.HEARTBEAT_INTERVAL_S = {alive_s}
 
 async def serve(process):
     process.ready()
@@ -84,41 +84,41 @@ asyncio.run(entrypoint.run_process(entrypoint.Entrypoint(
 
 
 @pytest.mark.slow
-async def test_a_service_that_falls_silent_is_started_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_unresponsive_service_is_restarted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its event loop is blocked, so nothing in it can end it. The next one answers, and is left alone until it has finished."""
     silent_s = 2.0
     reasons: list[str] = []
-    monkeypatch.setattr(entrypoint, "SILENT_S", silent_s, raising=False)
+    monkeypatch.setattr(entrypoint, "HEARTBEAT_TIMEOUT_S", silent_s, raising=False)
     program = BLOCKS_ONCE.format(goes_on_s=1.5 * silent_s, alive_s=silent_s / 12)
     command = (sys.executable, "-c", program, str(tmp_path))
-    async with child_of(tmp_path, *command, changed=lambda child: reasons.append(child.status().reason)) as child:
+    async with run_child(tmp_path, *command, on_change=lambda child: reasons.append(child.status().reason)) as child:
         await asyncio.wait_for(child.start(), 20)
-        await waiting.eventually(lambda: child.state is State.STOPPED, "the second one has finished")
+        await waiting.eventually(lambda: child.state is ChildState.STOPPED, "the second one has finished")
     assert child.status().restarts == 1
     assert "killed: its event loop was blocked for 2 s" in reasons
 
 
-async def test_a_slow_supervisor_does_not_miss_signs_of_life(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(entrypoint, "SILENT_S", 0.001 * entrypoint.SILENT_WAITS)
-    ours, theirs = socket.socketpair()
-    ours.setblocking(False)
+async def test_a_slow_supervisor_does_not_miss_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(entrypoint, "HEARTBEAT_TIMEOUT_S", 0.001 * entrypoint.HEARTBEAT_WAITS)
+    supervisor_end, child_end = socket.socketpair()
+    supervisor_end.setblocking(False)
     clock = clocks.SystemClock()
-    with ours:
-        hearing = asyncio.create_task(entrypoint.silent(ours))
-        with theirs:
+    with supervisor_end:
+        monitor_task = asyncio.create_task(entrypoint.wait_until_unresponsive(supervisor_end))
+        with child_end:
             for _ in range(50):
-                theirs.send(entrypoint.ALIVE)
+                child_end.send(entrypoint.HEARTBEAT)
                 until_s = clock.monotonic() + 0.003
                 while clock.monotonic() < until_s:
                     pass
                 for _ in range(4):
                     await asyncio.sleep(0)
-        assert not await hearing
+        assert not await monitor_task
 
 
 async def test_a_child_that_does_not_start_is_retried_and_reported(tmp_path: Path) -> None:
-    async with child_of(tmp_path, sys.executable, "-c", "import sys; sys.exit('error: the disk is on fire')") as child:
-        child.apply(Event.START)
+    async with run_child(tmp_path, sys.executable, "-c", "import sys; sys.exit('error: the disk is on fire')") as child:
+        child.apply(ChildEvent.START)
         await waiting.eventually(lambda: child.status().restarts >= 3, "several restarts")
         assert child.status().reason == "exit code 1: error: the disk is on fire"
         with pytest.raises(control.ControlError, match=r"this.child does not start; retries continue: .* on fire"):
@@ -126,61 +126,63 @@ async def test_a_child_that_does_not_start_is_retried_and_reported(tmp_path: Pat
         restarts = child.status().restarts
         await waiting.eventually(lambda: child.status().restarts > restarts, "it is tried on")
     assert child.status().state == "stopped"
-    async with child_of(tmp_path, "/no/such/program") as child:
-        child.apply(Event.START)
+    async with run_child(tmp_path, "/no/such/program") as child:
+        child.apply(ChildEvent.START)
         await waiting.eventually(lambda: child.status().restarts >= 1, "a restart")
         assert child.status().reason.startswith("cannot start")
 
 
 async def test_a_function_that_is_killed_at_its_start_is_restarted_with_a_delay(tmp_path: Path) -> None:
     program = "import os, signal; os.kill(os.getpid(), signal.SIGKILL)"
-    async with child_of(tmp_path, sys.executable, "-c", program) as child:
+    async with run_child(tmp_path, sys.executable, "-c", program) as child:
         starting = asyncio.create_task(function_processes._start(child))
         await waiting.eventually(lambda: child.status().restarts >= 2, "restarts that were due")
     await asyncio.wait_for(starting, 20)
-    assert child.state is State.STOPPED
+    assert child.state is ChildState.STOPPED
 
 
 async def test_a_child_that_does_not_stop_is_killed(tmp_path: Path) -> None:
     loop = asyncio.get_running_loop()
-    async with child_of(tmp_path, sys.executable, "-c", STUBBORN) as child:
+    async with run_child(tmp_path, sys.executable, "-c", STUBBORN) as child:
         await asyncio.wait_for(child.start(), 20)
-        begun = loop.time()
-    assert loop.time() - begun >= QUICK.stop_s
+        started_s = loop.time()
+    assert loop.time() - started_s >= QUICK.stop_s
 
 
 async def test_a_failing_listener_does_not_stop_restarts(tmp_path: Path) -> None:
     def broken(child: Child) -> None:
         raise OSError(28, "No space left on device")
 
-    async with child_of(tmp_path, sys.executable, "-c", SERVE, changed=broken) as child:
+    async with run_child(tmp_path, sys.executable, "-c", SERVE, on_change=broken) as child:
         await asyncio.wait_for(child.start(), 20)
         pid = child.status().pid
         assert pid is not None
         os.kill(pid, signal.SIGKILL)
-        await waiting.eventually(lambda: child.status().restarts == 1 and child.state is State.RUNNING, "it is back")
+        await waiting.eventually(
+            lambda: child.status().restarts == 1 and child.state is ChildState.RUNNING, "it is back"
+        )
 
 
 @pytest.mark.parametrize("program", [SERVE, STUBBORN], ids=["serves", "ignores SIGTERM"])
 async def test_a_process_ends_after_its_supervisor(program: str) -> None:
     """The kernel closes the lifeline of a killed supervisor."""
-    ours, theirs = socket.socketpair()
-    environment = {**os.environ, entrypoint.VARIABLE: str(theirs.fileno())}
-    with ours:
-        with theirs:
+    supervisor_end, child_end = socket.socketpair()
+    environment = {**os.environ, entrypoint.VARIABLE: str(child_end.fileno())}
+    with supervisor_end:
+        with child_end:
             process = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-c", program),
                 env=environment,
-                pass_fds=[theirs.fileno()],
+                pass_fds=[child_end.fileno()],
                 stdout=asyncio.subprocess.PIPE,
             )
-        assert await entrypoint.ready(ours)
-    said, _ = await asyncio.wait_for(process.communicate(), 20)
-    assert b"lost" in said
+        assert await entrypoint.wait_until_ready(supervisor_end)
+    output, _ = await asyncio.wait_for(process.communicate(), 20)
+    assert b"lost" in output
 
 
 def test_the_restart_delay_grows_up_to_a_limit() -> None:
-    policy, rng = Policy(backoff_s=0.2, backoff_max_s=30.0, jitter=0.2), random.Random(6)
+    policy, rng = RestartPolicy(backoff_s=0.2, backoff_max_s=30.0, jitter=0.2), random.Random(6)
     waits = [child.delay_s(policy, failures, rng) for failures in range(1, 2000)]
     for failures, wait in enumerate(waits, start=1):
         expected = min(30.0, 0.2 * 2 ** min(failures - 1, 30))
@@ -189,71 +191,82 @@ def test_the_restart_delay_grows_up_to_a_limit() -> None:
 
 
 def test_a_steady_process_restarts_with_the_shortest_delay() -> None:
-    policy = Policy(steady_s=30.0)
+    policy = RestartPolicy(steady_s=30.0)
     assert child.failures_after(policy, 5, ran_s=1.0) == 6
     assert child.failures_after(policy, 5, ran_s=30.0) == 1
 
 
 def test_a_process_is_killed_only_after_all_deadlines_of_its_workers() -> None:
-    assert Policy().stop_s > settings.DEFAULT.stop_s >= settings.DEFAULT.drain_s
+    assert RestartPolicy().stop_s > settings.DEFAULT.stop_s >= settings.DEFAULT.drain_s
 
 
 async def test_the_ready_file_exists_while_a_process_is_ready(tmp_path: Path) -> None:
     mark = tmp_path / "run" / f"this.one{entrypoint.READY_SUFFIX}"
     mark.parent.mkdir()
     mark.touch()
-    seen: list[bool] = []
+    marker_states: list[bool] = []
 
     async def serve(process: Process) -> None:
-        seen.append(mark.exists())
+        marker_states.append(mark.exists())
         process.ready()
-        seen.append(mark.exists())
+        marker_states.append(mark.exists())
 
     await entrypoint.run_process(
         entrypoint.Entrypoint(name="this.one", data_dir=tmp_path, registry=TypeRegistry(), run=serve, bus_url=None)
     )
-    assert seen == [False, True]
+    assert marker_states == [False, True]
     assert not mark.exists()
 
 
 def test_a_process_takes_the_lowest_free_number(tmp_path: Path) -> None:
-    with entrypoint.taken(tmp_path, "run.orders") as first:
-        with entrypoint.taken(tmp_path, "run.orders") as second, entrypoint.taken(tmp_path, "run.bills") as other:
+    with entrypoint.reserve_member_name(tmp_path, "run.orders") as first:
+        with (
+            entrypoint.reserve_member_name(tmp_path, "run.orders") as second,
+            entrypoint.reserve_member_name(tmp_path, "run.bills") as other,
+        ):
             assert len({first, second, other}) == 3
-        with entrypoint.taken(tmp_path, "run.orders") as third:
+        with entrypoint.reserve_member_name(tmp_path, "run.orders") as third:
             assert third == second
-    with entrypoint.taken(tmp_path, "run.orders") as again:
+    with entrypoint.reserve_member_name(tmp_path, "run.orders") as again:
         assert again == first
 
 
 @pytest.mark.parametrize("kind", ["run.a+b", "run." + "x" * 400, "run.größe/1"])
-def test_a_member_name_is_valid_in_kafka_and_differs_between_data_folders(tmp_path: Path, kind: str) -> None:
-    with entrypoint.taken(tmp_path / "a", kind) as one, entrypoint.taken(tmp_path / "b", kind) as two:
+def test_a_member_name_is_valid_in_kafka_and_differs_between_data_directories(tmp_path: Path, kind: str) -> None:
+    with (
+        entrypoint.reserve_member_name(tmp_path / "a", kind) as one,
+        entrypoint.reserve_member_name(tmp_path / "b", kind) as two,
+    ):
         assert re.fullmatch(r"[A-Za-z0-9._-]{1,249}", one)
         assert one != two
 
 
-async def test_a_process_has_a_stable_member_name_on_kafka(place: buses.Place) -> None:
-    found: list[str | None] = []
+async def test_a_process_has_a_stable_member_name_on_kafka(sandbox: buses.BusLocation) -> None:
+    member_names: list[str | None] = []
 
     async def run(process: Process) -> None:
-        found.append(process.member)
+        member_names.append(process.member)
 
-    hosted = entrypoint.Entrypoint(
-        name="run.orders", data_dir=place.data_dir, registry=TypeRegistry([]), run=run, bus_url=place.url, alone=False
+    process_entrypoint = entrypoint.Entrypoint(
+        name="run.orders",
+        data_dir=sandbox.data_dir,
+        registry=TypeRegistry([]),
+        run=run,
+        bus_url=sandbox.url,
+        is_singleton=False,
     )
-    await entrypoint.run_process(hosted)
-    await entrypoint.run_process(hosted)
+    await entrypoint.run_process(process_entrypoint)
+    await entrypoint.run_process(process_entrypoint)
     with mock.patch.dict(os.environ, {entrypoint.MEMBER_VARIABLE: "mine"}):
-        await entrypoint.run_process(hosted)
-    assert found[2] == "mine"
-    assert found[0] == found[1]
-    assert (found[0] is not None) is place.is_kafka
+        await entrypoint.run_process(process_entrypoint)
+    assert member_names[2] == "mine"
+    assert member_names[0] == member_names[1]
+    assert (member_names[0] is not None) is sandbox.is_kafka
 
 
 async def test_only_the_process_that_holds_the_lock_is_stopped(tmp_path: Path) -> None:
     """Scripts on an instance can write to the lock file, and could name another process."""
-    lock = tmp_path / control.FOLDER / f"{function_processes.DETACHED}.lock"
+    lock = tmp_path / control.DIRECTORY / f"{function_processes.DETACHED}.lock"
     lock.parent.mkdir()
     other = await asyncio.create_subprocess_exec("sleep", "60")
     with lock.open("w") as file:
@@ -268,8 +281,8 @@ async def test_only_the_process_that_holds_the_lock_is_stopped(tmp_path: Path) -
 
 
 async def test_a_stop_also_ends_a_start_that_waits_for_an_earlier_stop(tmp_path: Path) -> None:
-    async with child_of(tmp_path, sys.executable, "-c", SERVE) as found:
-        await found.start()
-        found.apply(Event.STOP)
-        await asyncio.wait_for(asyncio.gather(found.start(), found.stop()), 30)
-        assert found.state is State.STOPPED
+    async with run_child(tmp_path, sys.executable, "-c", SERVE) as supervised:
+        await supervised.start()
+        supervised.apply(ChildEvent.STOP)
+        await asyncio.wait_for(asyncio.gather(supervised.start(), supervised.stop()), 30)
+        assert supervised.state is ChildState.STOPPED

@@ -35,7 +35,7 @@ VOLUME = Capability(
     summary="",
     functions=("sixfold_functions.volume.handlers",),
     services=(
-        Service(name="volume.storage", run="m:run", options=("copy",), instances=({"copy": "a1"}, {"copy": "b1"})),
+        Service(name="volume.storage", run="m:run", options=("node",), instances=({"node": "a1"}, {"node": "b1"})),
         Service(name="volume.writer", run="m:run"),
     ),
 )
@@ -70,21 +70,21 @@ def test_the_plan_has_a_process_for_each_instance(
 def test_a_capability_is_selected_with_what_it_and_the_users_functions_need() -> None:
     """A function with an encrypted field needs the key service."""
     for functions, only, names in (([], "pipeline", "git iam pipeline"), ([pay], "iam", "iam kms")):
-        known = capability.installed(functions, only=[only])
-        assert [each.name for each in known.capabilities] == ["system", "lambda", *names.split()]
-        assert "deploy.step" not in known.functions
+        catalog = capability.load_catalog(functions, only=[only])
+        assert [provider.name for provider in catalog.capabilities] == ["system", "lambda", *names.split()]
+        assert "deploy.step" not in catalog.functions
 
 
 def test_a_process_can_parse_its_planned_command() -> None:
-    known = capability.installed()
-    wanted = plan.Settings(
+    catalog = capability.load_catalog()
+    custom_settings = plan.Settings(
         data_dir=Path("/run"), bus_url="kafka://k:9092", apps=("run", "/b.py"), only=("deploy", "volume"), gateways=2
     )
-    for settings in (SETTINGS, wanted):
-        for spec in plan.plan(known.capabilities, settings, own_functions=["pay"]):
+    for settings in (SETTINGS, custom_settings):
+        for spec in plan.plan(catalog.capabilities, settings, own_functions=["pay"]):
             if "sixfold" not in spec.command:  # a service with a module of its own
                 continue
-            read = plan.read_command(spec.command[spec.command.index("sixfold") + 1 :])
+            read = plan.parse_command(spec.command[spec.command.index("sixfold") + 1 :])
             has_bus = spec.stage == 0
             assert read.data_dir == settings.data_dir
             assert (read.bus_url, read.apps) == ((settings.bus_url, settings.apps) if has_bus else (None, ()))
@@ -94,15 +94,15 @@ def test_a_process_can_parse_its_planned_command() -> None:
 
 
 def test_a_whole_name_selects_only_its_process_and_no_name_selects_all() -> None:
-    known = ["gateway", "agent.i-1", "agent.i-10"]
-    for names, selected in (([], known), (["agent.i-1"], ["agent.i-1"]), (["agent", "gateway"], known)):
-        assert list(control.matching(names, known)) == selected
+    process_names = ["gateway", "agent.i-1", "agent.i-10"]
+    for names, selected in (([], process_names), (["agent.i-1"], ["agent.i-1"]), (["agent", "gateway"], process_names)):
+        assert list(control.select_names(names, process_names)) == selected
     with pytest.raises(errors.UsageError, match="gateway"):
-        control.matching([""], known)
+        control.select_names([""], process_names)
 
 
 pytestmark = pytest.mark.timeout(180)
-QUICK = child.Policy(backoff_s=0.05, backoff_max_s=0.2, stop_s=5.0)
+QUICK = child.RestartPolicy(backoff_s=0.05, backoff_max_s=0.2, stop_s=5.0)
 
 
 class Quiet:
@@ -111,69 +111,69 @@ class Quiet:
     def __init__(self, path: Path) -> None:
         self._path = path
 
-    def changed(self, status: control.SystemStatus) -> None:
+    def on_change(self, status: control.SystemStatus) -> None:
         self._path.write_text(f"{status}\n")
 
-    def started(self, status: control.SystemStatus) -> None:
+    def on_started(self, status: control.SystemStatus) -> None:
         self._path.write_text(f"{status}\n")
 
-    def stopping(self) -> None:
+    def on_stopping(self) -> None:
         self._path.write_text("stopping\n" * 10_000)
 
 
 @contextlib.asynccontextmanager
-async def running(data_dir: Path, *known: Capability, functions: Any = (), **options: Any) -> AsyncIterator[Any]:
+async def running(data_dir: Path, *capabilities: Capability, functions: Any = (), **options: Any) -> AsyncIterator[Any]:
     """A system whose only process is the gateway."""
     settings = plan.Settings(data_dir=data_dir, port=0, **options)
-    catalog = capability.Catalog((capability.SYSTEM, *known), functions)
-    made = supervisor.Supervisor(settings, catalog, watch=Quiet(data_dir / "said"), policy=QUICK)
-    work = asyncio.create_task(made.run())
+    catalog = capability.Catalog((capability.SYSTEM, *capabilities), functions)
+    system = supervisor.Supervisor(settings, catalog, status_listener=Quiet(data_dir / "said"), policy=QUICK)
+    work = asyncio.create_task(system.run())
 
     def up() -> bool:
-        states = {process.state for process in made.status().processes}
+        states = {process.state for process in system.status().processes}
         return work.done() or (states <= {"running"} and system_file.read(data_dir) is not None)
 
     try:
         await eventually(up, "it is up")
-        yield made
+        yield system
     finally:
-        made.stopping.set()
+        system.stopping.set()
         await asyncio.wait_for(work, 30)
 
 
-def _pid(made: supervisor.Supervisor) -> int | None:
+def _pid(system: supervisor.Supervisor) -> int | None:
     """Process id of the gateway while it runs."""
-    [gateway] = made.status().processes
+    [gateway] = system.status().processes
     return gateway.pid if gateway.state == "running" else None
 
 
-def _recorded(data_dir: Path) -> int | None:
-    found = system_file.read(data_dir)
-    return found.processes.get("gateway") if found else None
+def _read_recorded_pid(data_dir: Path) -> int | None:
+    recorded = system_file.read(data_dir)
+    return recorded.processes.get("gateway") if recorded else None
 
 
-async def _killed(made: supervisor.Supervisor) -> int:
+async def _kill_gateway(system: supervisor.Supervisor) -> int:
     """Kill the gateway. Returns the process id of the next one."""
-    before = _pid(made)
+    before = _pid(system)
     assert before is not None
     os.kill(before, signal.SIGKILL)
-    await eventually(lambda: _pid(made) not in (None, before), "it runs again")
-    return _pid(made) or 0
+    await eventually(lambda: _pid(system) not in (None, before), "it runs again")
+    return _pid(system) or 0
 
 
 async def test_a_full_disk_prevents_neither_restarts_nor_the_stop(tmp_path: Path) -> None:
     with disks.small(tmp_path / "small", size="8m") as disk:
-        async with running(disk) as made:
-            first = _recorded(disk)
-            assert first == _pid(made)
+        async with running(disk) as system:
+            first = _read_recorded_pid(disk)
+            assert first == _pid(system)
             disks.fill(disk / "ballast")
             with testing.capture_logs() as logged:
-                await _killed(made)
-            assert _recorded(disk) == first
+                await _kill_gateway(system)
+            assert _read_recorded_pid(disk) == first
             assert "system_file_failed" in {entry["action"] for entry in logged}
             (disk / "ballast").unlink()
-            last = await _killed(made)
-            await eventually(lambda: _recorded(disk) == last, "the file is up to date")
+            last = await _kill_gateway(system)
+            await eventually(lambda: _read_recorded_pid(disk) == last, "the file is up to date")
             disks.fill(disk / "ballast")
         with pytest.raises(ProcessLookupError):
             os.kill(last, 0)
@@ -184,12 +184,12 @@ TOPICS = (bus.TopicSpec(name="paid", partitions=3),)
 
 
 async def test_only_a_declared_topic_must_have_its_partitions(tmp_path: Path) -> None:
-    async with bus.open_bus("embedded:", data_dir=tmp_path) as opened:
-        await opened.create_topics([bus.TopicSpec(name="paid", partitions=12)])
+    async with bus.open_bus("embedded:", data_dir=tmp_path) as connection:
+        await connection.create_topics([bus.TopicSpec(name="paid", partitions=12)])
     async with running(tmp_path, functions=(pay,), without=("gateway", "functions")):
         pass
-    async with bus.open_bus("embedded:", data_dir=tmp_path) as opened:
-        topics = await opened.topics()
+    async with bus.open_bus("embedded:", data_dir=tmp_path) as connection:
+        topics = await connection.topics()
     assert (topics["paid"].partitions, "pay.dlq" in topics) == (12, True)
     declared = Capability(name="greeting", summary="", topics=f"{__name__}:TOPICS")
     with pytest.raises(bus.TopicConflictError):

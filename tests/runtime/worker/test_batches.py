@@ -13,7 +13,17 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.runtime.sample_events import ONE, Bill, Order, batched, beside, billed, noting, orders, until_committed
+from tests.runtime.sample_events import (
+    ONE,
+    Bill,
+    Order,
+    batched,
+    orders,
+    read_billed_numbers,
+    recording_function,
+    run_second_worker,
+    wait_until_committed,
+)
 from tests.support.waiting import deliver, eventually
 from tests.support.wrapped import WrappedBus
 
@@ -39,31 +49,31 @@ class Item(Event, topic="shop.orders", key="group"):
     ],
 )
 async def test_a_batch_ends_at_its_size_its_window_or_its_bytes(batch: Batch, sizes: list[int], expected: Any) -> None:
-    seen: list[tuple[float, list[int]]] = []
+    calls: list[tuple[float, list[int]]] = []
 
     @function(on=Order, batch=batch)
     async def take(orders: list[Order], ctx: BatchContext) -> None:
-        seen.append((ctx.clock.monotonic(), [order.number for order in orders]))
+        calls.append((ctx.clock.monotonic(), [order.number for order in orders]))
         assert [record.offset for record in ctx.records] == [order.number for order in orders]
         assert len(orders) == len(ctx) == len(list(ctx))
 
     async with Harness(take, topics=ONE) as harness:
         await deliver(harness, *(Order(number=n, text="x" * size) for n, size in enumerate(sizes)))
-    assert seen == expected
+    assert calls == expected
 
 
 async def test_unordered_batches_of_one_partition_run_concurrently() -> None:
-    together = asyncio.Barrier(4)
+    barrier = asyncio.Barrier(4)
 
     @function(on=Order, ordering="none", concurrency=4, batch=Batch(size=2, window_s=0))
     async def take(orders: list[Order], ctx: BatchContext) -> None:
-        await together.wait()
-        met.append(len(orders))
+        await barrier.wait()
+        batch_sizes.append(len(orders))
 
-    met: list[int] = []
+    batch_sizes: list[int] = []
     async with Harness(take, topics=ONE) as harness:
         await harness.publish(*(Order(number=n) for n in range(8)))
-        await eventually(lambda: met == [2] * 4, "four batches were handled at once")
+        await eventually(lambda: batch_sizes == [2] * 4, "four batches were handled at once")
 
 
 def fail_first(items: list[Item], ctx: BatchContext) -> None:
@@ -87,7 +97,7 @@ def report_third(items: list[Item], ctx: BatchContext) -> None:
 
 
 @pytest.mark.parametrize(
-    ("fail", "ordering", "batch", "calls", "parked"),
+    ("fail", "ordering", "batch", "calls", "dead_lettered"),
     [
         (fail_first, "partition", Batch(size=3, window_s=0), [[0, 1, 2]] * 3 + [[3, 4, 5]], [0, 1, 2]),
         (report_text, "partition", Batch(size=3, window_s=0), None, [0, 1, 2]),
@@ -103,18 +113,18 @@ def report_third(items: list[Item], ctx: BatchContext) -> None:
         "those of its key behind it",
     ],
 )
-async def test_what_failed_is_retried_and_then_parked(
+async def test_failed_records_are_retried_and_then_dead_lettered(
     fail: Callable[[list[Item], BatchContext], None],
     ordering: Ordering,
     batch: Batch,
     calls: list[list[int]] | None,
-    parked: list[int],
+    dead_lettered: list[int],
 ) -> None:
-    seen: list[list[int]] = []
+    batches: list[list[int]] = []
 
     @function(on=Item, emits=[Bill], ordering=ordering, retry=QUICK, batch=batch)
     def take(items: list[Item], ctx: BatchContext) -> None:
-        seen.append([item.number for item in items])
+        batches.append([item.number for item in items])
         for index, item in enumerate(items):
             ctx[index].emit(Bill(number=item.number))
         fail(items, ctx)
@@ -122,9 +132,11 @@ async def test_what_failed_is_retried_and_then_parked(
     count = 16 if batch.bisect else 6
     async with Harness(take, topics=ONE) as harness:
         await deliver(harness, *(Item(number=n, group=f"g{n % 2}") for n in range(count)))
-        assert [(each.offset, each.attempts) for each in await harness.dead_letters(take)] == [(n, 3) for n in parked]
-        assert await billed(harness) == [n for n in range(count) if n not in parked]
-    assert calls in (None, seen)
+        assert [(letter.offset, letter.attempts) for letter in await harness.dead_letters(take)] == [
+            (n, 3) for n in dead_lettered
+        ]
+        assert await read_billed_numbers(harness) == [n for n in range(count) if n not in dead_lettered]
+    assert calls in (None, batches)
 
 
 @pytest.mark.parametrize(
@@ -172,16 +184,16 @@ async def test_records_that_all_fail_after_writing_rows_cost_one_call() -> None:
         assert (sum(calls), len(await harness.dead_letters(add)), await harness.table(add, "sums")) == (4, 4, {})
 
 
-async def test_an_unexpected_error_of_decoding_parks_only_its_record(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_unexpected_decoding_error_dead_letters_only_its_record(monkeypatch: pytest.MonkeyPatch) -> None:
     handled: list[int] = []
-    take, failures = batched(noting(handled)), [KeyError("odd"), BusUnavailableError("away")]
+    take, failures = batched(recording_function(handled)), [KeyError("odd"), BusUnavailableError("away")]
 
-    def type_of(record: Record) -> bytes:
+    def get_event_type(record: Record) -> bytes:
         if record.offset == 0:
             raise failures.pop()
         return b"order"
 
-    monkeypatch.setattr("sixfold.worker.decoder.type_of", type_of)
+    monkeypatch.setattr("sixfold.worker.decoder.get_event_type", get_event_type)
     async with Harness(take, topics=ONE) as harness:
         await deliver(harness, *orders(2))
         assert [letter.error_message for letter in await harness.dead_letters(take)] == ["KeyError: 'odd'"]
@@ -189,18 +201,18 @@ async def test_an_unexpected_error_of_decoding_parks_only_its_record(monkeypatch
 
 
 async def test_a_batch_that_exceeds_its_time_limit_is_retried() -> None:
-    clock, calls, begun = ManualClock(), list[int](), asyncio.Event()
+    clock, calls, started = ManualClock(), list[int](), asyncio.Event()
 
     @function(on=Order, timeout_s=5, retry=QUICK, batch=Batch(size=3, window_s=0))
     async def take(orders: list[Order], ctx: BatchContext) -> None:
         calls.append(len(orders))
         if ctx.attempt == 1:
-            begun.set()
+            started.set()
             await asyncio.Event().wait()
 
     async with Harness(take, topics=ONE, clock=clock) as harness:
         await harness.publish(*orders(3))
-        await begun.wait()
+        await started.wait()
         clock.advance(10.1)  # the watcher looks once in a time limit
         await harness.until_idle()
         assert calls == [3, 3]
@@ -211,17 +223,17 @@ async def test_a_batch_that_exceeds_its_time_limit_is_retried() -> None:
     size=st.integers(1, 9),
     ordering=st.sampled_from(["partition", "key", "none"]),
     bisect=st.booleans(),
-    whole=st.booleans(),
+    fails_whole_batch=st.booleans(),
     seed=st.integers(0, 10**6),
 )
 @settings(max_examples=15, deadline=None)
-async def test_every_record_is_handled_or_parked_exactly_once_and_in_order(
-    failing: dict[int, str], size: int, ordering: Ordering, bisect: bool, whole: bool, seed: int
+async def test_every_record_is_handled_or_dead_lettered_exactly_once_and_in_order(
+    failing: dict[int, str], size: int, ordering: Ordering, bisect: bool, fails_whole_batch: bool, seed: int
 ) -> None:
     tries: Counter[int] = Counter()
     retry, batch = Retry(attempts_max=4, backoff_s=0.01), Batch(size=size, window_s=0.01, bisect=bisect)
 
-    def error_of(number: int) -> Exception | None:
+    def build_error(number: int) -> Exception | None:
         kind = failing.get(number)
         if kind == "never good":
             return PermanentError(kind)
@@ -233,8 +245,8 @@ async def test_every_record_is_handled_or_parked_exactly_once_and_in_order(
     async def take(items: list[Item], ctx: BatchContext) -> None:
         for index, item in enumerate(items):
             tries[item.number] += 1
-            if error := error_of(item.number):
-                if whole:
+            if error := build_error(item.number):
+                if fails_whole_batch:
                     raise error
                 ctx.fail(index, error)
             ctx[index].emit(Bill(number=item.number))
@@ -242,32 +254,34 @@ async def test_every_record_is_handled_or_parked_exactly_once_and_in_order(
     topics = [TopicSpec(name="shop.orders", partitions=3), TopicSpec(name="shop.bills", partitions=1)]
     async with Harness(take, topics=topics, seed=seed) as harness:
         await deliver(harness, *(Item(number=n, group=f"g{n % 7}") for n in range(40)))
-        made = [each.number for each in await harness.emitted(Bill)]
+        billed_numbers = [bill.number for bill in await harness.emitted(Bill)]
         decode, letters = harness.process.registry.decode_as, await harness.dead_letters(take)
-        parked = Counter(event.number for each in letters if isinstance(event := decode(Item, each.value), Item))
-    assert Counter(made) + parked == Counter(range(40))
+        dead_lettered = Counter(
+            event.number for letter in letters if isinstance(event := decode(Item, letter.value), Item)
+        )
+    assert Counter(billed_numbers) + dead_lettered == Counter(range(40))
     if ordering != "none":
-        assert sorted(made, key=lambda n: n % 7) == sorted(made, key=lambda n: (n % 7, n))
-    if not whole:
-        assert set(parked) == {number for number, kind in failing.items() if kind in ("always", "never good")}
+        assert sorted(billed_numbers, key=lambda n: n % 7) == sorted(billed_numbers, key=lambda n: (n % 7, n))
+    if not fails_whole_batch:
+        assert set(dead_lettered) == {number for number, kind in failing.items() if kind in ("always", "never good")}
 
 
 LARGE = "x" * 900_000
 
 
 class WatchedBus(WrappedBus):
-    """A bus that records commits and is unavailable until `here` is set."""
+    """A bus that records commits and is unavailable until `available` is set."""
 
     def __init__(self, harness: Harness) -> None:
         super().__init__(harness.bus, commit=self._commit)
-        self.here = asyncio.Event()
+        self.available = asyncio.Event()
         self.commits: list[tuple[list[NewRecord], dict[TopicPartition, int]]] = []
 
-    async def _commit(self, commit: Callable[..., Awaitable[None]], **given: Any) -> None:
-        if not self.here.is_set():
+    async def _commit(self, commit: Callable[..., Awaitable[None]], **arguments: Any) -> None:
+        if not self.available.is_set():
             raise BusUnavailableError("away")
-        await commit(**given)
-        self.commits.append((list(given.get("records") or ()), dict(given.get("offsets") or {})))
+        await commit(**arguments)
+        self.commits.append((list(arguments.get("records") or ()), dict(arguments.get("offsets") or {})))
 
 
 async def test_large_results_are_committed_in_parts_with_bounded_memory() -> None:
@@ -277,23 +291,25 @@ async def test_large_results_are_committed_in_parts_with_bounded_memory() -> Non
     async def copy(order: Order, ctx: Context) -> None:
         nonlocal handled
         handled += 1
-        unsettled = handled - sum(len(records) for records, _ in bus.commits)
+        uncommitted = handled - sum(len(records) for records, _ in bus.commits)
         # A round that is on its way counts until it is stored; the record that reached the limit was still handled.
-        assert (unsettled - 1) * len(LARGE) <= LIMITS.unsettled_bytes_max
+        assert (uncommitted - 1) * len(LARGE) <= LIMITS.uncommitted_bytes_max
         ctx.emit(Bill(number=order.number, text=LARGE))
 
     limits = dataclasses.replace(LIMITS, bus_backoff_s=0.001, bus_backoff_max_s=0.01)
     async with Harness(events=[Order, Bill], topics=ONE) as harness:
         bus = WatchedBus(harness)
         await harness.publish(*orders(110))
-        async with beside(harness, copy, bus, limits=limits) as run:
-            await eventually(lambda: (handled + 1) * len(LARGE) > LIMITS.unsettled_bytes_max, "handlers fill the limit")
-            bus.here.set()
-            await until_committed(harness, "copy", 110)
-        assert await billed(harness) == list(range(110))
+        async with run_second_worker(harness, copy, bus, settings=limits) as run:
+            await eventually(
+                lambda: (handled + 1) * len(LARGE) > LIMITS.uncommitted_bytes_max, "handlers fill the limit"
+            )
+            bus.available.set()
+            await wait_until_committed(harness, "copy", 110)
+        assert await read_billed_numbers(harness) == list(range(110))
         assert (run.counters.restarts, run.counters.dead_letters) == (0, 0)
     sizes = [sum(len(record.value or b"") for record in records) for records, _ in bus.commits]
-    assert max(sizes) <= LIMITS.settle_bytes_max
+    assert max(sizes) <= LIMITS.commit_bytes_max
 
 
 async def test_no_offset_is_committed_before_the_outputs_below_it() -> None:
@@ -308,10 +324,12 @@ async def test_no_offset_is_committed_before_the_outputs_below_it() -> None:
 
     async with Harness(events=[Order, Bill], topics=ONE) as harness:
         bus = WatchedBus(harness)
-        bus.here.set()
+        bus.available.set()
         await harness.publish(*orders(400))
-        async with beside(harness, shuffle, bus, limits=dataclasses.replace(LIMITS, settle_bytes_max=3_000)):
-            await until_committed(harness, "shuffle", 400)
+        async with run_second_worker(
+            harness, shuffle, bus, settings=dataclasses.replace(LIMITS, commit_bytes_max=3_000)
+        ):
+            await wait_until_committed(harness, "shuffle", 400)
     calls: dict[int, int] = {}
     for index, (records, offsets) in enumerate(bus.commits):
         for number in [int(record.key or b"-1") for record in records]:
@@ -321,7 +339,7 @@ async def test_no_offset_is_committed_before_the_outputs_below_it() -> None:
     assert len(bus.commits) > 50
 
 
-async def test_a_record_with_too_many_results_is_parked() -> None:
+async def test_a_record_with_too_many_results_is_dead_lettered() -> None:
     @function(on=Order, emits=[Bill])
     async def explode(order: Order, ctx: Context) -> None:
         ctx.emit(*(Bill(number=order.number, text=LARGE) for _ in range({1: 40, 2: 37}.get(order.number, 1))))
@@ -332,7 +350,7 @@ async def test_a_record_with_too_many_results_is_parked() -> None:
         assert (letter.offset, letter.attempts) == (1, 1)
         assert "40 outputs" in letter.error_message
         assert "the limit is 33554432" in letter.error_message
-        assert [each.number for each in await harness.emitted(Bill)].count(2) == 37
+        assert [bill.number for bill in await harness.emitted(Bill)].count(2) == 37
         assert harness.worker(explode).counters.restarts == 0
 
 
@@ -348,7 +366,7 @@ ROW_CHARS_MAX = ROW_BYTES_MAX - len("row") - len(b"\xdb\x00\x00\x00\x00")
 
 
 @pytest.mark.parametrize(
-    ("use", "record_bytes_max", "fits", "large", "said"),
+    ("use", "record_bytes_max", "fits", "large", "expected_texts"),
     [
         (Context.emit, 1_000_000, 1, 1_100_000, ["shop.bills"]),
         (store, 1_000_000, ROW_CHARS_MAX, ROW_CHARS_MAX + 1, ["table 'kept'", str(ROW_BYTES_MAX), '.put("row"']),
@@ -358,7 +376,7 @@ ROW_CHARS_MAX = ROW_BYTES_MAX - len("row") - len(b"\xdb\x00\x00\x00\x00")
     ids=["an output", "a row", "a timer", "a timer for a topic of small records"],
 )
 async def test_a_result_that_is_too_large_fails_only_its_record(
-    use: Callable[[Context, Bill], None], record_bytes_max: int, fits: int, large: int, said: list[str]
+    use: Callable[[Context, Bill], None], record_bytes_max: int, fits: int, large: int, expected_texts: list[str]
 ) -> None:
     @function(on=Order, emits=[Bill], tables=["kept"])
     async def make(order: Order, ctx: Context) -> None:
@@ -369,14 +387,14 @@ async def test_a_result_that_is_too_large_fails_only_its_record(
         await deliver(harness, *orders(3))
         (letter,) = await harness.dead_letters(make)
         assert (letter.offset, letter.attempts) == (1, 1)
-        assert all(each in letter.error_message + letter.error_stack for each in said)
+        assert all(text in letter.error_message + letter.error_stack for text in expected_texts)
         assert harness.worker(make).counters.restarts == 0
         assert (await harness.table(make, "kept")).keys() - {"row"} == {"0", "2"}
         await harness.advance(20)
-        assert await billed(harness) == ([] if use is store else [0, 2])
+        assert await read_billed_numbers(harness) == ([] if use is store else [0, 2])
 
 
-async def test_a_record_that_is_too_large_for_a_retry_is_parked() -> None:
+async def test_a_record_that_is_too_large_for_a_retry_is_dead_lettered() -> None:
     @function(on=Order, retry=Retry(mode="topic", attempts_max=3))
     async def retry(order: Order, ctx: Context) -> None:
         raise TemporaryError("not yet")

@@ -20,8 +20,8 @@ from sixfold.errors import UsageError
 from sixfold.function import Breaker, Ordering
 from sixfold.worker import retry
 from sixfold.worker.partition import OffsetTracker, Partition, PartitionState
-from sixfold.worker.queues import Item, QueueSet, RecordQueue
-from sixfold.worker.worker import JOINING_LOOKS, LOOKS, ProgressSnapshot, Watchdog
+from sixfold.worker.queues import QueuedRecord, QueueSet, RecordQueue
+from sixfold.worker.worker import JOINING_CHECKS, STUCK_CHECKS, ProgressSnapshot, Watchdog
 from sixfold_events import DecodeError
 
 EVEN = Retry(attempts_max=3, backoff_s=1, backoff_max_s=100, jitter=0)
@@ -49,17 +49,17 @@ RETRIED = (TemporaryError("later"), retry.AttemptTimeoutError("slow"), ValueErro
 def test_the_outcome_of_an_attempt_decides_what_follows(
     error: BaseException | None, attempt: int, expected: Any
 ) -> None:
-    found = retry.decide_after_attempt(EVEN, attempt, error, 1000.0, random.Random(0))
+    decision = retry.decide_after_attempt(EVEN, attempt, error, 1000.0, random.Random(0))
     if isinstance(expected, str):
-        assert isinstance(found, retry.SendToDeadLetters)
-        assert expected in found.reason
+        assert isinstance(decision, retry.SendToDeadLetters)
+        assert expected in decision.reason
     else:
-        assert found == expected or (expected is retry.StopFunction and isinstance(found, retry.StopFunction))
+        assert decision == expected or (expected is retry.StopFunction and isinstance(decision, retry.StopFunction))
 
 
 def test_delay_s_applies_to_the_halves_of_a_batch_and_has_a_limit() -> None:
-    found = retry.decide_after_attempt(EVEN, 3, TemporaryError(delay_s=60), 1000.0, random.Random(0), bisect=True)
-    assert found == retry.SplitBatch(1060.0)
+    decision = retry.decide_after_attempt(EVEN, 3, TemporaryError(delay_s=60), 1000.0, random.Random(0), bisect=True)
+    assert decision == retry.SplitBatch(1060.0)
     with pytest.raises(UsageError, match="at most a year"):
         TemporaryError(delay_s=1.8e12)
 
@@ -102,10 +102,10 @@ BREAKERS: dict[str, list[Any]] = {  # the time in seconds, CALL or how a call en
 
 @pytest.mark.parametrize("steps", BREAKERS.values(), ids=BREAKERS)
 def test_a_breaker_opens_and_closes(steps: list[Any]) -> None:
-    circuit = retry.Circuit(BREAKER)
-    for now_s, what, expected in steps:
-        found = circuit.may_call(now_s) if what == CALL else circuit.ended(what, now_s)
-        assert expected in (found, ...), (now_s, what)
+    circuit = retry.CircuitBreaker(BREAKER)
+    for now_s, step, expected in steps:
+        result = circuit.may_call(now_s) if step == CALL else circuit.record_result(step, now_s)
+        assert expected in (result, ...), (now_s, step)
 
 
 def partition(number: int) -> Partition:
@@ -129,129 +129,141 @@ def test_every_record_runs_once_and_in_order(
     partitions = [partition(n) for n in range(3)]
     # Records of one key are of one partition, as a bus has them.
     records = [(number if key is None else key[0] % 3, offset, key) for offset, (number, key) in enumerate(keys)]
-    lanes = QueueSet(ordering, concurrency)
+    queues = QueueSet(ordering, concurrency)
     arriving = [(partitions[n], record(n, offset, key)) for n, offset, key in records]
-    running: list[tuple[RecordQueue, Item]] = []
+    running: list[tuple[RecordQueue, QueuedRecord]] = []
     failed: set[int] = set()
     waiting: list[RecordQueue] = []
-    done: list[Record] = []
-    while arriving or running or waiting or lanes.ready:
+    completed: list[Record] = []
+    while arriving or running or waiting or queues.ready:
         choice = rng.randrange(4)
         if choice == 0 and arriving:
-            owner, one = arriving.pop(0)
-            lanes.add(owner, [one])
-        elif choice == 1 and lanes.ready and len(running) < concurrency:
-            lane = lanes.next()
-            if lane.items:
-                running.append((lane, lane.items.popleft()))
+            owner, queued_record = arriving.pop(0)
+            queues.add(owner, [queued_record])
+        elif choice == 1 and queues.ready and len(running) < concurrency:
+            queue = queues.next()
+            if queue.items:
+                running.append((queue, queue.items.popleft()))
             else:
-                lanes.resume(lane)
+                queues.resume(queue)
         elif choice == 2 and waiting:
-            lanes.resume(waiting.pop(rng.randrange(len(waiting))))
+            queues.resume(waiting.pop(rng.randrange(len(waiting))))
         elif choice == 3 and running:
-            lane, item = running.pop(rng.randrange(len(running)))
+            queue, item = running.pop(rng.randrange(len(running)))
             if item[0].offset not in failed and rng.random() < 0.3:
                 failed.add(item[0].offset)
-                apart = lanes.isolate(lane, item[0].key) if rng.random() < 0.5 else lane
-                postponed = lanes.delay(apart, [item])
+                key_queue = queues.isolate(queue, item[0].key) if rng.random() < 0.5 else queue
+                postponed = queues.delay(key_queue, [item])
                 waiting.append(postponed)
-                if postponed is not lane:
-                    lanes.resume(lane)
+                if postponed is not queue:
+                    queues.resume(queue)
             else:
-                done.append(item[0])
-                lanes.resume(lane)
-    assert sorted(one.offset for one in done) == list(range(len(keys)))
+                completed.append(item[0])
+                queues.resume(queue)
+    assert sorted(queued_record.offset for queued_record in completed) == list(range(len(keys)))
     group_of = operator.attrgetter({"partition": "partition", "key": "key", "none": "offset"}[ordering])
-    for group in set(map(group_of, done)) - {None}:
-        offsets = [one.offset for one in done if group_of(one) == group]
+    for group in set(map(group_of, completed)) - {None}:
+        offsets = [queued_record.offset for queued_record in completed if group_of(queued_record) == group]
         assert offsets == sorted(offsets)
 
 
 def test_an_isolated_key_delays_no_other() -> None:
-    lanes, owner = QueueSet("key", 1), partition(0)
-    lanes.add(owner, [record(0, n, b"key-%d" % (n % 50)) for n in range(100)])
-    lane = lanes.next()
-    first = lane.items.popleft()
+    queues, owner = QueueSet("key", 1), partition(0)
+    queues.add(owner, [record(0, n, b"key-%d" % (n % 50)) for n in range(100)])
+    queue = queues.next()
+    first = queue.items.popleft()
     key = first[0].key
-    waiting = lanes.delay(lanes.isolate(lane, key), [first])
-    lanes.resume(lane)
-    lanes.add(owner, [record(0, 100, key), record(0, 101, b"another")])
+    waiting = queues.delay(queues.isolate(queue, key), [first])
+    queues.resume(queue)
+    queues.add(owner, [record(0, 100, key), record(0, 101, b"another")])
     assert [item[0].key for item in waiting.items] == [key] * 3
-    assert sum(len(each.items) for each in lanes.ready) == 99
+    assert sum(len(ready_queue.items) for ready_queue in queues.ready) == 99
     waiting.items.clear()
-    lanes.resume(waiting)
-    lanes.add(owner, [record(0, 102, key)])
+    queues.resume(waiting)
+    queues.add(owner, [record(0, 102, key)])
     assert not waiting.items
 
 
 @given(offsets=st.lists(st.integers(0, 10_000), min_size=1, max_size=60, unique=True).map(sorted), seed=st.integers())
 def test_the_committed_offset_never_passes_an_unfinished_record(offsets: list[int], seed: int) -> None:
-    rng, mark = random.Random(seed), OffsetTracker()
-    begun: list[int] = []
+    rng, tracker = random.Random(seed), OffsetTracker()
+    started: list[int] = []
     unfinished: list[int] = []
     last = None
-    while len(begun) < len(offsets) or unfinished:
-        if len(begun) < len(offsets) and (not unfinished or rng.random() < 0.3):
-            batch = offsets[len(begun) :][: rng.randint(1, 20)]
-            mark.begin(batch)
-            begun += batch
+    while len(started) < len(offsets) or unfinished:
+        if len(started) < len(offsets) and (not unfinished or rng.random() < 0.3):
+            batch = offsets[len(started) :][: rng.randint(1, 20)]
+            tracker.start(batch)
+            started += batch
             unfinished += batch
             continue
         offset = unfinished.pop(rng.randrange(len(unfinished)))
-        moved = mark.finish(offset)
-        passed = [each for each in begun if each < min(unfinished, default=begun[-1] + 1)]
+        moved = tracker.finish(offset)
+        passed = [
+            started_offset for started_offset in started if started_offset < min(unfinished, default=started[-1] + 1)
+        ]
         expected = passed[-1] + 1 if passed else None
-        assert mark.position == expected
+        assert tracker.position == expected
         assert moved == (expected != last)
-        assert mark.span == len(begun) - len(passed)
+        assert tracker.span == len(started) - len(passed)
         last = expected
-    assert mark.position == offsets[-1] + 1
-    assert not mark.read_to(offsets[-1] + 1)
-    assert mark.read_to(offsets[-1] + 3), "what lies there holds no record"
-    assert mark.position == offsets[-1] + 3
-    mark.begin([20_000])
-    assert not mark.read_to(20_005), "an unfinished record comes first"
-    assert (mark.finish(20_000), mark.position) == (True, 20_005)
+    assert tracker.position == offsets[-1] + 1
+    assert not tracker.read_to(offsets[-1] + 1)
+    assert tracker.read_to(offsets[-1] + 3), "what lies there holds no record"
+    assert tracker.position == offsets[-1] + 3
+    tracker.start([20_000])
+    assert not tracker.read_to(20_005), "an unfinished record comes first"
+    assert (tracker.finish(20_000), tracker.position) == (True, 20_005)
 
 
 def test_each_commit_notes_the_finished_records_of_earlier_owners_too() -> None:
-    tp, state = TopicPartition("t", 0), PartitionState(0, StoredRows(), share_bytes_max=1)
-    owner = Partition(tp, StoredRows(), state=state, note=offset_metadata.encode(0, [(3, 5), (7, 9)]))
-    for each in owner.take_in([record(0, offset) for offset in range(4)])[1:]:
+    tp, state = TopicPartition("t", 0), PartitionState(0, StoredRows(), batch_bytes_max=1)
+    owner = Partition(tp, StoredRows(), state=state, metadata=offset_metadata.encode(0, [(3, 5), (7, 9)]))
+    for tracked_record in owner.track([record(0, offset) for offset in range(4)])[1:]:
         owner.add_output([NewRecord("out", b"v")], {}, 1)
-        owner.complete(each)
-    noted = [offset_metadata.decode(share.offsets[tp], share.notes.get(tp, "")) for share in state.take_shares()]
-    assert noted == [[(1, 2), (3, 4), (4, 5), (7, 9)], [(1, 4), (4, 5), (7, 9)]]
+        owner.complete(tracked_record)
+    finished_ranges = [
+        offset_metadata.decode(batch.offsets[tp], batch.metadata.get(tp, "")) for batch in state.pop_batches()
+    ]
+    assert finished_ranges == [[(1, 2), (3, 4), (4, 5), (7, 9)], [(1, 4), (4, 5), (7, 9)]]
 
 
-SIGHT = ProgressSnapshot(joined=True, fetches=1, moved=(1, 1), waits=False, backlog=0, settling=False)
+SNAPSHOT = ProgressSnapshot(
+    joined=True, fetches=1, progress_counters=(1, 1), is_waiting=False, backlog=0, has_uncommitted=False
+)
 
 
-def fetching(count: int, **fields: Any) -> list[ProgressSnapshot]:
-    return [SIGHT._replace(fetches=n, **fields) for n in range(count)]
+def build_snapshots(count: int, **fields: Any) -> list[ProgressSnapshot]:
+    return [SNAPSHOT._replace(fetches=n, **fields) for n in range(count)]
 
 
-JOINING = SIGHT._replace(joined=False, fetches=0)
+JOINING = SNAPSHOT._replace(joined=False, fetches=0)
 
 
 @pytest.mark.parametrize(
-    ("sights", "lag", "answers", "stuck"),
+    ("snapshots", "lag", "is_bus_responding", "stuck"),
     [
-        (fetching(LOOKS), 1, True, False),
-        (fetching(LOOKS + 1), 1, True, True),
-        (fetching(LOOKS + 1, backlog=1), 0, True, True),
-        (fetching(LOOKS + 1, settling=True), 0, True, True),
-        (fetching(100), 0, True, False),  # nothing to do
-        (fetching(100, waits=True), 1, True, False),
-        ([SIGHT._replace(waits=True)] * (LOOKS + 1), 0, True, True),  # a fetch does not return
-        ([SIGHT._replace(fetches=n, moved=(n // LOOKS, 0)) for n in range(100)], 1, True, False),
-        ([SIGHT] * 100, 1, False, False),  # the bus does not answer
-        ([JOINING] * JOINING_LOOKS, 0, True, False),
-        ([JOINING] * (JOINING_LOOKS + 1), 0, True, True),
+        (build_snapshots(STUCK_CHECKS), 1, True, False),
+        (build_snapshots(STUCK_CHECKS + 1), 1, True, True),
+        (build_snapshots(STUCK_CHECKS + 1, backlog=1), 0, True, True),
+        (build_snapshots(STUCK_CHECKS + 1, has_uncommitted=True), 0, True, True),
+        (build_snapshots(100), 0, True, False),  # nothing to do
+        (build_snapshots(100, is_waiting=True), 1, True, False),
+        ([SNAPSHOT._replace(is_waiting=True)] * (STUCK_CHECKS + 1), 0, True, True),  # a fetch does not return
+        ([SNAPSHOT._replace(fetches=n, progress_counters=(n // STUCK_CHECKS, 0)) for n in range(100)], 1, True, False),
+        ([SNAPSHOT] * 100, 1, False, False),  # the bus does not respond
+        ([JOINING] * JOINING_CHECKS, 0, True, False),
+        ([JOINING] * (JOINING_CHECKS + 1), 0, True, True),
     ],
 )
 def test_a_worker_without_progress_is_stuck(
-    sights: list[ProgressSnapshot], lag: int, answers: bool, stuck: bool
+    snapshots: list[ProgressSnapshot], lag: int, is_bus_responding: bool, stuck: bool
 ) -> None:
-    dog = Watchdog()
-    assert any(dog.look(each) and dog.confirm(lag=lag, answers=answers) for each in sights) == stuck
+    watchdog = Watchdog()
+    assert (
+        any(
+            watchdog.check(snapshot) and watchdog.confirm(lag=lag, is_bus_responding=is_bus_responding)
+            for snapshot in snapshots
+        )
+        == stuck
+    )

@@ -10,8 +10,17 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from tests.runtime.sample_events import ONE, Bill, Order, batched, billed, noting, orders, record_of
-from tests.support.waiting import becomes, deliver, eventually
+from tests.runtime.sample_events import (
+    ONE,
+    Bill,
+    Order,
+    batched,
+    create_record,
+    orders,
+    read_billed_numbers,
+    recording_function,
+)
+from tests.support.waiting import deliver, eventually, wait_until_equal
 
 from sixfold import Context, PermanentError, Retry, TemporaryError, function
 from sixfold.bus import BusUnavailableError, NewRecord, TopicSpec, offset_metadata
@@ -24,18 +33,18 @@ from sixfold_events import cloudevents
 
 
 def order(number: int, **attributes: Any) -> NewRecord:
-    return record_of(Order(number=number), **attributes)
+    return create_record(Order(number=number), **attributes)
 
 
 @pytest.mark.parametrize("in_batches", [False, True])
 @pytest.mark.parametrize("ordering", ["partition", "key"])
 async def test_a_repeated_event_is_handled_once(ordering: str, in_batches: bool) -> None:
     handled: list[int] = []
-    note = noting(handled, delivery="effectively-once", ordering=ordering)
+    note = recording_function(handled, delivery="effectively-once", ordering=ordering)
     async with Harness(batched(note) if in_batches else note, topics=ONE) as harness:
-        one = order(1, event_id="a")
-        await deliver(harness, one, one, order(2), order(5, event_id="a", source="/other"))
-        await deliver(harness, one, order(3))
+        first_order = order(1, event_id="a")
+        await deliver(harness, first_order, first_order, order(2), order(5, event_id="a", source="/other"))
+        await deliver(harness, first_order, order(3))
         await harness.stop()
         harness.start()
         await deliver(harness, order(3), order(2), order(4))
@@ -49,8 +58,8 @@ async def test_a_failed_attempt_does_not_count_as_handled(mode: Any, in_batches:
     calls: list[int] = []
 
     @function(on=Order, delivery="effectively-once", retry=Retry(backoff_s=1, mode=mode))
-    async def bill(each: Order, ctx: Context) -> None:
-        calls.append(each.number)
+    async def bill(event: Order, ctx: Context) -> None:
+        calls.append(event.number)
         if len(calls) < 3:
             raise TemporaryError("not yet")
 
@@ -61,7 +70,7 @@ async def test_a_failed_attempt_does_not_count_as_handled(mode: Any, in_batches:
 
 async def test_handled_events_are_forgotten_after_dedupe_s() -> None:
     handled: list[int] = []
-    note = noting(handled, delivery="effectively-once", dedupe_s=100)
+    note = recording_function(handled, delivery="effectively-once", dedupe_s=100)
     async with Harness(note, topics=ONE, clock=ManualClock(0)) as harness:
         for seconds, calls in ((0, 1), (99, 1), (27, 2)):
             await harness.advance(seconds)
@@ -81,7 +90,7 @@ async def test_events_wait_until_the_handled_ids_can_be_read(in_batches: bool, m
         return await scan_rows(self, table, partition)
 
     monkeypatch.setattr(consumer.BaseConsumer, "scan_rows", failing)
-    bill = noting(handled, delivery="effectively-once", retry=Retry(attempts_max=1, backoff_s=0.01))
+    bill = recording_function(handled, delivery="effectively-once", retry=Retry(attempts_max=1, backoff_s=0.01))
     async with Harness(batched(bill) if in_batches else bill, topics=ONE) as harness:
         await deliver(harness, order(1), order(2))
         assert harness.worker(bill).counters.dead_letters == 0
@@ -89,39 +98,39 @@ async def test_events_wait_until_the_handled_ids_can_be_read(in_batches: bool, m
 
 
 async def test_a_retry_topic_delays_no_other_record() -> None:
-    seen: list[tuple[int, int, int, str]] = []
+    calls: list[tuple[int, int, int, str]] = []
 
     @function(on=Order, emits=[Bill], retry=Retry(attempts_max=4, backoff_s=60, jitter=0, mode="topic"))
     async def handle(order: Order, ctx: Context) -> None:
-        seen.append((order.number, ctx.attempt, ctx.record.offset, ctx.record.topic))
+        calls.append((order.number, ctx.attempt, ctx.record.offset, ctx.record.topic))
         if order.number == 0 and ctx.attempt < 3:
             raise TemporaryError("not yet")
         ctx.emit(Bill(number=order.number))
 
     async with Harness(handle, topics=ONE) as harness:
         await harness.publish(*orders(3))
-        await eventually(lambda: len(seen) == 3, "each was tried once")
+        await eventually(lambda: len(calls) == 3, "each was tried once")
         await harness.stop()  # retries are timers, which outlive the worker
         harness.start()
         await harness.until_idle()
-        assert [number for number, *_ in seen] == [0, 1, 2, 0, 0]
-        assert [each[1:] for each in seen if each[0] == 0] == [(attempt, 0, "shop.orders") for attempt in (1, 2, 3)]
-        assert await billed(harness) == [0, 1, 2]
+        assert [number for number, *_ in calls] == [0, 1, 2, 0, 0]
+        assert [call[1:] for call in calls if call[0] == 0] == [(attempt, 0, "shop.orders") for attempt in (1, 2, 3)]
+        assert await read_billed_numbers(harness) == [0, 1, 2]
         ids = {dict(record.headers)["ce_id"] for record in await harness.records("shop.bills")}
         causes = [
-            cloudevents.source_key("shop.orders", 0, each.offset, cloudevents.attributes_of(each.headers))
-            for each in await harness.records("shop.orders")
+            cloudevents.source_key("shop.orders", 0, record.offset, cloudevents.parse_attributes(record.headers))
+            for record in await harness.records("shop.orders")
         ]
         assert ids == {cloudevents.deterministic_id("handle", cause, 0).encode() for cause in causes}
 
 
 @pytest.mark.parametrize("in_batches", [False, True])
 async def test_a_retry_topic_ends_in_a_dead_letter_with_the_original_position(in_batches: bool) -> None:
-    seen: Counter[int] = Counter()
+    calls_by_offset: Counter[int] = Counter()
 
     @function(on=Order, retry=Retry(attempts_max=3, backoff_s=60, mode="topic"))
     async def handle(order: Order, ctx: Context) -> None:
-        seen[ctx.record.offset] += 1
+        calls_by_offset[ctx.record.offset] += 1
         if order.number == 1 and ctx.attempt == 2:
             raise PermanentError("no more")
         if order.number < 2:
@@ -130,11 +139,11 @@ async def test_a_retry_topic_ends_in_a_dead_letter_with_the_original_position(in
     async with Harness(batched(handle) if in_batches else handle, topics=ONE) as harness:
         await deliver(harness, *(order(number, headers=[("empty", None)]) for number in range(3)))
         letters = sorted(await harness.dead_letters(handle), key=lambda letter: letter.offset)
-        assert [(each.topic, each.attempts) for each in letters] == [("shop.orders", 3), ("shop.orders", 2)]
+        assert [(letter.topic, letter.attempts) for letter in letters] == [("shop.orders", 3), ("shop.orders", 2)]
         for letter, record in zip(letters, await harness.records("shop.orders"), strict=False):
-            found = (letter.partition, letter.offset, letter.value, letter.key, list(letter.headers))
-            assert found == (0, record.offset, record.value, record.key, list(record.headers))
-    assert seen == {0: 3, 1: 2, 2: 1}
+            actual = (letter.partition, letter.offset, letter.value, letter.key, list(letter.headers))
+            assert actual == (0, record.offset, record.value, record.key, list(record.headers))
+    assert calls_by_offset == {0: 3, 1: 2, 2: 1}
 
 
 class Shop:
@@ -156,7 +165,9 @@ class Shop:
 
 
 @contextlib.asynccontextmanager
-async def failed(count: int, *others: AnyFunction, **options: Any) -> AsyncIterator[tuple[Shop, Harness]]:
+async def shop_with_dead_letters(
+    count: int, *others: AnyFunction, **options: Any
+) -> AsyncIterator[tuple[Shop, Harness]]:
     """A shop with `count` dead letters."""
     shop = Shop(**options)
     topics, limits = [TopicSpec(name="shop.orders", partitions=3)], dataclasses.replace(LIMITS, topics_s=0.05)
@@ -170,82 +181,85 @@ async def failed(count: int, *others: AnyFunction, **options: Any) -> AsyncItera
 
 async def test_a_redrive_affects_only_the_failed_function() -> None:
     other: list[int] = []
-    async with failed(10, noting(other)) as (shop, harness):
+    async with shop_with_dead_letters(10, recording_function(other)) as (shop, harness):
         assert await harness.table(shop.bill, "sums") == {}, "a failed attempt stores no row"
         before = sorted(shop.positions)
         shop.positions.clear()
         shop.broken = False
         async with DeadLetters(harness.bus, shop.bill) as letters:
             assert (await letters.redrive(None, rate_per_s=1000)).sent == list(range(10))
-            assert [each async for each in letters.letters()] == []
+            assert [listed async for listed in letters.letters()] == []
         await eventually(lambda: len(shop.positions) == 10, "all came back", 20)
         await harness.until_idle()
         assert sorted(shop.positions) == before
-        assert await billed(harness) == sorted(other) == list(range(10))
+        assert await read_billed_numbers(harness) == sorted(other) == list(range(10))
         assert await harness.table(shop.bill, "sums")
 
 
 async def test_functions_that_share_a_dead_letter_topic_get_only_their_own() -> None:
     other = Shop(name="other", on_failure="failed").bill
-    async with failed(2, other, on_failure="failed") as (shop, harness):
-        for each in (shop.bill, other):
-            async with DeadLetters(harness.bus, each) as letters:
-                assert [found.letter.function async for found in letters.letters()] == [each.name] * 2
+    async with shop_with_dead_letters(2, other, on_failure="failed") as (shop, harness):
+        for failing_function in (shop.bill, other):
+            async with DeadLetters(harness.bus, failing_function) as letters:
+                assert [listed.letter.function async for listed in letters.letters()] == [failing_function.name] * 2
                 assert len(await letters.drop(None)) == 2
         assert list(await unknown_functions(harness.bus, [shop.bill])) == ["other"]
 
 
 async def test_dead_letters_can_be_selected_and_count_their_redrives() -> None:
-    async with failed(5) as (shop, harness):
+    async with shop_with_dead_letters(5) as (shop, harness):
         async with DeadLetters(harness.bus, shop.bill) as letters:
             assert await letters.drop({1, 3}) == [1, 3]
             assert (await letters.redrive({0})).sent == [0]
         await eventually(lambda: len(shop.positions) == 6, "it came back and failed", 20)
         await harness.until_idle()
         async with DeadLetters(harness.bus, shop.bill) as letters:
-            left = [(each.number, each.letter.redrives) async for each in letters.letters()]
-            assert left == [(2, 0), (4, 0), (5, 1)]
-            assert len([each async for each in letters.letters(handled=True)]) == 6
-            done = await letters.redrive(None, redrives_max=1)
-            assert (done.sent, done.looping) == ([2, 4], [5])
+            remaining = [(listed.number, listed.letter.redrives) async for listed in letters.letters()]
+            assert remaining == [(2, 0), (4, 0), (5, 1)]
+            assert len([listed async for listed in letters.letters(handled=True)]) == 6
+            result = await letters.redrive(None, redrives_max=1)
+            assert (result.sent, result.looping) == ([2, 4], [5])
 
 
 async def test_a_redrive_has_a_rate_limit() -> None:
-    clock, seen = mock.Mock(wraps=SystemClock(), sleep=mock.AsyncMock()), list[int]()
-    async with failed(10) as (shop, harness), DeadLetters(harness.bus, shop.bill, clock=clock) as letters:
-        await letters.redrive(None, rate_per_s=20, progress=seen.append)
-    assert seen == [2, 4, 6, 8, 10]
+    clock, progress_counts = mock.Mock(wraps=SystemClock(), sleep=mock.AsyncMock()), list[int]()
+    async with (
+        shop_with_dead_letters(10) as (shop, harness),
+        DeadLetters(harness.bus, shop.bill, clock=clock) as letters,
+    ):
+        await letters.redrive(None, rate_per_s=20, progress=progress_counts.append)
+    assert progress_counts == [2, 4, 6, 8, 10]
     assert sum(call.args[0] for call in clock.sleep.await_args_list) == pytest.approx(0.5)
 
 
 async def test_too_many_gaps_between_dead_letters_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(offset_metadata, "_BYTES_MAX", 250)
-    async with failed(600) as (shop, harness), DeadLetters(harness.bus, shop.bill) as letters:
+    async with shop_with_dead_letters(600) as (shop, harness), DeadLetters(harness.bus, shop.bill) as letters:
         with pytest.raises(TooManyGapsError, match="continue with the oldest, from number 0"):
             await letters.drop(set(range(1, 600, 2)))
-        assert len([each async for each in letters.letters()]) == 600
+        assert len([listed async for listed in letters.letters()]) == 600
         assert len(await letters.drop(set(range(500)))) == 500
-        assert len([each async for each in letters.letters()]) == 100
+        assert len([listed async for listed in letters.letters()]) == 100
 
 
 async def test_a_late_start_skips_nothing_that_is_published_or_redriven_during_a_stop() -> None:
-    async with failed(1, start="latest") as (shop, harness):
+    async with shop_with_dead_letters(1, start="latest") as (shop, harness):
         await harness.stop()
         shop.broken = False
         await harness.publish(*orders(1, 10))  # also to partitions of which it has handled no record
         async with DeadLetters(harness.bus, shop.bill) as letters:
             assert (await letters.redrive(None)).sent == [0]
         harness.start()
-        await becomes(lambda: billed(harness), list(range(10)))
+        await wait_until_equal(lambda: read_billed_numbers(harness), list(range(10)))
 
 
 async def test_each_event_keeps_the_headers_that_it_was_emitted_with() -> None:
     @function(on=Order, emits=Bill)
-    async def split(each: Order, ctx: Context) -> None:
+    async def split(event: Order, ctx: Context) -> None:
         headers: dict[str, str] = {}
         for part in "ab":
             headers["part"] = part
-            ctx.emit(Bill(number=each.number), headers=headers)
+            ctx.emit(Bill(number=event.number), headers=headers)
 
     async with Harness(split) as harness:
         await deliver(harness, order(1))

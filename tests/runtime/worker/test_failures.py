@@ -14,13 +14,22 @@ from pathlib import Path
 import msgspec
 import pytest
 from structlog.testing import capture_logs
-from tests.runtime.sample_events import ONE, Order, batched, logged, noting, orders, record_of, until_committed
+from tests.runtime.sample_events import (
+    ONE,
+    Order,
+    batched,
+    create_record,
+    filter_logs,
+    orders,
+    recording_function,
+    wait_until_committed,
+)
 from tests.support import cpu_app, leftovers
 from tests.support.cpu_app import Done, Job, many, work
-from tests.support.waiting import becomes, deliver, eventually
+from tests.support.waiting import deliver, eventually, wait_until_equal
 
 from sixfold import Context, Event, Retry, TemporaryError, function, request_reply
-from sixfold.bus import BusRefusedError, Cleanup, NewRecord, TopicPartition, TopicSpec
+from sixfold.bus import BusRejectedError, Cleanup, NewRecord, TopicPartition, TopicSpec
 from sixfold.bus.base import Header, Record
 from sixfold.clock import SystemClock
 from sixfold.errors import DeclarationError
@@ -29,8 +38,8 @@ from sixfold.testing import LIMITS, Harness, ManualClock
 from sixfold.worker.dead_letters import DeadLetters
 
 
-def good(number: int, partition: int | None = None) -> NewRecord:
-    return record_of(Order(number=number), partition=partition)
+def valid_record(number: int, partition: int | None = None) -> NewRecord:
+    return create_record(Order(number=number), partition=partition)
 
 
 async def test_a_handler_beyond_its_time_limit_is_cancelled() -> None:
@@ -48,7 +57,7 @@ async def test_a_handler_beyond_its_time_limit_is_cancelled() -> None:
             if order.number == 1:
                 raise
         if order.number == 2 and ctx.attempt == 1:
-            raise asyncio.CancelledError  # nobody cancelled it, so it failed like with any other error
+            raise asyncio.CancelledError  # it was not cancelled, so it failed like with any other error
 
     async with Harness(slow, clock=SystemClock(), topics=ONE) as harness:
         await deliver(harness, *orders(5))
@@ -67,12 +76,14 @@ async def test_failures_are_logged_at_first_before_long_waits_and_at_the_end() -
     with capture_logs() as logs:
         async with Harness(away, allow_dead_letters=True) as harness:
             await deliver(harness, *orders(30))
-    said = [log for log in logged(logs, "retry") if log["log_level"] == "warning"]
-    assert [log["why"] for log in said if log["attempt"] == 1] == ["TemporaryError: away"] * 30
+    warnings = [log for log in filter_logs(logs, "retry") if log["log_level"] == "warning"]
+    assert [log["reason"] for log in warnings if log["attempt"] == 1] == ["TemporaryError: away"] * 30
     assert (
-        said[0]["where"] == logged(logs, "park")[0]["where"] == f"{__file__}:{away.handler.__code__.co_firstlineno + 2}"
+        warnings[0]["where"]
+        == filter_logs(logs, "dead_letter.stored")[0]["where"]
+        == f"{__file__}:{away.handler.__code__.co_firstlineno + 2}"
     )
-    later = [log for log in said if log["attempt"] > 1]
+    later = [log for log in warnings if log["attempt"] > 1]
     assert [(log["attempt"], log["wait_s"]) for log in later][:3] == [(7, 12.8), (8, 25.6), (9, 30.0)]
     at_s = [datetime.datetime.fromisoformat(log["next_at"]).timestamp() - log["wait_s"] for log in later]
     assert all(after - before > 9 for before, after in itertools.pairwise(at_s)), "for all records together"
@@ -98,7 +109,7 @@ async def test_a_sync_handler_never_runs_twice_at_once() -> None:
 
 
 @pytest.mark.parametrize(
-    ("value", "event_type", "says"),
+    ("value", "event_type", "expected_message"),
     [
         (b"rubbish", "order", "0x00 and a 4-byte schema id"),
         (b"\0\0\0\0\x07x", "order", "schema id 7"),
@@ -108,25 +119,27 @@ async def test_a_sync_handler_never_runs_twice_at_once() -> None:
     ],
 )
 @pytest.mark.parametrize("in_batches", [False, True])
-async def test_an_undecodable_record_is_parked_unchanged(
-    value: bytes, event_type: str | None, says: str, in_batches: bool
+async def test_an_undecodable_record_is_dead_lettered_unchanged(
+    value: bytes, event_type: str | None, expected_message: str, in_batches: bool
 ) -> None:
     headers: list[Header] = [("ce_id", b"x"), ("colour", b"blue"), ("empty", None)]
     headers += [("ce_type", event_type.encode())] if event_type else []
     handled: list[int] = []
-    strict = noting(handled, name="strict")
+    strict = recording_function(handled, name="strict")
     async with Harness(batched(strict) if in_batches else strict, topics=ONE) as harness:
         tombstone = NewRecord("shop.orders", None, b"4")
-        await deliver(harness, good(1), NewRecord("shop.orders", value, b"2", headers), tombstone, good(3))
+        await deliver(
+            harness, valid_record(1), NewRecord("shop.orders", value, b"2", headers), tombstone, valid_record(3)
+        )
         (letter,) = await harness.dead_letters(strict)
         assert (letter.value, letter.key, letter.function) == (value, b"2", "strict")
         assert (letter.topic, letter.partition, letter.offset) == ("shop.orders", 0, 1)
         assert {("colour", b"blue"), ("empty", None)} <= {(name, content) for name, content in letter.headers}
-        assert says in letter.error_message
+        assert expected_message in letter.error_message
     assert handled == [1, 3]
 
 
-async def test_the_largest_record_can_be_parked() -> None:
+async def test_the_largest_record_can_be_dead_lettered() -> None:
     @function(on=Order, retry=Retry(attempts_max=1))
     async def never(order: Order, ctx: Context) -> None:
         raise ValueError("y" * 100_000)
@@ -157,32 +170,32 @@ LARGE = TopicSpec(name="shop.orders", partitions=2, record_bytes_max=3_000_000)
 LIMITS_QUICK = dataclasses.replace(LIMITS, topics_s=0.05, bus_backoff_s=0.01)
 
 
-def broken(size: int = 2_500_000, key: bytes | None = b"k") -> NewRecord:
+def broken_record(size: int = 2_500_000, key: bytes | None = b"k") -> NewRecord:
     return NewRecord("shop.orders", b"x" * size, key=key, headers=[("ce_type", b"order")], partition=0)
 
 
-def taking(handled: list[int]) -> AnyFunction:
-    return noting(handled, name="take", on_failure=FAILURES)
+def create_consumer(handled: list[int]) -> AnyFunction:
+    return recording_function(handled, name="take", on_failure=FAILURES)
 
 
-def refuse_changes(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+def reject_changes(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     """The function may not change settings of topics, as with an ACL."""
 
-    async def refused(spec: TopicSpec) -> None:
-        raise BusRefusedError("no AlterConfigs")
+    async def rejected(spec: TopicSpec) -> None:
+        raise BusRejectedError("no AlterConfigs")
 
-    monkeypatch.setattr(harness.bus, "alter_topic", refused)
+    monkeypatch.setattr(harness.bus, "alter_topic", rejected)
 
 
 @pytest.mark.parametrize("deleted", [False, True])
 async def test_the_dead_letter_topic_accepts_records_of_the_source_size(*, deleted: bool) -> None:
     """Also if it was deleted and is created again."""
     handled: list[int] = []
-    take = taking(handled)
+    take = create_consumer(handled)
     async with Harness(take, topics=[LARGE, TopicSpec(name=FAILURES, partitions=3)]) as harness:
         if deleted:
             await harness.bus.delete_topic(FAILURES)
-        await deliver(harness, good(1, 0), broken(), good(2, 0))
+        await deliver(harness, valid_record(1, 0), broken_record(), valid_record(2, 0))
         (letter,) = await harness.dead_letters(take)
         assert (len(letter.value or b""), letter.offset) == (2_500_000, 1)
         assert harness.worker(take).counters.restarts == 0
@@ -191,12 +204,12 @@ async def test_the_dead_letter_topic_accepts_records_of_the_source_size(*, delet
 
 async def test_a_dead_letter_that_is_too_large_refers_to_its_record(monkeypatch: pytest.MonkeyPatch) -> None:
     handled: list[int] = []
-    take, topics = taking(handled), [LARGE, TopicSpec(name=FAILURES)]
+    take, topics = create_consumer(handled), [LARGE, TopicSpec(name=FAILURES)]
     async with Harness(
         take, topics=topics, limits=LIMITS_QUICK, clock=SystemClock(), allow_dead_letters=True
     ) as harness:
-        refuse_changes(harness, monkeypatch)
-        await deliver(harness, good(1, 0), broken(), good(2, 0))
+        reject_changes(harness, monkeypatch)
+        await deliver(harness, valid_record(1, 0), broken_record(), valid_record(2, 0))
         (letter,) = await harness.dead_letters(take)
         assert (letter.value, letter.key, letter.error_type.rpartition(".")[2]) == (None, b"k", "DecodeError")
         assert (letter.topic, letter.partition, letter.offset) == ("shop.orders", 0, 1)
@@ -204,49 +217,51 @@ async def test_a_dead_letter_that_is_too_large_refers_to_its_record(monkeypatch:
         async with DeadLetters(harness.bus, take) as letters:
             assert (await letters.redrive(None)).sent == [0]
         (returned,) = await harness.records("take.retry")
-        assert returned.value == broken().value
+        assert returned.value == broken_record().value
     assert handled == [1, 2]
 
 
 async def test_a_redrive_reports_records_that_no_longer_exist(monkeypatch: pytest.MonkeyPatch) -> None:
     """A new topic of the same name has other records at these offsets."""
-    take, clock = taking([]), ManualClock()
+    take, clock = create_consumer([]), ManualClock()
     async with Harness(take, topics=[LARGE, TopicSpec(name=FAILURES)], clock=clock, allow_dead_letters=True) as harness:
-        refuse_changes(harness, monkeypatch)
-        await deliver(harness, broken())
+        reject_changes(harness, monkeypatch)
+        await deliver(harness, broken_record())
         await harness.stop()
         await harness.bus.delete_topic("shop.orders")
         await harness.bus.create_topics([LARGE])
         clock.advance(1)
-        await harness.publish_records(good(1, 0))
+        await harness.publish_records(valid_record(1, 0))
         async with DeadLetters(harness.bus, take) as letters:
-            done = await letters.redrive(None)
-            assert (done.sent, done.gone) == ([], [0])
-            assert len([each async for each in letters.letters()]) == 1
+            result = await letters.redrive(None)
+            assert (result.sent, result.missing) == ([], [0])
+            assert len([listed async for listed in letters.letters()]) == 1
 
 
 async def test_a_dead_letter_that_cannot_be_stored_delays_only_its_partition() -> None:
     handled: list[int] = []
-    take = taking(handled)
+    take = create_consumer(handled)
     compacted = TopicSpec(name=FAILURES, partitions=1, cleanup=Cleanup.COMPACT)  # takes no record without a key
     with capture_logs() as logs:
         async with Harness(take, topics=[LARGE, compacted], limits=LIMITS_QUICK, clock=SystemClock()) as harness:
-            await harness.publish_records(broken(10, key=None), *(good(number, 1) for number in range(100)))
-            await eventually(lambda: logged(logs, "park.waiting"), "the log says that a partition waits")
-            await harness.publish_records(*(good(number, 1) for number in range(100, 200)))
+            await harness.publish_records(
+                broken_record(10, key=None), *(valid_record(number, 1) for number in range(100))
+            )
+            await eventually(lambda: filter_logs(logs, "dead_letter.waiting"), "the log says that a partition waits")
+            await harness.publish_records(*(valid_record(number, 1) for number in range(100, 200)))
 
             async def committed() -> list[int]:
                 offsets = await harness.bus.committed("take")
                 return [offsets.get(TopicPartition("shop.orders", number), 0) for number in range(2)]
 
-            await becomes(committed, [0, 200])
+            await wait_until_equal(committed, [0, 200])
             assert harness.worker(take).counters.restarts == 0
-            (waiting,) = logged(logs, "park.waiting")
+            (waiting,) = filter_logs(logs, "dead_letter.waiting")
             assert waiting["partitions"] == "shop.orders:0"
-            assert "has no key" in waiting["why"]
-            assert not logged(logs, "park")
+            assert "has no key" in waiting["reason"]
+            assert not filter_logs(logs, "dead_letter.stored")
             await harness.bus.alter_topic(msgspec.structs.replace(compacted, cleanup=Cleanup.DELETE))
-            await eventually(lambda: logged(logs, "park"), "the letter is stored")
+            await eventually(lambda: filter_logs(logs, "dead_letter.stored"), "the letter is stored")
             await harness.until_idle()
             assert len(await harness.dead_letters(take)) == 1
             assert await committed() == [1, 200]
@@ -256,17 +271,19 @@ async def test_a_dead_letter_that_cannot_be_stored_delays_only_its_partition() -
 async def test_a_delayed_commit_does_not_store_its_note_with_a_later_offset() -> None:
     @function(on=Order, ordering="none", concurrency=2, on_failure=FAILURES)
     async def take(order: Order, ctx: Context) -> None:
-        await eventually(lambda: logged(logs, "park.waiting"), "the dead letter of the next record is rejected")
+        await eventually(
+            lambda: filter_logs(logs, "dead_letter.waiting"), "the dead letter of the next record is rejected"
+        )
 
     compacted, first = TopicSpec(name=FAILURES, partitions=1, cleanup=Cleanup.COMPACT), TopicPartition("shop.orders", 0)
     with capture_logs() as logs:
         async with Harness(
             take, topics=[*ONE, compacted], limits=LIMITS_QUICK, clock=SystemClock(), allow_dead_letters=True
         ) as harness:
-            await harness.publish_records(good(0), broken(10, key=None))
+            await harness.publish_records(valid_record(0), broken_record(10, key=None))
             await eventually(lambda: harness.worker(take).counters.records == 2, "both are finished")
             await harness.bus.alter_topic(msgspec.structs.replace(compacted, cleanup=Cleanup.DELETE))
-            await until_committed(harness, "take", 2)
+            await wait_until_committed(harness, "take", 2)
             await harness.stop()
             async with harness.bus.assign([first], group="take") as consumer:
                 assert await consumer.metadata(first) == ""
@@ -290,13 +307,15 @@ def test_an_odd_request_or_error_does_not_prevent_a_dead_letter() -> None:
     def request(partition: bytes) -> Record:
         return Record("t", 0, 0, 0, None, b"", [(request_reply.HEADER, partition)])
 
-    assert request_reply.failure(request(b"0"), "f", ValueError("half of \ud83d"), ManualClock()) is not None
-    assert request_reply.partition_of(request(b"0" * 10)) is None
+    assert (
+        request_reply.build_failure_reply(request(b"0"), "f", ValueError("half of \ud83d"), ManualClock()) is not None
+    )
+    assert request_reply.get_reply_partition(request(b"0" * 10)) is None
 
 
 @pytest.mark.parametrize("may_change", [True, False])
 async def test_a_small_retry_topic_loses_no_record(may_change: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its limit is raised, or the record is parked."""
+    """Its limit is raised, or the record becomes a dead letter."""
     tries: list[int] = []
 
     @function(on=Order, retry=Retry(attempts_max=3, backoff_s=60, mode="topic"))
@@ -308,8 +327,8 @@ async def test_a_small_retry_topic_loses_no_record(may_change: bool, monkeypatch
     small = TopicSpec(name="again.retry", partitions=2, record_bytes_max=1_000)
     async with Harness(again, topics=[LARGE, small]) as harness:
         if not may_change:
-            refuse_changes(harness, monkeypatch)
-        await deliver(harness, record_of(Order(number=1), partition=0, headers=[("pad", b"x" * 5_000)]))
+            reject_changes(harness, monkeypatch)
+        await deliver(harness, create_record(Order(number=1), partition=0, headers=[("pad", b"x" * 5_000)]))
         letters = await harness.dead_letters(again)
         assert harness.worker(again).counters.restarts == 0
     assert tries == ([1, 2] if may_change else [1])
@@ -329,13 +348,13 @@ async def test_a_record_that_blocks_its_partition_is_logged() -> None:
     limits = dataclasses.replace(LIMITS, span_records_max=300, fetch_records_max=50)
     with capture_logs() as logs:
         async with Harness(stuck, topics=[LARGE], limits=limits, clock=SystemClock()) as harness:
-            await harness.publish_records(*(good(number, 0) for number in range(600)))
-            (log,) = await eventually(lambda: logged(logs, "fetch.held_up"), "the log names the record")
+            await harness.publish_records(*(valid_record(number, 0) for number in range(600)))
+            (log,) = await eventually(lambda: filter_logs(logs, "fetch.blocked"), "the log names the record")
             assert log["record"] == "shop.orders:0:0"
             assert log["attempt"] is None or log["attempt"] > 1
             handled.extend([-1] * 1_000)
             await eventually(lambda: len(handled) == 1_600, "it goes on once the record is done")
-            assert len(logged(logs, "fetch.held_up")) == 1
+            assert len(filter_logs(logs, "fetch.blocked")) == 1
 
 
 JOBS = [TopicSpec(name="cpu.jobs", partitions=1)]
@@ -344,9 +363,9 @@ JOBS = [TopicSpec(name="cpu.jobs", partitions=1)]
 async def test_concurrency_is_the_number_of_cpu_bound_processes() -> None:
     async with Harness(work, topics=JOBS, clock=SystemClock()) as harness:
         await deliver(harness, *(Job(number=number) for number in range(40)), Job(number=99, kind="later"))
-        done = await harness.emitted(Done)
-        assert sorted(each.number for each in done) == [*range(40), 99, 99]
-        pids = {each.pid for each in done} - {0}
+        results = await harness.emitted(Done)
+        assert sorted(event.number for event in results) == [*range(40), 99, 99]
+        pids = {event.pid for event in results} - {0}
         assert len(pids) == 2
         assert os.getpid() not in pids
     await eventually(lambda: not any(Path(f"/proc/{pid}").exists() for pid in pids), "the processes have ended", 10)
@@ -362,7 +381,7 @@ async def test_a_cpu_bound_handler_that_fails_crashes_or_blocks_costs_only_an_at
         assert (odd.attempts, odd.error_message) == (2, "OddError: oddly")
         assert "cpu_app.py" in odd.error_stack
         assert "timeout_s=3" in stuck.error_message
-        assert sorted(each.number for each in await harness.emitted(Done)) == list(range(3, 12))
+        assert sorted(event.number for event in await harness.emitted(Done)) == list(range(3, 12))
 
 
 async def test_cpu_bound_functions_support_batches() -> None:
@@ -370,15 +389,15 @@ async def test_cpu_bound_functions_support_batches() -> None:
         await deliver(harness, Job(number=0), Job(number=1, kind="bad"), Job(number=2, kind="once"), Job(number=3))
         (letter,) = await harness.dead_letters(many)
         assert letter.offset == 1
-        assert sorted(each.number for each in await harness.emitted(Done)) == [0, 2, 3]
+        assert sorted(event.number for event in await harness.emitted(Done)) == [0, 2, 3]
 
 
 async def test_an_undeclared_use_stops_a_cpu_bound_function() -> None:
     @function(on=Job, cpu_bound=True)
     def hidden(job: Job, ctx: Context) -> None: ...
 
-    for each, message in ((cpu_app.undeclared, "declares nothing"), (hidden, "define it at the top level")):
-        async with Harness(each, topics=JOBS) as harness:
+    for cpu_function, message in ((cpu_app.undeclared, "declares nothing"), (hidden, "define it at the top level")):
+        async with Harness(cpu_function, topics=JOBS) as harness:
             await harness.publish(Job(number=0))
             with pytest.raises(DeclarationError, match=message):
                 await harness.until_idle()
@@ -390,7 +409,7 @@ import asyncio
 from sixfold.worker import executor
 from tests.support.cpu_app import work
 async def main():
-    print((await executor.HandlerProcess(work)._started()).pid, flush=True)
+    print((await executor.HandlerProcess(work)._ensure_started()).pid, flush=True)
     await asyncio.Event().wait()
 asyncio.run(main())
 """
@@ -400,4 +419,4 @@ asyncio.run(main())
     os.kill(pid, 0)
     parent.kill()
     await parent.wait()
-    await eventually(lambda: not leftovers.lives(pid), "the child has ended", 10)
+    await eventually(lambda: not leftovers.is_alive(pid), "the child has ended", 10)

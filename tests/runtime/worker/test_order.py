@@ -16,10 +16,10 @@ from tests.runtime.sample_events import (
     Order,
     Payment,
     batched,
-    billed,
-    noting,
+    create_record,
     orders,
-    record_of,
+    read_billed_numbers,
+    recording_function,
 )
 from tests.support.waiting import deliver, eventually
 
@@ -33,8 +33,8 @@ TWO = [TopicSpec(name="shop.orders", partitions=2)]
 FIRST = TopicPartition("shop.orders", 0)
 
 
-def pinned(partition: int, *bounds: int, text: str = "") -> list[NewRecord]:
-    return [record_of(Order(number=number, text=text), partition=partition) for number in range(*bounds)]
+def records_in_partition(partition: int, *bounds: int, text: str = "") -> list[NewRecord]:
+    return [create_record(Order(number=number, text=text), partition=partition) for number in range(*bounds)]
 
 
 @pytest.mark.parametrize(
@@ -55,11 +55,11 @@ async def test_a_retry_delays_no_other_partition_and_the_records_behind_it_have_
         handled[ctx.record.partition] += 1
 
     async with Harness(blocked, topics=TWO, limits=dataclasses.replace(LIMITS, **limit), clock=clock) as harness:
-        await harness.publish_records(*pinned(0, 200, text="x" * size))
+        await harness.publish_records(*records_in_partition(0, 200, text="x" * size))
         backlog = harness.worker(blocked).backlog
         await eventually(lambda: backlog().get(FIRST, 0) >= 39, "the limit is reached")
         for number in range(1, 6):  # each is fetched after that, so what could be fetched of the other was, too
-            await harness.publish_records(*pinned(1, number, number + 1))
+            await harness.publish_records(*records_in_partition(1, number, number + 1))
             await eventually(lambda: handled[1] == number, "the other partition goes on")  # noqa: B023 - awaited here
             assert backlog()[FIRST] <= waiting_max
         await harness.until_idle()
@@ -85,8 +85,8 @@ async def test_records_finished_before_a_stop_or_a_crash_are_not_repeated() -> N
             harness.start()
         await harness.publish(*orders(200, 300))
         await eventually(lambda: len(handled) == 300, "all were tried", 10)
-        # The crash: its tasks end without letting go, as a kill does; what was settled is settled.
-        await eventually(lambda: harness.worker(bill).activity().busy is False, "all is settled", 10)
+        # The crash: its tasks end without letting go, as a kill does; commits stay.
+        await eventually(lambda: harness.worker(bill).activity().busy is False, "all is committed", 10)
         for task in harness._tasks:
             task.cancel()
         await asyncio.gather(*harness._tasks, return_exceptions=True)
@@ -95,7 +95,7 @@ async def test_records_finished_before_a_stop_or_a_crash_are_not_repeated() -> N
         harness.start()
         await harness.until_idle()
         assert {reason.value for reason in harness.worker(bill).counters.skips.counts} == {"finished"}
-        assert await billed(harness) == list(range(300))
+        assert await read_billed_numbers(harness) == list(range(300))
         assert await harness.bus.committed("bill") == {FIRST: 300}
     assert {number for number, count in handled.items() if count > 1} == {0, 77}
 
@@ -117,7 +117,7 @@ async def test_exactly_once_repeats_no_record_that_finished_between_many_failed_
         clock.advance(20)
         harness.start()
         await harness.until_idle()
-        assert await billed(harness) == list(range(2_800))
+        assert await read_billed_numbers(harness) == list(range(2_800))
 
 
 @pytest.mark.parametrize("in_batches", [False, True])
@@ -137,12 +137,12 @@ async def test_events_of_two_topics_update_a_row_in_turn(in_batches: bool) -> No
 
 
 async def test_partitions_of_different_numbers_run_concurrently() -> None:
-    together = asyncio.Barrier(6)
+    barrier = asyncio.Barrier(6)
 
     @function(on=[Order, Payment], tables=["sums"], concurrency=8)
     async def wait(event: Order | Payment, ctx: Context) -> None:
         async with asyncio.timeout(10):
-            await together.wait()
+            await barrier.wait()
 
     numbers = {partition_for(b"%d" % number, 6): number for number in range(99)}
     async with Harness(wait) as harness:
@@ -157,7 +157,9 @@ async def test_a_blocked_function_does_not_block_the_fetches_of_others() -> None
     async def stuck(order: Order, ctx: Context) -> None:
         await ctx.clock.sleep(500)
 
-    async with Harness(stuck, noting(handled), topics=ONE, limits=dataclasses.replace(LIMITS, drain_s=0.01)) as harness:
+    async with Harness(
+        stuck, recording_function(handled), topics=ONE, limits=dataclasses.replace(LIMITS, drain_s=0.01)
+    ) as harness:
         await harness.publish(*orders(1_000))
         await eventually(lambda: len(handled) == 1_000, "the other function handled all")
 
@@ -166,7 +168,7 @@ async def test_functions_take_turns_in_fetching(monkeypatch: pytest.MonkeyPatch)
     log: list[tuple[str, str]] = []
     fetch = Fetcher._fetch
 
-    async def noted(self: Fetcher, wait_s: float) -> bool:
+    async def fetch_and_log(self: Fetcher, wait_s: float) -> bool:
         more = await fetch(self, wait_s)
         if more and not wait_s:
             log.append(("fetched", self._function))
@@ -175,12 +177,12 @@ async def test_functions_take_turns_in_fetching(monkeypatch: pytest.MonkeyPatch)
     async def handle(order: Order, ctx: Context) -> None:
         log.append(("handled", ctx.function.name))
 
-    monkeypatch.setattr(Fetcher, "_fetch", noted)
+    monkeypatch.setattr(Fetcher, "_fetch", fetch_and_log)
     async with Harness(*(function(on=Order, name=name)(handle) for name in "abc"), topics=ONE) as harness:
         await deliver(harness, *orders(1_000))
     assert log.count(("handled", "a")) == 1_000
     steps = [step for step, _ in itertools.groupby(log)]
-    fetches = [at for at, (what, _) in enumerate(steps) if what == "fetched"]
+    fetches = [index for index, (action, _) in enumerate(steps) if action == "fetched"]
     assert len(fetches) > 3
-    for at, then in itertools.pairwise(fetches):
-        assert ("handled", steps[at][1]) in steps[at:then]
+    for index, next_index in itertools.pairwise(fetches):
+        assert ("handled", steps[index][1]) in steps[index:next_index]

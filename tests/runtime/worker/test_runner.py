@@ -13,8 +13,18 @@ from pathlib import Path
 import msgspec
 import pytest
 from structlog.testing import capture_logs
-from tests.runtime.sample_events import ONE, Bill, Order, billing, logged, noting, orders, record_of, until_committed
-from tests.support.waiting import CLOCK, becomes, deliver, eventually
+from tests.runtime.sample_events import (
+    ONE,
+    Bill,
+    Order,
+    billing,
+    create_record,
+    filter_logs,
+    orders,
+    recording_function,
+    wait_until_committed,
+)
+from tests.support.waiting import CLOCK, deliver, eventually, wait_until_equal
 
 from sixfold import Batch, BatchContext, Breaker, Context, Event, TemporaryError, Tumbling, function
 from sixfold import clock as clocks
@@ -54,16 +64,16 @@ async def test_a_function_waits_for_its_deleted_topic() -> None:
         await harness.bus.delete_topic("shop.orders")
         with capture_logs() as logs:
             harness.start()
-            await eventually(lambda: logged(logs, "topics.waiting"), "it says so")
+            await eventually(lambda: filter_logs(logs, "topics.waiting"), "it says so")
             await harness.bus.create_topics([TopicSpec(name="shop.orders")])
             await harness.publish(Order(number=1))
 
-            async def answered() -> bool:
+            async def is_billed() -> bool:
                 clock.advance(1)
                 return await harness.emitted(Bill) == [Bill(number=1)]
 
-            await eventually(answered, "it goes on")
-        assert [each["action"] for each in logs if each["log_level"] != "info"] == ["topics.waiting"]
+            await eventually(is_billed, "it goes on")
+        assert [line["action"] for line in logs if line["log_level"] != "info"] == ["topics.waiting"]
 
 
 @function(on=Order, breaker=Breaker(failure_threshold=2, reset_timeout_s=1000.0), timeout_s=12.0)
@@ -81,18 +91,26 @@ async def test_a_process_reports_its_counters_and_its_end() -> None:
         await harness.publish(*orders(-10, 90))
         async with run(harness, billing, failing, batched) as task:
 
-            async def told() -> dict[str, FunctionReport] | None:
+            async def read_complete_reports() -> dict[str, FunctionReport] | None:
                 clock.advance(INTERVAL_S)
                 reports = await harness.emitted(ProcessMetricsReported)
-                found = {each.function: each for report in reports for each in report.functions}
-                done = [found[each.name].records == 100 for each in (billing, batched) if found]
-                stored = done and all(done) and found[billing.name].dead_letters == 10
-                return found if stored and found[failing.name].breaker == "open" else None
+                by_function = {
+                    function_report.function: function_report
+                    for report in reports
+                    for function_report in report.functions
+                }
+                finished = [
+                    by_function[reporter_function.name].records == 100
+                    for reporter_function in (billing, batched)
+                    if by_function
+                ]
+                stored = finished and all(finished) and by_function[billing.name].dead_letters == 10
+                return by_function if stored and by_function[failing.name].breaker == "open" else None
 
-            found = await eventually(told, "the report has it all")
+            by_function = await eventually(read_complete_reports, "the report has it all")
         assert task.exception() is None
-        assert found is not None
-        first, second, counts = found["failing"], found["batched"], found["billing"]
+        assert by_function is not None
+        first, second, counts = by_function["failing"], by_function["batched"], by_function["billing"]
         assert first.breaker_openings >= 1
         assert (first.topics, first.start, first.timeout_s) == (["shop.orders"], "earliest", 12.0)
         assert (second.breaker, second.batch_records) == ("", 100)
@@ -101,7 +119,7 @@ async def test_a_process_reports_its_counters_and_its_end() -> None:
         assert (counts.running, counts.retrying, counts.halted) == (0, 0, "")
         *_, last = await harness.emitted(ProcessMetricsReported)
         assert (last.process, last.stopped) == ("harness", True)
-        page = metrics.render(metrics.of_reports([msgspec.structs.replace(last, stopped=False)]))
+        page = metrics.render(metrics.reports_to_samples([msgspec.structs.replace(last, stopped=False)]))
         assert 'sixfold_function_records_total{function="billing",process="harness"} 100' in page
         assert 'sixfold_function_duration_seconds_count{function="billing",process="harness"} 100' in page
 
@@ -112,14 +130,18 @@ async def test_a_halted_function_ends_its_process_only_if_it_is_alone() -> None:
         await create_topics(harness.bus, [billing, bad])
         await harness.publish(*orders(1, 10))
         async with run(harness, billing, bad) as task:
-            await until_committed(harness, "billing", 9)
+            await wait_until_committed(harness, "billing", 9)
 
-            async def halted() -> bool:
+            async def is_halted() -> bool:
                 clock.advance(metrics.INTERVAL_S)
                 reports = await harness.emitted(ProcessMetricsReported)
-                return any("add it to emits=" in each.halted for report in reports for each in report.functions)
+                return any(
+                    "add it to emits=" in function_report.halted
+                    for report in reports
+                    for function_report in report.functions
+                )
 
-            await eventually(halted, "the halt is reported")
+            await eventually(is_halted, "the halt is reported")
             assert not task.done()
         assert isinstance(task.exception(), UndeclaredEmitError)
         assert sum((await harness.bus.committed("bad")).values()) == 0
@@ -148,12 +170,12 @@ async def test_skipped_records_are_counted_and_logged_by_reason() -> None:
             await harness.publish_records(again, newer, NewRecord("shop.orders", None, b"k"))
             await deliver(harness, *(Note(number=number) for number in range(250)))
         await runner.Reporter(harness.process, [harness.worker(take).counters]).report()
-        page = metrics.render(metrics.of_reports(await harness.emitted(ProcessMetricsReported)))
-        found = re.findall(r'^sixfold_function_skipped_total\{.*reason="(\w+)".*\} (\d+)$', page, re.MULTILINE)
+        page = metrics.render(metrics.reports_to_samples(await harness.emitted(ProcessMetricsReported)))
+        skip_counts = re.findall(r'^sixfold_function_skipped_total\{.*reason="(\w+)".*\} (\d+)$', page, re.MULTILINE)
         once = dict.fromkeys(("late", "duplicate", "unknown_type", "tombstone"), "1")
-        assert dict(found) == once | {"filter": "2", "other_type": "250"}
+        assert dict(skip_counts) == once | {"filter": "2", "other_type": "250"}
         assert await harness.dead_letters(take) == []
-    lines = [(each["reason"], each["log_level"], each["records"]) for each in logged(logs, "skip")]
+    lines = [(line["reason"], line["log_level"], line["records"]) for line in filter_logs(logs, "skip")]
     assert sorted(lines) == [
         ("duplicate", "debug", 1),
         ("filter", "debug", 1),
@@ -173,11 +195,11 @@ class Hit(Event, topic=f"skipped-{uuid.uuid4().hex[:8]}.hits", key="number"):
 @pytest.mark.timeout(180)
 async def test_records_deleted_before_they_were_read_are_counted_and_logged(bus: Bus, tmp_path: Path) -> None:
     topic, handled = Hit.__event__.topic, list[int]()
-    summer = noting(handled, on=Hit, name=f"{topic}.summer")
+    summer = recording_function(handled, on=Hit, name=f"{topic}.summer")
 
     async def publish(*numbers: int, age_ms: int = 0) -> None:
         stamp_ms = clocks.now_ms(CLOCK) - age_ms
-        await bus.publish([record_of(Hit(number=number), timestamp_ms=stamp_ms) for number in numbers])
+        await bus.publish([create_record(Hit(number=number), timestamp_ms=stamp_ms) for number in numbers])
 
     async def run_until(numbers: list[int]) -> runner.FunctionRunner:
         process = Process(name="test", data_dir=tmp_path, registry=TypeRegistry([Hit]), bus=bus)
@@ -193,10 +215,10 @@ async def test_records_deleted_before_they_were_read_are_counted_and_logged(bus:
     await run_until([1])
     await publish(2, 3, 4, age_ms=3_600_000)
     await bus.alter_topic(TopicSpec(name=topic, partitions=1, retention_ms=60_000))
-    await becomes(lambda: bus.offsets(TopicPartition(topic, 0)), (4, 4), 45)
+    await wait_until_equal(lambda: bus.offsets(TopicPartition(topic, 0)), (4, 4), 45)
     await publish(5)
     with capture_logs() as logs:
         run = await run_until([1, 5])
-    said = f"3 records of {topic}:0 were deleted before {summer.name} read them"
-    assert [each["log_level"] for each in logs if each["event"] == said] == ["warning"]
+    expected_message = f"3 records of {topic}:0 were deleted before {summer.name} read them"
+    assert [line["log_level"] for line in logs if line["event"] == expected_message] == ["warning"]
     assert {reason.value: count for reason, count in run.counters.skips.counts.items()} == {"deleted": 3}

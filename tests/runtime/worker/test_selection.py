@@ -9,7 +9,7 @@ from typing import Annotated, Any
 
 import msgspec
 import pytest
-from tests.runtime.sample_events import ONE, noting, record_of
+from tests.runtime.sample_events import ONE, create_record, recording_function
 from tests.support.waiting import deliver, eventually
 
 from sixfold import Batch, Breaker, Context, Event, Field, Retry, TemporaryError, Tombstone, function
@@ -48,16 +48,16 @@ GERMAN = {"value": {"country": ["de"]}}
     ],
 )  # fmt: skip
 async def test_a_filter_can_use_each_part_of_a_record(pattern: Any, expected: list[int]) -> None:
-    seen: list[int] = []
-    take = noting(seen, on=Order, filter=pattern)
+    handled: list[int] = []
+    take = recording_function(handled, on=Order, filter=pattern)
     orders = [Order(number=0), Order(number=1, country="fr"), Order(number=2, tags=["x", "gift-1"]), Order(number=3)]
     async with Harness(take, topics=ONE) as harness:
         for order, tenant in zip(orders, (b"acme", b"other", b"acme", b"other"), strict=True):
-            named: Any = {"event_id": f"o-{order.number}", "source": "/shop/eu", "headers": [("tenant", tenant)]}
-            await deliver(harness, record_of(order, timestamp_ms=5, **named))
+            options: Any = {"event_id": f"o-{order.number}", "source": "/shop/eu", "headers": [("tenant", tenant)]}
+            await deliver(harness, create_record(order, timestamp_ms=5, **options))
         assert harness.worker(take).counters.skipped == len(orders) - len(expected)
         assert await harness.dead_letters(take) == []
-    assert seen == expected
+    assert handled == expected
 
 
 @pytest.mark.parametrize(
@@ -70,47 +70,47 @@ async def test_a_filter_can_use_each_part_of_a_record(pattern: Any, expected: li
     ],
 )
 async def test_a_filter_sees_decimals_and_structured_attributes(pattern: Any, expected: list[int]) -> None:
-    seen: list[int] = []
-    async with Harness(noting(seen, on=Priced, filter=pattern), topics=ONE) as harness:
+    handled: list[int] = []
+    async with Harness(recording_function(handled, on=Priced, filter=pattern), topics=ONE) as harness:
         for number, price in enumerate(("0.30", "5.00", "sNaN")):
-            whole = {"specversion": "1.0", "id": price, "type": "priced", "source": f"/{price}"}
-            value = msgspec.json.encode({**whole, "data": {"number": number, "price": price}})
+            attributes = {"specversion": "1.0", "id": price, "type": "priced", "source": f"/{price}"}
+            value = msgspec.json.encode({**attributes, "data": {"number": number, "price": price}})
             headers = [("content-type", b"application/cloudevents+json")]
             await deliver(harness, NewRecord("shop.orders", value, headers=headers))
-    assert seen == expected
+    assert handled == expected
 
 
-async def test_an_undecodable_value_is_parked_if_the_filter_needs_it() -> None:
-    seen: list[int] = []
-    take = noting(seen, on=Order, filter={"key": ["a"], **GERMAN})
+async def test_an_undecodable_value_is_dead_lettered_if_the_filter_needs_it() -> None:
+    handled: list[int] = []
+    take = recording_function(handled, on=Order, filter={"key": ["a"], **GERMAN})
     async with Harness(take, topics=ONE) as harness:
         await deliver(harness, *(NewRecord("shop.orders", b"?", key, [("ce_type", b"order")]) for key in (b"a", b"b")))
         assert [letter.key for letter in await harness.dead_letters(take)] == [b"a"]
-    assert seen == []
+    assert handled == []
 
 
-async def test_a_record_older_than_age_max_s_is_parked() -> None:
-    seen: list[int] = []
+async def test_a_record_older_than_age_max_s_is_dead_lettered() -> None:
+    handled: list[int] = []
 
     @function(on=Order, retry=Retry(attempts_max=1000, backoff_s=10, jitter=0, age_max_s=60))
     async def take(order: Order, ctx: Context) -> None:
-        seen.append(order.number)
+        handled.append(order.number)
         if order.number == 1:
             raise TemporaryError("never works")
 
     async with Harness(take, topics=ONE) as harness:
-        await harness.publish_records(record_of(Order(number=0), timestamp_ms=5))  # of 1970
+        await harness.publish_records(create_record(Order(number=0), timestamp_ms=5))  # of 1970
         await deliver(harness, Order(number=1))
         await deliver(harness, Order(number=2))
         old, failed = await harness.dead_letters(take)
         assert (old.offset, old.attempts) == (0, 1)
         assert "more than age_max_s=60" in old.error_message
         assert (failed.offset, failed.attempts, failed.error_message) == (1, 4, "never works")
-    assert seen == [1] * 4 + [2], "at 0, 10, 30 and 60 seconds; at 90 it would be too old"
+    assert handled == [1] * 4 + [2], "at 0, 10, 30 and 60 seconds; at 90 it would be too old"
 
 
-@pytest.mark.parametrize(("down_s", "parked"), [(120, 0), (3600, 2)])
-async def test_a_test_call_of_an_open_breaker_is_one_attempt(down_s: int, parked: int) -> None:
+@pytest.mark.parametrize(("down_s", "dead_letter_count"), [(120, 0), (3600, 2)])
+async def test_a_test_call_of_an_open_breaker_is_one_attempt(down_s: int, dead_letter_count: int) -> None:
     @function(on=Order, breaker=Breaker(), retry=Retry(jitter=0))
     async def take(order: Order, ctx: Context) -> None:
         if ctx.clock.monotonic() < down_s:
@@ -118,7 +118,7 @@ async def test_a_test_call_of_an_open_breaker_is_one_attempt(down_s: int, parked
 
     async with Harness(take, topics=ONE) as harness:
         await deliver(harness, *(Order(number=number) for number in range(20)))
-        assert len(await harness.dead_letters(take)) == parked
+        assert len(await harness.dead_letters(take)) == dead_letter_count
 
 
 @pytest.mark.parametrize("batch", [None, Batch(size=1, window_s=0)])
@@ -163,11 +163,11 @@ async def test_a_function_with_encrypted_fields_gets_tombstones() -> None:
         owner: str
         number: Annotated[str, Field(encrypted=True, key="alias/cards")]
 
-    seen: list[Any] = []
-    take = function(on=Card, name="take", tombstones=True)(lambda card, ctx: seen.append(card))
+    handled: list[Any] = []
+    take = function(on=Card, name="take", tombstones=True)(lambda card, ctx: handled.append(card))
     async with Harness(take) as harness:
         await deliver(harness, NewRecord("cards", None, b"ada"))
-    assert seen == [Tombstone(Card, "ada")]
+    assert handled == [Tombstone(Card, "ada")]
 
 
 @pytest.mark.parametrize(
@@ -217,24 +217,24 @@ def test_an_invalid_declaration_is_rejected(arguments: dict[str, Any], message: 
 
     options: dict[str, Any] = {"on": Order, "name": "take", **arguments}
     handler = options.pop("handler", take)
-    with pytest.raises(FunctionDefinitionError) as refused:
+    with pytest.raises(FunctionDefinitionError) as rejected:
         function(**options)(handler)
-    assert message in str(refused.value)
+    assert message in str(rejected.value)
 
 
 def test_start_is_a_keyword_or_a_time() -> None:
     at = datetime.datetime(2014, 11, 12, 17, tzinfo=datetime.UTC)
-    starts = [noting([], start=start).start for start in ("earliest", "latest", at)]
+    starts = [recording_function([], start=start).start for start in ("earliest", "latest", at)]
     assert starts == [EARLIEST, LATEST, Start("timestamp", 1415811600000)]
 
 
 @pytest.mark.parametrize("start", ["earliest", "latest"])
 async def test_a_topic_pattern_reads_topics_that_are_created_later_from_their_beginning(start: Any) -> None:
-    seen: list[tuple[str, int]] = []
+    handled: list[tuple[str, int]] = []
 
     @function(on=Order, topics="tenants.*", name="tenants.take", start=start, retry=Retry(attempts_max=1))
     async def take(order: Order, ctx: Context) -> None:
-        seen.append((ctx.record.topic, order.number))
+        handled.append((ctx.record.topic, order.number))
         if order.number == 2:
             raise ValueError("two")
 
@@ -243,13 +243,13 @@ async def test_a_topic_pattern_reads_topics_that_are_created_later_from_their_be
     async with Harness(take, topics=topics, limits=limits) as harness:
         await harness.until_idle()
         for topic, number in (("tenants.acme", 1), ("tenants.acme", 2), ("others.x", 3)):
-            await harness.publish_records(record_of(Order(number=number), topic=topic))
+            await harness.publish_records(create_record(Order(number=number), topic=topic))
         await harness.until_idle()
-        assert sorted(seen) == [("tenants.acme", 1), ("tenants.acme", 2)]
+        assert sorted(handled) == [("tenants.acme", 1), ("tenants.acme", 2)]
         (letter,) = await harness.dead_letters(take)
         assert (letter.topic, letter.offset) in {("tenants.acme", 0), ("tenants.acme", 1)}
         await harness.bus.create_topics([TopicSpec(name="tenants.globex", partitions=1)])
-        await harness.publish_records(record_of(Order(number=4), topic="tenants.globex"))
-        await eventually(lambda: ("tenants.globex", 4) in seen, "the new topic is read", 10)
+        await harness.publish_records(create_record(Order(number=4), topic="tenants.globex"))
+        await eventually(lambda: ("tenants.globex", 4) in handled, "the new topic is read", 10)
         await harness.until_idle()
-        assert len(seen) == 3, "what was handled before is not handled again"
+        assert len(handled) == 3, "what was handled before is not handled again"

@@ -17,13 +17,13 @@ from tests.runtime.sample_events import (
     ONE,
     Bill,
     Order,
-    beside,
-    billed,
-    logged,
-    noting,
+    create_record,
+    filter_logs,
     orders,
-    record_of,
-    until_committed,
+    read_billed_numbers,
+    recording_function,
+    run_second_worker,
+    wait_until_committed,
 )
 from tests.support.waiting import eventually
 from tests.support.wrapped import WrappedBus
@@ -33,41 +33,45 @@ from sixfold.bus import BusUnavailableError, DiskFullError, FencedError, TopicPa
 from sixfold.function import AnyFunction
 from sixfold.testing import LIMITS, Harness, ManualClock
 from sixfold.worker import runner, settings
-from sixfold.worker.worker import LOOKS, Worker
+from sixfold.worker.worker import STUCK_CHECKS, Worker
 
 FOUR = [TopicSpec(name="shop.orders", partitions=4)]
 FIRST = TopicPartition("shop.orders", 0)
 
 
-def shares(*workers: Worker | None) -> list[int]:
+def count_partitions(*workers: Worker | None) -> list[int]:
     return [0 if worker is None else len(worker.backlog()) for worker in workers]
 
 
 @pytest.mark.parametrize(("ends", "calls"), [(True, [0, 1]), (False, [0, 0, 1])])
 async def test_a_stop_commits_a_handler_that_ends_and_cancels_one_that_does_not(ends: bool, calls: list[int]) -> None:
     """The cancelled call does not count as an attempt."""
-    begun, gate, seen = asyncio.Event(), asyncio.Event(), list[tuple[int, int]]()
+    started, gate, attempts = asyncio.Event(), asyncio.Event(), list[tuple[int, int]]()
 
     @function(on=Order, emits=[Bill], name="stopped")
     async def stopped(order: Order, ctx: Context) -> None:
-        seen.append((order.number, ctx.attempt))
-        begun.set()
+        attempts.append((order.number, ctx.attempt))
+        started.set()
         await gate.wait()
         ctx.emit(Bill(number=order.number))
 
     async with Harness(stopped, topics=ONE, limits=dataclasses.replace(LIMITS, drain_s=2 if ends else 0.05)) as harness:
         await harness.publish(*orders(2))
-        await begun.wait()
+        await started.wait()
         stop = asyncio.create_task(harness.stop())
         await asyncio.sleep(0)
         if ends:
             gate.set()
         await stop
-        assert sum((await harness.bus.committed("stopped")).values()) == len(await billed(harness)) == int(ends)
+        assert (
+            sum((await harness.bus.committed("stopped")).values())
+            == len(await read_billed_numbers(harness))
+            == int(ends)
+        )
         gate.set()
         harness.start()
         await harness.until_idle()
-    assert seen == [(number, 1) for number in calls]
+    assert attempts == [(number, 1) for number in calls]
 
 
 async def hang() -> None:
@@ -93,28 +97,30 @@ async def test_a_stop_has_a_deadline() -> None:
     loop = asyncio.get_running_loop()
     async with Harness(events=[Order], topics=ONE) as harness:
         await harness.publish(*orders(2))
-        async with beside(harness, hung, WrappedBus(harness.bus, commit=never), limits=limits):
+        async with run_second_worker(harness, hung, WrappedBus(harness.bus, commit=never), settings=limits):
             await stuck.wait()
-            begun = loop.time()
-        assert limits.stop_s - 0.1 <= loop.time() - begun <= limits.stop_s + 0.5
+            started_s = loop.time()
+        assert limits.stop_s - 0.1 <= loop.time() - started_s <= limits.stop_s + 0.5
 
 
 async def test_a_rebalance_does_not_repeat_a_running_record() -> None:
     handled: collections.Counter[int] = collections.Counter()
-    begun, gate = asyncio.Event(), asyncio.Event()
+    started, gate = asyncio.Event(), asyncio.Event()
 
     @function(on=Order, name="moving", ordering="key", concurrency=16)
     async def moving(order: Order, ctx: Context) -> None:
-        begun.set()
+        started.set()
         await gate.wait()
         handled[order.number] += 1
 
     async with Harness(moving, topics=FOUR) as harness:
         await harness.publish(*orders(200))
-        await begun.wait()
-        async with beside(harness, moving) as second:
+        await started.wait()
+        async with run_second_worker(harness, moving) as second:
             gate.set()
-            await eventually(lambda: shares(harness.worker(moving), second.worker) == [2, 2], "they are shared")
+            await eventually(
+                lambda: count_partitions(harness.worker(moving), second.worker) == [2, 2], "they are shared"
+            )
             await harness.until_idle()
         assert await harness.dead_letters(moving) == []
     assert handled == dict.fromkeys(range(200), 1)
@@ -131,16 +137,16 @@ async def test_a_sync_handler_that_outlasts_a_rebalance_blocks_no_later_call() -
 
     async with Harness(hung, topics=FOUR, limits=dataclasses.replace(LIMITS, revoke_s=0.05)) as harness:
         try:
-            await harness.publish_records(record_of(Order(number=0), partition=0))
+            await harness.publish_records(create_record(Order(number=0), partition=0))
             await eventually(lambda: calls, "the handler runs")
             await harness.worker(hung).on_revoked([FIRST])
-            await harness.publish_records(record_of(Order(number=1), partition=1))
+            await harness.publish_records(create_record(Order(number=1), partition=1))
             await eventually(lambda: calls == [0, 1], "another partition goes on")
         finally:
             release.set()
 
 
-async def test_no_record_of_a_lost_partition_is_begun() -> None:
+async def test_no_record_of_a_lost_partition_is_started() -> None:
     gate, handled = asyncio.Event(), list[str]()
 
     @function(on=Order, ordering="key", concurrency=2)
@@ -167,7 +173,7 @@ async def test_a_stop_notices_a_batch_that_finishes_after_its_handler() -> None:
         async with Harness(remind, topics=ONE, limits=dataclasses.replace(LIMITS, drain_s=20)) as harness:
             await harness.publish(Order(number=0))
             await eventually(lambda: harness.worker(remind).calls(), "the handler runs")
-    assert not logged(logs, "drain.abandoned")
+    assert not filter_logs(logs, "drain.abandoned")
 
 
 async def test_a_member_that_releases_too_late_is_fenced_and_continues() -> None:
@@ -186,13 +192,13 @@ async def test_a_member_that_releases_too_late_is_fenced_and_continues() -> None
     async with Harness(late, topics=FOUR, limits=limits) as harness:
         await harness.publish(*orders(100))
         await stuck.wait()
-        async with beside(harness, late, limits=limits) as second:
-            await eventually(lambda: shares(second.worker) == [2], "the second member has its share")
+        async with run_second_worker(harness, late, settings=limits) as second:
+            await eventually(lambda: count_partitions(second.worker) == [2], "the second member has its share")
             gate.set()
             await harness.until_idle()
-            await eventually(lambda: shares(harness.worker(late), second.worker) == [2, 2], "both go on")
+            await eventually(lambda: count_partitions(harness.worker(late), second.worker) == [2, 2], "both go on")
         assert harness.worker(late).counters.restarts == 0
-        assert await billed(harness) == list(range(100))
+        assert await read_billed_numbers(harness) == list(range(100))
 
 
 async def copy_despite(call: str, errors: list[Exception]) -> tuple[runner.FunctionRunner, int]:
@@ -215,9 +221,9 @@ async def copy_despite(call: str, errors: list[Exception]) -> tuple[runner.Funct
     async with Harness(events=[Order, Bill], topics=ONE) as harness:
         await harness.publish(*orders(100))
         bus = WrappedBus(harness.bus, **{call: failing})
-        async with beside(harness, copy, bus, limits=limits, restart_s=0.001) as run:
-            await until_committed(harness, "copy", 100)
-        assert await billed(harness) == list(range(100))
+        async with run_second_worker(harness, copy, bus, settings=limits, restart_s=0.001) as run:
+            await wait_until_committed(harness, "copy", 100)
+        assert await read_billed_numbers(harness) == list(range(100))
         assert await harness.table(copy, "count") == {"n": 100}
     return run, len(handled)
 
@@ -225,8 +231,8 @@ async def copy_despite(call: str, errors: list[Exception]) -> tuple[runner.Funct
 @pytest.mark.parametrize(
     ("call", "action", "error"),
     [
-        ("commit", "settle", BusUnavailableError("no broker")),
-        ("commit", "settle", DiskFullError("disk full")),
+        ("commit", "commit", BusUnavailableError("no broker")),
+        ("commit", "commit", DiskFullError("disk full")),
         ("fetch", "fetch", BusUnavailableError("no broker")),
     ],
 )
@@ -234,8 +240,8 @@ async def test_a_worker_waits_for_an_unavailable_bus_and_logs_once(call: str, ac
     with capture_logs() as logs:
         run, calls = await copy_despite(call, [error] * 5)
     assert (run.counters.restarts, calls) == (0, 100)
-    said = [log["action"] for log in logs if log["action"].startswith(action)]
-    assert said == [f"{action}.waiting", f"{action}.resumed"]
+    actions = [log["action"] for log in logs if log["action"].startswith(action)]
+    assert actions == [f"{action}.waiting", f"{action}.resumed"]
 
 
 async def test_fencing_restarts_the_worker_only_if_it_lasts() -> None:
@@ -257,100 +263,102 @@ FAST = dataclasses.replace(LIMITS, stuck_s=60.0, drain_s=0.2, fetch_wait_s=0.01,
 class HangingBus(WrappedBus):
     """A bus whose first consumer blocks in one call until another one subscribes, or that is unavailable."""
 
-    def __init__(self, harness: Harness, what: str) -> None:
+    def __init__(self, harness: Harness, fault: str) -> None:
         super().__init__(harness.bus, fetch=self._fetch, commit=self._commit)
-        self.what = what
+        self.fault = fault
 
     @property
     def hanging(self) -> bool:
-        return self.what == "away" or (self.what == "fetch" and self.consumers == 1)
+        return self.fault == "away" or (self.fault == "fetch" and self.consumers == 1)
 
     async def _fetch(self, fetch: Callable[..., Awaitable[Any]], **options: Any) -> Any:
-        if self.what == "away":
+        if self.fault == "away":
             raise BusUnavailableError("no broker")
         if self.hanging:
             await asyncio.get_running_loop().create_future()
         return await fetch(**options)
 
     async def _commit(self, commit: Callable[..., Awaitable[None]], **options: Any) -> None:
-        if self.what == "commit" and self.consumers == 1:
+        if self.fault == "commit" and self.consumers == 1:
             await asyncio.get_running_loop().create_future()
         await commit(**options)
 
 
 @dataclasses.dataclass
-class Seen:
+class WatchdogScenario:
     harness: Harness
     bus: HangingBus
     clock: ManualClock
     run: runner.FunctionRunner
 
-    async def given_up(self) -> None:
+    async def wait_for_restart(self) -> None:
         """Let the watchdog check until the worker is replaced."""
-        looks, consumers = 0, self.bus.consumers
+        checks, consumers = 0, self.bus.consumers
         while not self.run.counters.restarts:
-            assert looks < LOOKS * 3, "the watchdog sees nothing wrong"
-            await self.turn()
+            assert checks < STUCK_CHECKS * 3, "the watchdog sees nothing wrong"
+            await self.wait_for_fetch()
             if not self.run.counters.restarts:
-                self.clock.advance(FAST.stuck_s / LOOKS)
-            looks += not self.bus.hanging
+                self.clock.advance(FAST.stuck_s / STUCK_CHECKS)
+            checks += not self.bus.hanging
 
-        def begun() -> bool:
-            self.clock.advance(runner.RESTART_S)  # it is counted before the wait begins, which an advance may miss
+        def has_restarted() -> bool:
+            self.clock.advance(
+                runner.RESTART_DELAY_S
+            )  # it is counted before the wait begins, which an advance may miss
             return self.bus.consumers > consumers
 
-        await eventually(begun, "the next worker is there")
+        await eventually(has_restarted, "the next worker is there")
 
-    async def turn(self) -> None:
+    async def wait_for_fetch(self) -> None:
         assert self.run.worker is not None
         if self.bus.hanging:
             await self.harness.bus.topics()  # a call to the bus and back: whatever was ready before it has run
             return
         worker, restarts = self.run.worker, self.run.counters.restarts
-        before = worker.sight().fetches
+        before = worker.snapshot().fetches
         await eventually(
-            lambda: worker.sight().fetches > before or self.run.counters.restarts > restarts, "a fetch comes back"
+            lambda: worker.snapshot().fetches > before or self.run.counters.restarts > restarts, "a fetch comes back"
         )
 
 
 @contextlib.asynccontextmanager
-async def running_on(what: str, each: AnyFunction) -> AsyncIterator[Seen]:
+async def run_with_fault(fault: str, tested_function: AnyFunction) -> AsyncIterator[WatchdogScenario]:
     async with Harness(events=[Order]) as harness:
         await harness.publish(*orders(3))
-        clock, bus = ManualClock(), HangingBus(harness, what)
-        async with beside(harness, each, bus, clock, limits=FAST, bus_clock=clock) as run:
+        clock, bus = ManualClock(), HangingBus(harness, fault)
+        async with run_second_worker(harness, tested_function, bus, clock, settings=FAST, bus_clock=clock) as run:
             await eventually(lambda: run.worker is not None and run.worker.activity(), "the worker is there")
-            yield Seen(harness, bus, clock, run)
+            yield WatchdogScenario(harness, bus, clock, run)
 
 
-@pytest.mark.parametrize("what", ["fetch", "commit"])
-async def test_a_worker_with_a_blocked_bus_call_is_restarted(what: str) -> None:
+@pytest.mark.parametrize("fault", ["fetch", "commit"])
+async def test_a_worker_with_a_blocked_bus_call_is_restarted(fault: str) -> None:
     handled: list[int] = []
     with capture_logs() as logs:
-        async with running_on(what, noting(handled)) as seen:
-            await eventually(lambda: what == "fetch" or len(handled) == 3, "all is handled that can be")
-            await seen.given_up()
-            await until_committed(seen.harness, "note", 3)
-            assert seen.bus.consumers == 2
+        async with run_with_fault(fault, recording_function(handled)) as scenario:
+            await eventually(lambda: fault == "fetch" or len(handled) == 3, "all is handled that can be")
+            await scenario.wait_for_restart()
+            await wait_until_committed(scenario.harness, "note", 3)
+            assert scenario.bus.consumers == 2
             assert sorted(set(handled)) == [0, 1, 2]
-    (line,) = logged(logs, "stuck")
-    assert "is stuck" in line["why"]
-    assert ("a fetch does not return" if what == "fetch" else "some to commit") in line["why"]
+    (line,) = filter_logs(logs, "stuck")
+    assert "is stuck" in line["reason"]
+    assert ("a fetch does not return" if fault == "fetch" else "some to commit") in line["reason"]
 
 
 async def test_a_worker_with_a_handler_beyond_its_time_limit_is_restarted() -> None:
-    begun: list[int] = []
+    started: list[int] = []
 
     @function(on=Order, timeout_s=30.0)
     async def stubborn(order: Order, ctx: Context) -> None:
-        begun.append(order.number)
-        if len(begun) == 1:
+        started.append(order.number)
+        if len(started) == 1:
             await hang()
 
-    async with running_on("", stubborn) as seen:
-        await eventually(lambda: begun, "the handler runs")
-        await seen.given_up()
-        await until_committed(seen.harness, "stubborn", 3)
+    async with run_with_fault("", stubborn) as scenario:
+        await eventually(lambda: started, "the handler runs")
+        await scenario.wait_for_restart()
+        await wait_until_committed(scenario.harness, "stubborn", 3)
 
 
 @function(on=Order, timeout_s=3600.0, ordering="none")
@@ -363,7 +371,7 @@ async def failing(order: Order, ctx: Context) -> None:
 
 
 @pytest.mark.parametrize(
-    ("what", "each", "counted"),
+    ("fault", "tested_function", "counter_name"),
     [
         ("", slow, ""),
         ("", function(on=Order, retry=Retry(backoff_s=3000, backoff_max_s=3000))(failing), "failures"),
@@ -372,28 +380,30 @@ async def failing(order: Order, ctx: Context) -> None:
             function(on=Order, breaker=Breaker(failure_threshold=1, reset_timeout_s=5000, pause_max_s=5000))(failing),
             "failures",
         ),
-        ("", noting([]), "records"),
+        ("", recording_function([]), "records"),
         ("away", slow, ""),
     ],
     ids=["a slow handler", "a retry", "an open circuit breaker", "nothing to do", "a bus that is away"],
 )
-async def test_a_worker_that_has_to_wait_is_not_restarted(what: str, each: AnyFunction, counted: str) -> None:
-    async with running_on(what, each) as seen:
-        await eventually(lambda: not counted or getattr(seen.run.counters, counted), "it waits")
-        for _ in range(LOOKS * 3):
-            await seen.turn()
-            seen.clock.advance(FAST.stuck_s / LOOKS)
-        await seen.turn()
-        assert seen.run.counters.restarts == 0
+async def test_a_worker_that_has_to_wait_is_not_restarted(
+    fault: str, tested_function: AnyFunction, counter_name: str
+) -> None:
+    async with run_with_fault(fault, tested_function) as scenario:
+        await eventually(lambda: not counter_name or getattr(scenario.run.counters, counter_name), "it waits")
+        for _ in range(STUCK_CHECKS * 3):
+            await scenario.wait_for_fetch()
+            scenario.clock.advance(FAST.stuck_s / STUCK_CHECKS)
+        await scenario.wait_for_fetch()
+        assert scenario.run.counters.restarts == 0
 
 
 def test_the_stop_timeout_also_applies_to_a_rebalance() -> None:
-    long = settings.read({settings.STOP_VARIABLE: "90"})
+    long = settings.read_settings({settings.STOP_VARIABLE: "90"})
     assert (long.drain_s, long.revoke_s * settings.REVOKE_SHARE) == (90, 90)
-    assert settings.read({settings.STOP_VARIABLE: "2"}).revoke_s == settings.read({}).revoke_s
+    assert settings.read_settings({settings.STOP_VARIABLE: "2"}).revoke_s == settings.read_settings({}).revoke_s
 
 
-@pytest.mark.parametrize("found", ["soon", "0", "-1", "nan", "inf", "3601"])
-def test_an_invalid_stop_timeout_is_refused(found: str) -> None:
-    with pytest.raises(errors.UsageError, match=f"SIXFOLD_STOP_TIMEOUT={found}: expected seconds"):
-        settings.read({settings.STOP_VARIABLE: found})
+@pytest.mark.parametrize("value", ["soon", "0", "-1", "nan", "inf", "3601"])
+def test_an_invalid_stop_timeout_is_rejected(value: str) -> None:
+    with pytest.raises(errors.UsageError, match=f"SIXFOLD_STOP_TIMEOUT={value}: expected seconds"):
+        settings.read_settings({settings.STOP_VARIABLE: value})

@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
-from tests.runtime.sample_events import Bill, Order, Payment, StoredRows, billed, orders
+from tests.runtime.sample_events import Bill, Order, Payment, StoredRows, orders, read_billed_numbers
 from tests.support.waiting import deliver
 
 from sixfold import Context, Retry, TemporaryError, function
 from sixfold.bus import NewRecord, TopicSpec
-from sixfold.schedule import CadenceError, Cron, Interval
+from sixfold.schedule import Cron, Interval, ScheduleError
 from sixfold.state import timers
 from sixfold.state.table import Table
 from sixfold.state.windows import Closed, Hopping, Session, Sliding, Spec, Tumbling, Window, WindowError
@@ -45,18 +45,18 @@ async def test_a_timer_fires_once_at_its_time_or_after_a_stop() -> None:
         await harness.advance(3599)
         assert await harness.emitted(Bill) == []
         await harness.advance(1)
-        assert await billed(harness) == [1, 2]
+        assert await read_billed_numbers(harness) == [1, 2]
         records = await harness.records("shop.bills")
-        attributes = [cloudevents.attributes_of(record.headers) for record in records]
-        assert {each.correlation_id for each in attributes} == {"chain"}
-        assert len({each.id for each in attributes}) == 2
+        attributes = [cloudevents.parse_attributes(record.headers) for record in records]
+        assert {event_attributes.correlation_id for event_attributes in attributes} == {"chain"}
+        assert len({event_attributes.id for event_attributes in attributes}) == 2
         await deliver(harness, Order(number=3))
         for _ in range(2):
             await harness.stop()
             clock.advance(86400)
             harness.start()
             await harness.until_idle()
-            assert await billed(harness) == [1, 2, 3]
+            assert await read_billed_numbers(harness) == [1, 2, 3]
 
 
 async def test_a_named_timer_can_be_replaced_and_cancelled() -> None:
@@ -65,15 +65,15 @@ async def test_a_named_timer_can_be_replaced_and_cancelled() -> None:
         for _ in range(2):
             await deliver(harness, Order(number=1, text="later"))
             await harness.advance(1800)
-        assert await billed(harness) == []
+        assert await read_billed_numbers(harness) == []
         await harness.advance(1800)
-        assert await billed(harness) == [1]
+        assert await read_billed_numbers(harness) == [1]
         await deliver(harness, Order(number=2, text="later"))
         await harness.stop()
         harness.start()
         await deliver(harness, Payment(number=2))
         await harness.advance(86400)
-        assert await billed(harness) == [1]
+        assert await read_billed_numbers(harness) == [1]
 
 
 async def test_a_retry_can_set_timers() -> None:
@@ -103,7 +103,7 @@ async def test_timers_fire_in_the_order_of_their_times() -> None:
         await deliver(harness, *orders(100))
         for _ in range(21):
             await harness.advance(5)
-        steps = [each.number * 37 % 100 // 5 for each in await harness.emitted(Bill)]
+        steps = [bill.number * 37 % 100 // 5 for bill in await harness.emitted(Bill)]
     assert (len(steps), steps) == (100, sorted(steps))
 
 
@@ -111,9 +111,9 @@ def test_replaced_timers_take_no_memory() -> None:
     pending, bill = timers.Timers(), NewRecord("shop.bills", b"")
     for due_ms in range(3_000):
         name = "replaced" if due_ms else "first"
-        pending.wrote(timers.state(0, {name: timers.of(bill, due_ms=due_ms)})[timers.TABLE, 0])
+        pending.apply_writes(timers.to_writes(0, {name: timers.create_timer(bill, due_ms=due_ms)})[timers.TABLE, 0])
     assert len(pending._heap) < 1_500
-    assert [timer.due_ms for _, timer in pending.due(3_000)] == [0, 2_999]
+    assert [timer.due_ms for _, timer in pending.pop_due(3_000)] == [0, 2_999]
 
 
 @pytest.mark.parametrize("patterns", [(), "tenants.*"])
@@ -143,35 +143,35 @@ async def test_a_function_can_run_on_a_schedule(patterns: Any) -> None:
 
 async def test_a_changed_schedule_replaces_the_old_one(tmp_path: Path) -> None:
     """Schedules of other functions go on."""
-    seen, clock = Counter[str](), ManualClock()
+    tick_counts, clock = Counter[str](), ManualClock()
 
     async def count(tick: ScheduleFired, ctx: Context) -> None:
-        seen[tick.function] += 1
+        tick_counts[tick.function] += 1
 
     two = function(every=datetime.timedelta(minutes=10), name="two")(count)
     for every, expected in ((datetime.timedelta(minutes=30), 2), ("*/5 * * * *", 12)):
-        seen.clear()
+        tick_counts.clear()
         async with Harness(function(every=every, name="one")(count), two, data_dir=tmp_path, clock=clock) as harness:
             await harness.until_idle()
             for _ in range(12):
                 await harness.advance(300)
-        assert seen == {"one": expected, "two": 6}
+        assert tick_counts == {"one": expected, "two": 6}
 
 
 def test_cron_follows_its_time_zone() -> None:
     def times(cron: Cron, start: datetime.datetime, count: int) -> list[str]:
-        at, found = round(start.timestamp() * 1000), []
+        at, due_times = round(start.timestamp() * 1000), []
         for _ in range(count):
             at = cron.next_ms(at)
-            found.append(datetime.datetime.fromtimestamp(at / 1000, datetime.UTC).strftime("%m-%d %H:%M"))
-        return found
+            due_times.append(datetime.datetime.fromtimestamp(at / 1000, datetime.UTC).strftime("%m-%d %H:%M"))
+        return due_times
 
     spring = datetime.datetime(2026, 3, 27, 12, tzinfo=datetime.UTC)
     assert times(Cron("0 3 * * *", "Europe/Berlin"), spring, 3) == ["03-28 02:00", "03-29 01:00", "03-30 01:00"]
     assert len(set(times(Cron("30 2 * * *", "Europe/Berlin"), spring, 3))) == 3
     repeated_hour = datetime.datetime(2026, 10, 25, 1, 10, tzinfo=datetime.UTC)
     assert times(Cron("30 2 * * *", "Europe/Berlin"), repeated_hour, 1) == ["10-26 01:30"]
-    with pytest.raises(CadenceError, match="unknown time zone"):
+    with pytest.raises(ScheduleError, match="unknown time zone"):
         Cron("0 3 * * *", "Europe/Atlantis")
     assert Interval(10).next_ms(10_000) == 20_000
 
@@ -190,7 +190,7 @@ async def feed(spec: Spec, events: list[tuple[str, int, int]]) -> tuple[list[Clo
 EVENTS = st.lists(st.tuples(st.sampled_from("ab"), st.integers(0, 60_000), st.integers(1, 9)), max_size=40)
 
 
-def in_time(events: list[tuple[str, int, int]], grace_ms: int) -> list[tuple[int, tuple[str, int, int]]]:
+def with_stream_time(events: list[tuple[str, int, int]], grace_ms: int) -> list[tuple[int, tuple[str, int, int]]]:
     """Each event with the time up to which windows are closed when it arrives."""
     latest = itertools.accumulate((at for _, at, _ in events), max, initial=0)
     return [(now - grace_ms, event) for now, event in zip(latest, events, strict=False)]
@@ -200,14 +200,14 @@ def in_time(events: list[tuple[str, int, int]], grace_ms: int) -> list[tuple[int
 async def test_fixed_windows_agree_with_the_model(events: Any, step_s: int, grace_s: int) -> None:
     spec = Hopping(name="w", size_s=10, step_s=step_s, grace_s=grace_s, initial=0, add=operator.add)
     model: dict[tuple[str, int], int] = {}
-    for now, (key, at, value) in in_time(events, grace_s * 1000):
+    for now, (key, at, value) in with_stream_time(events, grace_s * 1000):
         for start in range(-10_000, 70_000, step_s * 1000):
             if start <= at < start + 10_000 and start + 10_000 > now:
                 model[key, start] = model.get((key, start), 0) + value
     closed, _, _, _ = await feed(spec, [*events, ("z", 10**9, 0)])
-    starts = [(each.start_ms, each.key) for each in closed]
+    starts = [(window.start_ms, window.key) for window in closed]
     assert starts == sorted(starts) or grace_s == 0
-    assert {(each.key, each.start_ms): each.value for each in closed if each.key != "z"} == model
+    assert {(window.key, window.start_ms): window.value for window in closed if window.key != "z"} == model
     assert len(closed) == len(model)
 
 
@@ -238,14 +238,14 @@ async def test_joined_sessions_are_merged_in_the_order_of_their_times() -> None:
 async def test_sliding_windows_agree_with_the_model(events: Any) -> None:
     spec = Sliding(name="w", size_s=10, grace_s=8, initial=0, add=operator.add)
     expected = []
-    for index, (now, (key, at, _)) in enumerate(in_time(events, 8000)):
-        kept = [e for before, e in in_time(events, 8000)[: index + 1] if e[1] >= before]
-        inside = [value for other, when, value in kept if other == key and at - 10_000 < when <= at]
+    for index, (now, (key, at, _)) in enumerate(with_stream_time(events, 8000)):
+        accepted = [e for before, e in with_stream_time(events, 8000)[: index + 1] if e[1] >= before]
+        inside = [value for other, when, value in accepted if other == key and at - 10_000 < when <= at]
         expected.append(None if at < now else sum(inside))
     _, late, values, rows = await feed(spec, [*events, ("a", 10**9, 0)])
     assert (values[:-1], late) == (expected, expected.count(None))
     assert await rows.get("values/a") == [[10**9, 0]], "what no window covers any more is gone"
-    assert not [key for key, _ in await rows.items() if key.endswith("/b")], "so is a key that nobody sends any more"
+    assert not [key for key, _ in await rows.items() if key.endswith("/b")], "so is a key that is no longer sent"
 
 
 async def test_the_next_events_close_the_windows_that_are_too_many_for_one(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -253,7 +253,7 @@ async def test_the_next_events_close_the_windows_that_are_too_many_for_one(monke
     spec = Tumbling(name="w", size_s=1, initial=0, add=operator.add)
     *_, rows = await feed(spec, [(key, 0, 1) for key in "abc"])
     added = [await Window(spec, rows).add("z", 1000, 1) for _ in range(3)]
-    assert [[closed.key for closed in each.closed] for each in added] == [["a", "b"], ["c"], []]
+    assert [[closed.key for closed in outcome.closed] for outcome in added] == [["a", "b"], ["c"], []]
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from sixfold_functions.deploy.agent.settings import Settings
 _OPTIONS = {
     "--instance": "name of this instance",
     "--gateway": "URL of the gateway, or path of the gateway.json that the system writes",
-    "--folder": "data folder of the agent",
+    "--directory": "data directory of the agent",
     "--credential": "file with the agent's token",
     "--public-key": "file with the system's public key (signing.pub)",
 }
@@ -29,12 +29,12 @@ def main() -> int:
         # Without a width, argparse imports shutil and three compression libraries to find it.
         formatter_class=lambda prog: argparse.HelpFormatter(prog, width=100),
     )
-    for option, meaning in _OPTIONS.items():
-        parser.add_argument(option, required=True, help=meaning)
+    for option, help_text in _OPTIONS.items():
+        parser.add_argument(option, required=True, help=help_text)
     settings = Settings(**vars(parser.parse_args()))
-    agent = Agent(settings._replace(folder=os.path.abspath(settings.folder)), log=_log, ready=_ready)
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: agent.stop())
+    agent = Agent(settings._replace(directory=os.path.abspath(settings.directory)), log=_log, ready=_on_ready)
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(signal_number, lambda *_: agent.stop())
     try:
         agent.run()
     except (StartError, OSError) as error:
@@ -43,7 +43,7 @@ def main() -> int:
     return 0
 
 
-def _ready() -> None:
+def _on_ready() -> None:
     os.write(sys.stdout.fileno(), b"ready\n")
 
 

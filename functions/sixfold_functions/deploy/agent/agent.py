@@ -25,19 +25,19 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Protocol
 
-from sixfold_functions.deploy.agent.gateway_client import Connection, GatewayError, RefusedError, UnreachableError
+from sixfold_functions.deploy.agent.gateway_client import Connection, GatewayError, RejectedError, UnreachableError
 from sixfold_functions.deploy.agent.settings import Settings
 
 # The journal: the commands that the agent has accepted, and the reports that it has not delivered yet.
 
-FORGET_AFTER_MS = 24 * 3600 * 1000
+HANDLED_RETENTION_MS = 24 * 3600 * 1000
 """How long the id of a command is remembered after it has expired. This allows for a clock that is set back."""
 
 Document = dict[str, Any]
 """A `signed_command.Command` or a `messages.Report`, as decoded JSON."""
 
 
-def key_of(command: Document) -> str:
+def command_key(command: Document) -> str:
     """Returns an id of a command that is unique across all deployment groups.
 
     `command` may also be a report about the command.
@@ -45,12 +45,12 @@ def key_of(command: Document) -> str:
     return f"{command['group_id']}/{command['command_id']}"
 
 
-def deployment_of(command: Document) -> str:
+def deployment_key(command: Document) -> str:
     """Returns `<group id>/<deployment id>` for the deployment of `command`. This key is unique across all groups."""
     return f"{command['group_id']}/{command['deployment_id']}"
 
 
-def report_of(command: Document, status: str, **fields: object) -> Document:
+def build_report(command: Document, status: str, **fields: object) -> Document:
     """Builds the report that tells the gateway the `status` of `command`. `fields` are added to the report."""
     return {**{name: command[name] for name in ("group_id", "deployment_id", "command_id")}, "status": status, **fields}
 
@@ -58,49 +58,49 @@ def report_of(command: Document, status: str, **fields: object) -> Document:
 class Journal:
     """Persistent record of commands and reports. Only one thread may use it at a time."""
 
-    def __init__(self, folder: str) -> None:
-        """Reads the journal in `folder`. Raises ValueError if it is damaged."""
-        self._handled_path = os.path.join(folder, "handled.json")
-        self._path = os.path.join(folder, "journal.json")
+    def __init__(self, directory: str) -> None:
+        """Reads the journal in `directory`. Raises ValueError if it is damaged."""
+        self._handled_path = os.path.join(directory, "handled.json")
+        self._path = os.path.join(directory, "journal.json")
         self._handled: dict[str, int] = _read_journal(self._handled_path)
         """Expiry of the accepted commands and the stopped deployments, by id."""
         stored = _read_journal(self._path)
         self.commands: dict[str, Document] = stored.get("commands", {})
-        """The accepted commands that have not ended, by `key_of`, oldest first. Each has its `lifecycle_event`."""
+        """The accepted commands that have not ended, by `command_key`, oldest first. Each has its `lifecycle_event`."""
         self.outbox: list[Document] = stored.get("outbox", [])
         """The reports that are not delivered yet, oldest first."""
         if self.commands.keys() - self._handled.keys():  # a crash between the two writes of `accept`
-            self._handled.update({key: each["expires_at_ms"] for key, each in self.commands.items()})
+            self._handled.update({key: command["expires_at_ms"] for key, command in self.commands.items()})
             _write_journal(self._handled_path, self._handled)
 
     def has_handled(self, command: Document) -> bool:
         """Returns whether the agent has already accepted `command`, or the command's deployment was stopped."""
-        return key_of(command) in self._handled or deployment_of(command) in self._handled
+        return command_key(command) in self._handled or deployment_key(command) in self._handled
 
     def accept(self, command: Document, now_ms: int) -> None:
         """Stores a received command on disk. A command without lifecycle events means: stop this deployment."""
         if command["events"]:
-            self.commands[key_of(command)] = {**command, "lifecycle_event": command["events"][0]}
+            self.commands[command_key(command)] = {**command, "lifecycle_event": command["events"][0]}
             self._save()
-        self._handled = {key: expiry for key, expiry in self._handled.items() if expiry + FORGET_AFTER_MS > now_ms}
-        self._handled[(key_of if command["events"] else deployment_of)(command)] = command["expires_at_ms"]
+        self._handled = {key: expiry for key, expiry in self._handled.items() if expiry + HANDLED_RETENTION_MS > now_ms}
+        self._handled[(command_key if command["events"] else deployment_key)(command)] = command["expires_at_ms"]
         _write_journal(self._handled_path, self._handled)
 
-    def post(self, reports: Iterable[Document]) -> None:
+    def add_reports(self, reports: Iterable[Document]) -> None:
         """Stores status reports until the gateway gets them. Removes each command that is reported as ended."""
         for report in reports:
             self.outbox.append(report)
-            command = self.commands[key_of(report)]
-            following = command["events"][command["events"].index(report["lifecycle_event"]) + 1 :]
+            command = self.commands[command_key(report)]
+            remaining_events = command["events"][command["events"].index(report["lifecycle_event"]) + 1 :]
             if report["status"] == "InProgress":
                 continue
-            if report["status"] == "Failed" or not following:
-                del self.commands[key_of(report)]
+            if report["status"] == "Failed" or not remaining_events:
+                del self.commands[command_key(report)]
             else:
-                command["lifecycle_event"] = following[0]
+                command["lifecycle_event"] = remaining_events[0]
         self._save()
 
-    def delivered(self, count: int) -> None:
+    def remove_delivered(self, count: int) -> None:
         """Removes the oldest `count` reports from the journal, after they were delivered to the gateway."""
         del self.outbox[:count]
         if not self.commands:  # otherwise the next report is stored soon, and a repeated report is harmless
@@ -125,24 +125,24 @@ def _write_journal(path: str, document: Document) -> None:
         file.flush()
         os.fsync(file.fileno())
     os.replace(f"{path}.new", path)
-    folder = os.open(os.path.dirname(path), os.O_RDONLY)
+    directory = os.open(os.path.dirname(path), os.O_RDONLY)
     try:
-        os.fsync(folder)
+        os.fsync(directory)
     finally:
-        os.close(folder)
+        os.close(directory)
 
 
 # The main process.
 
-WAIT_S = 25.0
+LONG_POLL_S = 25.0
 REPORTS_MAX = 32
 """The gateway's limits for a long poll and for the reports in one request; see `messages.py`."""
 BACKOFF_S, BACKOFF_S_MAX = 0.2, 10.0
 """First and longest wait before a request is repeated. CodeDeploy's agent waits up to 90 s."""
-END_S = 7.0
+STOP_TIMEOUT_S = 7.0
 """How long a stopping agent waits for its running command. It is a little more than `hook_script.KILL_AFTER_S`."""
 _RUNNER = "sixfold_functions.deploy.agent.runner"
-_RESTART = "agent restart: the agent ended during this lifecycle event"
+_RESTART_MESSAGE = "agent restart: the agent ended during this lifecycle event"
 
 
 class StartError(Exception):
@@ -180,20 +180,20 @@ class _Child:
             stdout=subprocess.PIPE,
             start_new_session=True,  # Ctrl-C must reach only the agent, which then stops the command cleanly
         )
-        self.tell(request)
+        self.send(request)
 
-    def tell(self, message: object) -> None:
+    def send(self, message: object) -> None:
         """Sends a message, unless the process has ended."""
         assert self._process.stdin is not None
         with contextlib.suppress(BrokenPipeError):
             self._process.stdin.write(f"{json.dumps(message)}\n".encode())
 
-    def listen(self) -> list[Document]:
+    def receive(self) -> list[Document]:
         """Waits for messages and returns all that have arrived; none if the process has ended."""
         assert self._process.stdout is not None
         data = b""
-        while not data.endswith(b"\n") and (more := self._process.stdout.read(1 << 16)):
-            data += more
+        while not data.endswith(b"\n") and (chunk := self._process.stdout.read(1 << 16)):
+            data += chunk
         return [json.loads(line) for line in data.split(b"\n")[:-1]]
 
     def close(self) -> int:
@@ -220,7 +220,7 @@ class Agent:
         """Protects the journal and the attributes below, and wakes the threads when one of them changes."""
         self._stopping = False
         self._waiting: dict[str, Document] = {}
-        """For each accepted command that has not begun, the request for its child process."""
+        """For each accepted command that has not started, the request for its child process."""
         self._running: tuple[Document, _Child] | None = None
         self._heartbeats: dict[str, float] = {}
         """When the next heartbeat of each accepted command is due."""
@@ -236,11 +236,11 @@ class Agent:
         journal cannot be written.
         """
         self._check_public_key()
-        with self._lock_folder():
+        with self._lock_directory():
             self._recover()
             threads = [
-                threading.Thread(target=self._guard, args=(each,), daemon=True)
-                for each in (self._work, self._deliver, self._poll)
+                threading.Thread(target=self._guard, args=(loop,), daemon=True)
+                for loop in (self._work, self._deliver, self._poll)
             ]
             for thread in threads:
                 thread.start()
@@ -255,8 +255,8 @@ class Agent:
                 self._stopping = True
                 self._changed.notify_all()
                 if self._running:
-                    self._running[1].tell({"stop": _RESTART})
-            threads[0].join(END_S)
+                    self._running[1].send({"stop": _RESTART_MESSAGE})
+            threads[0].join(STOP_TIMEOUT_S)
             if error:
                 raise error
 
@@ -267,23 +267,23 @@ class Agent:
             self._ended.put(error)
 
     def _check_public_key(self) -> None:
-        path, found = self._settings.public_key, b""
+        path, pem = self._settings.public_key, b""
         with contextlib.suppress(OSError), open(path, "rb") as file:
-            found = file.read(4096)
-        if b"-----BEGIN PUBLIC KEY-----" not in found:
+            pem = file.read(4096)
+        if b"-----BEGIN PUBLIC KEY-----" not in pem:
             raise StartError(f"found no public key in {path}; copy signing.pub from the system")
 
     @contextlib.contextmanager
-    def _lock_folder(self) -> Iterator[None]:
-        folder = self._settings.folder
+    def _lock_directory(self) -> Iterator[None]:
+        directory = self._settings.directory
         # Scripts of other users (`runas`) must be able to reach the instance's root.
-        os.makedirs(folder, mode=0o711 if os.geteuid() == 0 else 0o700, exist_ok=True)
-        with open(os.open(os.path.join(folder, "agent.lock"), os.O_RDWR | os.O_CREAT, 0o600), "r+") as file:
+        os.makedirs(directory, mode=0o711 if os.geteuid() == 0 else 0o700, exist_ok=True)
+        with open(os.open(os.path.join(directory, "agent.lock"), os.O_RDWR | os.O_CREAT, 0o600), "r+") as file:
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 raise StartError(
-                    f"another agent (pid {file.read(20).strip()}) uses {folder}; use a different folder for each instance"
+                    f"another agent (pid {file.read(20).strip()}) uses {directory}; use a different directory for each instance"
                 ) from None
             file.truncate()
             file.write(f"{os.getpid()}\n")
@@ -293,19 +293,19 @@ class Agent:
     def _recover(self) -> None:
         """Reads the journal. Reports a failure for each command that the agent's previous run did not finish."""
         try:
-            self._journal = Journal(self._settings.folder)
+            self._journal = Journal(self._settings.directory)
         except (TypeError, ValueError) as error:
             raise StartError(
-                f"the journal in {self._settings.folder} is damaged ({error}); delete journal.json and handled.json"
+                f"the journal in {self._settings.directory} is damaged ({error}); delete journal.json and handled.json"
             ) from error
         for key in list(self._journal.commands):
-            self._fail(key, _RESTART)
+            self._fail(key, _RESTART_MESSAGE)
 
     def _fail(self, key: str, message: str) -> None:
         """Reports that the command with the id `key` has failed. Does nothing if the command has already ended."""
         if command := self._journal.commands.get(key):
             step = {"lifecycle_event": command["lifecycle_event"], "error_code": "UnknownError", "message": message}
-            self._journal.post([report_of(command, "Failed", **step, ended_at_ms=_now_ms())])
+            self._journal.add_reports([build_report(command, "Failed", **step, ended_at_ms=_now_ms())])
             self._log("warning", "a command failed", action="deploy.agent.interrupted", command=key, reason=message)
 
     # The thread that polls.
@@ -314,9 +314,9 @@ class Agent:
         after, failures, wait_s = -1, 0, 0.0
         while not self._stopping:
             try:
-                envelopes, role = self._connection.commands(after, wait_s)
+                envelopes, role = self._connection.poll_commands(after, wait_s)
                 if not wait_s:  # the first poll returns at once, and the gateway has then enrolled the instance
-                    wait_s = WAIT_S
+                    wait_s = LONG_POLL_S
                     self._ready()
                 for envelope in envelopes:
                     self._receive(envelope, role)
@@ -324,26 +324,26 @@ class Agent:
                 after, failures = -1, failures + 1  # the system may come back from a restore, with lower offsets
                 self._back_off("cannot receive commands", error, failures)
             else:
-                after, failures = max([after, *(each["position"] for each in envelopes)]), 0
+                after, failures = max([after, *(envelope["position"] for envelope in envelopes)]), 0
 
     def _receive(self, envelope: Document, role: bool) -> None:
         """Verifies the command in `envelope` in a child process, and accepts the command if it is valid.
 
-        `role` says whether the instance has an IAM role. Raises ChildProcessError if the child ends without an answer.
+        `role` says whether the instance has an IAM role. Raises ChildProcessError if the child ends without a response.
         """
-        command = _claimed(envelope)
+        command = _decode_unverified(envelope)
         with self._changed:
             if command and self._journal.has_handled(command):
                 return
         self._log("info", "received a command", action="deploy.agent.received")
         request = {"settings": self._settings, "envelope": envelope, "role": role}
         child = _Child(request)
-        answers = child.listen()
-        if not answers:
+        responses = child.receive()
+        if not responses:
             raise ChildProcessError(f"the process that checks a command ended with code {child.close()}")
         with self._changed:
-            if refused := answers[0]["refused"]:
-                self._log("error", "rejected a command", action="deploy.agent.refused", reason=refused)
+            if rejection := responses[0]["rejected"]:
+                self._log("error", "rejected a command", action="deploy.agent.rejected", reason=rejection)
             elif not self._stopping and self._accept(command, request, child):
                 return
         child.close()
@@ -355,29 +355,33 @@ class Agent:
         """
         self._journal.accept(command, _now_ms())
         self._changed.notify_all()
-        key = key_of(command)
+        key = command_key(command)
         if not command["events"]:
-            self._stop_deployment(deployment_of(command))
+            self._stop_deployment(deployment_key(command))
             return False
         if self._running or self._waiting:
             self._waiting[key], self._heartbeats[key] = {**request, "accepted": True}, 0.0
             return False
         self._heartbeats[key] = _monotonic_s() + command["heartbeat_ms"] / 1000
-        self._begin(command, child)
+        self._start(command, child)
         return True
 
     def _stop_deployment(self, deployment: str) -> None:
         self._log("info", "deployment was stopped", action="deploy.agent.stopped", deployment=deployment)
-        if self._running and deployment_of(self._running[0]) == deployment:
-            self._running[1].tell({"stop": "the deployment was stopped"})
-        for key in [each for each in self._waiting if deployment_of(self._journal.commands[each]) == deployment]:
+        if self._running and deployment_key(self._running[0]) == deployment:
+            self._running[1].send({"stop": "the deployment was stopped"})
+        for key in [
+            waiting_key
+            for waiting_key in self._waiting
+            if deployment_key(self._journal.commands[waiting_key]) == deployment
+        ]:
             del self._waiting[key]
             self._fail(key, "the deployment was stopped")
 
-    def _begin(self, command: Document, child: _Child) -> None:
-        self._log("info", "running a command", action="deploy.agent.began", command=key_of(command))
+    def _start(self, command: Document, child: _Child) -> None:
+        self._log("info", "running a command", action="deploy.agent.started", command=command_key(command))
         self._running = command, child
-        child.tell({"run": True})
+        child.send({"run": True})
 
     # The thread that follows the running command.
 
@@ -389,9 +393,9 @@ class Agent:
                     if self._stopping:
                         return
                     key = next(iter(self._waiting))
-                    self._begin(self._journal.commands[key], _Child(self._waiting.pop(key)))
+                    self._start(self._journal.commands[key], _Child(self._waiting.pop(key)))
                 assert self._running is not None
-                key, child = key_of(self._running[0]), self._running[1]
+                key, child = command_key(self._running[0]), self._running[1]
             self._follow(key, child)
 
     def _follow(self, key: str, child: _Child) -> None:
@@ -399,16 +403,16 @@ class Agent:
 
         `key` identifies the command in the agent's journal.
         """
-        refused = ""
-        while key in self._journal.commands and (messages := child.listen()):
-            refused = messages[-1].get("refused", "")
+        rejection = ""
+        while key in self._journal.commands and (messages := child.receive()):
+            rejection = messages[-1].get("rejected", "")
             with self._changed:
-                self._journal.post(each for each in messages if "status" in each)
+                self._journal.add_reports(message for message in messages if "status" in message)
                 self._changed.notify_all()
         with self._changed:
             self._running = None
             code = child.close()
-            self._fail(key, refused or f"the agent's process for this command ended with code {code}")
+            self._fail(key, rejection or f"the agent's process for this command ended with code {code}")
             self._changed.notify_all()
         self._log("info", "a command has ended", action="deploy.agent.ended", command=key)
 
@@ -421,50 +425,56 @@ class Agent:
                 if self._stopping:
                     return
                 reports = self._journal.outbox[:REPORTS_MAX]
-                heartbeats = self._due_heartbeats(REPORTS_MAX - len(reports))
+                heartbeats = self._take_due_heartbeats(REPORTS_MAX - len(reports))
                 if not reports and not heartbeats:
                     due_s = min(self._heartbeats.values(), default=None)
                     self._changed.wait(None if due_s is None else due_s - _monotonic_s())
                     continue
             try:
-                self._connection.report([*reports, *heartbeats])
+                self._connection.send_reports([*reports, *heartbeats])
             except UnreachableError as error:
                 failures += 1
                 self._back_off("cannot send reports", error, failures)
                 with self._changed:
                     self._heartbeats = dict.fromkeys(self._heartbeats, 0.0)
                 continue
-            except RefusedError as error:
+            except RejectedError as error:
                 self._log(
-                    "error", "the gateway rejected reports", action="deploy.agent.report-refused", reason=str(error)
+                    "error", "the gateway rejected reports", action="deploy.agent.report-rejected", reason=str(error)
                 )
             failures = 0
             with self._changed:
                 if not self._stopping:
-                    self._journal.delivered(len(reports))
+                    self._journal.remove_delivered(len(reports))
 
-    def _due_heartbeats(self, count_max: int) -> list[Document]:
+    def _take_due_heartbeats(self, count_max: int) -> list[Document]:
         """Returns the heartbeats to send now, and sets the times of the next ones."""
         commands, now_s = self._journal.commands, _monotonic_s()
         self._heartbeats = {key: due_s for key, due_s in self._heartbeats.items() if key in commands}
-        first, found = next(iter(commands.values()), {}).get("deployment_id"), []
+        first_deployment_id, heartbeats = next(iter(commands.values()), {}).get("deployment_id"), []
         for key in [key for key, due_s in self._heartbeats.items() if due_s <= now_s][:count_max]:
             command = commands[key]
             self._heartbeats[key] = now_s + command["heartbeat_ms"] / 1000
-            found.append(report_of(command, "Heartbeat", waits_for="" if first == command["deployment_id"] else first))
-        return found
+            heartbeats.append(
+                build_report(
+                    command,
+                    "Heartbeat",
+                    waits_for="" if first_deployment_id == command["deployment_id"] else first_deployment_id,
+                )
+            )
+        return heartbeats
 
-    def _back_off(self, what: str, error: Exception, failures: int) -> None:
+    def _back_off(self, message: str, error: Exception, failures: int) -> None:
         if failures in (1, 10) or failures % 100 == 0:
-            self._log("warning", what, action="deploy.agent.waiting", reason=str(error), attempts=failures)
+            self._log("warning", message, action="deploy.agent.waiting", reason=str(error), attempts=failures)
         time.sleep(backoff_s(failures))
 
 
-def _claimed(envelope: Document) -> Document:
+def _decode_unverified(envelope: Document) -> Document:
     """Returns the command in an envelope without verifying it; empty if the payload is malformed."""
     try:
         command: Document = json.loads(binascii.a2b_base64(envelope["payload"]))
-        key_of(command), deployment_of(command)
+        command_key(command), deployment_key(command)
     except (LookupError, TypeError, ValueError, RecursionError):
         return {}
     return command

@@ -22,9 +22,9 @@ import msgspec
 
 from sixfold import clock as clocks
 from sixfold_functions.deploy.agent import messages
-from sixfold_functions.deploy.agent.gateway_client import REGION, Connection, RefusedError, UnreachableError
+from sixfold_functions.deploy.agent.gateway_client import REGION, Connection, RejectedError, UnreachableError
 
-REQUEST_S = 10.0
+REQUEST_TIMEOUT_S = 10.0
 """Timeout for receiving a request."""
 REQUEST_BYTES_MAX = 16 * 1024
 CONNECTIONS_MAX = 64
@@ -32,21 +32,21 @@ CONNECTIONS_MAX = 64
 _PATH = b"/credentials"
 
 
-class Endpoint:
+class CredentialsEndpoint:
     """An HTTP endpoint from which deployment scripts get the credentials of the instance's IAM role.
 
     It serves the scripts of one command that the agent runs.
     """
 
-    def __init__(self, folder: Path, connection: Connection, clock: clocks.Clock) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, connection: Connection, clock: clocks.Clock) -> None:
+        self._directory = directory
         self._connection = connection
         self._clock = clock
         self._token = secrets.token_urlsafe(32)
-        self._asking = asyncio.Lock()
-        self._lent: messages.InstanceCredentials | None = None
+        self._refresh_lock = asyncio.Lock()
+        self._credentials: messages.InstanceCredentials | None = None
         self._renew_at_s = 0.0
-        self._serving: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
         self.port = 0
 
     def environment(self, uid: int | None) -> dict[str, str]:
@@ -54,7 +54,7 @@ class Endpoint:
 
         Also writes this endpoint's access token to a file for the Unix user `uid` (None: the agent's own user).
         """
-        path = self._folder / f"{os.geteuid() if uid is None else uid}"
+        path = self._directory / f"{os.geteuid() if uid is None else uid}"
         if not path.exists():
             with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
                 file.write(self._token)
@@ -73,25 +73,25 @@ class Endpoint:
 
     def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serves a new connection, or closes it if there are too many."""
-        if len(self._serving) >= CONNECTIONS_MAX:
+        if len(self._tasks) >= CONNECTIONS_MAX:
             writer.close()
             return
         task = asyncio.create_task(self._serve(reader, writer), name="deploy.agent.credentials")
-        self._serving.add(task)
-        task.add_done_callback(self._serving.discard)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
     async def close(self) -> None:
         """Cancels all open requests."""
-        for task in self._serving:
+        for task in self._tasks:
             task.cancel()
-        await asyncio.gather(*self._serving, return_exceptions=True)
+        await asyncio.gather(*self._tasks, return_exceptions=True)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         http = h11.Connection(h11.SERVER, max_incomplete_event_size=REQUEST_BYTES_MAX)
         try:
-            async with asyncio.timeout(REQUEST_S):
-                request = await _request(http, reader)
-            status, body = await self._answer(request)
+            async with asyncio.timeout(REQUEST_TIMEOUT_S):
+                request = await _read_request(http, reader)
+            status, body = await self._respond(request)
             headers = [
                 ("Content-Type", "application/json"),
                 ("Content-Length", str(len(body))),
@@ -105,55 +105,57 @@ class Endpoint:
         finally:
             writer.close()
 
-    async def _answer(self, request: h11.Request) -> tuple[int, bytes]:
-        shown = dict(request.headers).get(b"authorization", b"")
-        if not hmac.compare_digest(shown, self._token.encode()):
-            return _refused(
+    async def _respond(self, request: h11.Request) -> tuple[int, bytes]:
+        token = dict(request.headers).get(b"authorization", b"")
+        if not hmac.compare_digest(token, self._token.encode()):
+            return _error_response(
                 401,
                 "AccessDenied",
                 "missing or wrong token; send the content of AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE as Authorization header",
             )
         if (request.method, request.target) != (b"GET", _PATH):
-            return _refused(404, "NotFound", f"expected GET {_PATH.decode()}")
+            return _error_response(404, "NotFound", f"expected GET {_PATH.decode()}")
         try:
-            return 200, msgspec.json.encode(await self._current())
-        except RefusedError as error:
-            return _refused(403, "AccessDenied", str(error))
+            return 200, msgspec.json.encode(await self._get_credentials())
+        except RejectedError as error:
+            return _error_response(403, "AccessDenied", str(error))
         except UnreachableError as error:
-            return _refused(503, "ServiceUnavailable", str(error))
+            return _error_response(503, "ServiceUnavailable", str(error))
 
-    async def _current(self) -> messages.InstanceCredentials:
+    async def _get_credentials(self) -> messages.InstanceCredentials:
         """Returns cached credentials, or new ones after half of their lifetime.
 
         If the gateway is unavailable, returns the old ones until they expire.
         """
-        async with self._asking:
+        async with self._refresh_lock:
             now_s = self._clock.now()
-            if self._lent is None or now_s >= self._renew_at_s:
+            if self._credentials is None or now_s >= self._renew_at_s:
                 try:
-                    self._lent = await asyncio.to_thread(self._request_credentials)
+                    self._credentials = await asyncio.to_thread(self._request_credentials)
                 except UnreachableError:
-                    if self._lent is None or now_s >= self._lent.expiration.timestamp():
+                    if self._credentials is None or now_s >= self._credentials.expiration.timestamp():
                         raise
                 else:
-                    self._renew_at_s = (now_s + self._lent.expiration.timestamp()) / 2
-            return self._lent
+                    self._renew_at_s = (now_s + self._credentials.expiration.timestamp()) / 2
+            return self._credentials
 
     def _request_credentials(self) -> messages.InstanceCredentials:
         try:
-            return msgspec.json.decode(self._connection.credentials(), type=messages.InstanceCredentials)
+            return msgspec.json.decode(self._connection.fetch_credentials(), type=messages.InstanceCredentials)
         except msgspec.DecodeError as error:
             raise UnreachableError(f"the gateway sent an invalid response: {error}") from error
 
 
 @contextlib.asynccontextmanager
-async def lending(folder: Path, connection: Connection, clock: clocks.Clock) -> AsyncIterator[Endpoint]:
+async def serve_credentials(
+    directory: Path, connection: Connection, clock: clocks.Clock
+) -> AsyncIterator[CredentialsEndpoint]:
     """Runs the local HTTP endpoint that gives AWS credentials to deployment scripts, during the `with` block.
 
-    Token files are created in `folder`; old ones are deleted first.
+    Token files are created in `directory`; old ones are deleted first.
     """
-    _forget(folder)
-    endpoint = Endpoint(folder, connection, clock)
+    _delete_tokens(directory)
+    endpoint = CredentialsEndpoint(directory, connection, clock)
     server = await asyncio.start_server(endpoint.accept, "127.0.0.1", 0, limit=REQUEST_BYTES_MAX)
     endpoint.port = server.sockets[0].getsockname()[1]
     try:
@@ -161,16 +163,16 @@ async def lending(folder: Path, connection: Connection, clock: clocks.Clock) -> 
     finally:
         server.close()
         await endpoint.close()
-        _forget(folder)
+        _delete_tokens(directory)
 
 
-def _forget(folder: Path) -> None:
-    """Deletes the files in `folder`, which hold the tokens for the credentials endpoint."""
-    for path in folder.iterdir():
+def _delete_tokens(directory: Path) -> None:
+    """Deletes the files in `directory`, which hold the tokens for the credentials endpoint."""
+    for path in directory.iterdir():
         path.unlink()
 
 
-async def _request(http: h11.Connection, reader: asyncio.StreamReader) -> h11.Request:
+async def _read_request(http: h11.Connection, reader: asyncio.StreamReader) -> h11.Request:
     """Reads the head of a request. Raises RemoteProtocolError if the client sends none."""
     while True:
         event = http.next_event()
@@ -181,5 +183,5 @@ async def _request(http: h11.Connection, reader: asyncio.StreamReader) -> h11.Re
         http.receive_data(await reader.read(REQUEST_BYTES_MAX))
 
 
-def _refused(status: int, code: str, message: str) -> tuple[int, bytes]:
+def _error_response(status: int, code: str, message: str) -> tuple[int, bytes]:
     return status, msgspec.json.encode({"code": code, "message": message})

@@ -21,7 +21,7 @@ from typing import Any, BinaryIO
 from sixfold_functions.deploy.agent.settings import Settings
 
 REGION = "local"
-ANSWER_S = 30.0
+RESPONSE_TIMEOUT_S = 30.0
 """Longest wait for the next bytes of a response, in addition to the wait time of a long poll."""
 RESPONSE_BYTES_MAX = 1 << 20
 _SERVICE = "sixfold"
@@ -37,7 +37,7 @@ class UnreachableError(GatewayError):
     """The gateway does not respond or is temporarily unavailable. A retry may succeed."""
 
 
-class RefusedError(GatewayError):
+class RejectedError(GatewayError):
     """The gateway rejected the request. A retry does not help."""
 
 
@@ -60,7 +60,7 @@ class Connection:
                 f"{gateway} does not contain the gateway's URL ({error}); start the system, or set --gateway to a URL"
             ) from error
 
-    def commands(self, after: int, wait_s: float) -> tuple[list[dict[str, Any]], bool]:
+    def poll_commands(self, after: int, wait_s: float) -> tuple[list[dict[str, Any]], bool]:
         """Fetches this instance's signed commands from the gateway, starting after the offset given as `after`.
 
         Waits up to `wait_s` for a command. Returns the commands, and whether the instance has an IAM role.
@@ -69,24 +69,24 @@ class Connection:
         with self._request("GET", path, wait_s=wait_s) as response:
             body = _read(response, RESPONSE_BYTES_MAX)
         try:
-            answer = json.loads(body)
+            document = json.loads(body)
             return [
                 {
-                    "position": int(each["position"]),
-                    "payload": str(each["payload"]),
-                    "signature": str(each["signature"]),
+                    "position": int(envelope["position"]),
+                    "payload": str(envelope["payload"]),
+                    "signature": str(envelope["signature"]),
                 }
-                for each in answer["commands"]
-            ], bool(answer.get("role"))
+                for envelope in document["commands"]
+            ], bool(document.get("role"))
         except (LookupError, TypeError, ValueError, OverflowError, RecursionError) as error:
             raise UnreachableError(f"the gateway sent an invalid response: {error!r}") from error
 
-    def credentials(self) -> bytes:
+    def fetch_credentials(self) -> bytes:
         """Requests new credentials for the role of this instance. Returns `InstanceCredentials` as JSON."""
         with self._request("POST", "/identity/instance-credentials") as response:
             return _read(response, RESPONSE_BYTES_MAX)
 
-    def report(self, reports: Sequence[dict[str, Any]]) -> None:
+    def send_reports(self, reports: Sequence[dict[str, Any]]) -> None:
         """Sends the agent's status reports about its commands to the gateway, oldest first."""
         with self._request("POST", f"/deploy/agents/{self._settings.instance}/reports", json.dumps(reports).encode()):
             pass
@@ -97,7 +97,7 @@ class Connection:
         with self._request("GET", f"/deploy/artifacts/{digest}") as response:
             while chunk := _read(response, _CHUNK_BYTES):
                 if file.tell() + len(chunk) > bytes_max:
-                    raise RefusedError(f"the artifact is larger than {bytes_max} bytes; make it smaller")
+                    raise RejectedError(f"the artifact is larger than {bytes_max} bytes; make it smaller")
                 hasher.update(chunk)
                 file.write(chunk)
         if hasher.hexdigest() != digest:
@@ -110,9 +110,9 @@ class Connection:
             try:
                 url = urllib.parse.urlsplit(self.url())
                 target = url.path.rstrip("/") + target
-                headers = {**self._signed(method, url.netloc, target, body), "Content-Length": len(body)}
+                headers = {**self._sign(method, url.netloc, target, body), "Content-Length": len(body)}
                 head = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
-                connection = stack.enter_context(_connect(url, wait_s + ANSWER_S))
+                connection = stack.enter_context(_connect(url, wait_s + RESPONSE_TIMEOUT_S))
                 connection.sendall(f"{method} {target} HTTP/1.0\r\n{head}\r\n".encode() + body)
                 response = stack.enter_context(connection.makefile("rb"))
                 _read_head(response)
@@ -120,28 +120,28 @@ class Connection:
                 raise UnreachableError(f"the gateway does not respond: {error}") from error
             yield response
 
-    def _signed(self, method: str, host: str, target: str, body: bytes) -> dict[str, str]:
+    def _sign(self, method: str, host: str, target: str, body: bytes) -> dict[str, str]:
         """Returns the headers of a request, with its signature.
 
         `target` is the path with the query string, whose parameters must be sorted.
         """
-        stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
-        scope = (stamp[:8], REGION, _SERVICE, "aws4_request")
+        timestamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+        scope = (timestamp[:8], REGION, _SERVICE, "aws4_request")
         path, _, query = target.partition("?")
-        headers = f"host:{host}\nx-amz-date:{stamp}\n\nhost;x-amz-date"
+        headers = f"host:{host}\nx-amz-date:{timestamp}\n\nhost;x-amz-date"
         request = "\n".join((method, urllib.parse.quote(path), query, headers, _sha256(body)))
-        key = f"AWS4{_sha256(self._token())}".encode()
-        for part in (*scope, "\n".join(("AWS4-HMAC-SHA256", stamp, "/".join(scope), _sha256(request.encode())))):
+        key = f"AWS4{_sha256(self._read_token())}".encode()
+        for part in (*scope, "\n".join(("AWS4-HMAC-SHA256", timestamp, "/".join(scope), _sha256(request.encode())))):
             key = hmac.digest(key, part.encode(), "sha256")
         credential = "/".join((f"agent-{self._settings.instance}", *scope))
         return {
             "Host": host,
-            "X-Amz-Date": stamp,
+            "X-Amz-Date": timestamp,
             "Authorization": f"AWS4-HMAC-SHA256 Credential={credential}, SignedHeaders=host;x-amz-date, "
             f"Signature={key.hex()}",
         }
 
-    def _token(self) -> bytes:
+    def _read_token(self) -> bytes:
         try:
             with open(self._settings.credential, "rb") as file:
                 return file.read().strip()
@@ -156,9 +156,9 @@ def _sha256(data: bytes) -> str:
 
 
 def _connect(url: urllib.parse.SplitResult, timeout_s: float) -> socket.socket:
-    secure = url.scheme == "https"
-    connection = socket.create_connection((url.hostname, url.port or (443 if secure else 80)), timeout_s)
-    if not secure:
+    is_secure = url.scheme == "https"
+    connection = socket.create_connection((url.hostname, url.port or (443 if is_secure else 80)), timeout_s)
+    if not is_secure:
         return connection
     import ssl
 
@@ -177,15 +177,15 @@ def _read_head(response: BinaryIO) -> None:
     lines: list[bytes] = []
     while len(lines) < _HEADERS_MAX and (line := response.readline(_LINE_BYTES_MAX).strip()):
         lines.append(line.lower())
-    found = re.match(rb"http/1\.[01] ([0-9]{3})", lines[0]) if lines else None
-    if found is None:
+    match = re.match(rb"http/1\.[01] ([0-9]{3})", lines[0]) if lines else None
+    if match is None:
         raise UnreachableError("the gateway does not respond: the connection ended without an HTTP response")
-    status = int(found[1])
+    status = int(match[1])
     if 200 <= status < 300:
         return
-    said = f"the gateway responded with {status}: {_read(response, 300).decode(errors='replace')}"
+    message = f"the gateway responded with {status}: {_read(response, 300).decode(errors='replace')}"
     # A rejected signature may be temporary: the credential may not be registered yet, or this machine's clock may be
     # wrong.
     if any(line.startswith(b"x-amzn-errortype:") for line in lines) or status in (401, 408, 429) or status >= 500:
-        raise UnreachableError(said)
-    raise RefusedError(said)
+        raise UnreachableError(message)
+    raise RejectedError(message)

@@ -21,9 +21,9 @@ from typing import IO
 
 from sixfold.errors import SixfoldError
 from sixfold_functions.deploy.agent import messages
-from sixfold_functions.deploy.agent.state_folder import Folder, pinned
+from sixfold_functions.deploy.agent.state_directory import StateDirectory, open_pinned
 from sixfold_functions.deploy.revision.appspec import Script
-from sixfold_functions.sandbox import ask_to_end, describe_exit, missing, wrapper
+from sixfold_functions.sandbox import describe_exit, terminate, unavailable_reason, wrapper
 
 TAIL_BYTES = messages.LOG_TAIL_BYTES_MAX
 LOG_BYTES_MAX = 8 << 20
@@ -50,23 +50,23 @@ class ScriptError(SixfoldError):
         self.script = script
 
 
-class Log:
+class ScriptLog:
     """Writes a deployment's scripts.log up to the size limit, and keeps the latest output for reports."""
 
     def __init__(self, path: Path) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         self._file: IO[bytes] = path.open("ab")
-        self._left = LOG_BYTES_MAX - self._file.tell()
+        self._remaining_bytes = LOG_BYTES_MAX - self._file.tell()
         self._tail = b""
 
-    def line(self, text: str) -> None:
+    def write_line(self, text: str) -> None:
         """Appends a line."""
         data = f"{text}\n".encode(errors="replace")
         self._tail = (self._tail + data)[-TAIL_BYTES:]
-        if self._left > 0:
-            self._file.write(data[: self._left])
+        if self._remaining_bytes > 0:
+            self._file.write(data[: self._remaining_bytes])
             self._file.flush()
-        self._left -= len(data)
+        self._remaining_bytes -= len(data)
 
     def tail(self) -> str:
         """Returns the last `TAIL_BYTES` bytes of the output that was written since the method `mark` was called."""
@@ -75,7 +75,7 @@ class Log:
     def last_output(self) -> str:
         """Returns the log's last non-empty line if it is output of a script (stdout or stderr); otherwise ""."""
         lines = (line.partition("]") for line in reversed(self.tail().splitlines()))
-        source, _, text = next((each for each in lines if each[2].strip() or not each[1]), ("", "", ""))
+        source, _, text = next((parts for parts in lines if parts[2].strip() or not parts[1]), ("", "", ""))
         return text.rstrip() if source in ("[stdout", "[stderr") else ""
 
     def mark(self) -> None:
@@ -86,17 +86,17 @@ class Log:
 
 
 async def run(
-    folder: Path,
+    directory: Path,
     name: str,
     *,
     timeout_s: float,
     environment: Mapping[str, str],
     user: str | None,
-    log: Log,
+    log: ScriptLog,
     sandbox: Sequence[str] = (),
     program: Sequence[str] = (),
 ) -> None:
-    """Runs the deployment script `name`. `folder` has the files of the revision, and is the working directory.
+    """Runs the deployment script `name`. `directory` has the files of the revision, and is the working directory.
 
     `program` is the command that interprets the script; without it, the script is executed directly. `sandbox` is a
     command prefix from the function `sandbox.wrapper`. With this prefix, the started process is bubblewrap, which leads
@@ -104,16 +104,16 @@ async def run(
 
     Raises ScriptError if the script is missing, cannot start, fails, exceeds `timeout_s` or leaves its output open.
     """
-    path = folder / name
-    first_line = _make_ready(folder, name, log, executable=not program)
-    uid, gid, groups = identity(name, user)
+    path = directory / name
+    first_line = _prepare_script(directory, name, log, executable=not program)
+    uid, gid, groups = resolve_user(name, user)
     pumps = {"stdout": _Pump(log, "stdout"), "stderr": _Pump(log, "stderr")}
     try:
         # asyncio's subprocesses are not used, because uvloop does not support process groups and users.
         process = subprocess.Popen(  # noqa: ASYNC220 (a fork, not a wait)
-            # Other users cannot traverse the folders above a revision, so their scripts are started by relative path.
-            [*_WAIT_FOR_GO, *sandbox, *program, path if uid is None else f"./{path.relative_to(folder)}"],
-            cwd=folder,
+            # Other users cannot traverse the directories above a revision, so their scripts are started by relative path.
+            [*_WAIT_FOR_GO, *sandbox, *program, path if uid is None else f"./{path.relative_to(directory)}"],
+            cwd=directory,
             env=dict(environment),
             stdin=subprocess.PIPE,
             stdout=pumps["stdout"].write_end,
@@ -127,21 +127,21 @@ async def run(
         for pump in pumps.values():
             pump.close()
         raise ScriptError("ScriptNotExecutable", name, f"could not be started: {error}") from error
-    ended = asyncio.ensure_future(asyncio.to_thread(process.wait))
+    exit_future = asyncio.ensure_future(asyncio.to_thread(process.wait))
     watchdog = None
     try:
         watchdog = subprocess.Popen(  # noqa: ASYNC220
             [*_WATCHDOG, str(process.pid)], env={}, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, process_group=0
         )
-        _go(process)
+        _release(process)
         for pump in pumps.values():
             pump.start()
         async with asyncio.timeout(timeout_s):
-            await asyncio.gather(asyncio.shield(ended), *(pump.ended.wait() for pump in pumps.values()))
+            await asyncio.gather(asyncio.shield(exit_future), *(pump.ended.wait() for pump in pumps.values()))
     except TimeoutError:
-        left_open = ended.done()
-        await _end(process.pid, ended, sandboxed=bool(sandbox))
-        if left_open:
+        is_output_open = exit_future.done()
+        await _terminate(process.pid, exit_future, sandboxed=bool(sandbox))
+        if is_output_open:
             raise ScriptError(
                 "ScriptTimedOut",
                 name,
@@ -150,62 +150,64 @@ async def run(
             ) from None
         raise ScriptError("ScriptTimedOut", name, f"ran longer than {timeout_s:g} s and was stopped") from None
     except (asyncio.CancelledError, OSError):
-        await _end(process.pid, ended, sandboxed=bool(sandbox))
+        await _terminate(process.pid, exit_future, sandboxed=bool(sandbox))
         raise
     finally:
-        if watchdog is not None and ended.done():
+        if watchdog is not None and exit_future.done():
             watchdog.communicate(b"ended\n")
         if process.stdin is not None:
             process.stdin.close()
         for pump in pumps.values():
             pump.close()
     if process.returncode:
-        how = describe_exit(process.returncode, sandboxed=bool(sandbox))
+        exit_description = describe_exit(process.returncode, sandboxed=bool(sandbox))
         if not program and first_line.endswith(b"\r"):
             raise ScriptError(
                 "ScriptFailed", name, "failed: its lines end with CRLF, so no interpreter is found; use LF"
             )
-        last = log.last_output()
-        raise ScriptError("ScriptFailed", name, f"failed with {how}{last and f': {last}'}")
+        last_output = log.last_output()
+        raise ScriptError("ScriptFailed", name, f"failed with {exit_description}{last_output and f': {last_output}'}")
 
 
-def sandbox_of(data_dir: Path, folder: Folder, archive: Path, environment: Mapping[str, str]) -> tuple[str, ...]:
+def build_sandbox(
+    data_dir: Path, directory: StateDirectory, archive: Path, environment: Mapping[str, str]
+) -> tuple[str, ...]:
     """Returns the command prefix that runs a script in a sandbox, which hides `data_dir`; empty if there is no sandbox.
 
-    The script can write to `archive` (the folder with the revision's files), and to the instance's root, home and /tmp
-    folders. Raises SixfoldError if the sandbox does not work, but has worked for an earlier script of this system.
+    The script can write to `archive` (the directory with the revision's files), and to the instance's root, home and /tmp
+    directories. Raises SixfoldError if the sandbox does not work, but has worked for an earlier script of this system.
     """
     # A process that an earlier script left running can make the check of the sandbox fail, for example by a signal.
-    mark = folder.path.parent / ".sandboxed"
-    if not (reason := missing()):
-        mark.touch()
-    elif mark.exists():
+    marker = directory.path.parent / ".sandboxed"
+    if not (reason := unavailable_reason()):
+        marker.touch()
+    elif marker.exists():
         raise SixfoldError(
-            f"earlier scripts had a sandbox, but now {reason}. To run scripts without one, delete {mark}"
+            f"earlier scripts had a sandbox, but now {reason}. To run scripts without one, delete {marker}"
         )
-    for each in (folder.home, folder.temporary):
-        each.mkdir(mode=0o700, exist_ok=True)
+    for path in (directory.home, directory.temporary):
+        path.mkdir(mode=0o700, exist_ok=True)
     token = environment.get("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE")
     return wrapper(
         data_dir,
-        folder.temporary,
+        directory.temporary,
         readable=[Path(token)] if token else [],
-        writable=[archive, folder.root, folder.home],
-        outlived=True,
+        writable=[archive, directory.root, directory.home],
+        survives_parent=True,
     )
 
 
-def _make_ready(folder: Path, name: str, log: Log, *, executable: bool) -> bytes:
-    """Checks that the script `name` is a file in the revision's `folder`. Returns the script's first line.
+def _prepare_script(directory: Path, name: str, log: ScriptLog, *, executable: bool) -> bytes:
+    """Checks that the script `name` is a file in the revision's `directory`. Returns the script's first line.
 
     If `executable` is true, also makes the script executable.
     """
     try:
-        with pinned(folder / name, folder) as script:
+        with open_pinned(directory / name, directory) as script:
             if not script.is_file():
                 raise ScriptError("ScriptNotExecutable", name, "is not a file")
             if executable and not os.access(script, os.X_OK):
-                log.line(f"[agent]{name} was not executable; set the executable bit")
+                log.write_line(f"[agent]{name} was not executable; set the executable bit")
                 script.chmod(script.stat().st_mode | 0o111)
             with script.open("rb") as file:
                 return file.read(256).partition(b"\n")[0]
@@ -215,7 +217,7 @@ def _make_ready(folder: Path, name: str, log: Log, *, executable: bool) -> bytes
         raise ScriptError("ScriptNotExecutable", name, f"cannot be executed: {error.strerror}") from None
 
 
-def identity(name: str, user: str | None) -> tuple[int | None, int | None, list[int] | None]:
+def resolve_user(name: str, user: str | None) -> tuple[int | None, int | None, list[int] | None]:
     """Returns uid, gid and supplementary groups for the script `name`. All are None for the agent's own user.
 
     Raises ScriptError if the script cannot run as `user`.
@@ -235,29 +237,29 @@ def identity(name: str, user: str | None) -> tuple[int | None, int | None, list[
     return entry.pw_uid, entry.pw_gid, os.getgrouplist(user, entry.pw_gid)
 
 
-def _go(process: subprocess.Popen[bytes]) -> None:
+def _release(process: subprocess.Popen[bytes]) -> None:
     assert process.stdin is not None
     with contextlib.suppress(BrokenPipeError):
         process.stdin.write(b"go\n")
         process.stdin.flush()
 
 
-async def _end(pid: int, ended: asyncio.Future[int], *, sandboxed: bool) -> None:
+async def _terminate(pid: int, exit_future: asyncio.Future[int], *, sandboxed: bool) -> None:
     """Sends SIGTERM to a script's process group, and SIGKILL at most `KILL_AFTER_S` seconds later."""
     if sandboxed:
-        ask_to_end(pid)
+        terminate(pid)
     elif not _signal(pid, signal.SIGTERM):
         return
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(KILL_AFTER_S):
-            await asyncio.shield(ended)
+            await asyncio.shield(exit_future)
     _signal(pid, signal.SIGKILL)
-    await ended
+    await exit_future
 
 
-def _signal(group: int, number: int) -> bool:
+def _signal(group: int, signal_number: int) -> bool:
     try:
-        os.killpg(group, number)
+        os.killpg(group, signal_number)
     except ProcessLookupError:
         return False
     return True
@@ -266,7 +268,7 @@ def _signal(group: int, number: int) -> bool:
 class _Pump:
     """Copies one output stream of a script to the log, line by line, until all processes have closed it."""
 
-    def __init__(self, log: Log, name: str) -> None:
+    def __init__(self, log: ScriptLog, name: str) -> None:
         self._log = log
         self._name = name
         self._read_end, self.write_end = os.pipe()
@@ -279,10 +281,10 @@ class _Pump:
     def start(self) -> None:
         os.close(self.write_end)
         self.write_end = -1
-        asyncio.get_running_loop().add_reader(self._read_end, self._readable)
+        asyncio.get_running_loop().add_reader(self._read_end, self._on_readable)
         self._reading = True
 
-    def _readable(self) -> None:
+    def _on_readable(self) -> None:
         try:
             data = os.read(self._read_end, 1 << 16)
         except BlockingIOError:
@@ -292,13 +294,13 @@ class _Pump:
             lines.append(self._line)
             self._line = ""
         for line in lines:
-            self._log.line(f"[{self._name}]{line}")
+            self._log.write_line(f"[{self._name}]{line}")
         if not data:
             self._finish()
 
     def _finish(self) -> None:
         if self._line:
-            self._log.line(f"[{self._name}]{self._line}")
+            self._log.write_line(f"[{self._name}]{self._line}")
             self._line = ""
         if self._reading:
             asyncio.get_running_loop().remove_reader(self._read_end)
@@ -335,21 +337,21 @@ async def run_playbook(
     playbook: Script,
     *,
     environment: Mapping[str, str],
-    log: Log,
+    log: ScriptLog,
     sandbox: Sequence[str],
     temporary: Path | None,
 ) -> None:
-    """Runs an Ansible playbook as a deployment hook. `temporary` is the sandbox's folder for temporary files."""
+    """Runs an Ansible playbook as a deployment hook. `temporary` is the sandbox's directory for temporary files."""
     name = playbook.location
     if shutil.which(ANSIBLE, path=environment["PATH"]) is None:
         problem = f"needs {ANSIBLE}, which is not in the agent's PATH; install ansible-core on this instance"
         raise ScriptError("ScriptNotExecutable", name, problem)
-    uid, gid, _ = identity(name, playbook.runas)
+    uid, gid, _ = resolve_user(name, playbook.runas)
     # Ansible's own temporary files are in the user's home by default, which may be missing or outside the sandbox.
     scratch = Path(tempfile.mkdtemp(prefix="sixfold-ansible-", dir=temporary))
     try:
         if uid is not None and gid is not None:
-            # Ansible opens files by their absolute paths, and other users cannot access the revision's folder.
+            # Ansible opens files by their absolute paths, and other users cannot access the revision's directory.
             archive = await asyncio.to_thread(shutil.copytree, archive, scratch / "revision", symlinks=True)
             os.chown(scratch, uid, gid)
         await run(

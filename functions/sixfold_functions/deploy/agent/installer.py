@@ -1,4 +1,4 @@
-"""Installs a revision on an instance (the step Install): creates folders, copies files and sets permissions.
+"""Installs a revision on an instance (the step Install): creates directories, copies files and sets permissions.
 
 The files of the last revision are removed first. Then the whole plan is made and written to disk, before the first path
 is created. Paths are absolute paths of the instance, below its root.
@@ -24,7 +24,7 @@ import msgspec
 
 from sixfold.errors import SixfoldError
 from sixfold.files import private_files
-from sixfold_functions.deploy.agent.state_folder import Folder, OutsideRootError, pinned
+from sixfold_functions.deploy.agent.state_directory import OutsideRootError, StateDirectory, open_pinned
 from sixfold_functions.deploy.revision.appspec import AppSpec, FileExists, Permission
 from sixfold_functions.policy import wildcards
 
@@ -34,7 +34,7 @@ class InstallError(SixfoldError):
 
 
 class Mkdir(msgspec.Struct, frozen=True, tag="mkdir", tag_field="type"):
-    """Create a folder."""
+    """Create a directory."""
 
     path: str
 
@@ -47,14 +47,14 @@ class Copy(msgspec.Struct, frozen=True, tag="copy", tag_field="type"):
 
 
 class Chmod(msgspec.Struct, frozen=True, tag="chmod", tag_field="type"):
-    """Set the mode of a file or folder that the plan creates."""
+    """Set the mode of a file or directory that the plan creates."""
 
     path: str
     mode: int
 
 
 class Chown(msgspec.Struct, frozen=True, tag="chown", tag_field="type"):
-    """A step of an installation plan: sets the owner and group of a file or folder that the plan creates."""
+    """A step of an installation plan: sets the owner and group of a file or directory that the plan creates."""
 
     path: str
     owner: str | None
@@ -70,66 +70,66 @@ class Plan(msgspec.Struct, frozen=True):
     instructions: list[Instruction]
 
     @property
-    def made(self) -> list[str]:
+    def created_paths(self) -> list[str]:
         """Paths that the plan creates, in order. They are recorded so that the next deployment can remove them."""
-        return [each.path for each in self.instructions if isinstance(each, Mkdir | Copy)]
+        return [instruction.path for instruction in self.instructions if isinstance(instruction, Mkdir | Copy)]
 
 
-def make(spec: AppSpec, archive: Path, on_instance: Callable[[str], Path]) -> Plan:
+def build_plan(spec: AppSpec, archive: Path, on_instance: Callable[[str], Path]) -> Plan:
     """Plans how to put the unpacked `archive` on the instance. Raises InstallError if that is impossible.
 
     `on_instance` maps a path of the instance to its real path.
     """
-    builder = _Builder(spec, on_instance)
+    builder = _PlanBuilder(spec, on_instance)
     for mapping in spec.files:
-        for source, path in _sources(archive / mapping.source, mapping.destination, archive):
+        for source, path in _walk_sources(archive / mapping.source, mapping.destination, archive):
             builder.copy(source, path)
     for permission in spec.permissions:
-        builder.permit(permission)
+        builder.add_permission(permission)
     return Plan([*builder.instructions, *builder.permissions])
 
 
-def _sources(source: Path, destination: str, archive: Path) -> Iterator[tuple[Path, str]]:
-    """Yields (source, destination) for everything below `source`; folders come before their content."""
-    if not _is_folder(source):
+def _walk_sources(source: Path, destination: str, archive: Path) -> Iterator[tuple[Path, str]]:
+    """Yields (source, destination) for everything below `source`; directories come before their content."""
+    if not _is_directory(source):
         yield source, posixpath.join(destination, source.name)
         return
     yield source, destination
-    with pinned(source, archive) as folder:
-        names = sorted(os.listdir(folder))
+    with open_pinned(source, archive) as directory:
+        names = sorted(os.listdir(directory))
     for child in (source / name for name in names):
-        below = posixpath.join(destination, child.name) if _is_folder(child) else destination
-        yield from _sources(child, below, archive)
+        child_destination = posixpath.join(destination, child.name) if _is_directory(child) else destination
+        yield from _walk_sources(child, child_destination, archive)
 
 
-def _is_folder(path: Path) -> bool:
+def _is_directory(path: Path) -> bool:
     return path.is_dir() and not path.is_symlink()
 
 
-class _Builder:
+class _PlanBuilder:
     def __init__(self, spec: AppSpec, on_instance: Callable[[str], Path]) -> None:
         self._spec = spec
         self._on_instance = on_instance
         self.instructions: list[Mkdir | Copy] = []
         self.permissions: list[Instruction] = []
         self._copies: dict[str, Path] = {}
-        self._folders: set[str] = set()
+        self._directories: set[str] = set()
         self._permitted: dict[str, int] = {}
 
     def copy(self, source: Path, path: str) -> None:
-        if _is_folder(source):
-            self._folder(path)
+        if _is_directory(source):
+            self._add_directory(path)
             return
-        self._folder(posixpath.dirname(path))
+        self._add_directory(posixpath.dirname(path))
         if path in self._copies:
             raise InstallError(f"`files` maps two sources to {path}; the first is {self._copies[path].name}")
-        if path in self._folders:
-            raise InstallError(f"{path} would be a file and a folder")
+        if path in self._directories:
+            raise InstallError(f"{path} would be a file and a directory")
         self._copies[path] = source
-        place = self._on_instance(path)
-        if _is_folder(place):
-            raise InstallError(f"{path} is a folder on the instance, but a file in the revision")
-        if place.exists() or place.is_symlink():
+        real_path = self._on_instance(path)
+        if _is_directory(real_path):
+            raise InstallError(f"{path} is a directory on the instance, but a file in the revision")
+        if real_path.exists() or real_path.is_symlink():
             if self._spec.file_exists in (None, FileExists.DISALLOW):
                 raise InstallError(
                     f"{path} exists on the instance and was not installed by the last deployment; remove it, or set "
@@ -139,23 +139,23 @@ class _Builder:
                 return
         self.instructions.append(Copy(str(source), path))
 
-    def _folder(self, path: str) -> None:
-        if path in self._folders or path == "/":
+    def _add_directory(self, path: str) -> None:
+        if path in self._directories or path == "/":
             return
-        self._folder(posixpath.dirname(path))
+        self._add_directory(posixpath.dirname(path))
         if path in self._copies:
-            raise InstallError(f"{path} would be a file and a folder")
-        place = self._on_instance(path)
-        if not place.is_dir() and (place.exists() or place.is_symlink()):
-            raise InstallError(f"{path} is a file on the instance, but a folder in the revision")
-        self._folders.add(path)
-        if not place.is_dir():
+            raise InstallError(f"{path} would be a file and a directory")
+        real_path = self._on_instance(path)
+        if not real_path.is_dir() and (real_path.exists() or real_path.is_symlink()):
+            raise InstallError(f"{path} is a file on the instance, but a directory in the revision")
+        self._directories.add(path)
+        if not real_path.is_dir():
             self.instructions.append(Mkdir(path))
 
-    def permit(self, permission: Permission) -> None:
+    def add_permission(self, permission: Permission) -> None:
         """Adds a permission from the AppSpec file to the installation plan, as CodeDeploy does.
 
-        A permission for a file applies to that file. One for a folder applies to what the plan creates in the folder.
+        A permission for a file applies to that file. One for a directory applies to what the plan creates in the directory.
         """
         if permission.object in self._copies:
             if permission.pattern != "**" or permission.excepts:
@@ -167,12 +167,15 @@ class _Builder:
                 self._set(permission, permission.object)
             return
         base = permission.object.rstrip("/") + "/"
-        made = [("directory" if isinstance(each, Mkdir) else "file", each.path) for each in self.instructions]
-        for kind, path in made:
-            below = path.removeprefix(base)
-            if kind not in permission.types or below == path or not _matches(below, permission.pattern):
+        created = [
+            ("directory" if isinstance(instruction, Mkdir) else "file", instruction.path)
+            for instruction in self.instructions
+        ]
+        for kind, path in created:
+            relative_path = path.removeprefix(base)
+            if kind not in permission.types or relative_path == path or not _matches(relative_path, permission.pattern):
                 continue
-            if not any(_matches(below, each) for each in permission.excepts):
+            if not any(_matches(relative_path, pattern) for pattern in permission.excepts):
                 self._set(permission, path)
 
     def _set(self, permission: Permission, path: str) -> None:
@@ -188,129 +191,130 @@ class _Builder:
             self.permissions.append(Chmod(path, permission.mode))
 
 
-def _matches(below: str, pattern: str) -> bool:
+def _matches(relative_path: str, pattern: str) -> bool:
     """Matches a relative path. `**` matches everything; `*` matches part of a name, but no slash."""
     if pattern == "**":
         return True
     # Path and pattern must have the same number of slashes. Then `*` cannot match a slash.
-    return below.count("/") == pattern.count("/") and wildcards.like(below, _with_stars(pattern))
+    return relative_path.count("/") == pattern.count("/") and wildcards.like(relative_path, _compile_pattern(pattern))
 
 
-@functools.lru_cache(maxsize=wildcards.READ_MAX)
-def _with_stars(pattern: str) -> wildcards.Filled:
+@functools.lru_cache(maxsize=wildcards.PARSED_MAX)
+def _compile_pattern(pattern: str) -> wildcards.ResolvedPattern:
     """Compiles `pattern`. Only `*` is a wildcard; a question mark matches itself."""
-    return wildcards.filled((char, char != "*") for char in pattern)
+    return wildcards.resolve_pattern((char, char != "*") for char in pattern)
 
 
 # Install removes the files of the last revision, then executes the plan for the new one.
-#
 # After a crash: the manifest is written before the first path is created, so the next deployment knows what to remove.
 # Removal is idempotent, and the old manifest is deleted only after everything in it is removed.
 
-_NEW = ".sixfold-new"
+_TEMPORARY_NAME = ".sixfold-new"
 """Name of a file during the copy. It is renamed when it is complete."""
 
 
-def install(folder: Folder, group_id: str, spec: AppSpec, archive: Path) -> Plan:
+def install(directory: StateDirectory, group_id: str, spec: AppSpec, archive: Path) -> Plan:
     """Installs the files of the revision in `archive` on this instance. Returns the installation plan that it ran.
 
     Raises InstallError, OutsideRootError or OSError.
     """
-    undo(folder, group_id)
-    plan = make(spec, archive, folder.on_instance)
-    private_files.replace(folder.plan(group_id), msgspec.json.encode(plan))
-    private_files.replace(folder.cleanup(group_id), "".join(f"{path}\n" for path in plan.made).encode())
+    undo(directory, group_id)
+    plan = build_plan(spec, archive, directory.on_instance)
+    private_files.replace(directory.plan(group_id), msgspec.json.encode(plan))
+    private_files.replace(
+        directory.cleanup_manifest(group_id), "".join(f"{path}\n" for path in plan.created_paths).encode()
+    )
     for instruction in plan.instructions:
-        _carry_out(folder, archive, instruction)
+        _execute(directory, archive, instruction)
     return plan
 
 
-def undo(folder: Folder, group_id: str) -> None:
-    """Removes the files and folders that the group's last Install created, newest first.
+def undo(directory: StateDirectory, group_id: str) -> None:
+    """Removes the files and directories that the group's last Install created, newest first.
 
-    Keeps folders that are not empty. Does nothing if there is no cleanup manifest, the file that lists these paths.
+    Keeps directories that are not empty. Does nothing if there is no cleanup manifest, the file that lists these paths.
     """
-    manifest = folder.cleanup(group_id)
+    manifest = directory.cleanup_manifest(group_id)
     try:
         text = manifest.read_text()
     except FileNotFoundError:
         return
     # A last line without a newline is from an interrupted write; its path was not created.
-    places = [folder.root / path.lstrip("/") for path in text.split("\n")[:-1] if path]
-    # If a folder is missing, or a script has replaced it by a link that leads out, there is nothing to remove.
-    gone = contextlib.suppress(FileNotFoundError, NotADirectoryError, OutsideRootError)
-    for place in places:  # the AppSpec's permissions may have closed a folder to the agent
-        if os.path.isdir(place) and not os.path.islink(place) and not os.access(place, os.W_OK | os.X_OK):
-            with gone, contextlib.suppress(PermissionError), pinned(place, folder.root) as closed:
-                closed.chmod(closed.stat().st_mode | stat.S_IRWXU)
-    for place in reversed(places):
-        with gone, pinned(place.parent, folder.root) as parent:
-            _remove(parent / place.name)
+    real_paths = [directory.root / path.lstrip("/") for path in text.split("\n")[:-1] if path]
+    # If a directory is missing, or a script has replaced it by a link that leads out, there is nothing to remove.
+    ignore_missing = contextlib.suppress(FileNotFoundError, NotADirectoryError, OutsideRootError)
+    for real_path in real_paths:  # the AppSpec's permissions may have closed a directory to the agent
+        if os.path.isdir(real_path) and not os.path.islink(real_path) and not os.access(real_path, os.W_OK | os.X_OK):
+            with ignore_missing, contextlib.suppress(PermissionError), open_pinned(real_path, directory.root) as pinned:
+                pinned.chmod(pinned.stat().st_mode | stat.S_IRWXU)
+    for real_path in reversed(real_paths):
+        with ignore_missing, open_pinned(real_path.parent, directory.root) as parent:
+            _remove(parent / real_path.name)
     manifest.unlink()
 
 
-def _remove(place: Path) -> None:
-    place.with_name(_NEW).unlink(missing_ok=True)
-    if place.is_symlink() or not place.is_dir():
-        place.unlink(missing_ok=True)
+def _remove(real_path: Path) -> None:
+    real_path.with_name(_TEMPORARY_NAME).unlink(missing_ok=True)
+    if real_path.is_symlink() or not real_path.is_dir():
+        real_path.unlink(missing_ok=True)
         return
     try:
-        place.rmdir()
+        real_path.rmdir()
     except OSError as error:
         if error.errno not in (errno.ENOTEMPTY, errno.EEXIST):
             raise
 
 
-def _carry_out(folder: Folder, archive: Path, instruction: Instruction) -> None:
-    named = folder.root / instruction.path.lstrip("/")
-    with pinned(named.parent, folder.root) as parent:
-        place = parent / named.name
+def _execute(directory: StateDirectory, archive: Path, instruction: Instruction) -> None:
+    path = directory.root / instruction.path.lstrip("/")
+    with open_pinned(path.parent, directory.root) as parent:
+        real_path = parent / path.name
         match instruction:
             case Mkdir():
-                place.mkdir(exist_ok=True)
+                real_path.mkdir(exist_ok=True)
             case Copy():
-                _copy(Path(instruction.source), archive, place)
+                _copy(Path(instruction.source), archive, real_path)
             case Chmod():
-                with pinned(place, folder.root) as made:
-                    made.chmod(instruction.mode)
+                with open_pinned(real_path, directory.root) as pinned:
+                    pinned.chmod(instruction.mode)
             case Chown():
-                _chown(place, instruction)
+                _chown(real_path, instruction)
 
 
-def _copy(source: Path, archive: Path, place: Path) -> None:
-    new = place.with_name(_NEW)
-    new.unlink(missing_ok=True)
-    with pinned(source.parent, archive) as folder:
-        if (folder / source.name).is_symlink():
-            new.symlink_to((folder / source.name).readlink())
+def _copy(source: Path, archive: Path, real_path: Path) -> None:
+    temporary = real_path.with_name(_TEMPORARY_NAME)
+    temporary.unlink(missing_ok=True)
+    with open_pinned(source.parent, archive) as directory:
+        if (directory / source.name).is_symlink():
+            temporary.symlink_to((directory / source.name).readlink())
         else:
-            with pinned(folder / source.name, archive) as file:
-                _copy_file(file, new, source.name)
-    new.replace(place)
+            with open_pinned(directory / source.name, archive) as file:
+                _copy_file(file, temporary, source.name)
+    temporary.replace(real_path)
 
 
-def _copy_file(file: Path, new: Path, name: str) -> None:
-    """Copies the content and mode of `file` to the path `new`, which must not exist, so that no link is followed."""
+def _copy_file(file: Path, temporary: Path, name: str) -> None:
+    """Copies the content and mode of `file` to the path `temporary`, which must not exist, so that no link is followed."""
     status = file.stat()
     if not stat.S_ISREG(status.st_mode):
         raise InstallError(
-            f"{name} in the revision has an unsupported type, and was created by a script; expected a file, a folder or a link"
+            f"{name} in the revision has an unsupported type, and was created by a script; expected a file, a directory or a link"
         )
-    with file.open("rb") as old, new.open("xb") as copy:
-        shutil.copyfileobj(old, copy, 1 << 18)
-        os.fchmod(copy.fileno(), stat.S_IMODE(status.st_mode))
+    with file.open("rb") as source_file, temporary.open("xb") as target_file:
+        shutil.copyfileobj(source_file, target_file, 1 << 18)
+        os.fchmod(target_file.fileno(), stat.S_IMODE(status.st_mode))
 
 
-def _chown(place: Path, wanted: Chown) -> None:
+def _chown(real_path: Path, instruction: Chown) -> None:
     try:
-        owner = pwd.getpwnam(wanted.owner).pw_uid if wanted.owner else -1
-        group = grp.getgrnam(wanted.group).gr_gid if wanted.group else -1
+        owner = pwd.getpwnam(instruction.owner).pw_uid if instruction.owner else -1
+        group = grp.getgrnam(instruction.group).gr_gid if instruction.group else -1
     except KeyError as error:
-        raise InstallError(f"permissions of {wanted.path}: {error.args[0]} on this instance") from None
+        raise InstallError(f"permissions of {instruction.path}: {error.args[0]} on this instance") from None
     try:
-        os.chown(place, owner, group, follow_symlinks=False)
+        os.chown(real_path, owner, group, follow_symlinks=False)
     except PermissionError:
         raise InstallError(
-            f"permissions of {wanted.path}: only root may give files to {wanted.owner}:{wanted.group}; "
+            f"permissions of {instruction.path}: only root may give files to {instruction.owner}:{instruction.group}; "
             "run the agent as root, or remove owner and group from the AppSpec"
         ) from None

@@ -18,7 +18,7 @@ LOG_TAIL_BYTES_MAX = 2048
 
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=200)]
 Text = Annotated[str, msgspec.Meta(max_length=200)]
-Moment = Annotated[int, msgspec.Meta(ge=0, le=1 << 53)]
+Milliseconds = Annotated[int, msgspec.Meta(ge=0, le=1 << 53)]
 
 
 class Envelope(msgspec.Struct, frozen=True):
@@ -69,7 +69,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     error_code: Text = ""
     script: Annotated[str, msgspec.Meta(max_length=1024)] = ""
     log_tail: Annotated[str, msgspec.Meta(max_length=LOG_TAIL_BYTES_MAX)] = ""
-    budget_ms: Moment = 0
-    started_at_ms: Moment = 0
-    ended_at_ms: Moment = 0
+    budget_ms: Milliseconds = 0
+    started_at_ms: Milliseconds = 0
+    ended_at_ms: Milliseconds = 0
     waits_for: Text = ""

@@ -1,7 +1,7 @@
 """The agent's child process: verifies one command, runs its lifecycle events in order, and reports each one.
 
-It talks to its parent (`agent.py`) in lines of JSON on standard input and output. It reads a `_Request` and answers with
-`{"refused": REASON}`, where an empty reason means that the command is valid. After `{"run": true}` it writes reports.
+It talks to its parent (`agent.py`) in lines of JSON on standard input and output. It reads a `_Request` and responds with
+`{"rejected": REASON}`, where an empty reason means that the command is valid. After `{"run": true}` it writes reports.
 `{"stop": REASON}` ends the command early. If the input ends, the process ends at once, and its script with it.
 """
 
@@ -30,13 +30,13 @@ from sixfold_functions.deploy.agent import hook_script, installer, messages
 from sixfold_functions.deploy.agent.agent import backoff_s
 from sixfold_functions.deploy.agent.gateway_client import Connection, GatewayError, UnreachableError
 from sixfold_functions.deploy.agent.settings import Settings
-from sixfold_functions.deploy.agent.state_folder import Folder, safe_name
+from sixfold_functions.deploy.agent.state_directory import StateDirectory, safe_name
 from sixfold_functions.deploy.revision import appspec, bundle
 from sixfold_functions.deploy.signed_command import Command
 from sixfold_functions.sandbox import search_path
 
 if TYPE_CHECKING:
-    from sixfold_functions.deploy.agent.credentials_endpoint import Endpoint
+    from sixfold_functions.deploy.agent.credentials_endpoint import CredentialsEndpoint
 
 DOWNLOAD_S_MAX = 600
 """Time limit of DownloadBundle, including retries."""
@@ -63,7 +63,7 @@ class _Job(NamedTuple):
     """The async function that performs a lifecycle event of a deployment, and its time limit in seconds."""
 
     budget_s: float
-    do: Callable[[], Awaitable[None]]
+    run: Callable[[], Awaitable[None]]
 
 
 class _Runner:
@@ -72,49 +72,51 @@ class _Runner:
     def __init__(self, command: Command, settings: Settings, clock: clocks.Clock) -> None:
         self._command = command
         self._data_dir = settings.data_dir
-        self._folder = Folder(Path(settings.folder))
+        self._directory = StateDirectory(Path(settings.directory))
         self._connection = Connection(settings)
         self._clock = clock
-        self._endpoint: Endpoint | None = None
+        self._endpoint: CredentialsEndpoint | None = None
         self._group_id = safe_name(command.group_id)
-        self._revision = self._folder.revision(self._group_id, command.deployment_id)
+        self._revision = self._directory.revision(self._group_id, command.deployment_id)
         self._interruptible: asyncio.Future[None] | None = None
-        self._stopped = ""
+        self._stop_reason = ""
 
     def stop(self, reason: str) -> None:
         """Cancels the running script or download. The command ends after the current lifecycle event."""
-        if not self._stopped and self._interruptible is not None:
+        if not self._stop_reason and self._interruptible is not None:
             self._interruptible.cancel()
-        self._stopped = self._stopped or reason
+        self._stop_reason = self._stop_reason or reason
 
     async def run(self, *, role: bool) -> messages.Report:
         """Runs the command's lifecycle events in order, until one fails.
 
         Each event gives a report. The last report is returned, and the earlier ones are sent to the parent process.
         """
-        self._folder.make()
+        self._directory.create()
         # The process of an agent that was killed may not have ended yet.
-        await asyncio.to_thread(FileLock(self._folder.path / "command.lock").acquire, wait=True)
+        await asyncio.to_thread(FileLock(self._directory.path / "command.lock").acquire, wait=True)
         async with contextlib.AsyncExitStack() as stack:
-            log = stack.enter_context(contextlib.closing(hook_script.Log(self._revision / "logs" / "scripts.log")))
+            log = stack.enter_context(
+                contextlib.closing(hook_script.ScriptLog(self._revision / "logs" / "scripts.log"))
+            )
             if role:
-                from sixfold_functions.deploy.agent.credentials_endpoint import lending
+                from sixfold_functions.deploy.agent.credentials_endpoint import serve_credentials
 
                 self._endpoint = await stack.enter_async_context(
-                    lending(self._folder.tokens, self._connection, self._clock)
+                    serve_credentials(self._directory.tokens, self._connection, self._clock)
                 )
             for event in self._command.events:
                 report = await self._run_event(event, log)
                 if report.status == "Failed" or event == self._command.events[-1]:
                     break
                 _send(report)
-        await asyncio.to_thread(self._folder.prune, self._group_id, self._command.deployment_id)
+        await asyncio.to_thread(self._directory.prune, self._group_id, self._command.deployment_id)
         return report
 
-    async def _run_event(self, event: str, log: hook_script.Log) -> messages.Report:
+    async def _run_event(self, event: str, log: hook_script.ScriptLog) -> messages.Report:
         """Runs a lifecycle event, and returns the report of its end."""
         command = self._command
-        begun = messages.Report(
+        report = messages.Report(
             group_id=command.group_id,
             deployment_id=command.deployment_id,
             command_id=command.command_id,
@@ -122,68 +124,72 @@ class _Runner:
             lifecycle_event=event,
             started_at_ms=clocks.now_ms(self._clock),
         )
-        result: dict[str, Any] = {"status": "Skipped", "message": "no script"}
+        outcome: dict[str, Any] = {"status": "Skipped", "message": "no script"}
         log.mark()
         try:
-            if self._stopped:
-                raise StoppedError(self._stopped)
-            if job := self._job(event, log):
-                _send(msgspec.structs.replace(begun, budget_ms=int(job.budget_s * 1000)))
-                await job.do()
-                result = {"status": "Succeeded"}
+            if self._stop_reason:
+                raise StoppedError(self._stop_reason)
+            if job := self._build_job(event, log):
+                _send(msgspec.structs.replace(report, budget_ms=int(job.budget_s * 1000)))
+                await job.run()
+                outcome = {"status": "Succeeded"}
         except (SixfoldError, GatewayError, OSError) as error:
-            log.line(f"[agent]{event} failed: {error}")
+            log.write_line(f"[agent]{event} failed: {error}")
             message = (
                 str(error).encode(errors="replace").decode()[:_MESSAGE_CHARS_MAX]
             )  # a file's name may be any bytes
-            if event in command.ignore_failures and not self._stopped:
-                result = {"status": "Skipped", "message": f"failure ignored: {message}"}
+            if event in command.ignore_failures and not self._stop_reason:
+                outcome = {"status": "Skipped", "message": f"failure ignored: {message}"}
             else:
-                result = {"status": "Failed", "message": message, "error_code": "UnknownError"}
+                outcome = {"status": "Failed", "message": message, "error_code": "UnknownError"}
                 if isinstance(error, hook_script.ScriptError):
-                    result |= {"error_code": error.code, "script": error.script[:_SCRIPT_CHARS_MAX]}
-        return msgspec.structs.replace(begun, **result, log_tail=log.tail(), ended_at_ms=clocks.now_ms(self._clock))
+                    outcome |= {"error_code": error.code, "script": error.script[:_SCRIPT_CHARS_MAX]}
+        return msgspec.structs.replace(report, **outcome, log_tail=log.tail(), ended_at_ms=clocks.now_ms(self._clock))
 
-    def _job(self, event: str, log: hook_script.Log) -> _Job | None:
+    def _build_job(self, event: str, log: hook_script.ScriptLog) -> _Job | None:
         if event == "DownloadBundle":
             return _Job(DOWNLOAD_S_MAX, self._download)
         if event == "Install":
             return _Job(INSTALL_S_MAX, lambda: asyncio.to_thread(self._install))
-        revision = self._revision if (self._revision / "spec").exists() else self._folder.last_install(self._group_id)
-        if revision is None or not (scripts := _spec_of(revision).hooks.get(event)):
+        revision = (
+            self._revision if (self._revision / "spec").exists() else self._directory.last_install(self._group_id)
+        )
+        if revision is None or not (scripts := _read_spec(revision).hooks.get(event)):
             return None
 
         async def run_scripts() -> None:
-            for each in scripts:
-                log.line(f"LifecycleEvent - {event}")
-                log.line(f"Script - {each.location}")
-                await self._until_stopped(functools.partial(self._run_script, event, each, revision / "archive", log))
+            for script in scripts:
+                log.write_line(f"LifecycleEvent - {event}")
+                log.write_line(f"Script - {script.location}")
+                await self._run_until_stopped(
+                    functools.partial(self._run_script, event, script, revision / "archive", log)
+                )
 
-        return _Job(min(sum(each.timeout_s for each in scripts), appspec.TIMEOUT_S_MAX), run_scripts)
+        return _Job(min(sum(script.timeout_s for script in scripts), appspec.TIMEOUT_S_MAX), run_scripts)
 
-    async def _until_stopped(self, work: Callable[[], Awaitable[None]]) -> None:
+    async def _run_until_stopped(self, work: Callable[[], Awaitable[None]]) -> None:
         """Runs `work`. Raises StoppedError if a call of the method `stop` cancels the work."""
-        if self._stopped:
-            raise StoppedError(self._stopped)
+        if self._stop_reason:
+            raise StoppedError(self._stop_reason)
         self._interruptible = asyncio.ensure_future(work())
         try:
             await self._interruptible
         except asyncio.CancelledError:
-            raise StoppedError(self._stopped) from None
+            raise StoppedError(self._stop_reason) from None
 
-    async def _run_script(self, event: str, script: appspec.Script, archive: Path, log: hook_script.Log) -> None:
+    async def _run_script(self, event: str, script: appspec.Script, archive: Path, log: hook_script.ScriptLog) -> None:
         sandbox: tuple[str, ...] = ()
         if self._data_dir and script.runas is not None:
-            log.line(f"[agent]runas: {script.runas} has no effect on an instance that `sixfold up` starts")
+            log.write_line(f"[agent]runas: {script.runas} has no effect on an instance that `sixfold up` starts")
             script = dataclasses.replace(script, runas=None)
-        environment = self._environment(event, script)
+        environment = self._build_environment(event, script)
         if self._data_dir:
-            environment["HOME"] = str(self._folder.home)
+            environment["HOME"] = str(self._directory.home)
             sandbox = await asyncio.to_thread(
-                hook_script.sandbox_of, Path(self._data_dir), self._folder, archive, environment
+                hook_script.build_sandbox, Path(self._data_dir), self._directory, archive, environment
             )
         if script.variables is not None:
-            temporary = self._folder.temporary if sandbox else None
+            temporary = self._directory.temporary if sandbox else None
             await hook_script.run_playbook(
                 archive, script, environment=environment, log=log, sandbox=sandbox, temporary=temporary
             )
@@ -198,9 +204,9 @@ class _Runner:
             sandbox=sandbox,
         )
 
-    def _environment(self, event: str, script: appspec.Script) -> dict[str, str]:
+    def _build_environment(self, event: str, script: appspec.Script) -> dict[str, str]:
         """Returns the whole environment of a script. Of the agent's own variables, only PATH is included."""
-        command, uid = self._command, hook_script.identity(script.location, script.runas)[0]
+        command, uid = self._command, hook_script.resolve_user(script.location, script.runas)[0]
         return {
             **command.environment,
             **(self._endpoint.environment(uid) if self._endpoint else {}),
@@ -213,17 +219,17 @@ class _Runner:
             "DEPLOYMENT_GROUP_ID": command.group_id,
             "BUNDLE_COMMIT": command.revision,
             "INSTANCE_ID": command.instance,
-            "INSTANCE_ROOT": str(self._folder.root.resolve()),
+            "INSTANCE_ROOT": str(self._directory.root.resolve()),
         }
 
     async def _download(self) -> None:
         path = self._revision / f"{safe_name(self._command.artifact)}.tar.gz"
-        kept = await asyncio.to_thread(self._folder.kept, self._command.artifact)
-        if kept is None:
-            await self._until_stopped(lambda: self._fetch(path))
-        elif kept != path:
+        cached_path = await asyncio.to_thread(self._directory.cached_artifact, self._command.artifact)
+        if cached_path is None:
+            await self._run_until_stopped(lambda: self._fetch(path))
+        elif cached_path != path:
             path.unlink(missing_ok=True)
-            path.hardlink_to(kept)
+            path.hardlink_to(cached_path)
         await asyncio.to_thread(self._unpack, path)
 
     async def _fetch(self, target: Path) -> None:
@@ -251,14 +257,14 @@ class _Runner:
         private_files.replace(self._revision / "spec", (archive / contents.spec.file).read_bytes())
 
     def _install(self) -> None:
-        spec = _spec_of(self._revision)
+        spec = _read_spec(self._revision)
         if spec.file_exists is None:
             spec = dataclasses.replace(spec, file_exists=appspec.FileExists(self._command.file_exists_behavior))
-        installer.install(self._folder, self._group_id, spec, self._revision / "archive")
-        self._folder.set_last_install(self._group_id, self._command.deployment_id)
+        installer.install(self._directory, self._group_id, spec, self._revision / "archive")
+        self._directory.set_last_install(self._group_id, self._command.deployment_id)
 
 
-def _spec_of(revision: Path) -> appspec.AppSpec:
+def _read_spec(revision: Path) -> appspec.AppSpec:
     return appspec.parse((revision / "spec").read_bytes())
 
 
@@ -288,8 +294,8 @@ async def _run(runner: _Runner, *, role: bool) -> None:
     threading.Thread(target=listen, daemon=True).start()
     try:
         _send(await runner.run(role=role))
-    except (SixfoldError, OSError) as error:  # the agent's folder cannot be written
-        _send({"refused": f"the agent cannot run the command: {error}"[:_MESSAGE_CHARS_MAX]})
+    except (SixfoldError, OSError) as error:  # the agent's directory cannot be written
+        _send({"rejected": f"the agent cannot run the command: {error}"[:_MESSAGE_CHARS_MAX]})
     os._exit(0)  # a download that was stopped may still run in its thread
 
 
@@ -298,13 +304,15 @@ def main() -> None:
     clock = clocks.SystemClock()
     try:
         request = msgspec.json.decode(_receive(), type=_Request)
-        key = signed_command.public_key(Path(request.settings.public_key))
+        key = signed_command.read_public_key(Path(request.settings.public_key))
         command = signed_command.verify(request.envelope.payload, request.envelope.signature, key)
-        signed_command.admit(command, request.settings.instance, 0 if request.accepted else clocks.now_ms(clock))
+        signed_command.check_target_and_expiry(
+            command, request.settings.instance, 0 if request.accepted else clocks.now_ms(clock)
+        )
     except (SixfoldError, OSError, msgspec.DecodeError) as error:
-        _send({"refused": str(error)[:_MESSAGE_CHARS_MAX]})
+        _send({"rejected": str(error)[:_MESSAGE_CHARS_MAX]})
         return
-    _send({"refused": ""})
+    _send({"rejected": ""})
     _receive()
     asyncio.run(_run(_Runner(command, request.settings, clock), role=request.role))
 

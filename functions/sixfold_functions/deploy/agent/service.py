@@ -1,4 +1,4 @@
-"""Runs agents on the same machine as the system, with their files in the system's data folder."""
+"""Runs agents on the same machine as the system, with their files in the system's data directory."""
 
 from __future__ import annotations
 
@@ -15,25 +15,25 @@ from sixfold_functions.deploy.agent.agent import Agent, Log, StartError
 from sixfold_functions.deploy.agent.settings import Settings
 
 
-def folder_of(data_dir: Path, instance: str) -> Path:
-    """Returns the folder of a deployment instance whose agent runs on this machine."""
+def instance_directory(data_dir: Path, instance: str) -> Path:
+    """Returns the directory of a deployment instance whose agent runs on this machine."""
     return data_dir / "deploy" / "instances" / instance
 
 
-def settings_of(data_dir: Path, instance: str) -> Settings:
+def build_settings(data_dir: Path, instance: str) -> Settings:
     """Returns the agent settings for an instance on this machine. Creates the credential of a new instance."""
     data_dir = data_dir.resolve()  # the sandbox does not contain the symbolic links
     return Settings(
         instance=instance,
         gateway=str(data_dir / system_file.GATEWAY_FILE),
-        folder=str(folder_of(data_dir, instance)),
+        directory=str(instance_directory(data_dir, instance)),
         credential=str(registration.local_credential(data_dir, instance)),
-        public_key=str(signed_command.ensure(data_dir)),
+        public_key=str(signed_command.ensure_key_pair(data_dir)),
         data_dir=str(data_dir),
     )
 
 
-def log_of(name: str) -> Log:
+def create_log(name: str) -> Log:
     """Returns a logging function for the agent's threads. It labels each message with the process name `name`."""
 
     def log(level: str, event: str, **fields: object) -> None:
@@ -48,10 +48,12 @@ async def run(process: Process) -> None:
         raise UsageError("deploy.agent needs the option --instance NAME")
     loop = asyncio.get_running_loop()
 
-    def ready() -> None:
+    def on_ready() -> None:
         loop.call_soon_threadsafe(process.ready)
 
-    agent = Agent(settings_of(process.data_dir, process.options["instance"]), log=log_of(process.name), ready=ready)
+    agent = Agent(
+        build_settings(process.data_dir, process.options["instance"]), log=create_log(process.name), ready=on_ready
+    )
     stopping = asyncio.create_task(process.stopping.wait())
     stopping.add_done_callback(lambda _: agent.stop())
     try:

@@ -12,11 +12,11 @@ class Settings(NamedTuple):
     """Name of the instance, and of its credential."""
     gateway: str
     """URL, or path of the `gateway.json` that the system writes. The file is read for each request."""
-    folder: str
-    """Data folder of the agent. `root/` in it is the instance's file system."""
+    directory: str
+    """Data directory of the agent. `root/` in it is the instance's file system."""
     credential: str
     """File with the agent's token (mode 0600)."""
     public_key: str
     """PEM file with the public key that verifies commands."""
     data_dir: str = ""
-    """Data folder of the system if the system runs on this machine. Scripts run in a sandbox without access to it."""
+    """Data directory of the system if the system runs on this machine. Scripts run in a sandbox without access to it."""

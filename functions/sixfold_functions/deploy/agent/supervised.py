@@ -1,4 +1,4 @@
-"""Runs a deployment agent as a child process of `sixfold up`. Its options are `--data-dir FOLDER --instance NAME`.
+"""Runs a deployment agent as a child process of `sixfold up`. Its options are `--data-dir DIRECTORY --instance NAME`.
 
 It does what `sixfold run deploy.agent` does, but without an event loop, which saves 4 MB in each forked process.
 """
@@ -24,29 +24,29 @@ from sixfold_functions.deploy.agent.agent import Agent, StartError
 _LOCK_POLL_S = 0.1
 
 
-def main(words: list[str]) -> int:
+def main(argv: list[str]) -> int:
     """Runs a deployment agent until SIGTERM, or until the supervisor has ended. Returns the exit code."""
-    options = dict(zip(words[::2], words[1::2], strict=True))
-    data_dir, line = Path(options["--data-dir"]), entrypoint.Lifeline.from_environment(os.environ)
-    assert line is not None, "only the supervisor starts this module"
+    options = dict(zip(argv[::2], argv[1::2], strict=True))
+    data_dir, channel = Path(options["--data-dir"]), entrypoint.SupervisorChannel.from_environment(os.environ)
+    assert channel is not None, "only the supervisor starts this module"
     if os.environ.pop(entrypoint.TERMINAL_VARIABLE, None):
         logs.to_terminal()
     else:
-        logs.to_file(data_dir / logs.FOLDER / f"{line.name}.log", redirect=True, process=line.name)
-    log = service.log_of(line.name)
+        logs.to_file(data_dir / logs.DIRECTORY / f"{channel.name}.log", redirect=True, process=channel.name)
+    log = service.create_log(channel.name)
 
-    def ready() -> None:
+    def on_ready() -> None:
         log("info", "ready", action="ready")
-        line.ready()
-        line.alive()
+        channel.report_ready()
+        channel.send_heartbeat()
 
     try:
         _create_key(data_dir)
-        agent = Agent(service.settings_of(data_dir, options["--instance"]), log=log, ready=ready)
+        agent = Agent(service.build_settings(data_dir, options["--instance"]), log=log, ready=on_ready)
         signal.signal(signal.SIGTERM, lambda *_: agent.stop())
-        line.watch(agent.stop)
-        _acquire(FileLock(data_dir / control.FOLDER / f"{line.name}.lock"))
-        agent.run(alive=line.alive, alive_s=entrypoint.ALIVE_S)
+        channel.watch(agent.stop)
+        _acquire(FileLock(data_dir / control.DIRECTORY / f"{channel.name}.lock"))
+        agent.run(alive=channel.send_heartbeat, alive_s=entrypoint.HEARTBEAT_INTERVAL_S)
     except (SixfoldError, StartError, OSError) as error:
         structlog.get_logger().error("failed", action="failed", error=str(error))
         return 1
@@ -61,7 +61,7 @@ def _create_key(data_dir: Path) -> None:
     if not (data_dir / "deploy" / signed_command.PUBLIC_NAME).exists():
         if (pid := os.fork()) == 0:
             try:
-                signed_command.ensure(data_dir)
+                signed_command.ensure_key_pair(data_dir)
             finally:
                 os._exit(0)  # the parent tries again, and reports the error
         os.waitpid(pid, 0)

@@ -8,72 +8,76 @@ from collections.abc import Mapping
 from sixfold.gateway.aws.service import AwsError
 from sixfold_functions.deploy import catalog
 from sixfold_functions.deploy.api import groups, revisions, tags
-from sixfold_functions.deploy.api.request import Operation, Request, Result, arn_of
+from sixfold_functions.deploy.api.request import Operation, Request, Result, build_arn
 
 APPLICATIONS_MAX = 1000
 
 
 async def _create(request: Request) -> Result:
-    name = request.given["applicationName"]
-    if await request.allow_application(name):
+    name = request.parameters["applicationName"]
+    if await request.authorize_application(name):
         raise AwsError("ApplicationAlreadyExistsException", f"{name} already exists.")
-    if len(request.known.all("application")) >= APPLICATIONS_MAX:
+    if len(request.catalog.all("application")) >= APPLICATIONS_MAX:
         raise AwsError("ApplicationLimitExceededException", f"There are {APPLICATIONS_MAX} applications; delete one")
-    new = catalog.new_application(
-        name, str(uuid.uuid4()), request.now_s, request.given.get("computePlatform", "Server")
+    application = catalog.new_application(
+        name, str(uuid.uuid4()), request.now_s, request.parameters.get("computePlatform", "Server")
     )
-    new["tags"] = await tags.of_new_resource(request, arn_of("application", name))
-    await request.commit(("application", new["applicationId"], new))
-    return new
+    application["tags"] = await tags.authorize_new_tags(request, build_arn("application", name))
+    await request.commit(("application", application["applicationId"], application))
+    return application
 
 
 async def _get(request: Request) -> Result:
-    name = request.given["applicationName"]
-    await request.allow_application(name)
-    return {"application": _info(request.application(name))}
+    name = request.parameters["applicationName"]
+    await request.authorize_application(name)
+    return {"application": _to_info(request.application(name))}
 
 
 async def _get_many(request: Request) -> Result:
-    found = [await request.allow_application(name) for name in request.batch("applicationNames")]
-    return {"applicationsInfo": [_info(each) for each in found if each]}
+    applications = [await request.authorize_application(name) for name in request.batch("applicationNames")]
+    return {"applicationsInfo": [_to_info(application) for application in applications if application]}
 
 
-def _info(application: catalog.Document) -> Result:
+def _to_info(application: catalog.Document) -> Result:
     return {**application, "linkedToGitHub": False}
 
 
 async def _list(request: Request) -> Result:
-    await request.allow(arn_of("application", "*"))
-    found = request.known.all("application").values()
-    return request.page_of_names("applications", (each["applicationName"] for each in found))
+    await request.authorize(build_arn("application", "*"))
+    applications = request.catalog.all("application").values()
+    return request.page_of_names("applications", (application["applicationName"] for application in applications))
 
 
 async def _rename(request: Request) -> Result:
-    name = request.given["applicationName"]
-    await request.allow_application(name)
-    application, new = request.application(name), request.given.get("newApplicationName", name)
-    if new != name and await request.allow_application(new):
-        message = f"The application name: {new} you want to update to already exist"
+    name = request.parameters["applicationName"]
+    await request.authorize_application(name)
+    application, new_name = request.application(name), request.parameters.get("newApplicationName", name)
+    if new_name != name and await request.authorize_application(new_name):
+        message = f"The application name: {new_name} you want to update to already exist"
         raise AwsError("ApplicationAlreadyExistsException", message)
-    async with groups.locked(request, request.groups_of(application)):
-        await request.commit(("application", application["applicationId"], {**application, "applicationName": new}))
+    async with groups.lock(request, request.list_groups(application)):
+        await request.commit(
+            ("application", application["applicationId"], {**application, "applicationName": new_name})
+        )
     return {}
 
 
 async def _delete(request: Request) -> Result:
-    application = await request.allow_application(request.given["applicationName"])
+    application = await request.authorize_application(request.parameters["applicationName"])
     if application is None:
         await request.commit()
         return {}
-    gone: list[catalog.Change] = [("revision", key, None) for key in revisions.of(request, application)]
-    gone.append(("application", application["applicationId"], None))
-    await groups.delete(request, request.groups_of(application), *gone)
+    deletions: list[catalog.Change] = [
+        ("revision", key, None) for key in revisions.list_revisions(request, application)
+    ]
+    deletions.append(("application", application["applicationId"], None))
+    await groups.delete(request, request.list_groups(application), *deletions)
     return {}
 
 
 async def _delete_by_external_id(request: Request) -> Result:
     """Deletes nothing. Only CloudFormation gives resources an external id, so no resource here has one."""
-    await request.allow("*")
+    await request.authorize("*")
     await request.commit()
     return {}
 

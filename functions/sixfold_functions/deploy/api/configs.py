@@ -8,7 +8,7 @@ from typing import Any
 
 from sixfold.gateway.aws.service import AwsError
 from sixfold_functions.deploy import plan
-from sixfold_functions.deploy.api.request import Operation, Request, Result, arn_of
+from sixfold_functions.deploy.api.request import Operation, Request, Result, build_arn
 from sixfold_functions.deploy.catalog import Document
 
 CONFIGS_MAX = 200
@@ -22,28 +22,28 @@ DEFAULTS = {
 """The default configuration of a group, by compute platform."""
 
 
-def _routed(platform: str, canaries: tuple[int, ...], lines: Mapping[str, int]) -> dict[str, Document]:
+def _build_routing_configs(platform: str, canaries: tuple[int, ...], linears: Mapping[str, int]) -> dict[str, Document]:
     """Returns the predefined CodeDeploy configurations (all at once, canary, linear) for `platform`, by name.
 
-    `canaries` has the minutes of each canary configuration. `lines` has the minutes per step of each linear one.
+    `canaries` has the minutes of each canary configuration. `linears` has the minutes per step of each linear one.
     """
-    found: dict[str, Document] = {"AllAtOnce": {"type": "AllAtOnce"}}
+    routings: dict[str, Document] = {"AllAtOnce": {"type": "AllAtOnce"}}
     for minutes in canaries:
         canary = {"canaryPercentage": 10, "canaryInterval": minutes}
-        found[f"Canary10Percent{minutes}Minutes"] = {"type": "TimeBasedCanary", "timeBasedCanary": canary}
-    for name, minutes in lines.items():
+        routings[f"Canary10Percent{minutes}Minutes"] = {"type": "TimeBasedCanary", "timeBasedCanary": canary}
+    for name, minutes in linears.items():
         linear = {"linearPercentage": 10, "linearInterval": minutes}
-        found[f"Linear10PercentEvery{name}"] = {"type": "TimeBasedLinear", "timeBasedLinear": linear}
+        routings[f"Linear10PercentEvery{name}"] = {"type": "TimeBasedLinear", "timeBasedLinear": linear}
     return {
         f"{plan.PREFIX}{platform}{name}": {"computePlatform": platform, "trafficRoutingConfig": routing}
-        for name, routing in found.items()
+        for name, routing in routings.items()
     }
 
 
 _PREDEFINED: Mapping[str, Mapping[str, Any]] = {
     **{name: {**config, "computePlatform": "Server"} for name, config in plan.BUILT_IN.items()},
-    **_routed("Lambda", (5, 10, 15, 30), {"1Minute": 1, "2Minutes": 2, "3Minutes": 3, "10Minutes": 10}),
-    **_routed("ECS", (5, 15), {"1Minutes": 1, "3Minutes": 3}),
+    **_build_routing_configs("Lambda", (5, 10, 15, 30), {"1Minute": 1, "2Minutes": 2, "3Minutes": 3, "10Minutes": 10}),
+    **_build_routing_configs("ECS", (5, 15), {"1Minutes": 1, "3Minutes": 3}),
 }
 
 
@@ -51,42 +51,44 @@ def _find(request: Request, name: str) -> Document:
     if name in _PREDEFINED:
         config_id = str(uuid.uuid5(uuid.NAMESPACE_URL, name))
         return {**_PREDEFINED[name], "deploymentConfigName": name, "deploymentConfigId": config_id}
-    if name not in request.known.all("config"):
+    if name not in request.catalog.all("config"):
         raise AwsError("DeploymentConfigDoesNotExistException", f"No deployment configuration found for name: {name}")
-    return request.known.all("config")[name]
+    return request.catalog.all("config")[name]
 
 
 def check_use(request: Request, name: str, platform: str) -> None:
     """Raises AwsError unless the deployment configuration `name` exists and is for the compute platform `platform`."""
-    found = _find(request, name).get("computePlatform", "Server")
-    if found != platform:
-        message = f"The deployment configuration {name} is for the compute platform {found}; expected {platform}"
+    config_platform = _find(request, name).get("computePlatform", "Server")
+    if config_platform != platform:
+        message = (
+            f"The deployment configuration {name} is for the compute platform {config_platform}; expected {platform}"
+        )
         raise AwsError("InvalidComputePlatformException", message)
 
 
-async def _allowed_name(request: Request) -> str:
-    name: str = request.given["deploymentConfigName"]
-    await request.allow(arn_of("deploymentconfig", name))
+async def _authorize_name(request: Request) -> str:
+    name: str = request.parameters["deploymentConfigName"]
+    await request.authorize(build_arn("deploymentconfig", name))
     return name
 
 
 async def _create(request: Request) -> Result:
-    name, stored = await _allowed_name(request), request.known.all("config")
+    name, stored = await _authorize_name(request), request.catalog.all("config")
     if name.startswith(plan.PREFIX):
         message = f"The prefix {plan.PREFIX} is reserved for predefined configuration names"
         raise AwsError("InvalidDeploymentConfigNameException", message)
-    new = {"computePlatform": "Server", **request.given}
-    if new["computePlatform"] == "Server":
-        _check_for_servers(new)
+    config = {"computePlatform": "Server", **request.parameters}
+    if config["computePlatform"] == "Server":
+        _check_for_servers(config)
     else:
-        _check_routing(new)
+        _check_routing(config)
     if name in stored:
         raise AwsError("DeploymentConfigAlreadyExistsException", f"{name} already exists.")
     if len(stored) >= CONFIGS_MAX:
         raise AwsError("DeploymentConfigLimitExceededException", f"There are {CONFIGS_MAX} configurations; delete one")
-    new |= {"deploymentConfigId": str(uuid.uuid4()), "createTime": request.now_s}
-    await request.commit(("config", name, new))
-    return new
+    config |= {"deploymentConfigId": str(uuid.uuid4()), "createTime": request.now_s}
+    await request.commit(("config", name, config))
+    return config
 
 
 def _check_for_servers(config: Document) -> None:
@@ -124,21 +126,21 @@ def _check_routing(config: Document) -> None:
 
 
 async def _get(request: Request) -> Result:
-    return {"deploymentConfigInfo": _find(request, await _allowed_name(request))}
+    return {"deploymentConfigInfo": _find(request, await _authorize_name(request))}
 
 
 async def _list(request: Request) -> Result:
-    await request.allow(arn_of("deploymentconfig", "*"))
-    return request.page_of_names("deploymentConfigsList", (*_PREDEFINED, *request.known.all("config")))
+    await request.authorize(build_arn("deploymentconfig", "*"))
+    return request.page_of_names("deploymentConfigsList", (*_PREDEFINED, *request.catalog.all("config")))
 
 
 async def _delete(request: Request) -> Result:
-    name = await _allowed_name(request)
+    name = await _authorize_name(request)
     if name in _PREDEFINED:
         raise AwsError("InvalidOperationException", "Can not delete a predefined deployment configuration")
-    if name not in request.known.all("config"):
+    if name not in request.catalog.all("config"):
         await request.commit()
-    elif any(each["deploymentConfigName"] == name for each in request.known.all("group").values()):
+    elif any(group["deploymentConfigName"] == name for group in request.catalog.all("group").values()):
         raise AwsError("DeploymentConfigInUseException", f"A deployment group still uses the configuration {name}")
     else:
         await request.commit(("config", name, None))

@@ -19,14 +19,14 @@ from sixfold_events.types.deploy import DeploymentChanged, DeploymentRequested, 
 from sixfold_functions.deploy import catalog, client, model
 from sixfold_functions.deploy.api import configs, groups, revisions, tags
 from sixfold_functions.deploy.api.request import (
-    SHOWN_CHARS_MAX,
+    ECHO_CHARS_MAX,
     SOURCE,
     Operation,
     Request,
     Result,
-    arn_of,
-    encoded,
-    unsupported,
+    build_arn,
+    to_json,
+    unsupported_error,
 )
 from sixfold_functions.deploy.catalog import Document
 from sixfold_functions.iam import client as iam
@@ -55,70 +55,89 @@ _MESSAGES: Mapping[str, str] = {
 
 
 async def _create(request: Request) -> Result:
-    given, process = request.given, request.process
-    names = given["applicationName"], given["deploymentGroupName"]
-    await request.allow_group(*names)
+    parameters, process = request.parameters, request.process
+    names = parameters["applicationName"], parameters["deploymentGroupName"]
+    await request.authorize_group(*names)
     group = request.group(*names)
     await _check_options(request, group)
-    deployments = (await client.history(process)).newest_first(group["deploymentGroupId"])
-    _replaced(request, group, deployments)
-    location = await _registered_revision(request, group, deployments)
-    wanted = DeploymentRequested(
-        deployment_id=model.deployment_id_of(secrets.token_hex()),
+    deployments = (await client.read_history(process)).newest_first(group["deploymentGroupId"])
+    _find_replaced(request, group, deployments)
+    location = await _resolve_revision(request, group, deployments)
+    deployment_request = DeploymentRequested(
+        deployment_id=model.derive_deployment_id(secrets.token_hex()),
         application=names[0],
         group=names[1],
-        revision=revisions.name_of(location),
+        revision=revisions.revision_name(location),
         artifact="",
         creator="user",
-        ignore_application_stop_failures=given.get("ignoreApplicationStopFailures", False),
-        config=given.get("deploymentConfigName", group["deploymentConfigName"]),
-        location=encoded(location),
-        options=encoded({member: given[member] for member in _OPTIONS if member in given}),
+        ignore_application_stop_failures=parameters.get("ignoreApplicationStopFailures", False),
+        config=parameters.get("deploymentConfigName", group["deploymentConfigName"]),
+        location=to_json(location),
+        options=to_json({member: parameters[member] for member in _OPTIONS if member in parameters}),
     )
     # A pipeline names its revision by the commit, and may have the AppSpec elsewhere. Hooks rely on both.
-    if same := next((each for each in deployments if each.appspec and revisions.location_of(each) == location), None):
-        wanted = replace(wanted, revision=same.revision, appspec=same.appspec)
-    elif same := _with_artifact(deployments, location):  # hooks get the original location, which is not read again
-        wanted = replace(
-            wanted, revision=same.revision, appspec=same.appspec, artifact=same.artifact, location=same.location
+    if previous := next(
+        (
+            deployment
+            for deployment in deployments
+            if deployment.appspec and revisions.get_location(deployment) == location
+        ),
+        None,
+    ):
+        deployment_request = replace(deployment_request, revision=previous.revision, appspec=previous.appspec)
+    elif previous := _find_by_artifact(
+        deployments, location
+    ):  # hooks get the original location, which is not read again
+        deployment_request = replace(
+            deployment_request,
+            revision=previous.revision,
+            appspec=previous.appspec,
+            artifact=previous.artifact,
+            location=previous.location,
         )
-    async with groups.locked(request, [group]):
+    async with groups.lock(request, [group]):
         # Another call may have deleted the group or created a deployment in the meantime.
         if ((await catalog.read(process)).group(*names) or {}).get("deploymentGroupId") != group["deploymentGroupId"]:
             raise AwsError("DeploymentGroupDoesNotExistException", f"No Deployment Group found for name: {names[1]}")
-        replaced = _replaced(request, group, (await client.history(process)).newest_first(group["deploymentGroupId"]))
-        await request.commit(deploymentId=wanted.deployment_id)
-        for each in replaced:
-            await client.signal(process, each, "stop", source=SOURCE, reason=_PREEMPTED + wanted.deployment_id)
+        replaced = _find_replaced(
+            request, group, (await client.read_history(process)).newest_first(group["deploymentGroupId"])
+        )
+        await request.commit(deploymentId=deployment_request.deployment_id)
+        for deployment in replaced:
+            await client.signal(
+                process, deployment, "stop", source=SOURCE, reason=_PREEMPTED + deployment_request.deployment_id
+            )
         try:
-            await client.create(process, wanted, source=SOURCE)
+            await client.create(process, deployment_request, source=SOURCE)
         except client.NotAcceptedError as error:  # clients repeat a call after a 503, which would deploy several times
             raise AwsError("DeploymentNotStartedException", str(error)) from error
-    return {"deploymentId": wanted.deployment_id}
+    return {"deploymentId": deployment_request.deployment_id}
 
 
 async def _check_options(request: Request, group: Document) -> None:
     """Raises AwsError if the call has an option that is invalid, or for which the caller has no permission."""
-    given = request.given
-    names = given["applicationName"], given["deploymentGroupName"]
-    config = given.get("deploymentConfigName", group["deploymentConfigName"])
-    await request.allow(arn_of("deploymentconfig", config), action="codedeploy:GetDeploymentConfig")
+    parameters = request.parameters
+    names = parameters["applicationName"], parameters["deploymentGroupName"]
+    config = parameters.get("deploymentConfigName", group["deploymentConfigName"])
+    await request.authorize(build_arn("deploymentconfig", config), action="codedeploy:GetDeploymentConfig")
     # `targetInstances` can name any instance, and becomes the group's selection.
-    if "overrideAlarmConfiguration" in given or any(given.get("targetInstances", {}).values()):
-        await request.allow_group(*names, action="codedeploy:UpdateDeploymentGroup")
-    if given.get("priority") == "EXPEDITED":
-        await request.allow_group(*names, action="codedeploy:StopDeployment")
-    if "deploymentConfigName" in given:
+    if "overrideAlarmConfiguration" in parameters or any(parameters.get("targetInstances", {}).values()):
+        await request.authorize_group(*names, action="codedeploy:UpdateDeploymentGroup")
+    if parameters.get("priority") == "EXPEDITED":
+        await request.authorize_group(*names, action="codedeploy:StopDeployment")
+    if "deploymentConfigName" in parameters:
         configs.check_use(request, config, group["computePlatform"])
-    if given.get("updateOutdatedInstancesOnly"):
+    if parameters.get("updateOutdatedInstancesOnly"):
         advice = "an instance that joins a group gets its last revision without a request"
-        raise unsupported("updateOutdatedInstancesOnly", advice, "InvalidUpdateOutdatedInstancesOnlyValueException")
-    if given.get("deploymentMode") == "RESTART":
-        raise unsupported("the deploymentMode RESTART", "leave out the revision to deploy the last one again")
+        raise unsupported_error(
+            "updateOutdatedInstancesOnly", advice, "InvalidUpdateOutdatedInstancesOnlyValueException"
+        )
+    if parameters.get("deploymentMode") == "RESTART":
+        raise unsupported_error("the deploymentMode RESTART", "leave out the revision to deploy the last one again")
     revisions.check_description(request, "Deployment")
-    groups.check_alarms(given.get("overrideAlarmConfiguration", {}))
-    groups.check_rollback(given.get("autoRollbackConfiguration", {}))
-    targets, code = given.get("targetInstances", {}), "InvalidTargetInstancesException"
+    groups.check_alarms(parameters.get("overrideAlarmConfiguration", {}))
+    groups.check_rollback(parameters.get("autoRollbackConfiguration", {}))
+    targets, code = parameters.get("targetInstances", {}), "InvalidTargetInstancesException"
     if any(targets.values()) and not _replaces_instances(group):
         raise AwsError(code, "Only a blue/green deployment takes targetInstances")
     groups.check_fleets(targets.get("autoScalingGroups", ()), code)
@@ -126,15 +145,19 @@ async def _check_options(request: Request, group: Document) -> None:
     tags.check_filters(targets.get("ec2TagSet", {}).get("ec2TagSetList", ()), code)
 
 
-def _replaced(request: Request, group: Document, newest_first: Sequence[DeploymentChanged]) -> list[DeploymentChanged]:
+def _find_replaced(
+    request: Request, group: Document, newest_first: Sequence[DeploymentChanged]
+) -> list[DeploymentChanged]:
     """Returns the queued deployments that a new deployment would replace.
 
     Raises AwsError if the deployment group cannot accept a new deployment.
     """
-    active = [each for each in newest_first if each.status not in model.ENDED]
-    waiting = [each for each in active if each.status == model.QUEUED and not revisions.is_repair(each)]
-    queues = group.get("deploymentQueue", {}).get("status") == "ENABLED"
-    if not active or (queues and (not waiting or request.given.get("priority") == "EXPEDITED")):
+    active = [deployment for deployment in newest_first if deployment.status not in model.ENDED]
+    waiting = [
+        deployment for deployment in active if deployment.status == model.QUEUED and not revisions.is_repair(deployment)
+    ]
+    has_queue = group.get("deploymentQueue", {}).get("status") == "ENABLED"
+    if not active or (has_queue and (not waiting or request.parameters.get("priority") == "EXPEDITED")):
         return waiting
     raise AwsError(
         "DeploymentLimitExceededException",
@@ -143,69 +166,77 @@ def _replaced(request: Request, group: Document, newest_first: Sequence[Deployme
     )
 
 
-async def _registered_revision(request: Request, group: Document, deployments: Sequence[DeploymentChanged]) -> Document:
+async def _resolve_revision(request: Request, group: Document, deployments: Sequence[DeploymentChanged]) -> Document:
     """Returns the revision that the request names, and registers it if it is new.
 
     If the request names none, returns the last one that succeeded in the deployment group, not counting repairs such as
     rollbacks.
     """
-    name = request.given["applicationName"]
-    if "revision" not in request.given:
-        await request.allow_application(name, action="codedeploy:GetApplicationRevision")
-        target = revisions.target_of(deployments)
+    name = request.parameters["applicationName"]
+    if "revision" not in request.parameters:
+        await request.authorize_application(name, action="codedeploy:GetApplicationRevision")
+        target = revisions.target_revision(deployments)
         if target is None:
             raise AwsError("RevisionRequiredException", "Revision is missing, and none has succeeded in this group")
         return target
-    location = revisions.checked(request.given["revision"])
+    location = revisions.validate_location(request.parameters["revision"])
     if group["computePlatform"] == "Server" and location["revisionType"] not in ("S3", "GitHub"):
         raise AwsError("InvalidRevisionException", "A revision for servers must be in S3 or on GitHub")
-    is_registered = revisions.key_of(request.application(name), location) in request.known.all("revision")
-    if is_registered or _with_artifact(deployments, location):
-        await request.allow_application(name, action="codedeploy:GetApplicationRevision")
+    is_registered = revisions.revision_key(request.application(name), location) in request.catalog.all("revision")
+    if is_registered or _find_by_artifact(deployments, location):
+        await request.authorize_application(name, action="codedeploy:GetApplicationRevision")
     else:
-        await request.allow_application(name, action="codedeploy:RegisterApplicationRevision")
+        await request.authorize_application(name, action="codedeploy:RegisterApplicationRevision")
         async with catalog.changing(request.process):
-            changes = revisions.registration(request, request.application(name), location)
+            changes = revisions.build_registration(request, request.application(name), location)
             await catalog.write(request.process, *changes)
     return location
 
 
-def _with_artifact(deployments: Sequence[DeploymentChanged], location: Document) -> DeploymentChanged | None:
+def _find_by_artifact(deployments: Sequence[DeploymentChanged], location: Document) -> DeploymentChanged | None:
     """Returns the first of `deployments` that was downloaded from elsewhere, and whose artifact is at `location`."""
-    downloaded = (each for each in deployments if each.artifact and revisions.location_of(each) != location)
-    return next((each for each in downloaded if revisions.artifact_location_of(each) == location), None)
+    downloaded = (
+        deployment
+        for deployment in deployments
+        if deployment.artifact and revisions.get_location(deployment) != location
+    )
+    return next((deployment for deployment in downloaded if revisions.artifact_location(deployment) == location), None)
 
 
 # Reading.
 
 
-async def _allowed(request: Request, history: client.History, deployment_id: str) -> DeploymentChanged | None:
+async def _authorize_deployment(
+    request: Request, history: client.History, deployment_id: str
+) -> DeploymentChanged | None:
     """Returns a deployment, after checking the caller's permission. Returns None for a valid but unknown id."""
-    found = history.deployments.get(deployment_id)  # ids from pipelines do not match `_ID`
-    if found is not None:
-        await request.allow_group(*_names(request, found))
+    deployment = history.deployments.get(deployment_id)  # ids from pipelines do not match `_ID`
+    if deployment is not None:
+        await request.authorize_group(*_current_names(request, deployment))
     elif not _ID.fullmatch(deployment_id):
-        message = f"Specified DeploymentId is not in the valid format: {deployment_id[:SHOWN_CHARS_MAX]}"
+        message = f"Specified DeploymentId is not in the valid format: {deployment_id[:ECHO_CHARS_MAX]}"
         raise AwsError("InvalidDeploymentIdException", message)
-    return found
+    return deployment
 
 
-async def _deployment(request: Request, history: client.History | None = None) -> DeploymentChanged:
+async def _get_deployment(request: Request, history: client.History | None = None) -> DeploymentChanged:
     """Checks the caller's permission, and returns the deployment whose id is in the API request."""
-    wanted = request.given["deploymentId"]
-    found = await _allowed(request, history or await client.history(request.process), wanted)
-    if found is None:
-        raise AwsError("DeploymentDoesNotExistException", f"The deployment {wanted} could not be found")
-    return found
+    deployment_id = request.parameters["deploymentId"]
+    deployment = await _authorize_deployment(
+        request, history or await client.read_history(request.process), deployment_id
+    )
+    if deployment is None:
+        raise AwsError("DeploymentDoesNotExistException", f"The deployment {deployment_id} could not be found")
+    return deployment
 
 
-def _names(request: Request, deployment: DeploymentChanged) -> tuple[str, str]:
+def _current_names(request: Request, deployment: DeploymentChanged) -> tuple[str, str]:
     """Returns the current names of a deployment's application and group.
 
     If the application or the group was deleted, returns the names that are stored with the deployment.
     """
-    group = request.known.all("group").get(deployment.group_id)
-    application = group and request.known.all("application").get(group["applicationId"])
+    group = request.catalog.all("group").get(deployment.group_id)
+    application = group and request.catalog.all("application").get(group["applicationId"])
     if group and application:
         return application["applicationName"], group["deploymentGroupName"]
     return deployment.application, deployment.group
@@ -216,56 +247,63 @@ def _replaces_instances(group: Document) -> bool:
 
 
 def _is_blue_green(request: Request, deployment: DeploymentChanged) -> bool:
-    """Returns whether a deployment is blue/green. If it has not begun yet, the settings of its group are used."""
+    """Returns whether a deployment is blue/green. If it has not started yet, the settings of its group are used."""
     if deployment.targets or deployment.blue_green or revisions.is_repair(deployment):
         return deployment.blue_green
-    return _replaces_instances(request.known.all("group").get(deployment.group_id, {}))
+    return _replaces_instances(request.catalog.all("group").get(deployment.group_id, {}))
 
 
-def _info(request: Request, history: client.History, deployment: DeploymentChanged) -> Result:
+def _to_info(request: Request, history: client.History, deployment: DeploymentChanged) -> Result:
     """Describes `deployment` as CodeDeploy's `DeploymentInfo`.
 
     Settings that were not given when the deployment was created come from its deployment group as it is now.
     """
-    group, (application, name) = request.known.all("group").get(deployment.group_id, {}), _names(request, deployment)
+    group, (application, name) = (
+        request.catalog.all("group").get(deployment.group_id, {}),
+        _current_names(request, deployment),
+    )
     others = history.newest_first(deployment.group_id)
-    earlier = [each for each in others if each.created_at_ms < deployment.created_at_ms]
-    options, ended = json.loads(deployment.options or "{}"), deployment.status in model.ENDED
+    earlier = [other for other in others if other.created_at_ms < deployment.created_at_ms]
+    options, has_ended = json.loads(deployment.options or "{}"), deployment.status in model.ENDED
     style = {**groups.IN_PLACE, **group.get("deploymentStyle", {}), "deploymentType": "IN_PLACE"}
     info = {
         "computePlatform": "Server",
         "fileExistsBehavior": options.get("fileExistsBehavior", "DISALLOW"),
         **{member: group[member] for member in _GROUP_SETTINGS if member in group},
-        **({} if revisions.is_repair(deployment) else {each: options[each] for each in _OPTIONS if each in options}),
+        **(
+            {}
+            if revisions.is_repair(deployment)
+            else {member: options[member] for member in _OPTIONS if member in options}
+        ),
         "applicationName": application,
         "deploymentGroupName": name,
         "deploymentId": deployment.deployment_id,
         "deploymentConfigName": deployment.config or group.get("deploymentConfigName"),
         "deploymentStyle": style,
-        "revision": revisions.location_of(deployment),
-        "previousRevision": revisions.target_of(earlier),
+        "revision": revisions.get_location(deployment),
+        "previousRevision": revisions.target_revision(earlier),
         "status": deployment.status,
         "deploymentStatusMessages": [deployment.reason] * bool(deployment.reason) + ["paused"] * deployment.paused,
-        "errorInformation": _error(deployment),
+        "errorInformation": _error_information(deployment),
         "createTime": deployment.created_at_ms / 1000,
-        "completeTime": deployment.changed_at_ms / 1000 if ended else None,
+        "completeTime": deployment.changed_at_ms / 1000 if has_ended else None,
         "ignoreApplicationStopFailures": deployment.ignore_application_stop_failures,
         "updateOutdatedInstancesOnly": False,
         "instanceTerminationWaitTimeStarted": deployment.status == model.BAKING,
         **_origin(deployment),
     }
-    if deployment.targets or ended:
+    if deployment.targets or has_ended:
         info["deploymentOverview"] = {**dict.fromkeys(_TARGET_STATUSES, 0), **deployment.targets}
     if _is_blue_green(request, deployment):
         info["deploymentStyle"] = {"deploymentType": "BLUE_GREEN", "deploymentOption": "WITH_TRAFFIC_CONTROL"}
         info["blueGreenDeploymentConfiguration"] = group.get("blueGreenDeploymentConfiguration")
     if deployment.status == model.QUEUED:
-        running = (each.deployment_id for each in others if each.status not in (model.QUEUED, *model.ENDED))
+        running = (other.deployment_id for other in others if other.status not in (model.QUEUED, *model.ENDED))
         info["waitInfo"] = {"reason": "TARGET_BUSY", "waitingBehindDeploymentId": next(running, None)}
     return info
 
 
-def _error(deployment: DeploymentChanged) -> Result | None:
+def _error_information(deployment: DeploymentChanged) -> Result | None:
     code = "DEPLOYMENT_PREEMPTED" if deployment.reason.startswith(_PREEMPTED) else deployment.error_code
     return {"code": code, "message": _MESSAGES.get(code, deployment.reason)} if code else None
 
@@ -275,52 +313,60 @@ def _origin(deployment: DeploymentChanged) -> Result:
 
     `rollbackInfo` links a failed deployment and its rollback to each other.
     """
-    own, undo = deployment.deployment_id, deployment.rollback_id
+    deployment_id, rollback_id = deployment.deployment_id, deployment.rollback_id
     if deployment.creator.startswith(model.ROLLBACK):
-        failed = deployment.creator.removeprefix(model.ROLLBACK)
-        message = f"Deployment {own} is triggered to roll back deployment {failed}."
-        info = {"rollbackTriggeringDeploymentId": failed, "rollbackMessage": message}
+        failed_id = deployment.creator.removeprefix(model.ROLLBACK)
+        message = f"Deployment {deployment_id} is triggered to roll back deployment {failed_id}."
+        info = {"rollbackTriggeringDeploymentId": failed_id, "rollbackMessage": message}
         return {"creator": "codeDeployRollback", "rollbackInfo": info}
-    message = f"Deployment {own} terminated. Automatic rollback is triggered with a DeploymentId {undo}."
+    message = (
+        f"Deployment {deployment_id} terminated. Automatic rollback is triggered with a DeploymentId {rollback_id}."
+    )
     return {
         "creator": "autoscaling" if deployment.creator == model.JOIN else "user",
-        "rollbackInfo": {"rollbackDeploymentId": undo, "rollbackMessage": message} if undo else None,
+        "rollbackInfo": {"rollbackDeploymentId": rollback_id, "rollbackMessage": message} if rollback_id else None,
     }
 
 
 async def _get(request: Request) -> Result:
-    history = await client.history(request.process)
-    return {"deploymentInfo": _info(request, history, await _deployment(request, history))}
+    history = await client.read_history(request.process)
+    return {"deploymentInfo": _to_info(request, history, await _get_deployment(request, history))}
 
 
 async def _get_many(request: Request) -> Result:
-    history = await client.history(request.process)
-    found = [await _allowed(request, history, each) for each in request.batch("deploymentIds")]
-    return {"deploymentsInfo": [_info(request, history, each) for each in found if each]}
+    history = await client.read_history(request.process)
+    deployments = [
+        await _authorize_deployment(request, history, deployment_id) for deployment_id in request.batch("deploymentIds")
+    ]
+    return {"deploymentsInfo": [_to_info(request, history, deployment) for deployment in deployments if deployment]}
 
 
 async def _list(request: Request) -> Result:
-    given, group_id = request.given, ""
-    application, name = given.get("applicationName"), given.get("deploymentGroupName")
+    parameters, group_id = request.parameters, ""
+    application, name = parameters.get("applicationName"), parameters.get("deploymentGroupName")
     if application and name:
-        await request.allow_group(application, name)
+        await request.authorize_group(application, name)
         group_id = request.group(application, name)["deploymentGroupId"]
     elif application:
         raise AwsError("DeploymentGroupNameRequiredException", "Deployment group name is missing")
     elif name:
         raise AwsError("ApplicationNameRequiredException", "Application name is missing")
     else:
-        await request.allow(arn_of("deploymentgroup", "*"))
-    times = {member: round(1000 * at.timestamp()) for member, at in given.get("createTimeRange", {}).items()}
+        await request.authorize(build_arn("deploymentgroup", "*"))
+    times = {
+        member: round(1000 * moment.timestamp()) for member, moment in parameters.get("createTimeRange", {}).items()
+    }
     start_ms, end_ms = times.get("start", -(10**15)), times.get("end", 10**15)
     if start_ms > end_ms:
         raise AwsError("InvalidTimeRangeException", "The start of createTimeRange is after its end")
-    statuses = given.get("includeOnlyStatuses")
-    found = [] if given.get("externalId") else (await client.history(request.process)).newest_first(group_id)
+    statuses = parameters.get("includeOnlyStatuses")
+    deployments = (
+        [] if parameters.get("externalId") else (await client.read_history(request.process)).newest_first(group_id)
+    )
     items = (
-        (f"{10**15 - each.created_at_ms:015d}/{each.deployment_id}", each.deployment_id)
-        for each in found
-        if start_ms <= each.created_at_ms <= end_ms and (not statuses or each.status in statuses)
+        (f"{10**15 - deployment.created_at_ms:015d}/{deployment.deployment_id}", deployment.deployment_id)
+        for deployment in deployments
+        if start_ms <= deployment.created_at_ms <= end_ms and (not statuses or deployment.status in statuses)
     )
     return request.page("deployments", items)
 
@@ -329,7 +375,7 @@ async def _list(request: Request) -> Result:
 
 
 async def _stop(request: Request) -> Result:
-    deployment = await _deployment(request)
+    deployment = await _get_deployment(request)
     if deployment.status in (model.SUCCEEDED, model.FAILED):
         message = f"The deployment {deployment.deployment_id} is already in state {deployment.status.upper()}"
         raise AwsError("DeploymentAlreadyCompletedException", message)
@@ -337,13 +383,13 @@ async def _stop(request: Request) -> Result:
     if deployment.status == model.STOPPED:
         message = "No more commands will be scheduled for execution in the deployment instances"
         return {"status": "Succeeded", "statusMessage": message}
-    reason, rollback = f"stopped by {iam.session_arn(request.session)}", request.given.get("autoRollbackEnabled")
+    reason, rollback = f"stopped by {iam.session_arn(request.session)}", request.parameters.get("autoRollbackEnabled")
     await client.signal(request.process, deployment, "stop", source=SOURCE, reason=reason, rollback=rollback)
     return {"status": "Pending", "statusMessage": "Stopping the deployment"}
 
 
 async def _continue(request: Request) -> Result:
-    if request.given.get("deploymentWaitType") == "TERMINATION_WAIT":
+    if request.parameters.get("deploymentWaitType") == "TERMINATION_WAIT":
         return await _end_wait(request, model.BAKING, "finish", "InvalidDeploymentStatusException")
     return await _end_wait(request, model.READY, "switch", "DeploymentIsNotInReadyStateException")
 
@@ -357,7 +403,7 @@ async def _end_wait(request: Request, status: str, signal: str, code: str) -> Re
 
     `status` is the expected status. If a running deployment has another one, raises AwsError with the code `code`.
     """
-    deployment = await _deployment(request)
+    deployment = await _get_deployment(request)
     name = f"deployment {deployment.deployment_id}"
     if not _is_blue_green(request, deployment):
         message = f"Operation is not supported for the {name} of type IN_PLACE."
@@ -374,45 +420,45 @@ async def _end_wait(request: Request, status: str, signal: str, code: str) -> Re
 
 async def _report_hook(request: Request) -> Result:
     """Always raises AwsError. Only hooks of Lambda and ECS deployments have execution ids, and Sixfold runs neither."""
-    await _deployment(request)
+    await _get_deployment(request)
     raise AwsError("InvalidLifecycleEventHookExecutionIdException", "The lifecycleEventHookExecutionId is invalid")
 
 
 # Targets. The older operations for instances return the same data under other names.
 
 
-async def _targets(request: Request) -> dict[str, client.Target]:
-    deployment = await _deployment(request)
+async def _read_targets(request: Request) -> dict[str, client.Target]:
+    deployment = await _get_deployment(request)
     if not deployment.targets and deployment.status not in model.ENDED:
         message = f"The deployment {deployment.deployment_id} has not started yet; it is {deployment.status}"
         raise AwsError("DeploymentNotStartedException", message)
-    return await client.targets(request.process, deployment)
+    return await client.read_targets(request.process, deployment)
 
 
-async def _summaries(request: Request, ids: Sequence[str]) -> list[Result]:
+async def _read_summaries(request: Request, ids: Sequence[str]) -> list[Result]:
     """Returns the status of a deployment's instances whose names or ARNs are in `ids`.
 
     Each result has the fields of both AWS types, `InstanceTarget` and `InstanceSummary`.
     """
-    found: list[Result] = []
-    for name, target in (await _targets(request)).items():
-        arn = request.known.all("instance").get(name, {}).get("instanceArn") or arn_of("instance", name)
+    summaries: list[Result] = []
+    for name, target in (await _read_targets(request)).items():
+        arn = request.catalog.all("instance").get(name, {}).get("instanceArn") or build_arn("instance", name)
         if name in ids or arn in ids:
             summary = {
-                "deploymentId": request.given["deploymentId"],
+                "deploymentId": request.parameters["deploymentId"],
                 "targetId": name,
                 "targetArn": arn,
                 "instanceId": arn,
                 **dict.fromkeys(("instanceLabel", "instanceType"), target.label or None),
                 "status": target.status,
                 "lastUpdatedAt": target.changed_at_ms / 1000,
-                "lifecycleEvents": [_lifecycle_event(each) for each in target.steps.values()],
+                "lifecycleEvents": [_to_lifecycle_event(step) for step in target.steps.values()],
             }
-            found.append(summary)
-    return found
+            summaries.append(summary)
+    return summaries
 
 
-def _lifecycle_event(step: Step) -> Result:
+def _to_lifecycle_event(step: Step) -> Result:
     """Converts a step to AWS's `LifecycleEvent`.
 
     At AWS, `Skipped` means that the event was never reached. So an event without a script is shown as `Succeeded`, and
@@ -433,14 +479,14 @@ def _lifecycle_event(step: Step) -> Result:
     }
 
 
-async def _summary(request: Request, member: str, code: str) -> Result:
-    wanted = request.given[member]
-    found = await _summaries(request, [wanted])
-    if not found:
-        arn = f"arn:aws:ec2:{request.call.region or account.REGION}:{account.ACCOUNT}:instance/{wanted}"
-        shown = (wanted if wanted.startswith("arn:") else arn)[:SHOWN_CHARS_MAX]
-        raise AwsError(code, f"The target {shown} is not part of deployment {request.given['deploymentId']}")
-    return found[0]
+async def _get_summary(request: Request, member: str, code: str) -> Result:
+    target_id = request.parameters[member]
+    summaries = await _read_summaries(request, [target_id])
+    if not summaries:
+        arn = f"arn:aws:ec2:{request.call.region or account.REGION}:{account.ACCOUNT}:instance/{target_id}"
+        target_arn = (target_id if target_id.startswith("arn:") else arn)[:ECHO_CHARS_MAX]
+        raise AwsError(code, f"The target {target_arn} is not part of deployment {request.parameters['deploymentId']}")
+    return summaries[0]
 
 
 def _as_target(summary: Result) -> Result:
@@ -449,32 +495,34 @@ def _as_target(summary: Result) -> Result:
 
 async def _get_target(request: Request) -> Result:
     return {
-        "deploymentTarget": _as_target(await _summary(request, "targetId", "DeploymentTargetDoesNotExistException"))
+        "deploymentTarget": _as_target(await _get_summary(request, "targetId", "DeploymentTargetDoesNotExistException"))
     }
 
 
 async def _get_instance(request: Request) -> Result:
-    return {"instanceSummary": await _summary(request, "instanceId", "InstanceDoesNotExistException")}
+    return {"instanceSummary": await _get_summary(request, "instanceId", "InstanceDoesNotExistException")}
 
 
 async def _get_targets(request: Request) -> Result:
     ids = request.batch("targetIds", TARGETS_MAX, "DeploymentTargetListSizeExceededException")
-    return {"deploymentTargets": [_as_target(each) for each in await _summaries(request, ids)]}
+    return {"deploymentTargets": [_as_target(summary) for summary in await _read_summaries(request, ids)]}
 
 
 async def _get_instances(request: Request) -> Result:
-    found = await _summaries(request, request.batch("instanceIds", TARGETS_MAX))
-    return {"instancesSummary": found, "errorMessage": ""}
+    summaries = await _read_summaries(request, request.batch("instanceIds", TARGETS_MAX))
+    return {"instancesSummary": summaries, "errorMessage": ""}
 
 
 async def _page_of_targets(request: Request, member: str, statuses: Sequence[str], labels: Sequence[str]) -> Result:
-    found = (await _targets(request)).values()
-    wanted = (each for each in found if each.status in (statuses or _TARGET_STATUSES))
-    return request.page_of_names(member, (each.instance for each in wanted if not labels or each.label in labels))
+    targets = (await _read_targets(request)).values()
+    matching = (target for target in targets if target.status in (statuses or _TARGET_STATUSES))
+    return request.page_of_names(
+        member, (target.instance for target in matching if not labels or target.label in labels)
+    )
 
 
 async def _list_targets(request: Request) -> Result:
-    filters = request.given.get("targetFilters", {})
+    filters = request.parameters.get("targetFilters", {})
     statuses, labels = filters.get("TargetStatus", ()), filters.get("ServerInstanceLabel", ())
     if not set(statuses) <= {*_TARGET_STATUSES, "Unknown"}:
         raise AwsError("InvalidInstanceStatusException", f"A TargetStatus is one of {', '.join(_TARGET_STATUSES)}")
@@ -484,7 +532,10 @@ async def _list_targets(request: Request) -> Result:
 
 
 async def _list_instances(request: Request) -> Result:
-    statuses, labels = request.given.get("instanceStatusFilter", ()), request.given.get("instanceTypeFilter", ())
+    statuses, labels = (
+        request.parameters.get("instanceStatusFilter", ()),
+        request.parameters.get("instanceTypeFilter", ()),
+    )
     return await _page_of_targets(request, "instancesList", statuses, labels)
 
 

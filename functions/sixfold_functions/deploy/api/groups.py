@@ -11,14 +11,14 @@ from sixfold_events.types.deploy import DeploymentChanged
 from sixfold_functions.deploy import catalog, client, model
 from sixfold_functions.deploy.api import configs, revisions, tags
 from sixfold_functions.deploy.api.request import (
-    SHOWN_CHARS_MAX,
+    ECHO_CHARS_MAX,
     SOURCE,
     Operation,
     Request,
     Result,
-    arn_of,
-    at_most,
-    unsupported,
+    build_arn,
+    check_limit,
+    unsupported_error,
 )
 from sixfold_functions.deploy.catalog import Document
 from sixfold_functions.iam import client as iam
@@ -56,12 +56,12 @@ _DEFAULTS: Result = {
 
 
 async def _create(request: Request) -> Result:
-    application_name, name = request.given["applicationName"], request.given["deploymentGroupName"]
-    taken = await request.allow_group(application_name, name)
-    application, arn = request.application(application_name), arn_of("deploymentgroup", f"{application_name}/{name}")
-    if taken:
-        raise _name_taken(name)
-    if len(request.groups_of(application)) >= GROUPS_MAX:
+    application_name, name = request.parameters["applicationName"], request.parameters["deploymentGroupName"]
+    existing = await request.authorize_group(application_name, name)
+    application, arn = request.application(application_name), build_arn("deploymentgroup", f"{application_name}/{name}")
+    if existing:
+        raise _name_taken_error(name)
+    if len(request.list_groups(application)) >= GROUPS_MAX:
         raise AwsError("DeploymentGroupLimitExceededException", f"The application has {GROUPS_MAX} groups; delete one")
     await _check_role(request, arn)
     platform = application["computePlatform"]
@@ -70,7 +70,7 @@ async def _create(request: Request) -> Result:
         "deploymentGroupId": str(uuid.uuid4()),
         "computePlatform": platform,
         "deploymentConfigName": configs.DEFAULTS[platform],
-        "tags": await tags.of_new_resource(request, arn),
+        "tags": await tags.authorize_new_tags(request, arn),
     }
     group = _with_settings(request, empty)
     await request.commit(("group", group["deploymentGroupId"], group))
@@ -78,54 +78,57 @@ async def _create(request: Request) -> Result:
 
 
 async def _update(request: Request) -> Result:
-    application, name = request.given["applicationName"], request.given["currentDeploymentGroupName"]
-    await request.allow_group(application, name)
-    group, new = request.group(application, name), request.given.get("newDeploymentGroupName", name)
-    if new != name and await request.allow_group(application, new):
-        raise _name_taken(new)
-    if "serviceRoleArn" in request.given:
-        await _check_role(request, arn_of("deploymentgroup", f"{application}/{new}"))
-    async with locked(request, [group]):
+    application, name = request.parameters["applicationName"], request.parameters["currentDeploymentGroupName"]
+    await request.authorize_group(application, name)
+    group, new_name = request.group(application, name), request.parameters.get("newDeploymentGroupName", name)
+    if new_name != name and await request.authorize_group(application, new_name):
+        raise _name_taken_error(new_name)
+    if "serviceRoleArn" in request.parameters:
+        await _check_role(request, build_arn("deploymentgroup", f"{application}/{new_name}"))
+    async with lock(request, [group]):
         # A blue/green deployment may have given the group other instances during the wait.
         current = (await catalog.read(request.process)).all("group").get(group["deploymentGroupId"], group)
-        changed = _with_settings(request, {**current, "deploymentGroupName": new})
+        changed = _with_settings(request, {**current, "deploymentGroupName": new_name})
         await request.commit(("group", group["deploymentGroupId"], changed))
     return {"hooksNotCleanedUp": []}
 
 
-def _name_taken(name: str) -> AwsError:
+def _name_taken_error(name: str) -> AwsError:
     message = f"An Deployment Group with the name {name} already exists for this application."
     return AwsError("DeploymentGroupAlreadyExistsException", message)
 
 
 async def _get(request: Request) -> Result:
-    names = request.given["applicationName"], request.given["deploymentGroupName"]
-    await request.allow_group(*names)
-    return {"deploymentGroupInfo": _info(request, request.group(*names), await client.history(request.process))}
+    names = request.parameters["applicationName"], request.parameters["deploymentGroupName"]
+    await request.authorize_group(*names)
+    return {"deploymentGroupInfo": _to_info(request, request.group(*names), await client.read_history(request.process))}
 
 
 async def _get_many(request: Request) -> Result:
-    application = request.given["applicationName"]
-    found = [await request.allow_group(application, name) for name in request.batch("deploymentGroupNames")]
+    application = request.parameters["applicationName"]
+    groups = [await request.authorize_group(application, name) for name in request.batch("deploymentGroupNames")]
     request.application(application)
-    history = await client.history(request.process)
-    return {"deploymentGroupsInfo": [_info(request, each, history) for each in found if each], "errorMessage": ""}
-
-
-def _info(request: Request, group: Document, history: client.History) -> Result:
-    deployments = history.newest_first(group["deploymentGroupId"])
-    good = next((each for each in deployments if each.status == model.SUCCEEDED), None)
+    history = await client.read_history(request.process)
     return {
-        **_DEFAULTS,
-        **group,
-        "applicationName": request.given["applicationName"],
-        "targetRevision": revisions.target_of(deployments),
-        "lastSuccessfulDeployment": good and _last(good),
-        "lastAttemptedDeployment": _last(deployments[0]) if deployments else None,
+        "deploymentGroupsInfo": [_to_info(request, group, history) for group in groups if group],
+        "errorMessage": "",
     }
 
 
-def _last(deployment: DeploymentChanged) -> Result:
+def _to_info(request: Request, group: Document, history: client.History) -> Result:
+    deployments = history.newest_first(group["deploymentGroupId"])
+    last_successful = next((deployment for deployment in deployments if deployment.status == model.SUCCEEDED), None)
+    return {
+        **_DEFAULTS,
+        **group,
+        "applicationName": request.parameters["applicationName"],
+        "targetRevision": revisions.target_revision(deployments),
+        "lastSuccessfulDeployment": last_successful and _to_last_deployment_info(last_successful),
+        "lastAttemptedDeployment": _to_last_deployment_info(deployments[0]) if deployments else None,
+    }
+
+
+def _to_last_deployment_info(deployment: DeploymentChanged) -> Result:
     return {
         "deploymentId": deployment.deployment_id,
         "status": deployment.status,
@@ -135,46 +138,50 @@ def _last(deployment: DeploymentChanged) -> Result:
 
 
 async def _list(request: Request) -> Result:
-    name = request.given["applicationName"]
-    await request.allow_application(name)
-    names = (each["deploymentGroupName"] for each in request.groups_of(request.application(name)))
+    name = request.parameters["applicationName"]
+    await request.authorize_application(name)
+    names = (group["deploymentGroupName"] for group in request.list_groups(request.application(name)))
     return {"applicationName": name, **request.page_of_names("deploymentGroups", names)}
 
 
 async def _delete(request: Request) -> Result:
-    found = await request.allow_group(request.given["applicationName"], request.given["deploymentGroupName"])
-    await delete(request, [found] if found else [])
+    group = await request.authorize_group(
+        request.parameters["applicationName"], request.parameters["deploymentGroupName"]
+    )
+    await delete(request, [group] if group else [])
     return {"hooksNotCleanedUp": []}
 
 
-async def delete(request: Request, groups: Sequence[Document], *more: catalog.Change) -> None:
+async def delete(request: Request, groups: Sequence[Document], *changes: catalog.Change) -> None:
     """Deletes deployment groups, after stopping their deployments. Running rollbacks are not stopped.
 
-    The argument `more` holds other changes to the catalog, which are stored together with the deletion.
+    The argument `changes` holds other changes to the catalog, which are stored together with the deletion.
     """
-    async with locked(request, groups):
+    async with lock(request, groups):
         await request.commit()
-        history = await client.history(request.process)
+        history = await client.read_history(request.process)
         for group in groups:
             # Newest first, so that no waiting deployment begins when the running one ends.
-            for each in history.newest_first(group["deploymentGroupId"]):
-                if each.status not in model.ENDED and not each.creator.startswith(model.ROLLBACK):
-                    signal = "finish" if each.status == model.BAKING else "stop"
+            for deployment in history.newest_first(group["deploymentGroupId"]):
+                if deployment.status not in model.ENDED and not deployment.creator.startswith(model.ROLLBACK):
+                    signal = "finish" if deployment.status == model.BAKING else "stop"
                     reason = "its deployment group was deleted"
-                    await client.signal(request.process, each, signal, source=SOURCE, reason=reason, rollback=False)
-        await request.commit(*(("group", each["deploymentGroupId"], None) for each in groups), *more)
+                    await client.signal(
+                        request.process, deployment, signal, source=SOURCE, reason=reason, rollback=False
+                    )
+        await request.commit(*(("group", group["deploymentGroupId"], None) for group in groups), *changes)
 
 
 @contextlib.asynccontextmanager
-async def locked(request: Request, groups: Sequence[Document]) -> AsyncIterator[None]:
+async def lock(request: Request, groups: Sequence[Document]) -> AsyncIterator[None]:
     """Locks deployment groups during the `with` block, so that no other API call creates a deployment in them.
 
     A deployment request refers to its group by name. If the group were renamed or deleted at the same time, the request
     would create the group again.
     """
-    async with contextlib.AsyncExitStack() as held:
-        for each in groups:
-            await held.enter_async_context(request.locks.group(each["deploymentGroupId"]))
+    async with contextlib.AsyncExitStack() as stack:
+        for group in groups:
+            await stack.enter_async_context(request.locks.group(group["deploymentGroupId"]))
         yield
 
 
@@ -183,85 +190,87 @@ async def locked(request: Request, groups: Sequence[Document]) -> AsyncIterator[
 
 async def _check_role(request: Request, group_arn: str) -> None:
     """Raises AwsError unless the caller may pass the service role, and the role trusts CodeDeploy."""
-    arn = request.given["serviceRoleArn"]
+    arn = request.parameters["serviceRoleArn"]
     if not arn.startswith("arn:"):
-        raise AwsError("InvalidRoleException", f"ARNs must start with 'arn:': {arn[:SHOWN_CHARS_MAX]}")
+        raise AwsError("InvalidRoleException", f"ARNs must start with 'arn:': {arn[:ECHO_CHARS_MAX]}")
     directory = await request.directory()
     role = directory.roles.get(arn.rpartition("/")[2])
-    own = [{"Key": key, "Value": value} for key, value in role.event.tags.items()] if role else []
+    role_tags = [{"Key": key, "Value": value} for key, value in role.event.tags.items()] if role else []
     context = {"iam:PassedToService": (SERVICE,)}
-    await request.allow(arn, action="iam:PassRole", tags=own, context=context)
+    await request.authorize(arn, action="iam:PassRole", tags=role_tags, context=context)
     if not iam.trusts_service(directory, arn, SERVICE, group_arn, request.now_s):
-        message = f"AWS CodeDeploy does not have the permissions required to assume the role {arn[:SHOWN_CHARS_MAX]}."
+        message = f"AWS CodeDeploy does not have the permissions required to assume the role {arn[:ECHO_CHARS_MAX]}."
         raise AwsError("InvalidRoleException", message)
 
 
 def _with_settings(request: Request, before: Document) -> Document:
     """Returns a copy of the deployment group `before`, updated with the settings in `request`. Raises AwsError."""
-    given = {member: value for member, value in request.given.items() if member not in _NO_SETTINGS}
-    group, platform = {**before, **given}, before["computePlatform"]
-    _check_supported(given, platform)
-    if "deploymentConfigName" in given:
-        configs.check_use(request, given["deploymentConfigName"], platform)
-    _choose_tag_filters(given, group)
-    if "autoScalingGroups" in given:
-        check_fleets(given["autoScalingGroups"], "InvalidAutoScalingGroupException")
-        group["autoScalingGroups"] = [{"name": each} for each in given["autoScalingGroups"]]
-    check_alarms(given.get("alarmConfiguration", {}))
-    check_rollback(given.get("autoRollbackConfiguration", {}))
+    settings = {member: value for member, value in request.parameters.items() if member not in _NO_SETTINGS}
+    group, platform = {**before, **settings}, before["computePlatform"]
+    _check_supported(settings, platform)
+    if "deploymentConfigName" in settings:
+        configs.check_use(request, settings["deploymentConfigName"], platform)
+    _choose_tag_filters(settings, group)
+    if "autoScalingGroups" in settings:
+        check_fleets(settings["autoScalingGroups"], "InvalidAutoScalingGroupException")
+        group["autoScalingGroups"] = [{"name": name} for name in settings["autoScalingGroups"]]
+    check_alarms(settings.get("alarmConfiguration", {}))
+    check_rollback(settings.get("autoRollbackConfiguration", {}))
     if not group.get("autoRollbackConfiguration", {}).get("events"):
         group.pop("autoRollbackConfiguration", None)
-    if "deploymentStyle" in given:
-        group["deploymentStyle"] = {**IN_PLACE, **given["deploymentStyle"]}
-    _check_blue_green(given.get("blueGreenDeploymentConfiguration"), platform)
+    if "deploymentStyle" in settings:
+        group["deploymentStyle"] = {**IN_PLACE, **settings["deploymentStyle"]}
+    _check_blue_green(settings.get("blueGreenDeploymentConfiguration"), platform)
     _check_traffic(group)
     return group
 
 
-def _check_supported(given: Document, platform: str) -> None:
-    if given.get("triggerConfigurations"):
+def _check_supported(settings: Document, platform: str) -> None:
+    if settings.get("triggerConfigurations"):
         advice = "write a function that consumes deployment.changed"
-        raise unsupported("triggers to SNS", advice, "InvalidTriggerConfigException")
-    if given.get("terminationHookEnabled"):
-        raise unsupported("deployments to instances that are being ended", "leave terminationHookEnabled false")
-    if given.get("outdatedInstancesStrategy") == "IGNORE":
-        raise unsupported("outdatedInstancesStrategy IGNORE", "an instance that joins always gets the last revision")
-    if given.get("ecsServices") and platform != "ECS":
+        raise unsupported_error("triggers to SNS", advice, "InvalidTriggerConfigException")
+    if settings.get("terminationHookEnabled"):
+        raise unsupported_error("deployments to instances that are being ended", "leave terminationHookEnabled false")
+    if settings.get("outdatedInstancesStrategy") == "IGNORE":
+        raise unsupported_error(
+            "outdatedInstancesStrategy IGNORE", "an instance that joins always gets the last revision"
+        )
+    if settings.get("ecsServices") and platform != "ECS":
         raise AwsError("InvalidECSServiceException", f"A {platform} deployment group has no ecsServices")
 
 
-def _choose_tag_filters(given: Document, group: Document) -> None:
-    """Validates the tag filters in the request `given`, and removes from `group` the setting that they replace.
+def _choose_tag_filters(settings: Document, group: Document) -> None:
+    """Validates the tag filters in the request `settings`, and removes from `group` the setting that they replace.
 
     A group has either a list of tag filters or a tag set, so a new one of either kind removes the other.
     """
-    for plain, nested, told, name, code in _TAG_MEMBERS:
-        filters, lists = given.get(plain, []), given.get(nested, {}).get(f"{nested}List", [])
+    for filters_member, set_member, label, name, code in _TAG_MEMBERS:
+        filters, lists = settings.get(filters_member, []), settings.get(set_member, {}).get(f"{set_member}List", [])
         if filters and lists:
             raise AwsError(
                 f"Invalid{name}TagCombinationException",
-                f"The request specified both {told}TagFilters and {told}TagSet, but only one of these data types can be "
+                f"The request specified both {label}TagFilters and {label}TagSet, but only one of these data types can be "
                 "used in a single call. Remove one tag specification type, and then try again.",
             )
         tags.check_filters(lists or [filters], code)
         if lists:
-            group.pop(plain, None)
-        elif filters or nested in given:
-            group.pop(nested, None)
+            group.pop(filters_member, None)
+        elif filters or set_member in settings:
+            group.pop(set_member, None)
 
 
 def check_fleets(names: Sequence[str], code: str) -> None:
     """Validates the names of Auto Scaling groups, which Sixfold calls fleets. Raises AwsError with `code`."""
-    at_most(names, FLEETS_MAX, "Auto Scaling groups", code)
+    check_limit(names, FLEETS_MAX, "Auto Scaling groups", code)
     for name in names:
         if not catalog.NAME.fullmatch(name):
-            raise AwsError(code, f"{name[:SHOWN_CHARS_MAX]!r} is no fleet; expected {catalog.NAMES}")
+            raise AwsError(code, f"{name[:ECHO_CHARS_MAX]!r} is no fleet; expected {catalog.NAMES}")
 
 
 def check_alarms(config: Document) -> None:
     """Raises AwsError for an invalid `AlarmConfiguration`. Its alarms need not exist."""
-    names = [each.get("name") for each in config.get("alarms", ())]
-    at_most(names, ALARMS_MAX, "alarms", "AlarmsLimitExceededException")
+    names = [alarm.get("name") for alarm in config.get("alarms", ())]
+    check_limit(names, ALARMS_MAX, "alarms", "AlarmsLimitExceededException")
     if not all(names) or (config.get("enabled") and not names):
         message = "An enabled alarm configuration needs at least one alarm, and each alarm needs a name"
         raise AwsError("InvalidAlarmConfigException", message)
@@ -295,17 +304,17 @@ def _check_traffic(group: Document) -> None:
     if style["deploymentType"] == "BLUE_GREEN" and not controlled:
         message = "BLUE_GREEN deployment type not supported with WITHOUT_TRAFFIC_CONTROL option"
         raise AwsError("InvalidDeploymentStyleException", message)
-    names = [each.get("name", "") for each in info.get("targetGroupInfoList", ())]
+    names = [target_group.get("name", "") for target_group in info.get("targetGroupInfoList", ())]
     for name in names:
         if len(name) > BALANCER_CHARS_MAX:
             raise AwsError(
                 code,
-                f"The target group name {name[:SHOWN_CHARS_MAX]} specified in targetGroupInfoList exceeds the maximum "
+                f"The target group name {name[:ECHO_CHARS_MAX]} specified in targetGroupInfoList exceeds the maximum "
                 f"allowed length of {BALANCER_CHARS_MAX} characters.",
             )
     if group["computePlatform"] != "Server":
         return
-    names += [each.get("name", "") for each in info.get("elbInfoList", ())]
+    names += [balancer.get("name", "") for balancer in info.get("elbInfoList", ())]
     if info.get("targetGroupPairInfoList"):
         raise AwsError("InvalidTargetGroupPairException", "Only ECS deployment groups have pairs of target groups")
     if controlled and not (names and all(names)):
@@ -313,7 +322,7 @@ def _check_traffic(group: Document) -> None:
             code, "WITH_TRAFFIC_CONTROL needs the name of a load balancer or target group in loadBalancerInfo"
         )
     if controlled and len(names) > 1:
-        raise unsupported("several load balancers in a group", "name one", code)
+        raise unsupported_error("several load balancers in a group", "name one", code)
 
 
 OPERATIONS: Mapping[str, Operation] = {

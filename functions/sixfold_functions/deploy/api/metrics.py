@@ -7,7 +7,7 @@ from collections import Counter
 
 from sixfold import clock as clocks
 from sixfold.process import Process
-from sixfold.telemetry.metrics import Metric, Sample, Source
+from sixfold.telemetry.metrics import Metric, MetricSource, Sample
 from sixfold_events.types.deploy import DeploymentChanged
 from sixfold_functions.deploy import catalog, client, model
 from sixfold_functions.deploy.api import revisions
@@ -22,30 +22,30 @@ DURATION = Metric(
 METRICS = (DEPLOYMENTS, INSTANCES, DURATION)
 
 
-def source(process: Process) -> Source:
-    """Returns the `Source` from which the gateway's `/metrics` gets the metrics of deployments."""
-    return Source(METRICS, functools.partial(_samples, process))
+def create_source(process: Process) -> MetricSource:
+    """Returns the `MetricSource` from which the gateway's `/metrics` gets the metrics of deployments."""
+    return MetricSource(METRICS, functools.partial(_collect_samples, process))
 
 
-async def _samples(process: Process) -> list[Sample]:
-    known = await catalog.read(process)
-    groups, applications = known.all("group"), known.all("application")
+async def _collect_samples(process: Process) -> list[Sample]:
+    deploy_catalog = await catalog.read(process)
+    groups, applications = deploy_catalog.all("group"), deploy_catalog.all("application")
     deployments = Counter(dict.fromkeys((*model.NEXT, *model.ENDED), 0))
     instances = Counter(dict.fromkeys((model.PENDING, model.IN_PROGRESS, model.READY, *model.TARGET_ENDED), 0))
     newest: dict[str, DeploymentChanged] = {}
-    for each in (await client.history(process)).newest_first():
-        deployments[each.status] += 1
-        if each.status not in model.ENDED:
-            instances.update(each.targets)
+    for deployment in (await client.read_history(process)).newest_first():
+        deployments[deployment.status] += 1
+        if deployment.status not in model.ENDED:
+            instances.update(deployment.targets)
         # A rollback that succeeds must not hide the failure before it.
-        if each.group_id in groups and each.status != model.QUEUED and not revisions.is_repair(each):
-            newest.setdefault(each.group_id, each)
+        if deployment.group_id in groups and deployment.status != model.QUEUED and not revisions.is_repair(deployment):
+            newest.setdefault(deployment.group_id, deployment)
     samples = [Sample(DEPLOYMENTS.name, {"status": status}, count) for status, count in deployments.items()]
     samples += [Sample(INSTANCES.name, {"status": status}, count) for status, count in instances.items()]
-    for group_id, each in newest.items():
+    for group_id, deployment in newest.items():
         group = groups[group_id]
-        application = applications.get(group["applicationId"], {}).get("applicationName", each.application)
-        until_ms = each.changed_at_ms if each.status in model.ENDED else clocks.now_ms(process.clock)
-        labels = {"application": application, "group": group["deploymentGroupName"], "status": each.status}
-        samples.append(Sample(DURATION.name, labels, max(0, until_ms - each.created_at_ms) / 1000))
+        application = applications.get(group["applicationId"], {}).get("applicationName", deployment.application)
+        until_ms = deployment.changed_at_ms if deployment.status in model.ENDED else clocks.now_ms(process.clock)
+        labels = {"application": application, "group": group["deploymentGroupName"], "status": deployment.status}
+        samples.append(Sample(DURATION.name, labels, max(0, until_ms - deployment.created_at_ms) / 1000))
     return samples

@@ -19,17 +19,17 @@ from sixfold_functions.deploy.catalog import Catalog, Document
 from sixfold_functions.iam import client as iam
 
 Result = Mapping[str, Any]
-"""Members of an answer, with times in Unix seconds. Those that AWS's model does not have are left out later."""
+"""Members of a response, with times in Unix seconds. Those that AWS's model does not have are left out later."""
 
 SOURCE = "/gateway/deploy"
 BATCH_MAX = 100
 DOCUMENT_BYTES_MAX = 32 * 1024
 """Maximum size as JSON of what a call stores."""
-SHOWN_CHARS_MAX = 200
+ECHO_CHARS_MAX = 200
 """Maximum length of a caller's text in an error message."""
 
 
-def arn_of(kind: str, name: str) -> str:
+def build_arn(kind: str, name: str) -> str:
     """Returns the ARN of a CodeDeploy resource, for a permission check.
 
     The ARN always has the system's region, not the request's. All regions share the same resources here. Otherwise a
@@ -41,7 +41,7 @@ def arn_of(kind: str, name: str) -> str:
 class Locks:
     """One lock per deployment group, so that calls that deploy to, rename or delete the group run one at a time.
 
-    A call that also needs the catalog's lock (`catalog.changing`) must take the catalog's lock first.
+    A call that also needs the catalog's lock (`catalog.lock`) must take the catalog's lock first.
     """
 
     def __init__(self) -> None:
@@ -55,60 +55,62 @@ class Locks:
 class Request(iam.ApiCall):
     """One call of the CodeDeploy API, with the stored resources and the permission checks that it needs.
 
-    An operation must check permissions (method `allow`) before it reveals anything. It must write the audit record
+    An operation must check permissions (method `authorize`) before it reveals anything. It must write the audit record
     (method `commit`) before it changes anything.
     """
 
-    def __init__(self, process: Process, call: Call, recorder: iam.Recorder, known: Catalog, locks: Locks) -> None:
+    def __init__(
+        self, process: Process, call: Call, recorder: iam.CallRecorder, deploy_catalog: Catalog, locks: Locks
+    ) -> None:
         super().__init__(process, call, recorder)
-        self.known = known
+        self.catalog = deploy_catalog
         self.locks = locks
 
     # Permissions.
 
-    async def allow_application(self, name: str, *, action: str = "") -> Document | None:
+    async def authorize_application(self, name: str, *, action: str = "") -> Document | None:
         """Checks the caller's permission for an application. Returns the application; None if it does not exist."""
-        found = self.known.application(name)
-        await self.allow(arn_of("application", name), action=action, tags=(found or {}).get("tags", ()))
-        return found
+        application = self.catalog.application(name)
+        await self.authorize(build_arn("application", name), action=action, tags=(application or {}).get("tags", ()))
+        return application
 
-    async def allow_group(self, application: str, name: str, *, action: str = "") -> Document | None:
+    async def authorize_group(self, application: str, name: str, *, action: str = "") -> Document | None:
         """Checks the caller's permission for the deployment group `name`. Returns the group, or None if missing."""
-        found = self.known.group(application, name)
-        arn = arn_of("deploymentgroup", f"{application}/{name}")
-        await self.allow(arn, action=action, tags=(found or {}).get("tags", ()))
-        return found
+        group = self.catalog.group(application, name)
+        arn = build_arn("deploymentgroup", f"{application}/{name}")
+        await self.authorize(arn, action=action, tags=(group or {}).get("tags", ()))
+        return group
 
     # The catalog.
 
     def application(self, name: str) -> Document:
         """Returns an application. Raises AwsError if there is none."""
-        found = self.known.application(name)
-        if found is None:
+        application = self.catalog.application(name)
+        if application is None:
             raise AwsError("ApplicationDoesNotExistException", f"No application found for name: {name}")
-        return found
+        return application
 
     def group(self, application: str, name: str) -> Document:
         """Returns a deployment group. Raises AwsError if there is none."""
         self.application(application)
-        found = self.known.group(application, name)
-        if found is None:
+        group = self.catalog.group(application, name)
+        if group is None:
             raise AwsError("DeploymentGroupDoesNotExistException", f"No Deployment Group found for name: {name}")
-        return found
+        return group
 
-    def groups_of(self, application: Document) -> list[Document]:
+    def list_groups(self, application: Document) -> list[Document]:
         """Returns the deployment groups of an application."""
-        wanted = application["applicationId"]
-        return [each for each in self.known.all("group").values() if each["applicationId"] == wanted]
+        application_id = application["applicationId"]
+        return [group for group in self.catalog.all("group").values() if group["applicationId"] == application_id]
 
-    async def commit(self, *changes: catalog.Change, **noted: str) -> None:
+    async def commit(self, *changes: catalog.Change, **details: str) -> None:
         """Writes this API call to the audit trail, and then stores `changes`.
 
-        This order ensures that every change has an audit record. `noted` has additional values for that record.
+        This order ensures that every change has an audit record. `details` has additional values for that record.
         """
         for _, _, document in changes:
-            encoded(document)
-        await self.record(noted=noted)
+            to_json(document)
+        await self.record(details=details)
         if changes:
             await catalog.write(self.process, *changes)
 
@@ -119,9 +121,9 @@ class Request(iam.ApiCall):
 
         Raises AwsError with the error code `code` if the list has more than `limit` names.
         """
-        if len(self.given[member]) > limit:
+        if len(self.parameters[member]) > limit:
             raise AwsError(code, f"BatchGet size limit is {limit}")
-        return list(dict.fromkeys(self.given[member]))
+        return list(dict.fromkeys(self.parameters[member]))
 
     def page_of_names(self, member: str, names: Iterable[str]) -> Result:
         """Sorts `names` alphabetically. Returns a response with the requested page of them in the field `member`."""
@@ -131,7 +133,7 @@ class Request(iam.ApiCall):
 Operation = Callable[[Request], Awaitable[Result]]
 
 
-def encoded(document: object) -> str:
+def to_json(document: object) -> str:
     """Returns a document as canonical JSON. Raises AwsError if it is too large to store."""
     text = json.dumps(document, separators=(",", ":"), sort_keys=True)
     if len(text) > DOCUMENT_BYTES_MAX:
@@ -141,12 +143,12 @@ def encoded(document: object) -> str:
     return text
 
 
-def at_most(items: Sequence[object] | Mapping[str, object], limit: int, what: str, code: str) -> None:
+def check_limit(items: Sequence[object] | Mapping[str, object], limit: int, noun: str, code: str) -> None:
     """Raises AwsError with `code` if there are more than `limit` items."""
     if len(items) > limit:
-        raise AwsError(code, f"There would be {len(items)} {what}; the limit is {limit}")
+        raise AwsError(code, f"There would be {len(items)} {noun}; the limit is {limit}")
 
 
-def unsupported(what: str, advice: str, code: str = "InvalidInputException") -> AwsError:
+def unsupported_error(feature: str, advice: str, code: str = "InvalidInputException") -> AwsError:
     """Returns the error for a setting that AWS has and Sixfold does not."""
-    return AwsError(code, f"Sixfold does not support {what}; {advice}")
+    return AwsError(code, f"Sixfold does not support {feature}; {advice}")

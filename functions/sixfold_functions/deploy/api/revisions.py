@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping
 from sixfold.gateway.aws.service import AwsError
 from sixfold_events.types.deploy import DeploymentChanged
 from sixfold_functions.deploy import catalog, client, model
-from sixfold_functions.deploy.api.request import Operation, Request, Result, encoded
+from sixfold_functions.deploy.api.request import Operation, Request, Result, to_json
 from sixfold_functions.deploy.catalog import Document
 
 REVISIONS_MAX = 1000
@@ -31,25 +31,25 @@ _MEMBERS: Mapping[str, tuple[str, tuple[str, ...]]] = {
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,64}")
 
 
-def checked(given: Document) -> Document:
+def validate_location(location: Document) -> Document:
     """Validates a `RevisionLocation`. Returns a copy with only `revisionType` and the field for that type.
 
     Raises AwsError if it is incomplete.
     """
-    kind = given.get("revisionType", "")
+    kind = location.get("revisionType", "")
     if kind not in _MEMBERS:
         raise AwsError("InvalidRevisionException", f"The revision needs a revisionType: {', '.join(_MEMBERS)}")
     member, needed = _MEMBERS[kind]
-    place = {name: value for name, value in given.get(member, {}).items() if value}
-    if missing := [name for name in needed if name not in place]:
+    fields = {name: value for name, value in location.get(member, {}).items() if value}
+    if missing := [name for name in needed if name not in fields]:
         raise AwsError("InvalidRevisionException", f"The revision's {member} lacks {', '.join(missing)}")
-    if not place:
+    if not fields:
         raise AwsError("InvalidRevisionException", "Content and Sha256 value of the string can't both be empty")
-    if "content" in place:
-        digest = hashlib.sha256(place["content"].encode()).hexdigest()
-        if place.setdefault("sha256", digest) != digest:
+    if "content" in fields:
+        digest = hashlib.sha256(fields["content"].encode()).hexdigest()
+        if fields.setdefault("sha256", digest) != digest:
             raise AwsError("InvalidRevisionException", f"The sha256 does not match the content, which has {digest}")
-    return {"revisionType": kind, member: place}
+    return {"revisionType": kind, member: fields}
 
 
 def _hash(location: Document) -> str:
@@ -58,34 +58,36 @@ def _hash(location: Document) -> str:
     return hashlib.sha256(json.dumps(text["sha256"] if text else location, sort_keys=True).encode()).hexdigest()[:32]
 
 
-def name_of(location: Document) -> str:
+def revision_name(location: Document) -> str:
     """Returns a short name of a revision for people: its commit, its ETag, or a hash of its location."""
-    given = location.get("gitHubLocation", {}).get("commitId") or location.get("s3Location", {}).get("eTag", "")
-    return given.strip('"') if _NAME.fullmatch(given.strip('"')) else _hash(location)[:12]
+    name = location.get("gitHubLocation", {}).get("commitId") or location.get("s3Location", {}).get("eTag", "")
+    return name.strip('"') if _NAME.fullmatch(name.strip('"')) else _hash(location)[:12]
 
 
-def location_of(deployment: DeploymentChanged) -> Document:
+def get_location(deployment: DeploymentChanged) -> Document:
     """Returns where a deployment's revision is stored, as a `RevisionLocation` of the AWS API.
 
     An uploaded artifact is reported as an object in the S3 bucket `sixfold`.
     """
     if deployment.location:
         return dict(json.loads(deployment.location))
-    return artifact_location_of(deployment)
+    return artifact_location(deployment)
 
 
-def artifact_location_of(deployment: DeploymentChanged) -> Document:
+def artifact_location(deployment: DeploymentChanged) -> Document:
     """Returns the `RevisionLocation` of a deployment's artifact in the bucket `sixfold`, where it never changes."""
     return {"revisionType": "S3", "s3Location": {"bucket": "sixfold", "key": deployment.artifact, "bundleType": "tgz"}}
 
 
-def target_of(newest_first: Iterable[DeploymentChanged]) -> Document | None:
+def target_revision(newest_first: Iterable[DeploymentChanged]) -> Document | None:
     """Returns the revision of a deployment group's newest successful deployment.
 
     Rollbacks do not count. Neither do the automatic deployments that bring a new instance up to date.
     """
-    good = (each for each in newest_first if each.status == model.SUCCEEDED and not is_repair(each))
-    return next(map(location_of, good), None)
+    succeeded = (
+        deployment for deployment in newest_first if deployment.status == model.SUCCEEDED and not is_repair(deployment)
+    )
+    return next(map(get_location, succeeded), None)
 
 
 def is_repair(deployment: DeploymentChanged) -> bool:
@@ -93,129 +95,142 @@ def is_repair(deployment: DeploymentChanged) -> bool:
     return deployment.creator == model.JOIN or deployment.creator.startswith(model.ROLLBACK)
 
 
-def check_description(request: Request, what: str) -> None:
+def check_description(request: Request, subject: str) -> None:
     """Raises AwsError if the call's description is too long."""
-    if len(request.given.get("description", "")) > DESCRIPTION_CHARS_MAX:
-        message = f"{what} description has a maximum length of {DESCRIPTION_CHARS_MAX}"
+    if len(request.parameters.get("description", "")) > DESCRIPTION_CHARS_MAX:
+        message = f"{subject} description has a maximum length of {DESCRIPTION_CHARS_MAX}"
         raise AwsError("DescriptionTooLongException", message)
 
 
-def key_of(application: Document, location: Document) -> str:
+def revision_key(application: Document, location: Document) -> str:
     """Returns the key under which an application's revision is stored: `<application id>/<hash of location>`."""
     return f"{application['applicationId']}/{_hash(location)}"
 
 
-def of(request: Request, application: Document) -> dict[str, Document]:
+def list_revisions(request: Request, application: Document) -> dict[str, Document]:
     """Returns the registered revisions of an application, keyed by `<application id>/<hash of location>`."""
     prefix = f"{application['applicationId']}/"
-    return {key: each for key, each in request.known.all("revision").items() if key.startswith(prefix)}
+    return {key: revision for key, revision in request.catalog.all("revision").items() if key.startswith(prefix)}
 
 
-def registration(request: Request, application: Document, location: Document, **info: str) -> list[catalog.Change]:
+def build_registration(
+    request: Request, application: Document, location: Document, **info: str
+) -> list[catalog.Change]:
     """Returns the changes to the deployment catalog that register the revision at `location`.
 
     `info` has fields of the revision's `genericRevisionInfo`. If the revision is already registered, they are updated.
     """
-    key, stored = key_of(application, location), of(request, application)
+    key, stored = revision_key(application, location), list_revisions(request, application)
     before = stored.pop(key, {"revisionLocation": location, "genericRevisionInfo": {"registerTime": request.now_s}})
     document = {**before, "genericRevisionInfo": {**before["genericRevisionInfo"], **info}}
-    encoded(document)
-    newest_first = sorted(stored, key=lambda each: -stored[each]["genericRevisionInfo"]["registerTime"])
-    return [("revision", key, document), *(("revision", each, None) for each in newest_first[REVISIONS_MAX - 1 :])]
+    to_json(document)
+    newest_first = sorted(stored, key=lambda stored_key: -stored[stored_key]["genericRevisionInfo"]["registerTime"])
+    return [
+        ("revision", key, document),
+        *(("revision", stored_key, None) for stored_key in newest_first[REVISIONS_MAX - 1 :]),
+    ]
 
 
-async def _application(request: Request) -> Document:
-    await request.allow_application(request.given["applicationName"])
-    return request.application(request.given["applicationName"])
+async def _get_application(request: Request) -> Document:
+    await request.authorize_application(request.parameters["applicationName"])
+    return request.application(request.parameters["applicationName"])
 
 
-async def _with_use(request: Request, application: Document) -> dict[str, Document]:
+async def _list_with_usage(request: Request, application: Document) -> dict[str, Document]:
     """Returns the revisions of an application, each as CodeDeploy's `RevisionInfo`, by their key in the catalog.
 
     Includes revisions that were deployed but never registered.
     """
-    history = await client.history(request.process)
-    found = {
-        key: {**each, "genericRevisionInfo": {**each["genericRevisionInfo"], "deploymentGroups": []}}
-        for key, each in of(request, application).items()
+    history = await client.read_history(request.process)
+    revisions = {
+        key: {**revision, "genericRevisionInfo": {**revision["genericRevisionInfo"], "deploymentGroups": []}}
+        for key, revision in list_revisions(request, application).items()
     }
     keys: dict[str, str] = {}
-    for group in request.groups_of(application):
+    for group in request.list_groups(application):
         deployments = history.newest_first(group["deploymentGroupId"])
-        for each in deployments:
-            at_s, place = each.created_at_ms / 1000, each.location or each.artifact
-            if place not in keys:
-                location = location_of(each)
-                keys[place] = key_of(application, location)
+        for deployment in deployments:
+            at_s, source = deployment.created_at_ms / 1000, deployment.location or deployment.artifact
+            if source not in keys:
+                location = get_location(deployment)
+                keys[source] = revision_key(application, location)
                 unregistered = {"revisionLocation": location, "genericRevisionInfo": {"deploymentGroups": []}}
-                found.setdefault(keys[place], unregistered)
-            info = found[keys[place]]["genericRevisionInfo"]
+                revisions.setdefault(keys[source], unregistered)
+            info = revisions[keys[source]]["genericRevisionInfo"]
             for member, pick in (("registerTime", min), ("firstUsedTime", min), ("lastUsedTime", max)):
                 info[member] = pick(at_s, info.get(member, at_s))
-        if target := target_of(deployments):
-            users = found[key_of(application, target)]["genericRevisionInfo"]["deploymentGroups"]
+        if target := target_revision(deployments):
+            users = revisions[revision_key(application, target)]["genericRevisionInfo"]["deploymentGroups"]
             users.append(group["deploymentGroupName"])
-    return found
+    return revisions
 
 
 async def _register(request: Request) -> Result:
-    application = await _application(request)
+    application = await _get_application(request)
     check_description(request, "Revision")
-    info = {"description": request.given["description"]} if "description" in request.given else {}
-    await request.commit(*registration(request, application, checked(request.given["revision"]), **info))
+    info = {"description": request.parameters["description"]} if "description" in request.parameters else {}
+    await request.commit(
+        *build_registration(request, application, validate_location(request.parameters["revision"]), **info)
+    )
     return {}
 
 
 async def _get(request: Request) -> Result:
-    application = await _application(request)
-    found = (await _with_use(request, application)).get(key_of(application, checked(request.given["revision"])))
-    if found is None:
+    application = await _get_application(request)
+    revision = (await _list_with_usage(request, application)).get(
+        revision_key(application, validate_location(request.parameters["revision"]))
+    )
+    if revision is None:
         raise AwsError("RevisionDoesNotExistException", "No application revision found for revision.")
-    return {**application, "revision": found["revisionLocation"], "revisionInfo": found["genericRevisionInfo"]}
+    return {**application, "revision": revision["revisionLocation"], "revisionInfo": revision["genericRevisionInfo"]}
 
 
 async def _get_many(request: Request) -> Result:
-    application = await _application(request)
-    if len(request.given["revisions"]) > BATCH_MAX:
+    application = await _get_application(request)
+    if len(request.parameters["revisions"]) > BATCH_MAX:
         raise AwsError("BatchLimitExceededException", f"BatchGet size limit is {BATCH_MAX}")
-    keys = dict.fromkeys(key_of(application, checked(each)) for each in request.given["revisions"])
-    found = await _with_use(request, application)
-    return {**application, "errorMessage": "", "revisions": [found[key] for key in keys if key in found]}
+    keys = dict.fromkeys(
+        revision_key(application, validate_location(location)) for location in request.parameters["revisions"]
+    )
+    revisions = await _list_with_usage(request, application)
+    return {**application, "errorMessage": "", "revisions": [revisions[key] for key in keys if key in revisions]}
 
 
 async def _list(request: Request) -> Result:
-    application, given = await _application(request), request.given
-    bucket, prefix = given.get("s3Bucket"), given.get("s3KeyPrefix", "")
+    application, parameters = await _get_application(request), request.parameters
+    bucket, prefix = parameters.get("s3Bucket"), parameters.get("s3KeyPrefix", "")
     if prefix and not bucket:
         message = "S3 object key prefix filter specified without specifying bucket name"
         raise AwsError("BucketNameFilterRequiredException", message)
-    sign = -1 if given.get("sortOrder") == "descending" else 1
-    unwanted = {"include": False, "exclude": True}.get(given.get("deployed", "ignore"))
+    sign = -1 if parameters.get("sortOrder") == "descending" else 1
+    unwanted = {"include": False, "exclude": True}.get(parameters.get("deployed", "ignore"))
     items = []
-    for key, each in (await _with_use(request, application)).items():
-        info, place = each["genericRevisionInfo"], each["revisionLocation"].get("s3Location", {})
-        elsewhere = bucket and (place.get("bucket") != bucket or not place.get("key", "").startswith(prefix))
+    for key, revision in (await _list_with_usage(request, application)).items():
+        info, s3_location = revision["genericRevisionInfo"], revision["revisionLocation"].get("s3Location", {})
+        elsewhere = bucket and (
+            s3_location.get("bucket") != bucket or not s3_location.get("key", "").startswith(prefix)
+        )
         if not elsewhere and bool(info["deploymentGroups"]) is not unwanted:
-            at_ms = round(1000 * info.get(given.get("sortBy", "registerTime"), 0))
-            items.append((f"{10**15 + sign * at_ms:016d}/{key}", each["revisionLocation"]))
+            at_ms = round(1000 * info.get(parameters.get("sortBy", "registerTime"), 0))
+            items.append((f"{10**15 + sign * at_ms:016d}/{key}", revision["revisionLocation"]))
     return request.page("revisions", items)
 
 
 async def _list_tokens(request: Request) -> Result:
     from sixfold_functions.deploy.revision import sources  # an idle gateway does not need its archive and YAML readers
 
-    await request.allow("*")
+    await request.authorize("*")
     return request.page_of_names("tokenNameList", sources.token_names(request.process.data_dir))
 
 
 async def _delete_token(request: Request) -> Result:
     from sixfold_functions.deploy.revision import sources
 
-    await request.allow("*")
+    await request.authorize("*")
     await request.commit()
-    if request.given["tokenName"].lower() in sources.token_names(request.process.data_dir):
-        sources.delete_token(request.process.data_dir, request.given["tokenName"])
-    return request.given
+    if request.parameters["tokenName"].lower() in sources.token_names(request.process.data_dir):
+        sources.delete_token(request.process.data_dir, request.parameters["tokenName"])
+    return request.parameters
 
 
 OPERATIONS: Mapping[str, Operation] = {

@@ -26,7 +26,7 @@ from sixfold_functions.deploy.api import (
     revisions,
     tags,
 )
-from sixfold_functions.deploy.api.request import SHOWN_CHARS_MAX, SOURCE, Locks, Operation, Request, Result
+from sixfold_functions.deploy.api.request import ECHO_CHARS_MAX, SOURCE, Locks, Operation, Request, Result
 from sixfold_functions.iam import client as iam
 
 CODEDEPLOY: Mapping[str, Operation] = {
@@ -116,12 +116,12 @@ def register(gateway: Gateway) -> None:
 
     Nothing is loaded or read before the first request.
     """
-    answer = _Api(gateway.process).answer
+    handle = _Api(gateway.process).handle
     codedeploy = (Address("json", "CodeDeploy_20141006"),)
     monitoring = (Address("json", "GraniteServiceVersion20100801"), Address("query", "2010-08-01"))
-    gateway.aws.append(Service("codedeploy", dict.fromkeys(CODEDEPLOY, answer), addresses=codedeploy, validates=True))
-    gateway.aws.append(Service("cloudwatch", dict.fromkeys(cloudwatch.OPERATIONS, answer), addresses=monitoring))
-    gateway.sources.append(metrics.source(gateway.process))
+    gateway.aws.append(Service("codedeploy", dict.fromkeys(CODEDEPLOY, handle), addresses=codedeploy, validates=True))
+    gateway.aws.append(Service("cloudwatch", dict.fromkeys(cloudwatch.OPERATIONS, handle), addresses=monitoring))
+    gateway.sources.append(metrics.create_source(gateway.process))
 
 
 class _Api:
@@ -130,26 +130,30 @@ class _Api:
     def __init__(self, process: Process) -> None:
         self._process = process
         self._locks = Locks()
-        self._recorder = iam.Recorder(process, SOURCE)
+        self._recorder = iam.CallRecorder(process, SOURCE)
 
-    async def answer(self, call: Call) -> Result:
+    async def handle(self, call: Call) -> Result:
         """Handles a call. Raises AwsError."""
-        process, model = self._process, service.service(call.service).operation_model(call.operation)
-        iam.caller_of(call, int(process.clock.now()))  # refuses an unknown caller before the parameters are checked
+        process, model = self._process, service.load_model(call.service).operation_model(call.operation)
+        iam.get_caller_session(
+            call, int(process.clock.now())
+        )  # rejects an unknown caller before the parameters are checked
         if call.service == "codedeploy":
             _validate(call, model.input_shape)
-        changes = not call.operation.startswith(_READING)
-        locked = changes and call.operation not in deployments.OPERATIONS  # groups deploy independently
-        async with catalog.changing(process) if locked else contextlib.nullcontext():
-            known = await catalog.read(process, age_s_max=_POLLED_AGE_S if call.operation == "GetDeployment" else 0.0)
-            request = Request(process, call, self._recorder, known, self._locks)
+        is_mutation = not call.operation.startswith(_READING)
+        needs_lock = is_mutation and call.operation not in deployments.OPERATIONS  # groups deploy independently
+        async with catalog.changing(process) if needs_lock else contextlib.nullcontext():
+            deploy_catalog = await catalog.read(
+                process, age_s_max=_POLLED_AGE_S if call.operation == "GetDeployment" else 0.0
+            )
+            request = Request(process, call, self._recorder, deploy_catalog, self._locks)
             try:
                 result = await _OPERATIONS[call.operation](request)
-            except AwsError as refusal:
-                if changes or refusal.code == "AccessDeniedException":
-                    await request.record(refusal)
+            except AwsError as rejection:
+                if is_mutation or rejection.code == "AccessDeniedException":
+                    await request.record(rejection)
                 raise
-        return validation.shaped_answer(model.output_shape, result)
+        return validation.filter_output(model.output_shape, result)
 
 
 def _validate(call: Call, shape: StructureShape) -> None:
@@ -158,7 +162,7 @@ def _validate(call: Call, shape: StructureShape) -> None:
         if not call.parameters.get(name):
             raise AwsError(*_REQUIRED.get(name, ("InvalidInputException", f"{name} is missing")))
     for name, value in call.parameters.items():
-        if problem := validation.violation(shape.members[name], value, name):
+        if problem := validation.describe_violation(shape.members[name], value, name):
             if name == "registrationStatus":
-                problem = f"Registration status {value[:SHOWN_CHARS_MAX]} is not valid."
+                problem = f"Registration status {value[:ECHO_CHARS_MAX]} is not valid."
             raise AwsError(_INVALID.get(name, "InvalidInputException"), problem)

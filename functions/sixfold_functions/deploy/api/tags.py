@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.service import AwsError
-from sixfold_functions.deploy.api.request import SHOWN_CHARS_MAX, Operation, Request, Result, at_most
+from sixfold_functions.deploy.api.request import ECHO_CHARS_MAX, Operation, Request, Result, check_limit
 from sixfold_functions.deploy.catalog import Document
 
 Tags = Sequence[Mapping[str, str]]
@@ -21,12 +21,12 @@ _ARN = re.compile(r"arn:aws[a-z-]*:([^:]+):[^:]*:([^:]*):(.+)")
 _TAGGABLE = re.compile(r"application:([^:/]+)|deploymentgroup:([^:/]+)/([^:/]+)")
 
 
-def merged(before: Tags, added: Tags, code: str = _INVALID) -> list[dict[str, str]]:
+def merge_tags(before: Tags, added: Tags, code: str = _INVALID) -> list[dict[str, str]]:
     """Merges the tags `added` into `before`. Raises AwsError with `code` for an invalid or repeated tag."""
-    new: dict[str, str] = {}
-    for each in added:
-        key, value = each.get("Key", ""), each.get("Value", "")
-        if not (0 < len(key) <= KEY_CHARS_MAX and len(value) <= VALUE_CHARS_MAX and _is_plain(key + value)):
+    new_tags: dict[str, str] = {}
+    for tag in added:
+        key, value = tag.get("Key", ""), tag.get("Value", "")
+        if not (0 < len(key) <= KEY_CHARS_MAX and len(value) <= VALUE_CHARS_MAX and _has_valid_chars(key + value)):
             raise AwsError(
                 code,
                 f"The tag {key[:KEY_CHARS_MAX]!r} is not valid; expected a key of 1 to {KEY_CHARS_MAX} and a value of "
@@ -34,63 +34,65 @@ def merged(before: Tags, added: Tags, code: str = _INVALID) -> list[dict[str, st
             )
         if key.lower().startswith("aws:"):
             raise AwsError(code, f"The tag key {key} has the reserved prefix aws:")
-        if key in new:
+        if key in new_tags:
             raise AwsError(code, f"Duplicate Tag key: {key}")
-        new[key] = value
-    found = {each["Key"]: each.get("Value", "") for each in before} | new
-    return [{"Key": key, "Value": value} for key, value in found.items()]
+        new_tags[key] = value
+    merged = {tag["Key"]: tag.get("Value", "") for tag in before} | new_tags
+    return [{"Key": key, "Value": value} for key, value in merged.items()]
 
 
-def _is_plain(text: str) -> bool:
+def _has_valid_chars(text: str) -> bool:
     return all(char in "_.:/=+-@ " or unicodedata.category(char)[0] in "LMN" for char in text)
 
 
 def check_filters(lists: Sequence[Tags], code: str) -> None:
     """Raises AwsError unless the lists of tag filters are within CodeDeploy's limits and each filter is complete."""
-    at_most(lists, FILTER_LISTS_MAX, "lists in a tag set", "TagSetListLimitExceededException")
+    check_limit(lists, FILTER_LISTS_MAX, "lists in a tag set", "TagSetListLimitExceededException")
     for filters in lists:
-        at_most(filters, FILTERS_MAX, "tag filters in a list", code)
-        for each in filters:
-            needed = "Value" if each.get("Type") == "VALUE_ONLY" else "Key"
-            if not each.get(needed):
-                raise AwsError(code, f"A tag filter of the type {each.get('Type', 'KEY_AND_VALUE')} needs a {needed}")
+        check_limit(filters, FILTERS_MAX, "tag filters in a list", code)
+        for tag_filter in filters:
+            needed = "Value" if tag_filter.get("Type") == "VALUE_ONLY" else "Key"
+            if not tag_filter.get(needed):
+                raise AwsError(
+                    code, f"A tag filter of the type {tag_filter.get('Type', 'KEY_AND_VALUE')} needs a {needed}"
+                )
 
 
-async def of_new_resource(request: Request, arn: str) -> list[dict[str, str]]:
+async def authorize_new_tags(request: Request, arn: str) -> list[dict[str, str]]:
     """Returns the tags for a new resource. Tags can grant access, so the caller needs the permission TagResource."""
-    if request.given.get("tags"):
-        await request.allow(arn, action="codedeploy:TagResource")
-    return _within_limit((), request.given.get("tags", ()))
+    if request.parameters.get("tags"):
+        await request.authorize(arn, action="codedeploy:TagResource")
+    return _merge_within_limit((), request.parameters.get("tags", ()))
 
 
-def _within_limit(before: Tags, added: Tags) -> list[dict[str, str]]:
-    found = merged(before, added)
-    at_most(found, TAGS_MAX, "tags", _INVALID)
-    return found
+def _merge_within_limit(before: Tags, added: Tags) -> list[dict[str, str]]:
+    merged = merge_tags(before, added)
+    check_limit(merged, TAGS_MAX, "tags", _INVALID)
+    return merged
 
 
-async def _allowed(request: Request, unsupported: str) -> tuple[str, str, Document | None]:
+async def _authorize_resource(request: Request, unsupported: str) -> tuple[str, str, Document | None]:
     """Checks that the caller may access the application or deployment group in the request's `ResourceArn`.
 
     Returns the application's name, the group's name (empty for an application), and the stored document.
     """
-    arn = request.given["ResourceArn"]
+    arn = request.parameters["ResourceArn"]
     parts = _ARN.fullmatch(arn)
     if parts is None:
-        raise AwsError("InvalidArnException", f"Invalid ARN: {arn[:SHOWN_CHARS_MAX]}")
+        raise AwsError("InvalidArnException", f"Invalid ARN: {arn[:ECHO_CHARS_MAX]}")
     names = _TAGGABLE.fullmatch(parts[3])
     if names is None or (parts[1], parts[2]) != ("codedeploy", account.ACCOUNT):
         raise AwsError("ArnNotSupportedException", unsupported.format(arn))
     if names[1]:
-        return names[1], "", await request.allow_application(names[1])
-    return names[2], names[3], await request.allow_group(names[2], names[3])
+        return names[1], "", await request.authorize_application(names[1])
+    return names[2], names[3], await request.authorize_group(names[2], names[3])
 
 
 async def _change(request: Request, added: Tags, removed: Iterable[str]) -> Result:
-    application, group, _ = await _allowed(request, "The ARN: {} is not supported by CodeDeploy")
+    application, group, _ = await _authorize_resource(request, "The ARN: {} is not supported by CodeDeploy")
     document = request.group(application, group) if group else request.application(application)
     kind: str = "group" if group else "application"
-    tags = _within_limit([each for each in document.get("tags", ()) if each["Key"] not in removed], added)
+    tags = _merge_within_limit([tag for tag in document.get("tags", ()) if tag["Key"] not in removed], added)
     await request.commit(
         (kind, document["deploymentGroupId" if group else "applicationId"], {**document, "tags": tags})
     )
@@ -98,16 +100,16 @@ async def _change(request: Request, added: Tags, removed: Iterable[str]) -> Resu
 
 
 async def _tag(request: Request) -> Result:
-    return await _change(request, request.given["Tags"], ())
+    return await _change(request, request.parameters["Tags"], ())
 
 
 async def _untag(request: Request) -> Result:
-    return await _change(request, (), set(request.given["TagKeys"]))
+    return await _change(request, (), set(request.parameters["TagKeys"]))
 
 
 async def _list(request: Request) -> Result:
-    _, _, found = await _allowed(request, "Not a CodeDeploy ARN: {}")
-    return {"Tags": (found or {}).get("tags", [])}
+    _, _, document = await _authorize_resource(request, "Not a CodeDeploy ARN: {}")
+    return {"Tags": (document or {}).get("tags", [])}
 
 
 OPERATIONS: Mapping[str, Operation] = {"TagResource": _tag, "UntagResource": _untag, "ListTagsForResource": _list}

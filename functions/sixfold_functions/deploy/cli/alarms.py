@@ -40,12 +40,12 @@ def create(
         raise UsageError("found only one of --prometheus and --query; give both, or neither")
 
     async def store(process: Process) -> dict[str, str]:
-        known = (await catalog.read(process)).all("alarm")
-        if name not in known and len(known) >= alarms.ALARMS_MAX:
+        stored_alarms = (await catalog.read(process)).all("alarm")
+        if name not in stored_alarms and len(stored_alarms) >= alarms.ALARMS_MAX:
             raise UsageError(f"there are {alarms.ALARMS_MAX} alarms; remove one with `sixfold deploy alarm delete`")
-        alarm = dict(known.get(name) or alarms.new_alarm(name, process.clock.now()))
+        alarm = dict(stored_alarms.get(name) or alarms.new_alarm(name, process.clock.now()))
         alarm.pop("prometheus", None)
-        return await _stored(process, alarms.with_query(alarm, prometheus, query) if query else alarm)
+        return await _store(process, alarms.with_query(alarm, prometheus, query) if query else alarm)
 
     row = shared.run(ctx, store)
     output.show(row, as_json=as_json, render=lambda: _table([row]))
@@ -69,8 +69,8 @@ def set_(
         raise UsageError(f"--reason has {len(reason)} characters; expected at most {_REASON_CHARS_MAX}")
 
     async def store(process: Process) -> dict[str, str]:
-        alarm = await _existing(process, name)
-        return await _stored(process, alarms.with_state(alarm, _STATES[state], reason, process.clock.now()))
+        alarm = await _get_existing(process, name)
+        return await _store(process, alarms.with_state(alarm, _STATES[state], reason, process.clock.now()))
 
     row = shared.run(ctx, store)
     output.show(row, as_json=as_json, render=lambda: _table([row]))
@@ -84,8 +84,8 @@ def list_(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
     """
 
     async def collect(process: Process) -> list[dict[str, str]]:
-        known = (await catalog.read(process)).all("alarm")
-        return await asyncio.gather(*(_row_of(process, known[name]) for name in sorted(known)))
+        stored_alarms = (await catalog.read(process)).all("alarm")
+        return await asyncio.gather(*(_to_row(process, stored_alarms[name]) for name in sorted(stored_alarms)))
 
     rows = shared.run(ctx, collect)
     output.show(rows, as_json=as_json, render=lambda: _table(rows))
@@ -99,27 +99,27 @@ def delete(ctx: typer.Context, name: NameArgument, as_json: output.JsonOption = 
     """
 
     async def remove(process: Process) -> None:
-        await _existing(process, name)
+        await _get_existing(process, name)
         await catalog.write(process, ("alarm", name, None))
 
     shared.run(ctx, remove)
-    output.show({"deleted": name}, as_json=as_json, render=lambda: output.literal(f"deleted alarm {name}"))
+    output.show({"deleted": name}, as_json=as_json, render=lambda: output.escape_markup(f"deleted alarm {name}"))
 
 
-async def _existing(process: Process, name: str) -> catalog.Document:
-    found = (await catalog.read(process)).all("alarm").get(name)
-    if found is None:
+async def _get_existing(process: Process, name: str) -> catalog.Document:
+    alarm = (await catalog.read(process)).all("alarm").get(name)
+    if alarm is None:
         raise UsageError(f"there is no alarm {name[:80]!r}; create it with `sixfold deploy alarm create`")
-    return found
+    return alarm
 
 
-async def _stored(process: Process, alarm: catalog.Document) -> dict[str, str]:
+async def _store(process: Process, alarm: catalog.Document) -> dict[str, str]:
     await catalog.write(process, ("alarm", alarm["AlarmName"], alarm))
-    return await _row_of(process, alarm)
+    return await _to_row(process, alarm)
 
 
-async def _row_of(process: Process, alarm: catalog.Document) -> dict[str, str]:
-    state, source = await alarms.state_of(process, alarm), alarm.get("prometheus", {})
+async def _to_row(process: Process, alarm: catalog.Document) -> dict[str, str]:
+    state, source = await alarms.evaluate(process, alarm), alarm.get("prometheus", {})
     return {
         "alarm": alarm["AlarmName"],
         "state": "unreadable" if state.failed else "on" if state.value == alarms.ALARM else "off",
@@ -131,7 +131,7 @@ async def _row_of(process: Process, alarm: catalog.Document) -> dict[str, str]:
 
 def _table(rows: list[dict[str, str]]) -> Table:
     columns = ("alarm", "state", "reason", "prometheus")
-    drawn = Table(*columns)
+    table = Table(*columns)
     for row in rows:
-        drawn.add_row(*(output.literal(row[each]) for each in columns))
-    return output.fit(drawn, "prometheus")
+        table.add_row(*(output.escape_markup(row[column]) for column in columns))
+    return output.fit(table, "prometheus")

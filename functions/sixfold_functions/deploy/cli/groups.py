@@ -74,41 +74,45 @@ def set_(
 
     Example:  sixfold deploy group set web production --balancer web --config HalfAtATime
     """
-    for what, name in (("application", application), ("group", group)):
+    for label, name in (("application", application), ("group", group)):
         if not catalog.NAME.fullmatch(name):
-            raise UsageError(f"{what} is {name[:120]!r}; expected {catalog.NAMES}")
+            raise UsageError(f"{label} is {name[:120]!r}; expected {catalog.NAMES}")
 
-    async def locked(process: Process) -> dict[str, Any]:
-        async with catalog.changing(process) as known:
-            return await store(process, known)
+    async def store_with_lock(process: Process) -> dict[str, Any]:
+        async with catalog.changing(process) as deploy_catalog:
+            return await store(process, deploy_catalog)
 
-    async def store(process: Process, known: catalog.Catalog) -> dict[str, Any]:
-        owner = known.application(application) or catalog.new_application(
+    async def store(process: Process, deploy_catalog: catalog.Catalog) -> dict[str, Any]:
+        owner = deploy_catalog.application(application) or catalog.new_application(
             application, str(uuid.uuid4()), process.clock.now()
         )
-        found = known.group(application, group)
-        changed = copy.deepcopy(found) if found else catalog.new_group(owner["applicationId"], group, str(uuid.uuid4()))
-        _select(changed, fleet, instances.tags_of(tag or ()))
+        existing = deploy_catalog.group(application, group)
+        changed = (
+            copy.deepcopy(existing) if existing else catalog.new_group(owner["applicationId"], group, str(uuid.uuid4()))
+        )
+        _select(changed, fleet, instances.parse_tags(tag or ()))
         if config:
             changed["deploymentConfigName"] = await check_config(process, config)
-        _set_safety(changed, known, alarm or [], rollback=rollback)
-        _set_style(changed, known, balancer, blue_green=blue_green)
+        _set_safety(changed, deploy_catalog, alarm or [], rollback=rollback)
+        _set_style(changed, deploy_catalog, balancer, blue_green=blue_green)
         _set_switch(changed, steps, step_seconds, keep_old_minutes, manual=manual_switch)
         changes: list[catalog.Change] = [("group", changed["deploymentGroupId"], changed)]
-        if known.application(application) is None:
+        if deploy_catalog.application(application) is None:
             changes.insert(0, ("application", owner["applicationId"], owner))
         await catalog.write(process, *changes)
-        return _row_of(known, changed)
+        return _to_row(deploy_catalog, changed)
 
-    row = shared.run(ctx, locked)
+    row = shared.run(ctx, store_with_lock)
     output.show(row, as_json=as_json, render=lambda: _table([row]))
 
 
 async def check_config(process: Process, name: str) -> str:
     """Returns the full name of a deployment configuration; empty for no name. Raises UsageError for an unknown one."""
     try:
-        return name and str(plan.config_of(name, (await catalog.read(process)).all("config"))["deploymentConfigName"])
-    except plan.CannotBeginError as error:
+        return name and str(
+            plan.resolve_config(name, (await catalog.read(process)).all("config"))["deploymentConfigName"]
+        )
+    except plan.PlanError as error:
         raise UsageError(f"--{error}") from None
 
 
@@ -123,15 +127,19 @@ def _select(group: catalog.Document, fleet: str, tags: dict[str, str]) -> None:
         group["onPremisesTagSet"] = {"onPremisesTagSetList": lists}
 
 
-def _set_safety(group: catalog.Document, known: catalog.Catalog, alarms: list[str], *, rollback: bool | None) -> None:
+def _set_safety(
+    group: catalog.Document, deploy_catalog: catalog.Catalog, alarms: list[str], *, rollback: bool | None
+) -> None:
     if alarms:
-        names = [_existing(known, "alarm", each) for each in alarms if each != NONE]
-        group["alarmConfiguration"] = {"enabled": bool(names), "alarms": [{"name": each} for each in names]}
+        names = [_require_existing(deploy_catalog, "alarm", name) for name in alarms if name != NONE]
+        group["alarmConfiguration"] = {"enabled": bool(names), "alarms": [{"name": name} for name in names]}
     if rollback is not None:
         group["autoRollbackConfiguration"] = {"enabled": rollback, "events": [*catalog.ROLLBACK_EVENTS]}
 
 
-def _set_style(group: catalog.Document, known: catalog.Catalog, balancer: str, *, blue_green: bool | None) -> None:
+def _set_style(
+    group: catalog.Document, deploy_catalog: catalog.Catalog, balancer: str, *, blue_green: bool | None
+) -> None:
     style = group.setdefault(
         "deploymentStyle", {"deploymentType": "IN_PLACE", "deploymentOption": "WITHOUT_TRAFFIC_CONTROL"}
     )
@@ -139,7 +147,9 @@ def _set_style(group: catalog.Document, known: catalog.Catalog, balancer: str, *
         group.pop("loadBalancerInfo", None)
         style["deploymentOption"] = "WITHOUT_TRAFFIC_CONTROL"
     elif balancer:
-        group["loadBalancerInfo"] = {"targetGroupInfoList": [{"name": _existing(known, "balancer", balancer)}]}
+        group["loadBalancerInfo"] = {
+            "targetGroupInfoList": [{"name": _require_existing(deploy_catalog, "balancer", balancer)}]
+        }
         style["deploymentOption"] = "WITH_TRAFFIC_CONTROL"
     if blue_green is not None:
         style["deploymentType"] = "BLUE_GREEN" if blue_green else "IN_PLACE"
@@ -156,30 +166,32 @@ def _set_switch(
                 "steps, the manual switch and old instances exist only in blue/green groups; add --blue-green"
             )
         return
-    extras, given = group.setdefault("sixfold", {}), group.setdefault("blueGreenDeploymentConfiguration", {})
-    given.setdefault("greenFleetProvisioningOption", {"action": "COPY_AUTO_SCALING_GROUP"})
-    old = given.setdefault("terminateBlueInstancesOnDeploymentSuccess", {"action": "TERMINATE"})
+    extras, configuration = group.setdefault("sixfold", {}), group.setdefault("blueGreenDeploymentConfiguration", {})
+    configuration.setdefault("greenFleetProvisioningOption", {"action": "COPY_AUTO_SCALING_GROUP"})
+    termination = configuration.setdefault("terminateBlueInstancesOnDeploymentSuccess", {"action": "TERMINATE"})
     if keep_minutes is not None:
-        old.update(action="TERMINATE", terminationWaitTimeInMinutes=keep_minutes)
+        termination.update(action="TERMINATE", terminationWaitTimeInMinutes=keep_minutes)
     if manual is not None:
-        given["deploymentReadyOption"] = {"actionOnTimeout": "STOP_DEPLOYMENT" if manual else "CONTINUE_DEPLOYMENT"}
+        configuration["deploymentReadyOption"] = {
+            "actionOnTimeout": "STOP_DEPLOYMENT" if manual else "CONTINUE_DEPLOYMENT"
+        }
     if step_s is not None:
         extras["stepS"] = step_s
     if steps:
-        extras["trafficSteps"] = [] if steps == NONE else _percentages(steps)
+        extras["trafficSteps"] = [] if steps == NONE else _parse_percentages(steps)
 
 
-def _percentages(text: str) -> list[int]:
-    found = [int(each) for each in text.split(",")] if re.fullmatch(r"[1-9][0-9]?(,[1-9][0-9]?)*", text) else []
-    if not 0 < len(found) <= plan.STEPS_MAX or found != sorted(set(found)):
+def _parse_percentages(text: str) -> list[int]:
+    percentages = [int(part) for part in text.split(",")] if re.fullmatch(r"[1-9][0-9]?(,[1-9][0-9]?)*", text) else []
+    if not 0 < len(percentages) <= plan.STEPS_MAX or percentages != sorted(set(percentages)):
         raise UsageError(
             f"--steps is {text[:80]!r}; expected up to {plan.STEPS_MAX} rising percentages from 1 to 99, such as 10,50"
         )
-    return found
+    return percentages
 
 
-def _existing(known: catalog.Catalog, kind: str, name: str) -> str:
-    if name not in known.all(kind):
+def _require_existing(deploy_catalog: catalog.Catalog, kind: str, name: str) -> str:
+    if name not in deploy_catalog.all(kind):
         raise UsageError(f"there is no {kind} {name[:120]!r}; create it with `sixfold deploy {kind} create`")
     return name
 
@@ -190,34 +202,34 @@ def list_(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
 
     Example:  sixfold deploy group list
     """
-    known = shared.run(ctx, catalog.read)
-    rows = [_row_of(known, each) for each in known.all("group").values()]
-    rows.sort(key=lambda each: (each["application"], each["group"]))
+    deploy_catalog = shared.run(ctx, catalog.read)
+    rows = [_to_row(deploy_catalog, group) for group in deploy_catalog.all("group").values()]
+    rows.sort(key=lambda row: (row["application"], row["group"]))
     output.show(rows, as_json=as_json, render=lambda: _table(rows))
 
 
-def _row_of(known: catalog.Catalog, group: catalog.Document) -> dict[str, Any]:
+def _to_row(deploy_catalog: catalog.Catalog, group: catalog.Document) -> dict[str, Any]:
     style, alarms = group.get("deploymentStyle", {}), group.get("alarmConfiguration", {})
     return {
-        "application": known.all("application").get(group["applicationId"], {}).get("applicationName", ""),
+        "application": deploy_catalog.all("application").get(group["applicationId"], {}).get("applicationName", ""),
         "group": group["deploymentGroupName"],
-        "instances": [each["instanceName"] for each in known.selected(group)],
+        "instances": [instance["instanceName"] for instance in deploy_catalog.select_instances(group)],
         "style": "blue/green" if style.get("deploymentType") == "BLUE_GREEN" else "in place",
         "config": group["deploymentConfigName"].removeprefix(plan.PREFIX),
-        "balancers": plan.balancers_of(group),
-        "alarms": [each.get("name", "") for each in alarms.get("alarms", ())] if alarms.get("enabled") else [],
+        "balancers": plan.balancer_names(group),
+        "alarms": [alarm.get("name", "") for alarm in alarms.get("alarms", ())] if alarms.get("enabled") else [],
         "rollback": bool(group.get("autoRollbackConfiguration", {}).get("enabled")),
         "settings": group,
     }
 
 
 def _table(rows: list[dict[str, Any]]) -> Table:
-    drawn = Table("application", "group", "instances", "style", "config", "balancer", "alarms", "rollback")
+    table = Table("application", "group", "instances", "style", "config", "balancer", "alarms", "rollback")
     for row in rows:
         names = (row["application"], row["group"], str(len(row["instances"])), row["style"], row["config"])
         lists = (", ".join(row["balancers"]), ", ".join(row["alarms"]))
-        drawn.add_row(*map(output.literal, (*names, *lists)), "yes" if row["rollback"] else "no")
-    return output.fit(drawn, "rollback")
+        table.add_row(*map(output.escape_markup, (*names, *lists)), "yes" if row["rollback"] else "no")
+    return output.fit(table, "rollback")
 
 
 @app.command()
@@ -230,18 +242,18 @@ def delete(
     """
 
     async def remove(process: Process) -> None:
-        found = (await catalog.read(process)).group(application, group)
-        if found is None:
+        existing = (await catalog.read(process)).group(application, group)
+        if existing is None:
             raise UsageError(
                 f"{application!r} has no group {group!r}; list the groups with `sixfold deploy group list`"
             )
-        for each in (await client.history(process)).newest_first(found["deploymentGroupId"]):
-            if each.status not in model.ENDED:
+        for deployment in (await client.read_history(process)).newest_first(existing["deploymentGroupId"]):
+            if deployment.status not in model.ENDED:
                 raise UsageError(
-                    f"a deployment is {each.status}; wait, or run `sixfold deploy stop {each.deployment_id}`"
+                    f"a deployment is {deployment.status}; wait, or run `sixfold deploy stop {deployment.deployment_id}`"
                 )
-        await catalog.write(process, ("group", found["deploymentGroupId"], None))
+        await catalog.write(process, ("group", existing["deploymentGroupId"], None))
 
     shared.run(ctx, remove)
-    said = output.literal(f"Group {group} of {application} was deleted")
-    output.show({"application": application, "group": group, "deleted": True}, as_json=as_json, render=lambda: said)
+    message = output.escape_markup(f"Group {group} of {application} was deleted")
+    output.show({"application": application, "group": group, "deleted": True}, as_json=as_json, render=lambda: message)

@@ -1,4 +1,4 @@
-"""Commands of `sixfold deploy` for instances: register, list and forget them, and give them roles."""
+"""Commands of `sixfold deploy` for instances: register, list and deregister them, and give them roles."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ app = typer.Typer()
 InstanceArgument = Annotated[str, typer.Argument(help="Name of the instance.")]
 
 
-def tags_of(pairs: Iterable[str]) -> dict[str, str]:
+def parse_tags(pairs: Iterable[str]) -> dict[str, str]:
     """Parses options of the form KEY=VALUE. Raises UsageError."""
-    found = {}
+    tags = {}
     for pair in pairs:
         key, equals, value = pair.partition("=")
         if not (equals and 0 < len(key) <= 128 and len(value) <= 256):
             raise UsageError(f"--tag is {pair[:120]!r}; expected KEY=VALUE, with up to 128 and 256 characters")
-        found[key] = value
-    return found
+        tags[key] = value
+    return tags
 
 
 @app.command()
@@ -39,30 +39,30 @@ def instances(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
 
     async def collect() -> list[dict[str, Any]]:
         async with base.process(ctx) as process:
-            known, profiles = await catalog.read(process), await instance_profiles(process)
-            seen = await client.last_seen(process)
+            deploy_catalog, profiles = await catalog.read(process), await instance_profiles(process)
+            last_seen = await client.last_seen(process)
         return [
             {
                 "instance": name,
-                "fleet": each.get("fleet", ""),
-                "tags": {tag["Key"]: tag.get("Value", "") for tag in each.get("tags", ())},
+                "fleet": instance.get("fleet", ""),
+                "tags": {tag["Key"]: tag.get("Value", "") for tag in instance.get("tags", ())},
                 "profile": profiles.get(name, ""),
-                "last_seen_at_ms": seen.get(name) if each.get("hasAgent") else None,
+                "last_seen_at_ms": last_seen.get(name) if instance.get("hasAgent") else None,
             }
-            for name, each in sorted(known.all("instance").items())
+            for name, instance in sorted(deploy_catalog.all("instance").items())
         ]
 
     rows = base.run(collect())
 
-    def table() -> Table:
-        drawn = Table("instance", "fleet", "tags", "profile", "agent last seen")
+    def render() -> Table:
+        table = Table("instance", "fleet", "tags", "profile", "agent last seen")
         for row in rows:
             tags = " ".join(f"{key}={value}" for key, value in row["tags"].items())
-            seen = shared.when(row["last_seen_at_ms"]) if row["last_seen_at_ms"] else "never"
-            drawn.add_row(*map(output.literal, (row["instance"], row["fleet"], tags, row["profile"], seen)))
-        return output.fit(drawn)
+            last_seen = shared.format_time(row["last_seen_at_ms"]) if row["last_seen_at_ms"] else "never"
+            table.add_row(*map(output.escape_markup, (row["instance"], row["fleet"], tags, row["profile"], last_seen)))
+        return output.fit(table)
 
-    output.show(rows, as_json=as_json, render=table)
+    output.show(rows, as_json=as_json, render=render)
 
 
 @app.command()
@@ -85,59 +85,63 @@ def register(
     from sixfold_functions.deploy import signed_command
 
     async def store(process: Process) -> dict[str, str]:
-        credential = await registration.register(process, instance, fleet=fleet, tags=tags_of(tag or ()))
+        credential = await registration.register(process, instance, fleet=fleet, tags=parse_tags(tag or ()))
         return {
             "instance": instance,
             "fleet": (await catalog.read(process)).all("instance")[instance].get("fleet", ""),
             "credential": str(credential),
-            "public_key": str(signed_command.ensure(process.data_dir)),
+            "public_key": str(signed_command.ensure_key_pair(process.data_dir)),
         }
 
-    told = shared.run(ctx, store)
-    where = f"is in fleet [bold]{told['fleet']}[/bold]" if told["fleet"] else "is in no fleet; groups select it by tags"
+    summary = shared.run(ctx, store)
+    membership = (
+        f"is in fleet [bold]{summary['fleet']}[/bold]"
+        if summary["fleet"]
+        else "is in no fleet; groups select it by tags"
+    )
     output.show(
-        told,
+        summary,
         as_json=as_json,
         render=lambda: (
-            f"Instance [bold]{instance}[/bold] {where}. Its agent needs {told['credential']} (secret) and "
-            f"{told['public_key']}:\npython -m sixfold_functions.deploy.agent --instance {instance} --gateway URL "
-            "--folder FOLDER --credential FILE --public-key FILE"
+            f"Instance [bold]{instance}[/bold] {membership}. Its agent needs {summary['credential']} (secret) and "
+            f"{summary['public_key']}:\npython -m sixfold_functions.deploy.agent --instance {instance} --gateway URL "
+            "--directory DIRECTORY --credential FILE --public-key FILE"
         ),
     )
 
 
 @app.command()
-def forget(ctx: typer.Context, instance: InstanceArgument, as_json: output.JsonOption = False) -> None:
+def deregister(ctx: typer.Context, instance: InstanceArgument, as_json: output.JsonOption = False) -> None:
     """Remove a dead instance from its groups, with its tags and its instance profile.
 
     An instance that Sixfold started is ended. Any other returns to its fleet if its agent connects again, and gets the
     last good revisions.
 
-    Example:  sixfold deploy forget i-1
+    Example:  sixfold deploy deregister i-1
     """
     from sixfold_functions.deploy import fleet
     from sixfold_functions.iam.client import disassociate_profile
 
     async def remove() -> None:
         async with base.process(ctx) as process:
-            known = sorted((await catalog.read(process)).all("instance"))
-            if instance not in known:
-                named = ", ".join(known[:50]) or "none"
-                raise UsageError(f"there is no instance {instance!r}; registered instances: {named}")
+            names = sorted((await catalog.read(process)).all("instance"))
+            if instance not in names:
+                listing = ", ".join(names[:50]) or "none"
+                raise UsageError(f"there is no instance {instance!r}; registered instances: {listing}")
             await disassociate_profile(process, [instance])
             try:
                 await fleet.terminate(process, [instance])
             except fleet.FleetError as error:
-                output.errors.print(output.literal(f"warning: {error}. End its machine by hand"))
+                output.errors.print(output.escape_markup(f"warning: {error}. End its machine by hand"))
             await catalog.write(process, ("instance", instance, None))
 
     base.run(remove())
-    said = f"Instance [bold]{output.literal(instance)}[/bold] was removed from its groups"
-    output.show({"instance": instance, "forgotten": True}, as_json=as_json, render=lambda: said)
+    message = f"Instance [bold]{output.escape_markup(instance)}[/bold] was removed from its groups"
+    output.show({"instance": instance, "deregistered": True}, as_json=as_json, render=lambda: message)
 
 
-@app.command("give-profile")
-def give_profile(
+@app.command("associate-profile")
+def associate(
     ctx: typer.Context,
     profile: Annotated[
         str, typer.Argument(help="Instance profile. Create one with `sixfold role create --for-instances`.")
@@ -149,22 +153,22 @@ def give_profile(
 
     In later deployments, the scripts on these instances get credentials for the role in the profile.
 
-    Example:  sixfold deploy give-profile web i-1 i-2 i-3
+    Example:  sixfold deploy associate-profile web i-1 i-2 i-3
     """
 
     from sixfold_functions.iam.client import associate_profile
 
-    async def give() -> None:
+    async def store() -> None:
         async with base.process(ctx) as process:
             await associate_profile(process, profile, instances)
 
-    base.run(give())
-    told = {"profile": profile, "instances": instances}
-    output.show(told, as_json=as_json, render=lambda: f"{', '.join(instances)}: profile [bold]{profile}[/bold]")
+    base.run(store())
+    summary = {"profile": profile, "instances": instances}
+    output.show(summary, as_json=as_json, render=lambda: f"{', '.join(instances)}: profile [bold]{profile}[/bold]")
 
 
-@app.command("take-profile")
-def take_profile(
+@app.command("disassociate-profile")
+def disassociate(
     ctx: typer.Context,
     instances: Annotated[list[str], typer.Argument(help="Instances that have a profile.")],
     as_json: output.JsonOption = False,
@@ -173,14 +177,14 @@ def take_profile(
 
     The instances get no new credentials. Credentials that they already have expire within an hour.
 
-    Example:  sixfold deploy take-profile i-1
+    Example:  sixfold deploy disassociate-profile i-1
     """
 
     from sixfold_functions.iam.client import disassociate_profile
 
-    async def take() -> None:
+    async def store() -> None:
         async with base.process(ctx) as process:
             await disassociate_profile(process, instances)
 
-    base.run(take())
+    base.run(store())
     output.show({"instances": instances}, as_json=as_json, render=lambda: f"{', '.join(instances)}: no profile")

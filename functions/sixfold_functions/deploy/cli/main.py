@@ -48,7 +48,7 @@ def create(
     ctx: typer.Context,
     group: Annotated[str, typer.Option(help="Deployment group. A new one gets the fleet with its name.")],
     application: Annotated[str, typer.Option(help="Name of the application.")],
-    directory: Annotated[Path | None, typer.Option(help="A folder with appspec.yml.", rich_help_panel=_FROM)] = None,
+    directory: Annotated[Path | None, typer.Option(help="A directory with appspec.yml.", rich_help_panel=_FROM)] = None,
     repository: Annotated[str, typer.Option(help="A repository of `sixfold git`.", rich_help_panel=_FROM)] = "",
     github: Annotated[str, typer.Option(help="OWNER/REPOSITORY on GitHub.", rich_help_panel=_FROM)] = "",
     s3: Annotated[str, typer.Option(help="s3://BUCKET/KEY of a zip, tar or tgz file.", rich_help_panel=_FROM)] = "",
@@ -84,21 +84,21 @@ def create(
         raise UsageError("--commit is for --repository and --github; name other revisions with --revision")
     if sha256 and not ((github or s3) and re.fullmatch(r"[0-9a-f]{64}", sha256)):
         raise UsageError(f"--sha256 is {sha256[:80]!r}; expected 64 hexadecimal digits, with --s3 or --github")
-    location = _location_of(github, commit, s3)
+    location = _build_location(github, commit, s3)
     options: dict[str, Any] = {"sha256": sha256} if sha256 else {}
     if replace_with:
         options["targetInstances"] = {"autoScalingGroups": [replace_with]}
 
-    async def ask(process: Process) -> DeploymentChanged:
+    async def submit(process: Process) -> DeploymentChanged:
         await groups.check_config(process, config)
         artifact, name = "", commit or sha256 or "s3"
         if directory:
-            artifact = await _stored(process, directory)
-            name = _commit_of(directory) or artifact[:40]
+            artifact = await _store_directory(process, directory)
+            name = _read_head_commit(directory) or artifact[:40]
         elif repository:
-            artifact, name = await _stored_commit(process, repository, commit or "HEAD")
-        wanted = DeploymentRequested(
-            deployment_id=model.deployment_id_of(secrets.token_hex()),
+            artifact, name = await _store_commit(process, repository, commit or "HEAD")
+        request = DeploymentRequested(
+            deployment_id=model.derive_deployment_id(secrets.token_hex()),
             application=application,
             group=group,
             revision=revision or name,
@@ -110,13 +110,13 @@ def create(
             location=json.dumps(location) if location else "",
             options=json.dumps(options) if options else "",
         )
-        created = await client.create(process, wanted, source=SOURCE)
-        return await _ended(process, created, timeout_s, quiet=as_json) if wait else created
+        created = await client.create(process, request, source=SOURCE)
+        return await _wait_for_end(process, created, timeout_s, quiet=as_json) if wait else created
 
-    _report(shared.run(ctx, ask), as_json=as_json)
+    _report(shared.run(ctx, submit), as_json=as_json)
 
 
-def _location_of(github: str, commit: str, s3: str) -> dict[str, Any]:
+def _build_location(github: str, commit: str, s3: str) -> dict[str, Any]:
     """Converts --github, --commit and --s3 to CodeDeploy's `RevisionLocation`; empty for a local revision."""
     if github:
         if not re.fullmatch(r"[0-9a-f]{40}", commit):
@@ -124,14 +124,14 @@ def _location_of(github: str, commit: str, s3: str) -> dict[str, Any]:
         return {"revisionType": "GitHub", "gitHubLocation": {"repository": github, "commitId": commit}}
     if not s3:
         return {}
-    found = re.fullmatch(r"s3://([^/]+)/(.+)", s3)
+    match = re.fullmatch(r"s3://([^/]+)/(.+)", s3)
     kind = next((kind for ending, kind in _BUNDLE_TYPES.items() if s3.endswith(ending)), "")
-    if not (found and kind):
+    if not (match and kind):
         raise UsageError(f"--s3 is {s3[:200]!r}; expected s3://BUCKET/KEY that ends with {', '.join(_BUNDLE_TYPES)}")
-    return {"revisionType": "S3", "s3Location": {"bucket": found[1], "key": found[2], "bundleType": kind}}
+    return {"revisionType": "S3", "s3Location": {"bucket": match[1], "key": match[2], "bundleType": kind}}
 
 
-async def _stored(process: Process, directory: Path) -> str:
+async def _store_directory(process: Process, directory: Path) -> str:
     from sixfold_functions.deploy.revision import bundle
 
     with tempfile.NamedTemporaryFile(prefix="sixfold-deploy-") as file:
@@ -139,18 +139,18 @@ async def _stored(process: Process, directory: Path) -> str:
         return await process.objects.put(Path(file.name))
 
 
-async def _stored_commit(process: Process, repository: str, revision: str) -> tuple[str, str]:
+async def _store_commit(process: Process, repository: str, revision: str) -> tuple[str, str]:
     """Returns the artifact with the files of a commit, and the commit's id."""
     from sixfold_functions.git.client import open_repositories
 
     repositories = await process.resources.get(open_repositories)
     commit = repositories.resolve(repository, revision)
-    with tempfile.TemporaryDirectory(prefix="sixfold-deploy-") as folder:
-        await repositories.checkout(repository, commit, Path(folder) / "copy")
-        return await _stored(process, Path(folder) / "copy"), commit
+    with tempfile.TemporaryDirectory(prefix="sixfold-deploy-") as directory:
+        await repositories.checkout(repository, commit, Path(directory) / "copy")
+        return await _store_directory(process, Path(directory) / "copy"), commit
 
 
-def _commit_of(directory: Path) -> str:
+def _read_head_commit(directory: Path) -> str:
     """Returns the commit that is checked out in `directory`; empty if there is none."""
     try:
         return subprocess.check_output(
@@ -160,12 +160,12 @@ def _commit_of(directory: Path) -> str:
         return ""
 
 
-async def _ended(
+async def _wait_for_end(
     process: Process, deployment: DeploymentChanged, timeout_s: float, *, quiet: bool
 ) -> DeploymentChanged:
     try:
         async with asyncio.timeout(timeout_s):
-            return await follow_changes(process, deployment, (lambda _: None) if quiet else Lines())
+            return await follow_changes(process, deployment, (lambda _: None) if quiet else ProgressPrinter())
     except TimeoutError:
         raise StillRunningError(
             f"deployment {deployment.deployment_id} did not end within {timeout_s:g} s and is still running; follow it "
@@ -175,19 +175,19 @@ async def _ended(
 
 def _report(deployment: DeploymentChanged, *, as_json: bool) -> None:
     """Prints how a deployment has ended, or how to follow it. Exits with 1 if it has ended without success."""
-    output.show(deployment, as_json=as_json, render=lambda: _outcome(deployment))
+    output.show(deployment, as_json=as_json, render=lambda: _format_outcome(deployment))
     if deployment.status in (model.FAILED, model.STOPPED):
         raise typer.Exit(1)
 
 
-def _outcome(deployment: DeploymentChanged) -> str:
+def _format_outcome(deployment: DeploymentChanged) -> str:
     name, reason = deployment.deployment_id, deployment.reason
-    said = {
+    outcome = {
         model.SUCCEEDED: f"succeeded, but not everywhere: {reason}" if reason else "succeeded",
         model.FAILED: f"failed: {reason}",
         model.STOPPED: f"was stopped: {reason}",
     }.get(deployment.status, f"was created; follow it with `sixfold deploy watch {name}`")
-    return output.literal(f"Deployment {name} {said}")
+    return output.escape_markup(f"Deployment {name} {outcome}")
 
 
 @app.command("list")
@@ -202,21 +202,35 @@ def list_(
 
     Example:  sixfold deploy list --group production
     """
-    found = shared.run(ctx, client.history).newest_first()
-    rows = [each for each in found if group in ("", each.group) and application in ("", each.application)][:limit]
+    deployments = shared.run(ctx, client.read_history).newest_first()
+    rows = [
+        deployment
+        for deployment in deployments
+        if group in ("", deployment.group) and application in ("", deployment.application)
+    ][:limit]
 
-    def table() -> Table:
-        drawn = Table()
+    def render() -> Table:
+        table = Table()
         for name in ("deployment", "status", "what", "group", "created"):
-            drawn.add_column(name, no_wrap=True)
-        drawn.add_column("reason", min_width=24)
-        for each in rows:
-            what, created = f"{each.application} {each.revision[:8]}", shared.when(each.created_at_ms)
-            cells = (each.deployment_id, each.status, what, each.group, created, hint(each))
-            drawn.add_row(*map(output.literal, cells))
-        return output.fit(drawn, "group", "created", "what")
+            table.add_column(name, no_wrap=True)
+        table.add_column("reason", min_width=24)
+        for deployment in rows:
+            release, created = (
+                f"{deployment.application} {deployment.revision[:8]}",
+                shared.format_time(deployment.created_at_ms),
+            )
+            cells = (
+                deployment.deployment_id,
+                deployment.status,
+                release,
+                deployment.group,
+                created,
+                format_hint(deployment),
+            )
+            table.add_row(*map(output.escape_markup, cells))
+        return output.fit(table, "group", "created", "what")
 
-    output.show(rows, as_json=as_json, render=table)
+    output.show(rows, as_json=as_json, render=render)
 
 
 @app.command()
@@ -227,12 +241,12 @@ def show(ctx: typer.Context, deployment: DeploymentArgument, as_json: output.Jso
     """
 
     async def collect(process: Process) -> tuple[DeploymentChanged, list[client.Target]]:
-        found = (await client.history(process)).get(deployment)
-        return found, list((await client.targets(process, found)).values())
+        state = (await client.read_history(process)).get(deployment)
+        return state, list((await client.read_targets(process, state)).values())
 
-    found, targets = shared.run(ctx, collect)
-    data = {"deployment": found, "targets": targets}
-    output.show(data, as_json=as_json, render=lambda: details(found, targets))
+    state, targets = shared.run(ctx, collect)
+    data = {"deployment": state, "targets": targets}
+    output.show(data, as_json=as_json, render=lambda: build_details_table(state, targets))
 
 
 @app.command()
@@ -248,27 +262,27 @@ def watch(
     Example:  sixfold deploy watch
     """
 
-    async def follow(process: Process, found: DeploymentChanged) -> DeploymentChanged:
+    async def follow(process: Process, state: DeploymentChanged) -> DeploymentChanged:
         if as_json:
-            return await follow_changes(process, found, output.line)
+            return await follow_changes(process, state, output.print_json)
         if not output.console.is_terminal:
-            found = await follow_changes(process, found, Lines())
-            output.draw(_outcome(found))
-            return found
+            state = await follow_changes(process, state, ProgressPrinter())
+            output.print_view(_format_outcome(state))
+            return state
         from rich.live import Live
 
-        board = Board(found)
+        board = ProgressTable(state)
         with Live(board, console=output.console, refresh_per_second=8):
-            return await follow_changes(process, found, board)
+            return await follow_changes(process, state, board)
 
     async def follow_all(process: Process) -> DeploymentChanged:
-        known = await client.history(process)
-        if not deployment and not known.deployments:
+        history = await client.read_history(process)
+        if not deployment and not history.deployments:
             raise UsageError("there are no deployments yet; create one with `sixfold deploy create`")
-        ended = await follow(process, known.get(deployment) if deployment else known.newest_first()[0])
-        if ended.rollback_id:
-            await follow(process, await client.accepted(process, ended.rollback_id))
-        return ended
+        final_state = await follow(process, history.get(deployment) if deployment else history.newest_first()[0])
+        if final_state.rollback_id:
+            await follow(process, await client.wait_until_accepted(process, final_state.rollback_id))
+        return final_state
 
     if shared.run(ctx, follow_all).status != model.SUCCEEDED:
         raise typer.Exit(1)
@@ -288,12 +302,12 @@ def stop(
     Example:  sixfold deploy stop d-4ZK7Q2MNA
     """
 
-    async def ask(process: Process) -> None:
-        found = await _steerable(process, deployment)
-        await client.signal(process, found, "stop", source=SOURCE, reason="stopped by an operator", rollback=rollback)
+    async def submit(process: Process) -> None:
+        state = await _get_controllable(process, deployment)
+        await client.signal(process, state, "stop", source=SOURCE, reason="stopped by an operator", rollback=rollback)
 
-    shared.run(ctx, ask)
-    _requested("Stop", deployment, as_json=as_json)
+    shared.run(ctx, submit)
+    _print_requested("Stop", deployment, as_json=as_json)
 
 
 @app.command()
@@ -303,14 +317,14 @@ def pause(ctx: typer.Context, deployment: DeploymentArgument, as_json: output.Js
     Example:  sixfold deploy pause d-4ZK7Q2MNA
     """
 
-    async def ask(process: Process) -> None:
-        found = await _steerable(process, deployment)
-        if found.status == model.QUEUED:
-            raise UsageError(f"deployment {deployment} has not begun: it {found.reason}. Pause that one, or stop this")
-        await client.signal(process, found, "pause", source=SOURCE)
+    async def submit(process: Process) -> None:
+        state = await _get_controllable(process, deployment)
+        if state.status == model.QUEUED:
+            raise UsageError(f"deployment {deployment} has not begun: it {state.reason}. Pause that one, or stop this")
+        await client.signal(process, state, "pause", source=SOURCE)
 
-    shared.run(ctx, ask)
-    _requested("Pause", deployment, as_json=as_json)
+    shared.run(ctx, submit)
+    _print_requested("Pause", deployment, as_json=as_json)
 
 
 @app.command("continue")
@@ -320,30 +334,32 @@ def continue_(ctx: typer.Context, deployment: DeploymentArgument, as_json: outpu
     Example:  sixfold deploy continue d-4ZK7Q2MNA
     """
 
-    async def ask(process: Process) -> None:
-        found = (await client.history(process)).get(deployment)
-        signal = "resume" if found.paused else {model.READY: "switch", model.BAKING: "finish"}.get(found.status)
+    async def submit(process: Process) -> None:
+        state = (await client.read_history(process)).get(deployment)
+        signal = "resume" if state.paused else {model.READY: "switch", model.BAKING: "finish"}.get(state.status)
         if signal is None:
-            raise UsageError(f"deployment {deployment} is {found.status}; expected one that is paused, Ready or Baking")
-        await client.signal(process, found, signal, source=SOURCE)
+            raise UsageError(f"deployment {deployment} is {state.status}; expected one that is paused, Ready or Baking")
+        await client.signal(process, state, signal, source=SOURCE)
 
-    shared.run(ctx, ask)
-    _requested("Continuation", deployment, as_json=as_json)
+    shared.run(ctx, submit)
+    _print_requested("Continuation", deployment, as_json=as_json)
 
 
-async def _steerable(process: Process, deployment: str) -> DeploymentChanged:
+async def _get_controllable(process: Process, deployment: str) -> DeploymentChanged:
     """Returns a deployment that can be stopped or paused. Raises UsageError for a running blue/green rollback."""
-    found = (await client.history(process)).get(deployment)
-    if found.blue_green and found.creator.startswith(model.ROLLBACK) and found.status not in model.ENDED:
+    state = (await client.read_history(process)).get(deployment)
+    if state.blue_green and state.creator.startswith(model.ROLLBACK) and state.status not in model.ENDED:
         raise UsageError(f"deployment {deployment} moves the traffic back, and cannot end halfway; wait for its end")
-    return found
+    return state
 
 
-def _requested(what: str, deployment: str, *, as_json: bool) -> None:
+def _print_requested(action: str, deployment: str, *, as_json: bool) -> None:
     output.show(
         {"deployment": deployment, "requested": True},
         as_json=as_json,
-        render=lambda: f"{what} requested. To see the result: sixfold deploy watch {output.literal(deployment)}",
+        render=lambda: (
+            f"{action} requested. To see the result: sixfold deploy watch {output.escape_markup(deployment)}"
+        ),
     )
 
 
@@ -360,42 +376,49 @@ def rollback(
     Example:  sixfold deploy rollback d-4ZK7Q2MNA --wait
     """
 
-    async def ask(process: Process) -> DeploymentChanged:
-        found = await _steerable(process, deployment)
-        if found.status not in model.ENDED:
-            await client.signal(process, found, "stop", source=SOURCE, reason="undone by an operator", rollback=True)
-            found = await _ended(process, found, timeout_s, quiet=True)
-            if found.status != model.SUCCEEDED and not found.rollback_id:
-                return found
-            if found.rollback_id:
-                undo = await client.accepted(process, found.rollback_id)
-                return await _ended(process, undo, timeout_s, quiet=as_json) if wait else undo
-        undo = await client.create(process, await _request_before(process, found), source=SOURCE)
-        return await _ended(process, undo, timeout_s, quiet=as_json) if wait else undo
+    async def submit(process: Process) -> DeploymentChanged:
+        state = await _get_controllable(process, deployment)
+        if state.status not in model.ENDED:
+            await client.signal(process, state, "stop", source=SOURCE, reason="undone by an operator", rollback=True)
+            state = await _wait_for_end(process, state, timeout_s, quiet=True)
+            if state.status != model.SUCCEEDED and not state.rollback_id:
+                return state
+            if state.rollback_id:
+                rollback_state = await client.wait_until_accepted(process, state.rollback_id)
+                return (
+                    await _wait_for_end(process, rollback_state, timeout_s, quiet=as_json) if wait else rollback_state
+                )
+        rollback_state = await client.create(process, await _build_rollback_request(process, state), source=SOURCE)
+        return await _wait_for_end(process, rollback_state, timeout_s, quiet=as_json) if wait else rollback_state
 
-    found = shared.run(ctx, ask)
-    if found.deployment_id == deployment and (found.blue_green or not found.targets):  # nothing had changed
-        output.show(found, as_json=as_json, render=lambda: _outcome(found))
+    state = shared.run(ctx, submit)
+    if state.deployment_id == deployment and (state.blue_green or not state.targets):  # nothing had changed
+        output.show(state, as_json=as_json, render=lambda: _format_outcome(state))
     else:
-        _report(found, as_json=as_json)
+        _report(state, as_json=as_json)
 
 
-async def _request_before(process: Process, bad: DeploymentChanged) -> DeploymentRequested:
+async def _build_rollback_request(process: Process, bad: DeploymentChanged) -> DeploymentRequested:
     """Returns a request that undoes the deployment `bad`: it deploys the last good revision before that of `bad`."""
-    known, earlier = await catalog.read(process), (await client.history(process)).newest_first(bad.group_id)
-    group = known.all("group").get(bad.group_id)
+    deploy_catalog, earlier = (
+        await catalog.read(process),
+        (await client.read_history(process)).newest_first(bad.group_id),
+    )
+    group = deploy_catalog.all("group").get(bad.group_id)
     good = [
-        each
-        for each in earlier
-        if each.status == model.SUCCEEDED and each.created_at_ms <= bad.created_at_ms and each.artifact != bad.artifact
+        deployment
+        for deployment in earlier
+        if deployment.status == model.SUCCEEDED
+        and deployment.created_at_ms <= bad.created_at_ms
+        and deployment.artifact != bad.artifact
     ]
     if group is None or not good:
         raise UsageError(f"no other revision has succeeded in group {bad.group!r} before {bad.deployment_id}")
-    same = {name: getattr(good[0], name) for name in DeploymentRequested.__struct_fields__}
+    fields = {name: getattr(good[0], name) for name in DeploymentRequested.__struct_fields__}
     return msgspec.structs.replace(
-        DeploymentRequested(**same),
-        deployment_id=model.deployment_id_of(secrets.token_hex()),
-        application=known.all("application")[group["applicationId"]]["applicationName"],
+        DeploymentRequested(**fields),
+        deployment_id=model.derive_deployment_id(secrets.token_hex()),
+        application=deploy_catalog.all("application")[group["applicationId"]]["applicationName"],
         group=group["deploymentGroupName"],
         creator="user",
         config="",
@@ -422,8 +445,8 @@ def github_token(
     else:
         token = typer.prompt("Token", hide_input=True, err=True) if sys.stdin.isatty() else sys.stdin.read(4096)
         sources.store_token(data_dir, name, token.strip())
-    said = f"The token for {output.literal(name)} was {'deleted' if delete else 'stored'}"
-    output.show({"name": name, "stored": not delete}, as_json=as_json, render=lambda: said)
+    message = f"The token for {output.escape_markup(name)} was {'deleted' if delete else 'stored'}"
+    output.show({"name": name, "stored": not delete}, as_json=as_json, render=lambda: message)
 
 
 # Following a deployment: its instances and their lifecycle events, as lines or as a table.
@@ -431,16 +454,16 @@ def github_token(
 Change = DeploymentChanged | DeploymentTargetChanged
 ROWS_MAX = 30
 """Maximum number of instances in the live table. Failed ones and those in progress come first."""
-_COLOURS = {model.SUCCEEDED: "green", model.FAILED: "red", model.STOPPED: "red", model.IN_PROGRESS: "yellow"}
+_COLORS = {model.SUCCEEDED: "green", model.FAILED: "red", model.STOPPED: "red", model.IN_PROGRESS: "yellow"}
 _MARKS = {model.PENDING: "[dim]·[/]", model.IN_PROGRESS: "[yellow]▸[/]", model.FAILED: "[red]✗[/]"}
 
 
 async def follow_changes(
-    process: Process, deployment: DeploymentChanged, take: Callable[[Change], None]
+    process: Process, deployment: DeploymentChanged, on_update: Callable[[Change], None]
 ) -> DeploymentChanged:
     """Follows a deployment until it ends, and returns its final state.
 
-    The callback `take` is called with each change of the deployment or of one of its instances.
+    The callback `on_update` is called with each change of the deployment or of one of its instances.
     """
 
     pending = PendingWork(deployment, await client.last_seen(process))
@@ -450,42 +473,44 @@ async def follow_changes(
     def on_change(change: Change) -> None:
         pending.apply(change)
         wait.update(pending.describe())
-        take(change)
+        on_update(change)
 
-    async def pass_on(changes: AsyncGenerator[DeploymentTargetChanged, None]) -> None:
+    async def forward(changes: AsyncGenerator[DeploymentTargetChanged, None]) -> None:
         async with contextlib.aclosing(changes):
             async for change in changes:
                 on_change(change)
 
-    ended = deployment.status in model.ENDED
-    targets = asyncio.create_task(pass_on(client.target_changes(process, deployment, follow=not ended)))
+    has_ended = deployment.status in model.ENDED
+    targets = asyncio.create_task(forward(client.target_changes(process, deployment, follow=not has_ended)))
     try:
-        if not ended:
+        if not has_ended:
             on_change(deployment)
             with wait:
-                deployment = await _until_ended(process, deployment, on_change)
+                deployment = await _follow_until_ended(process, deployment, on_change)
         if deployment.targets:
             await targets
     finally:
         targets.cancel()
         await asyncio.gather(targets, return_exceptions=True)
-    take(deployment)
+    on_update(deployment)
     return deployment
 
 
-async def _until_ended(process: Process, known: DeploymentChanged, take: Callable[[Change], None]) -> DeploymentChanged:
-    start = Start("timestamp", known.changed_at_ms - client.CLOCKS_APART_MS)
-    changes = client.records(process, DeploymentChanged, start=start, follow=True, key=known.deployment_id)
+async def _follow_until_ended(
+    process: Process, deployment: DeploymentChanged, on_update: Callable[[Change], None]
+) -> DeploymentChanged:
+    start = Start("timestamp", deployment.changed_at_ms - client.CLOCK_SKEW_MS)
+    changes = client.records(process, DeploymentChanged, start=start, follow=True, key=deployment.deployment_id)
     async with contextlib.aclosing(changes):
         async for _, changed in changes:
             if changed.status in model.ENDED:
                 return changed
-            if changed.changed_at_ms >= known.changed_at_ms:
-                take(changed)
+            if changed.changed_at_ms >= deployment.changed_at_ms:
+                on_update(changed)
     raise AssertionError("following a topic does not end")
 
 
-def hint(deployment: DeploymentChanged) -> str:
+def format_hint(deployment: DeploymentChanged) -> str:
     """Returns why a deployment has ended or waits, and what can be done."""
     name = deployment.deployment_id
     if deployment.paused:
@@ -520,17 +545,17 @@ class PendingWork:
             self._instances[change.instance] = f"{change.instance} {change.message}"
         else:
             seen_at_ms = self._seen_at_ms.get(change.instance)
-            contact = f"last seen {shared.when(seen_at_ms)} UTC" if seen_at_ms else "it has never connected"
+            contact = f"last seen {shared.format_time(seen_at_ms)} UTC" if seen_at_ms else "it has never connected"
             self._instances[change.instance] = f"no report from the agent of {change.instance} ({contact})"
 
     def describe(self) -> str:
         if not self._instances:
-            return hint(self._deployment) or f"it is {self._deployment.status}"
+            return format_hint(self._deployment) or f"it is {self._deployment.status}"
         oldest, *others = self._instances.values()
         return f"{oldest}, and {len(others)} more instances are in progress" if others else oldest
 
 
-class Lines:
+class ProgressPrinter:
     """Prints a deployment's progress to standard error: each finished lifecycle event, and why the deployment waits."""
 
     def __init__(self) -> None:
@@ -539,22 +564,22 @@ class Lines:
 
     def __call__(self, change: Change) -> None:
         if isinstance(change, DeploymentChanged):
-            about, lines = "", [] if change.status in model.ENDED else [hint(change)]
+            instance, lines = "", [] if change.status in model.ENDED else [format_hint(change)]
         elif change.step is None:
-            about, lines = change.instance, [change.message and f"{change.instance}  {change.message}"]
+            instance, lines = change.instance, [change.message and f"{change.instance}  {change.message}"]
         elif change.step.status == model.IN_PROGRESS:
             return
         else:
-            step, about = change.step, change.instance
-            said = f"{about}  {step.lifecycle_event}  {step.status}{step.message and ': '}{step.message}"
-            lines = [said, *(f"  {line}" for line in _output_of(step))]
-        if lines != self._last.get(about):
-            self._last[about] = lines
+            step, instance = change.step, change.instance
+            summary = f"{instance}  {step.lifecycle_event}  {step.status}{step.message and ': '}{step.message}"
+            lines = [summary, *(f"  {line}" for line in _failure_output(step))]
+        if lines != self._last.get(instance):
+            self._last[instance] = lines
             for line in filter(None, lines):
-                output.errors.print(output.literal(line))
+                output.errors.print(output.escape_markup(line))
 
 
-class Board:
+class ProgressTable:
     """A table in the terminal that shows the live progress of a deployment, with one row for each instance."""
 
     def __init__(self, deployment: DeploymentChanged) -> None:
@@ -568,60 +593,65 @@ class Board:
             self._targets.setdefault(change.instance, client.Target(instance=change.instance)).apply(change)
 
     def __rich__(self) -> Table:
-        drawn = _titled(self._deployment, "instance", "status", "progress", "lifecycle event", "message")
+        table = _create_table(self._deployment, "instance", "status", "progress", "lifecycle event", "message")
         targets = list(self._targets.values())
         if len(targets) > ROWS_MAX:
-            targets.sort(key=lambda each: (each.status != model.FAILED, each.status != model.IN_PROGRESS))
+            targets.sort(key=lambda target: (target.status != model.FAILED, target.status != model.IN_PROGRESS))
         for target in targets[:ROWS_MAX]:
             steps = list(target.steps.values())
-            step = next((each for each in reversed(steps) if each.status in (model.FAILED, model.IN_PROGRESS)), None)
+            step = next((step for step in reversed(steps) if step.status in (model.FAILED, model.IN_PROGRESS)), None)
             marks = "".join(
-                _MARKS.get(each.status, "[green]✓[/]" if each.ended_at_ms else "[dim]-[/]") for each in steps
+                _MARKS.get(step.status, "[green]✓[/]" if step.ended_at_ms else "[dim]-[/]") for step in steps
             )
-            message = _text([target.message, *(_output_of(step) if step else ())])
-            drawn.add_row(
-                _name_of(target), _coloured(target.status), marks, step.lifecycle_event if step else "", message
+            message = _join_lines([target.message, *(_failure_output(step) if step else ())])
+            table.add_row(
+                _format_name(target), _colorize(target.status), marks, step.lifecycle_event if step else "", message
             )
         if len(targets) > ROWS_MAX:
-            drawn.add_row(f"{len(targets) - ROWS_MAX} more")
-        return drawn
+            table.add_row(f"{len(targets) - ROWS_MAX} more")
+        return table
 
 
-def details(deployment: DeploymentChanged, targets: Iterable[client.Target]) -> Table:
-    """Returns a table of a deployment's instances, with each lifecycle event (step) that has begun on them."""
-    drawn = _titled(deployment, "instance", "status", "lifecycle event", "result", "took", "message")
+def build_details_table(deployment: DeploymentChanged, targets: Iterable[client.Target]) -> Table:
+    """Returns a table of a deployment's instances, with each lifecycle event (step) that has started on them."""
+    table = _create_table(deployment, "instance", "status", "lifecycle event", "result", "took", "message")
     for target in targets:
-        drawn.add_row(_name_of(target), _coloured(target.status), "", "", "", output.literal(target.message))
+        table.add_row(_format_name(target), _colorize(target.status), "", "", "", output.escape_markup(target.message))
         for step in target.steps.values():
             if step.started_at_ms or step.status == model.FAILED:
                 timed = step.started_at_ms and step.ended_at_ms
-                took = f"{(step.ended_at_ms - step.started_at_ms) / 1000:.1f} s" if timed else ""
-                message = _text([step.message, *_output_of(step)])
-                drawn.add_row("", "", step.lifecycle_event, _coloured(step.status), took, message)
-    return drawn
+                duration = f"{(step.ended_at_ms - step.started_at_ms) / 1000:.1f} s" if timed else ""
+                message = _join_lines([step.message, *_failure_output(step)])
+                table.add_row("", "", step.lifecycle_event, _colorize(step.status), duration, message)
+    return table
 
 
-def _titled(deployment: DeploymentChanged, *columns: str) -> Table:
-    what = output.literal(f"{deployment.deployment_id}: {deployment.application} {deployment.revision[:12]}")
+def _create_table(deployment: DeploymentChanged, *columns: str) -> Table:
+    heading = output.escape_markup(f"{deployment.deployment_id}: {deployment.application} {deployment.revision[:12]}")
     counts = ", ".join(f"{count} {status}" for status, count in sorted(deployment.targets.items()))
-    title = f"{what} {_coloured(deployment.status)}" + (f" ({counts})" if counts else "")
-    return Table(*columns, title=title, caption=output.literal(hint(deployment)) or None, min_width=min(len(title), 78))
+    title = f"{heading} {_colorize(deployment.status)}" + (f" ({counts})" if counts else "")
+    return Table(
+        *columns,
+        title=title,
+        caption=output.escape_markup(format_hint(deployment)) or None,
+        min_width=min(len(title), 78),
+    )
 
 
-def _name_of(target: client.Target) -> str:
+def _format_name(target: client.Target) -> str:
     return f"{target.instance} ({target.label.lower()})" if target.label else target.instance
 
 
-def _coloured(status: str) -> str:
-    return f"[{_COLOURS.get(status, 'default')}]{status}[/]"
+def _colorize(status: str) -> str:
+    return f"[{_COLORS.get(status, 'default')}]{status}[/]"
 
 
-def _output_of(step: Step) -> list[str]:
+def _failure_output(step: Step) -> list[str]:
     return step.log_tail.splitlines() if step.status == model.FAILED else []
 
 
-def _text(lines: Iterable[str]) -> str:
-    return "\n".join(output.literal(each) for each in lines if each)
+def _join_lines(lines: Iterable[str]) -> str:
+    return "\n".join(output.escape_markup(line) for line in lines if line)
 
 
 app.add_typer(instances.app)

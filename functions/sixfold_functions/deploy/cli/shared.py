@@ -22,13 +22,13 @@ DeploymentArgument = Annotated[str, typer.Argument(help="Id of the deployment; s
 def run(ctx: typer.Context, work: Callable[[Process], Awaitable[T]]) -> T:
     """Runs `work` with a process that can read the catalog and the status of deployments."""
 
-    async def opened() -> T:
+    async def run_in_process() -> T:
         async with base.process(ctx, events=_EVENTS) as process:
             return await work(process)
 
-    return base.run(opened())
+    return base.run(run_in_process())
 
 
-def when(moment_ms: int) -> str:
+def format_time(moment_ms: int) -> str:
     """Formats a time in UTC for a table."""
     return f"{datetime.datetime.fromtimestamp(moment_ms / 1000, datetime.UTC):%Y-%m-%d %H:%M:%S}"

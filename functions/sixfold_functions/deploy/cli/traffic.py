@@ -79,7 +79,7 @@ def create_balancer(
     from sixfold_functions.deploy.traffic import balancer as balancers
     from sixfold_functions.deploy.traffic import haproxy, service
 
-    async def create(process: Process, known: Catalog) -> dict[str, Any]:
+    async def create(process: Process, deploy_catalog: Catalog) -> dict[str, Any]:
         balancer = balancers.Balancer(
             name=name,
             id=uuid.uuid4().hex,
@@ -92,55 +92,67 @@ def create_balancer(
             drain_s=drain_seconds,
             health_s=health_seconds,
         )
-        for other in balancers.balancers(known).values():
+        for other in balancers.balancers(deploy_catalog).values():
             if other.name == name or (socket and (other.socket, other.backend) == (balancer.socket, balancer.backend)):
                 raise UsageError(f"this load balancer exists as {other.name!r}; delete it first, or create another")
-        members = [each for each, entry in known.all("instance").items() if fleet and entry.get("fleet") == fleet]
+        members = [
+            instance
+            for instance, entry in deploy_catalog.all("instance").items()
+            if fleet and entry.get("fleet") == fleet
+        ]
         if fleet and not members:
             raise UsageError(f"fleet {fleet!r} has no instances; list the fleets with `sixfold deploy fleet list`")
         if socket:
             await balancer.read(process.data_dir)
-            if "admin" not in await haproxy.ask(balancer.socket, "show cli level"):
+            if "admin" not in await haproxy.send_command(balancer.socket, "show cli level"):
                 raise UsageError(f"the socket {socket} may not change servers; give it `level admin` in HAProxy")
             await catalog.write(process, ("balancer", name, msgspec.to_builtins(balancer)))
         else:
-            await control.ask(process.data_dir, "status")
-            service.programs()
+            await control.send_request(process.data_dir, "status")
+            service.find_programs()
             with service.listen(host, port) as listener:
                 balancer = msgspec.structs.replace(balancer, port=listener.getsockname()[1])
             await catalog.write(process, ("balancer", name, msgspec.to_builtins(balancer)))
             try:
-                await control.ask(process.data_dir, "start", [f"{service.NAME}.{name}"])
+                await control.send_request(process.data_dir, "start", [f"{service.NAME}.{name}"])
             except SixfoldError:
                 await _delete(process, balancer)
                 raise
-        requests = [TrafficChangeRequested(balancer=name, instance=each, action="allow") for each in members]
+        requests = [TrafficChangeRequested(balancer=name, instance=instance, action="allow") for instance in members]
         await balancers.publish(process, *requests)
-        return await _described(process, balancer)
+        return await _describe(process, balancer)
 
-    told = _run(ctx, create)
-    where = f"listens at {told['url']}" if told["url"] else f"uses the backend {told['backend']} of your HAProxy"
-    output.show(told, as_json=as_json, render=lambda: f"Load balancer [bold]{name}[/bold] {output.literal(where)}")
+    description = _run(ctx, create)
+    location = (
+        f"listens at {description['url']}"
+        if description["url"]
+        else f"uses the backend {description['backend']} of your HAProxy"
+    )
+    output.show(
+        description,
+        as_json=as_json,
+        render=lambda: f"Load balancer [bold]{name}[/bold] {output.escape_markup(location)}",
+    )
 
 
-def _balancer(known: Catalog, name: str) -> Balancer:
+def _get_balancer(deploy_catalog: Catalog, name: str) -> Balancer:
     from sixfold_functions.deploy.traffic.balancer import balancers
 
-    found = balancers(known)
-    if name not in found:
-        raise UsageError(f"there is no load balancer {name!r}; expected one of: {', '.join(found) or 'none'}")
-    return found[name]
+    by_name = balancers(deploy_catalog)
+    if name not in by_name:
+        raise UsageError(f"there is no load balancer {name!r}; expected one of: {', '.join(by_name) or 'none'}")
+    return by_name[name]
 
 
-async def _described(process: Process, balancer: Balancer) -> dict[str, Any]:
+async def _describe(process: Process, balancer: Balancer) -> dict[str, Any]:
     """Returns a balancer's settings and the current state of its HAProxy."""
     from sixfold_functions.deploy.traffic.haproxy import HAProxyError
 
-    told = {**msgspec.structs.asdict(balancer), "url": balancer.url}
+    description = {**msgspec.structs.asdict(balancer), "url": balancer.url}
     try:
-        return {**told, **(await balancer.read(process.data_dir))._asdict(), "problem": ""}
+        return {**description, **(await balancer.read(process.data_dir))._asdict(), "problem": ""}
     except HAProxyError as error:
-        return {**told, "pid": None, "servers": {}, "problem": str(error)}
+        return {**description, "pid": None, "servers": {}, "problem": str(error)}
 
 
 @balancer_app.command("list")
@@ -151,20 +163,20 @@ def list_balancers(ctx: typer.Context, as_json: output.JsonOption = False) -> No
     """
     from sixfold_functions.deploy.traffic.balancer import balancers
 
-    async def collect(process: Process, known: Catalog) -> list[dict[str, Any]]:
-        return [await _described(process, each) for each in balancers(known).values()]
+    async def collect(process: Process, deploy_catalog: Catalog) -> list[dict[str, Any]]:
+        return [await _describe(process, balancer) for balancer in balancers(deploy_catalog).values()]
 
-    def table() -> Table:
-        drawn = Table("balancer", "at", "instance port", "servers")
-        for each in rows:
-            up = sum(server.status == "UP" for server in each["servers"].values())
-            servers = each["problem"] or f"{up} of {len(each['servers'])} UP"
-            cells = (each["name"], each["url"] or each["socket"], str(each["instance_port"]), servers)
-            drawn.add_row(*map(output.literal, cells))
-        return drawn
+    def render() -> Table:
+        table = Table("balancer", "at", "instance port", "servers")
+        for row in rows:
+            up = sum(server.status == "UP" for server in row["servers"].values())
+            servers = row["problem"] or f"{up} of {len(row['servers'])} UP"
+            cells = (row["name"], row["url"] or row["socket"], str(row["instance_port"]), servers)
+            table.add_row(*map(output.escape_markup, cells))
+        return table
 
     rows = _run(ctx, collect)
-    output.show(rows, as_json=as_json, render=table)
+    output.show(rows, as_json=as_json, render=render)
 
 
 @balancer_app.command("show")
@@ -174,17 +186,17 @@ def show_balancer(ctx: typer.Context, name: BalancerName, as_json: output.JsonOp
     Example:  sixfold deploy balancer show web
     """
 
-    def table() -> Table:
-        drawn = Table("instance", "address", "status", "weight", "connections", "requests")
-        drawn.title = output.literal(f"{name}: {told['url'] or told['socket']}")
-        drawn.caption = output.literal(told["problem"]) or None
-        for instance, each in told["servers"].items():
-            cells = (instance, each.address, each.status, each.weight, each.connections, each.sessions)
-            drawn.add_row(*(output.literal(str(cell)) for cell in cells))
-        return drawn
+    def render() -> Table:
+        table = Table("instance", "address", "status", "weight", "connections", "requests")
+        table.title = output.escape_markup(f"{name}: {description['url'] or description['socket']}")
+        table.caption = output.escape_markup(description["problem"]) or None
+        for instance, server in description["servers"].items():
+            cells = (instance, server.address, server.status, server.weight, server.connections, server.sessions)
+            table.add_row(*(output.escape_markup(str(cell)) for cell in cells))
+        return table
 
-    told = _run(ctx, lambda process, known: _described(process, _balancer(known, name)))
-    output.show(told, as_json=as_json, render=table)
+    description = _run(ctx, lambda process, deploy_catalog: _describe(process, _get_balancer(deploy_catalog, name)))
+    output.show(description, as_json=as_json, render=render)
 
 
 @balancer_app.command("reload")
@@ -196,26 +208,31 @@ def reload_balancer(ctx: typer.Context, name: BalancerName, as_json: output.Json
     from sixfold.supervisor import control
     from sixfold_functions.deploy.traffic import service
 
-    async def reload(process: Process, known: Catalog) -> dict[str, Any]:
-        balancer, wanted = _balancer(known, name), f"{service.NAME}.{name}"
+    async def reload(process: Process, deploy_catalog: Catalog) -> dict[str, Any]:
+        balancer, process_name = _get_balancer(deploy_catalog, name), f"{service.NAME}.{name}"
         if balancer.socket:
             raise UsageError(f"{name!r} uses your own HAProxy; reload it yourself, and Sixfold restores its servers")
-        status = await control.ask(process.data_dir, "status")
-        pid = next((each.pid for each in status.processes if (each.name, each.state) == (wanted, "running")), None)
+        status = await control.send_request(process.data_dir, "status")
+        pid = next(
+            (child.pid for child in status.processes if (child.name, child.state) == (process_name, "running")), None
+        )
         if pid is None:
-            raise UsageError(f"{wanted} is not running; start it with `sixfold start {wanted}`")
-        before, deadline_s = (await balancer.read(process.data_dir)).pid, process.clock.monotonic() + service.START_S
+            raise UsageError(f"{process_name} is not running; start it with `sixfold start {process_name}`")
+        before, deadline_s = (
+            (await balancer.read(process.data_dir)).pid,
+            process.clock.monotonic() + service.START_TIMEOUT_S,
+        )
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGHUP)
-        with Wait("waiting for the new HAProxy process", needs=wanted):
-            while (told := await _described(process, balancer))["pid"] in (before, None):
+        with Wait("waiting for the new HAProxy process", needs=process_name):
+            while (description := await _describe(process, balancer))["pid"] in (before, None):
                 if process.clock.monotonic() > deadline_s:
-                    raise SixfoldError(f"no new HAProxy process has started; see `sixfold logs {wanted}`")
+                    raise SixfoldError(f"no new HAProxy process has started; see `sixfold logs {process_name}`")
                 await process.clock.sleep(_POLL_S)
-        return told
+        return description
 
-    told = _run(ctx, reload)
-    output.show(told, as_json=as_json, render=lambda: f"Load balancer [bold]{name}[/bold] was reloaded")
+    description = _run(ctx, reload)
+    output.show(description, as_json=as_json, render=lambda: f"Load balancer [bold]{name}[/bold] was reloaded")
 
 
 @balancer_app.command("delete")
@@ -224,9 +241,9 @@ def delete_balancer(ctx: typer.Context, name: BalancerName, as_json: output.Json
 
     Example:  sixfold deploy balancer delete web
     """
-    _run(ctx, lambda process, known: _delete(process, _balancer(known, name)))
-    told = {"name": name, "deleted": True}
-    output.show(told, as_json=as_json, render=lambda: f"Load balancer [bold]{name}[/bold] was deleted")
+    _run(ctx, lambda process, deploy_catalog: _delete(process, _get_balancer(deploy_catalog, name)))
+    summary = {"name": name, "deleted": True}
+    output.show(summary, as_json=as_json, render=lambda: f"Load balancer [bold]{name}[/bold] was deleted")
 
 
 async def _delete(process: Process, balancer: Balancer) -> None:
@@ -236,7 +253,7 @@ async def _delete(process: Process, balancer: Balancer) -> None:
 
     await catalog.write(process, ("balancer", balancer.name, None))
     await control.remove(process.data_dir, f"{service.NAME}.{balancer.name}")
-    shutil.rmtree(balancer.folder(process.data_dir), ignore_errors=True)
+    shutil.rmtree(balancer.directory(process.data_dir), ignore_errors=True)
 
 
 @fleet_app.command("create")
@@ -266,47 +283,54 @@ def create_fleet(
     if bool(start) != bool(stop):
         raise UsageError("found only one of --start and --stop; give both, or neither for instances on this machine")
 
-    async def create(process: Process, known: Catalog) -> dict[str, Any]:
-        if name in known.all("fleet") or any("launchedFor" in each for each in fleets.instances_of(known, name)):
+    async def create(process: Process, deploy_catalog: Catalog) -> dict[str, Any]:
+        if name in deploy_catalog.all("fleet") or any(
+            "launchedFor" in instance for instance in fleets.list_instances(deploy_catalog, name)
+        ):
             raise UsageError(f"fleet {name!r} exists; change its size with `sixfold deploy fleet scale`")
         fleet = fleets.Fleet(name=name, start=start, stop=stop, timeout_s=timeout)
         await catalog.write(process, ("fleet", name, msgspec.to_builtins(fleet)))
         try:
-            await _scale(process, known, name, max(size, len(fleets.instances_of(known, name))))
+            await _scale(process, deploy_catalog, name, max(size, len(fleets.list_instances(deploy_catalog, name))))
         except fleets.FleetError:
-            if not any("launchedFor" in each for each in fleets.instances_of(known, name)):
+            if not any("launchedFor" in instance for instance in fleets.list_instances(deploy_catalog, name)):
                 await catalog.write(process, ("fleet", name, None))
             raise
-        return _fleets(known)[name]
+        return _describe_fleets(deploy_catalog)[name]
 
     _show_fleet(_run(ctx, create), as_json=as_json)
 
 
-def _fleets(known: Catalog) -> dict[str, dict[str, Any]]:
+def _describe_fleets(deploy_catalog: Catalog) -> dict[str, dict[str, Any]]:
     """Returns all fleets by name. A fleet without a catalog entry is included if an instance refers to it.
 
     Omits the commands that are configured for the fleets, because they may contain secrets.
     """
     from sixfold_functions.deploy import fleet as fleets
 
-    names = {*known.all("fleet"), *(each.get("fleet", "") for each in known.all("instance").values())} - {""}
+    names = {
+        *deploy_catalog.all("fleet"),
+        *(instance.get("fleet", "") for instance in deploy_catalog.all("instance").values()),
+    } - {""}
     return {
         name: {
             "name": name,
-            "local": not fleets.fleet_of(known, name).start,
-            "copy_of": fleets.fleet_of(known, name).copy_of,
-            "instances": [each["instanceName"] for each in fleets.instances_of(known, name)],
+            "local": not fleets.get_fleet(deploy_catalog, name).start,
+            "copy_of": fleets.get_fleet(deploy_catalog, name).copy_of,
+            "instances": [instance["instanceName"] for instance in fleets.list_instances(deploy_catalog, name)],
         }
         for name in sorted(names)
     }
 
 
-def _show_fleet(told: dict[str, Any], *, as_json: bool) -> None:
-    text = f"Fleet [bold]{told['name']}[/bold] has the instances: {', '.join(told['instances']) or 'none'}"
-    output.show(told, as_json=as_json, render=lambda: text)
+def _show_fleet(description: dict[str, Any], *, as_json: bool) -> None:
+    text = (
+        f"Fleet [bold]{description['name']}[/bold] has the instances: {', '.join(description['instances']) or 'none'}"
+    )
+    output.show(description, as_json=as_json, render=lambda: text)
 
 
-async def _scale(process: Process, known: Catalog, name: str, size: int) -> None:
+async def _scale(process: Process, deploy_catalog: Catalog, name: str, size: int) -> None:
     """Starts instances, or terminates the newest ones, until the fleet `name` has `size` instances.
 
     Raises UsageError if that would terminate an instance that Sixfold did not start.
@@ -314,22 +338,26 @@ async def _scale(process: Process, known: Catalog, name: str, size: int) -> None
     from sixfold_functions.deploy import catalog
     from sixfold_functions.deploy import fleet as fleets
 
-    instances = fleets.instances_of(known, name)
-    if name not in _fleets(known):
-        raise UsageError(f"there is no fleet {name!r}; expected one of: {', '.join(_fleets(known)) or 'none'}")
-    unfinished = [each["instanceName"] for each in instances if not each.get("fleet")]  # their start was interrupted
-    members = [each for each in instances if each.get("fleet")]
-    launched = [each["instanceName"] for each in reversed(members) if "launchedFor" in each]
+    instances = fleets.list_instances(deploy_catalog, name)
+    if name not in _describe_fleets(deploy_catalog):
+        raise UsageError(
+            f"there is no fleet {name!r}; expected one of: {', '.join(_describe_fleets(deploy_catalog)) or 'none'}"
+        )
+    unfinished = [
+        instance["instanceName"] for instance in instances if not instance.get("fleet")
+    ]  # their start was interrupted
+    members = [instance for instance in instances if instance.get("fleet")]
+    launched = [instance["instanceName"] for instance in reversed(members) if "launchedFor" in instance]
     if size < len(members) - len(launched):
         raise UsageError(
             f"fleet {name!r} has {len(members) - len(launched)} instances that Sixfold did not start and does not end; "
-            "remove them with `sixfold deploy forget`"
+            "remove them with `sixfold deploy deregister`"
         )
     await fleets.terminate(process, [*unfinished, *launched[: max(0, len(members) - size)]])
-    zones = [catalog.tag_of(each, catalog.ZONE_TAG) for each in members]
+    zones = [catalog.get_tag(instance, catalog.ZONE_TAG) for instance in members]
     emptiest = sorted(set(zones), key=zones.count)
     await fleets.launch(
-        process, fleets.fleet_of(known, name), size - len(members), seed=uuid.uuid4().hex, zones=emptiest
+        process, fleets.get_fleet(deploy_catalog, name), size - len(members), seed=uuid.uuid4().hex, zones=emptiest
     )
 
 
@@ -342,9 +370,9 @@ def scale_fleet(ctx: typer.Context, name: FleetName, size: Size, as_json: output
     Example:  sixfold deploy fleet scale web --size 6
     """
 
-    async def scale(process: Process, known: Catalog) -> dict[str, Any]:
-        await _scale(process, known, name, size)
-        return _fleets(known).get(name, {"name": name, "instances": []})
+    async def scale(process: Process, deploy_catalog: Catalog) -> dict[str, Any]:
+        await _scale(process, deploy_catalog, name, size)
+        return _describe_fleets(deploy_catalog).get(name, {"name": name, "instances": []})
 
     _show_fleet(_run(ctx, scale), as_json=as_json)
 
@@ -356,20 +384,20 @@ def list_fleets(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
     Example:  sixfold deploy fleet list
     """
 
-    async def collect(_process: Process, known: Catalog) -> list[dict[str, Any]]:
-        return list(_fleets(known).values())
+    async def collect(_process: Process, deploy_catalog: Catalog) -> list[dict[str, Any]]:
+        return list(_describe_fleets(deploy_catalog).values())
 
-    def table() -> Table:
-        drawn = Table("fleet", "new instances", "size", "instances")
-        for each in rows:
-            where = "on this machine" if each["local"] else "by its command"
-            drawn.add_row(
-                output.literal(each["name"]), where, str(len(each["instances"])), ", ".join(each["instances"])
+    def render() -> Table:
+        table = Table("fleet", "new instances", "size", "instances")
+        for row in rows:
+            launcher = "on this machine" if row["local"] else "by its command"
+            table.add_row(
+                output.escape_markup(row["name"]), launcher, str(len(row["instances"])), ", ".join(row["instances"])
             )
-        return drawn
+        return table
 
     rows = _run(ctx, collect)
-    output.show(rows, as_json=as_json, render=table)
+    output.show(rows, as_json=as_json, render=render)
 
 
 @fleet_app.command("delete")
@@ -380,10 +408,10 @@ def delete_fleet(ctx: typer.Context, name: FleetName, as_json: output.JsonOption
     """
     from sixfold_functions.deploy import catalog
 
-    async def delete(process: Process, known: Catalog) -> None:
-        await _scale(process, known, name, 0)
+    async def delete(process: Process, deploy_catalog: Catalog) -> None:
+        await _scale(process, deploy_catalog, name, 0)
         await catalog.write(process, ("fleet", name, None))
 
     _run(ctx, delete)
-    told = {"name": name, "deleted": True}
-    output.show(told, as_json=as_json, render=lambda: f"Fleet [bold]{output.literal(name)}[/bold] was deleted")
+    summary = {"name": name, "deleted": True}
+    output.show(summary, as_json=as_json, render=lambda: f"Fleet [bold]{output.escape_markup(name)}[/bold] was deleted")

@@ -33,7 +33,7 @@ _UNSUPPORTED = {
     "context": "call semanage and restorecon in an AfterInstall script",
     "sudo": "call sudo in the script, or run the agent as root and use runas",
 }
-"""Fields of CodeDeploy's AppSpec that Sixfold refuses, each with what to do instead."""
+"""Fields of CodeDeploy's AppSpec that Sixfold rejects, each with what to do instead."""
 
 
 class FileExists(enum.Enum):
@@ -46,12 +46,12 @@ class FileExists(enum.Enum):
 
 @dataclass(frozen=True)
 class FileMapping:
-    """Copies `source` from the revision into the folder `destination`."""
+    """Copies `source` from the revision into the directory `destination`."""
 
     source: str
     """Path in the revision, without a leading slash. Empty means the whole revision."""
     destination: str
-    """Absolute path of a folder on the instance."""
+    """Absolute path of a directory on the instance."""
     line: int
 
 
@@ -94,10 +94,10 @@ class AppSpec:
     permissions: tuple[Permission, ...] = ()
     hooks: Mapping[str, tuple[Script, ...]] = field(default_factory=dict)
 
-    def missing(self, present: frozenset[str]) -> yaml_document.DocumentError | None:
+    def missing_path_error(self, present: frozenset[str]) -> yaml_document.DocumentError | None:
         """Returns an error for the first source file or script of the AppSpec that the revision lacks; otherwise None.
 
-        `present` holds the paths of all files and folders of the revision.
+        `present` holds the paths of all files and directories of the revision.
         """
         for mapping in self.files:
             if mapping.source and mapping.source not in present:
@@ -121,34 +121,34 @@ def parse(text: bytes, file: str = "appspec.yml") -> AppSpec:
     if top["version"].text() != "0.0":
         raise top["version"].error(f"expected 0.0, found {top['version'].text()!r}")
     top["os"].one_of(("linux",))
-    behaviour = top.get("file_exists_behavior")
+    behavior = top.get("file_exists_behavior")
     return AppSpec(
         file=file,
-        files=tuple(_file(value) for value in _list(top.get("files"))),
-        file_exists=FileExists(behaviour.one_of([each.value for each in FileExists])) if behaviour else None,
-        permissions=tuple(_permission(value) for value in _list(top.get("permissions"))),
-        hooks=_hooks(top.get("hooks")),
+        files=tuple(_parse_file(value) for value in _list(top.get("files"))),
+        file_exists=FileExists(behavior.one_of([option.value for option in FileExists])) if behavior else None,
+        permissions=tuple(_parse_permission(value) for value in _list(top.get("permissions"))),
+        hooks=_parse_hooks(top.get("hooks")),
     )
 
 
 def _list(value: Value | None) -> list[Value]:
-    return [] if value is None or value.empty else value.items()
+    return [] if value is None or value.is_empty else value.items()
 
 
-def _file(value: Value) -> FileMapping:
+def _parse_file(value: Value) -> FileMapping:
     fields = value.fields(("source", "destination"), required=("source", "destination"))
-    return FileMapping(_inside(fields["source"]), _absolute(fields["destination"]), value.line)
+    return FileMapping(_parse_relative_path(fields["source"]), _parse_absolute_path(fields["destination"]), value.line)
 
 
-def _inside(value: Value) -> str:
+def _parse_relative_path(value: Value) -> str:
     """Normalizes a path in the revision. `/` becomes the empty path, `/a` becomes `a`, and `..` is an error."""
     parts = [part for part in value.text().split("/") if part not in ("", ".")]
-    if ".." in parts or any(not each.isprintable() for each in parts):
+    if ".." in parts or any(not part.isprintable() for part in parts):
         raise value.error(f"expected a path within the revision, found {value.text()!r}")
     return "/".join(parts)
 
 
-def _absolute(value: Value) -> str:
+def _parse_absolute_path(value: Value) -> str:
     text = value.text()
     parts = [part for part in text.split("/") if part not in ("", ".")]
     if not text.startswith("/") or ".." in parts or not text.isprintable():
@@ -156,32 +156,32 @@ def _absolute(value: Value) -> str:
     return "/" + "/".join(parts)
 
 
-def _refuse_unsupported(value: Value) -> None:
+def _reject_unsupported(value: Value) -> None:
     for name, field_value in value.entries().items():
         if name in _UNSUPPORTED:
             raise field_value.error(f"Sixfold does not support this field; remove it, and {_UNSUPPORTED[name]}")
 
 
-def _permission(value: Value) -> Permission:
-    _refuse_unsupported(value)
+def _parse_permission(value: Value) -> Permission:
+    _reject_unsupported(value)
     fields = value.fields(("object", "pattern", "except", "type", "owner", "group", "mode"), required=("object",))
-    types = tuple(each.one_of(("file", "directory")) for each in _list(fields.get("type")))
+    types = tuple(kind.one_of(("file", "directory")) for kind in _list(fields.get("type")))
     mode = fields.get("mode")
     if mode is not None and not _MODE.fullmatch(mode.text()):
         raise mode.error(f"expected one to four octal digits such as 0644, found {mode.text()!r}")
     return Permission(
-        object=_absolute(fields["object"]),
+        object=_parse_absolute_path(fields["object"]),
         pattern=fields["pattern"].text() if "pattern" in fields else "**",
-        excepts=tuple(each.text() for each in _list(fields.get("except"))),
+        excepts=tuple(pattern.text() for pattern in _list(fields.get("except"))),
         types=types or ("file", "directory"),
-        owner=_user(fields.get("owner")),
-        group=_user(fields.get("group")),
+        owner=_parse_user(fields.get("owner")),
+        group=_parse_user(fields.get("group")),
         mode=int(mode.text(), 8) if mode else None,
         line=value.line,
     )
 
 
-def _user(value: Value | None) -> str | None:
+def _parse_user(value: Value | None) -> str | None:
     if value is None:
         return None
     if not _USER.fullmatch(value.text()):
@@ -189,9 +189,9 @@ def _user(value: Value | None) -> str | None:
     return value.text()
 
 
-def _hooks(value: Value | None) -> dict[str, tuple[Script, ...]]:
+def _parse_hooks(value: Value | None) -> dict[str, tuple[Script, ...]]:
     hooks: dict[str, tuple[Script, ...]] = {}
-    for event, scripts in {} if value is None or value.empty else value.entries().items():
+    for event, scripts in {} if value is None or value.is_empty else value.entries().items():
         if event in UNSCRIPTABLE:
             raise scripts.error(f"{event} cannot have scripts; expected one of {', '.join(SCRIPTABLE)}")
         if event not in SCRIPTABLE:
@@ -200,37 +200,39 @@ def _hooks(value: Value | None) -> dict[str, tuple[Script, ...]]:
         if len(entries) > SCRIPTS_MAX:
             raise scripts.error(f"found {len(entries)} scripts; expected at most {SCRIPTS_MAX}")
         if entries:
-            hooks[event] = tuple(_script(entry) for entry in entries)
-        given_s = sum(
-            int(each["timeout"].text()) for each in (entry.entries() for entry in entries) if "timeout" in each
+            hooks[event] = tuple(_parse_script(entry) for entry in entries)
+        total_s = sum(
+            int(fields["timeout"].text()) for fields in (entry.entries() for entry in entries) if "timeout" in fields
         )
-        if given_s > TIMEOUT_S_MAX:
+        if total_s > TIMEOUT_S_MAX:
             raise scripts.error(
-                f"the timeouts add up to {given_s} s; expected at most {TIMEOUT_S_MAX} s for one lifecycle event"
+                f"the timeouts add up to {total_s} s; expected at most {TIMEOUT_S_MAX} s for one lifecycle event"
             )
     return hooks
 
 
-def _script(value: Value) -> Script:
-    _refuse_unsupported(value)
-    kind, *further = ("ansible", "variables") if "ansible" in value.entries() else ("location",)
-    fields = value.fields((kind, "timeout", "runas", *further), required=(kind,))
-    location = _inside(fields[kind])
+def _parse_script(value: Value) -> Script:
+    _reject_unsupported(value)
+    kind, *extra_fields = ("ansible", "variables") if "ansible" in value.entries() else ("location",)
+    fields = value.fields((kind, "timeout", "runas", *extra_fields), required=(kind,))
+    location = _parse_relative_path(fields[kind])
     if not location:
         raise fields[kind].error("expected the path of a file within the revision")
     timeout = fields.get("timeout")
     return Script(
         location=location,
         timeout_s=timeout.number(1, TIMEOUT_S_MAX) if timeout else TIMEOUT_S_MAX,
-        runas=_user(fields.get("runas")),
+        runas=_parse_user(fields.get("runas")),
         line=value.line,
-        variables=_variables(fields.get("variables")) if kind == "ansible" else None,
+        variables=_parse_variables(fields.get("variables")) if kind == "ansible" else None,
     )
 
 
-def _variables(value: Value | None) -> str:
+def _parse_variables(value: Value | None) -> str:
     """Returns an AppSpec's Ansible variables as YAML text (`{name: value}`), so that Ansible decides their types."""
-    if value is None or value.empty:
+    if value is None or value.is_empty:
         return "{}"
-    pairs = [(yaml.ScalarNode("tag:yaml.org,2002:str", name), each.node) for name, each in value.entries().items()]
+    pairs = [
+        (yaml.ScalarNode("tag:yaml.org,2002:str", name), variable.node) for name, variable in value.entries().items()
+    ]
     return str(yaml.serialize(yaml.MappingNode("tag:yaml.org,2002:map", pairs, flow_style=True))).strip()

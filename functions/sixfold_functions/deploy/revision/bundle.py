@@ -1,6 +1,6 @@
 """Packs a revision as a `.tar.gz` archive, and finds the AppSpec in an archive.
 
-If everything is in one top-level folder that holds the AppSpec, that folder is stripped, as CodeDeploy's agent does.
+If everything is in one top-level directory that holds the AppSpec, that directory is stripped, as CodeDeploy's agent does.
 """
 
 from __future__ import annotations
@@ -25,28 +25,28 @@ class Contents:
     """What a deployment revision contains: the paths of its files, and its parsed AppSpec file."""
 
     paths: frozenset[str]
-    """Files, links and folders, relative to the top of the revision."""
+    """Files, links and directories, relative to the top of the revision."""
     prefix: str
-    """The top-level folder to strip, with a trailing slash; empty if there is none."""
+    """The top-level directory to strip, with a trailing slash; empty if there is none."""
     spec: appspec.AppSpec
 
 
-def pack(folder: Path, target: Path) -> int:
-    """Packs `folder` into the archive `target`, without `.git` and `__pycache__`. Returns the number of files.
+def pack(directory: Path, target: Path) -> int:
+    """Packs `directory` into the archive `target`, without `.git` and `__pycache__`. Returns the number of files.
 
     Raises UsageError if there are no files, or if a file cannot be deployed.
     """
-    if not folder.is_dir():
-        raise UsageError(f"{folder} is not a folder; specify the folder that contains appspec.yml")
+    if not directory.is_dir():
+        raise UsageError(f"{directory} is not a directory; specify the directory that contains appspec.yml")
     count = archive.pack_files(
-        folder,
+        directory,
         target,
         bytes_max=archive.UNPACKED_BYTES_MAX,
         files_max=archive.MEMBERS_MAX,
-        chosen=lambda path: "__pycache__" not in path.split("/"),
+        is_selected=lambda path: "__pycache__" not in path.split("/"),
     )
     if not count:
-        raise UsageError(f"{folder} contains no files to deploy")
+        raise UsageError(f"{directory} contains no files to deploy")
     return count
 
 
@@ -58,27 +58,27 @@ def inspect(path: Path, spec_name: str) -> Contents:
     """
     names: set[str] = set()
     specs: dict[str, bytes] = {}
-    wanted = ("/".join(archive.parts_of(spec_name)), *appspec.FILE_NAMES)
+    spec_names = ("/".join(archive.split_path(spec_name)), *appspec.FILE_NAMES)
     tops: set[str] = set()
-    with archive.members_of(path) as members:
+    with archive.open_members(path) as members:
         for member, name, open_content in members:
             names.add(name)
             names.update(str(parent) for parent in PurePosixPath(name).parents if str(parent) != ".")
-            top, _, below = name.partition("/")
+            top, _, relative_name = name.partition("/")
             tops.add(top)
-            if member.isreg() and (name in wanted or (below in wanted and len(tops) == 1)):
+            if member.isreg() and (name in spec_names or (relative_name in spec_names and len(tops) == 1)):
                 specs[name] = _read(member, open_content)
     for prefix in ("", f"{next(iter(tops))}/" if len(tops) == 1 else ""):
-        for spec in wanted:
+        for spec in spec_names:
             if prefix + spec in specs:
                 paths = frozenset(name.removeprefix(prefix) for name in names if name.startswith(prefix))
                 parsed = appspec.parse(specs[prefix + spec], spec)
-                missing = parsed.missing(paths)
+                missing = parsed.missing_path_error(paths)
                 if missing:
                     raise missing
                 return Contents(paths, prefix, parsed)
     raise ArchiveError(
-        f"{spec_name} is not in the artifact, which contains {_some(names)}; add an AppSpec at its top level"
+        f"{spec_name} is not in the artifact, which contains {_format_sample(names)}; add an AppSpec at its top level"
     )
 
 
@@ -91,6 +91,6 @@ def _read(member: tarfile.TarInfo, open_content: Callable[[], IO[bytes]]) -> byt
         return content.read()
 
 
-def _some(names: set[str]) -> str:
-    shown = sorted(names)[:5]
-    return ", ".join(shown) + (" …" if len(names) > len(shown) else "") if shown else "nothing"
+def _format_sample(names: set[str]) -> str:
+    sample = sorted(names)[:5]
+    return ", ".join(sample) + (" …" if len(names) > len(sample) else "") if sample else "nothing"

@@ -24,7 +24,7 @@ from sixfold.errors import TemporaryError, UsageError
 from sixfold.files import content_store, private_files, yaml_document
 from sixfold.files.archive import ArchiveError, convert
 from sixfold_events.types.deploy import DeploymentSpec
-from sixfold_functions.deploy.plan import CannotBeginError
+from sixfold_functions.deploy.plan import PlanError
 from sixfold_functions.deploy.revision import bundle
 
 if TYPE_CHECKING:
@@ -45,9 +45,9 @@ S3_SECRET_ACCESS_KEY = "SIXFOLD_DEPLOY_S3_SECRET_ACCESS_KEY"  # noqa: S105 (the 
 """Secret of that access key."""
 GITHUB_API = "SIXFOLD_DEPLOY_GITHUB_API"
 """URL of GitHub's API; https://api.github.com by default. For GitHub Enterprise Server: https://HOST/api/v3."""
-SILENCE_S = 60
+READ_TIMEOUT_S = 60
 """Longest wait for the next bytes of a download."""
-VALID_MAX = 1024
+VALIDATED_MAX = 1024
 """Number of artifacts that a process remembers as valid."""
 _DOWNLOAD_S_MAX = 1200
 _REDIRECTS_MAX = 5
@@ -80,30 +80,30 @@ class _Options(msgspec.Struct, frozen=True):
     sha256: Annotated[str, msgspec.Meta(pattern=r"\A([0-9a-fA-F]{64})?\Z")] = ""
 
 
-async def checked_artifact(process: Process, spec: DeploymentSpec) -> str:
+async def resolve_artifact(process: Process, spec: DeploymentSpec) -> str:
     """Checks that a deployment's revision is a valid `.tar.gz` in the object store, and returns its digest.
 
     First downloads the revision from `spec.location`, unless `spec.artifact` already has its digest. Raises
-    CannotBeginError if the revision is missing or invalid, and other errors if a retry may help.
+    PlanError if the revision is missing or invalid, and other errors if a retry may help.
     """
     try:
         expected = msgspec.json.decode(spec.options or "{}", type=_Options).sha256.lower()
         location = msgspec.json.decode("{}" if spec.artifact else spec.location or "{}", type=_Location)
     except msgspec.DecodeError as error:
-        raise CannotBeginError(_INVALID, f"the revision's location or SHA-256 is not valid: {error}") from error
+        raise PlanError(_INVALID, f"the revision's location or SHA-256 is not valid: {error}") from error
     try:
         if not spec.location:  # with a location, `expected` is the digest of the download, and `_fetch` checks it
-            _compare(spec.artifact, expected)
+            _check_digest(spec.artifact, expected)
         artifact = spec.artifact or await _fetch(process, location, expected)
         await _validate(process, artifact, spec.appspec)
     except content_store.ObjectNotFoundError as error:
-        raise CannotBeginError(_MISSING, str(error)) from error
+        raise PlanError(_MISSING, str(error)) from error
     except (content_store.ObjectError, ArchiveError, yaml_document.DocumentError) as error:
-        raise CannotBeginError(_INVALID, str(error)) from error
+        raise PlanError(_INVALID, str(error)) from error
     return artifact
 
 
-def environment_of(location: str) -> dict[str, str]:
+def bundle_environment(location: str) -> dict[str, str]:
     """Returns the environment variables that tell deployment scripts where a revision is stored in S3.
 
     The result is empty if `location` is invalid or not in S3.
@@ -117,7 +117,7 @@ def environment_of(location: str) -> dict[str, str]:
     return {"BUNDLE_BUCKET": s3.bucket, "BUNDLE_KEY": s3.key, "BUNDLE_VERSION": s3.version, "BUNDLE_ETAG": s3.e_tag}
 
 
-def _open_valid(_process: Process) -> dict[tuple[str, str], None]:
+def _open_validation_cache(_process: Process) -> dict[tuple[str, str], None]:
     """Creates an empty cache of the (artifact digest, AppSpec name) pairs that passed validation.
 
     The cache keeps the pairs in order, the oldest first.
@@ -127,17 +127,17 @@ def _open_valid(_process: Process) -> dict[tuple[str, str], None]:
 
 async def _validate(process: Process, artifact: str, appspec: str) -> None:
     if await process.objects.size(artifact) > bundle.DOWNLOAD_BYTES_MAX:
-        raise _too_large()
-    valid = await process.resources.get(_open_valid)
-    if (artifact, appspec) in valid:
+        raise _too_large_error()
+    validated = await process.resources.get(_open_validation_cache)
+    if (artifact, appspec) in validated:
         return
-    with tempfile.TemporaryDirectory(prefix="sixfold-deploy-") as folder:
-        path = Path(folder) / "bundle.tar.gz"
+    with tempfile.TemporaryDirectory(prefix="sixfold-deploy-") as directory:
+        path = Path(directory) / "bundle.tar.gz"
         await process.objects.save(artifact, path)
         await asyncio.to_thread(bundle.inspect, path, appspec)
-    valid[artifact, appspec] = None
-    if len(valid) > VALID_MAX:
-        del valid[next(iter(valid))]
+    validated[artifact, appspec] = None
+    if len(validated) > VALIDATED_MAX:
+        del validated[next(iter(validated))]
 
 
 async def _fetch(process: Process, location: _Location, expected: str) -> str:
@@ -148,17 +148,17 @@ async def _fetch(process: Process, location: _Location, expected: str) -> str:
     """
     s3, github = location.s3, location.github
     if s3 and s3.bucket == OWN_BUCKET and s3.bundle_type == "tgz":
-        _compare(s3.key, expected)
+        _check_digest(s3.key, expected)
         return s3.key
     if s3:
         chunks = _from_own_store(process, s3.key) if s3.bucket == OWN_BUCKET else _from_s3(s3)
     elif github:
-        chunks = _from_github(github, _token_for(process.data_dir, github.repository))
+        chunks = _from_github(github, _find_token(process.data_dir, github.repository))
     else:
-        raise CannotBeginError(_INVALID, "found no revision; expected an artifact, an s3Location or a gitHubLocation")
-    with tempfile.TemporaryDirectory(prefix="sixfold-deploy-") as folder:
-        fetched, converted = Path(folder) / "fetched", Path(folder) / "bundle.tar.gz"
-        _compare(await _save(chunks, fetched), expected)
+        raise PlanError(_INVALID, "found no revision; expected an artifact, an s3Location or a gitHubLocation")
+    with tempfile.TemporaryDirectory(prefix="sixfold-deploy-") as directory:
+        fetched, converted = Path(directory) / "fetched", Path(directory) / "bundle.tar.gz"
+        _check_digest(await _save(chunks, fetched), expected)
         await asyncio.to_thread(convert, fetched, converted)
         return await process.objects.put(converted, bytes_max=bundle.DOWNLOAD_BYTES_MAX)
 
@@ -170,21 +170,21 @@ async def _save(chunks: AsyncGenerator[bytes], target: Path) -> str:
         with target.open("wb") as file:
             async for chunk in chunks:
                 if file.tell() + len(chunk) > bundle.DOWNLOAD_BYTES_MAX:
-                    raise _too_large()
+                    raise _too_large_error()
                 hasher.update(chunk)
                 await asyncio.to_thread(file.write, chunk)
     return hasher.hexdigest()
 
 
-def _compare(found: str, expected: str) -> None:
-    if expected and found != expected:
-        raise CannotBeginError(
-            _INVALID, f"the revision has the SHA-256 {found[:64]}; expected {expected}. Check who changed it"
+def _check_digest(actual: str, expected: str) -> None:
+    if expected and actual != expected:
+        raise PlanError(
+            _INVALID, f"the revision has the SHA-256 {actual[:64]}; expected {expected}. Check who changed it"
         )
 
 
-def _too_large() -> CannotBeginError:
-    return CannotBeginError(_INVALID, f"the revision is larger than {bundle.DOWNLOAD_BYTES_MAX} bytes; make it smaller")
+def _too_large_error() -> PlanError:
+    return PlanError(_INVALID, f"the revision is larger than {bundle.DOWNLOAD_BYTES_MAX} bytes; make it smaller")
 
 
 async def _from_own_store(process: Process, digest: str) -> AsyncGenerator[bytes]:
@@ -200,25 +200,25 @@ async def _from_s3(location: _S3Location) -> AsyncGenerator[bytes]:
     options: GetOptions = {"version": location.version} if location.version else {}
     try:
         result = await obstore.get_async(_s3_store(location.bucket), location.key, options=options)
-        found = {"eTag": (result.meta["e_tag"] or "").strip('"'), "version": result.meta["version"] or "null"}
-        for name, wanted in (("eTag", location.e_tag.strip('"')), ("version", location.version)):
-            if wanted and found[name] != wanted:
-                raise CannotBeginError(
-                    _INVALID, f"{url} has the {name} {found[name][:200]}; expected {wanted}. Check who changed it"
+        actual = {"eTag": (result.meta["e_tag"] or "").strip('"'), "version": result.meta["version"] or "null"}
+        for name, expected in (("eTag", location.e_tag.strip('"')), ("version", location.version)):
+            if expected and actual[name] != expected:
+                raise PlanError(
+                    _INVALID, f"{url} has the {name} {actual[name][:200]}; expected {expected}. Check who changed it"
                 )
         if result.meta["size"] > bundle.DOWNLOAD_BYTES_MAX:
-            raise _too_large()
+            raise _too_large_error()
         async for chunk in result.stream(min_chunk_size=content_store.CHUNK_BYTES):
             yield bytes(chunk)
     except FileNotFoundError:
         version = location.version and f" in version {location.version}"
-        raise CannotBeginError(_MISSING, f"{url} does not exist{version}; check it, and {S3_ENDPOINT}") from None
+        raise PlanError(_MISSING, f"{url} does not exist{version}; check it, and {S3_ENDPOINT}") from None
     except (exceptions.PermissionDeniedError, exceptions.UnauthenticatedError):
-        raise CannotBeginError(
+        raise PlanError(
             _MISSING, f"{url} may not be read; start Sixfold with {S3_ACCESS_KEY_ID} and {S3_SECRET_ACCESS_KEY}"
         ) from None
     except (exceptions.InvalidPathError, ValueError) as error:
-        raise CannotBeginError(_INVALID, f"{url} is not a valid address: {_first_line(error)}") from None
+        raise PlanError(_INVALID, f"{url} is not a valid address: {_first_line(error)}") from None
     except exceptions.BaseError as error:
         raise TemporaryError(f"cannot read {url}: {_first_line(error)}") from None
 
@@ -258,30 +258,33 @@ async def _from_github(location: _GitHubLocation, token: str) -> AsyncGenerator[
     """Yields the archive of a commit. Source: GitHub REST API, "Download a repository archive (tar)"."""
     import httpx
 
-    what = f"commit {location.commit_id} of {location.repository}"
+    description = f"commit {location.commit_id} of {location.repository}"
     api = (os.environ.get(GITHUB_API) or "https://api.github.com").rstrip("/")
     url = f"{api}/repos/{location.repository}/tarball/{location.commit_id}"
     headers = {"Accept-Encoding": "identity", **({"Authorization": f"Bearer {token}"} if token else {})}
     try:
         # httpx leaves out the header Authorization when it follows a redirect to another host or port.
         async with (
-            httpx.AsyncClient(timeout=SILENCE_S, follow_redirects=True, max_redirects=_REDIRECTS_MAX) as client,
+            httpx.AsyncClient(timeout=READ_TIMEOUT_S, follow_redirects=True, max_redirects=_REDIRECTS_MAX) as client,
             client.stream("GET", url, headers=headers) as response,
         ):
             status = response.status_code
-            limited = response.headers.get("x-ratelimit-remaining") == "0" or "retry-after" in response.headers
-            if status in (401, 403, 404, 422) and not (status == 403 and limited):
+            is_rate_limited = response.headers.get("x-ratelimit-remaining") == "0" or "retry-after" in response.headers
+            if status in (401, 403, 404, 422) and not (status == 403 and is_rate_limited):
                 owner = location.repository.partition("/")[0]
                 advice = "check that its token is valid" if token else "a private repository needs a token"
-                raise CannotBeginError(
-                    _MISSING, f"GitHub answered {status} for {what}; {advice}: `sixfold deploy github-token {owner}`"
+                raise PlanError(
+                    _MISSING,
+                    f"GitHub responded with {status} for {description}; {advice}: `sixfold deploy github-token {owner}`",
                 )
             if status != 200:
-                raise TemporaryError(f"GitHub answered {status} for {what}{': too many requests' if limited else ''}")
+                raise TemporaryError(
+                    f"GitHub responded with {status} for {description}{': too many requests' if is_rate_limited else ''}"
+                )
             async for chunk in response.aiter_raw(content_store.CHUNK_BYTES):
                 yield chunk
     except httpx.HTTPError as error:  # its message is left out, because the URL of a redirect holds a secret
-        raise TemporaryError(f"cannot fetch {what} from {api}: {type(error).__name__}") from None
+        raise TemporaryError(f"cannot fetch {description} from {api}: {type(error).__name__}") from None
 
 
 # Tokens for GitHub. Each is named after an owner or a repository, and is sent only for these.
@@ -295,14 +298,14 @@ def store_token(data_dir: Path, name: str, token: str) -> None:
     path = _token_path(data_dir, name)
     if not _TOKEN.fullmatch(token.strip()):
         raise UsageError("the token is not valid; expected one line of at most 1024 characters without spaces")
-    private_files.make_folder(path.parent.parent)
-    private_files.make_folder(path.parent)
+    private_files.make_directory(path.parent.parent)
+    private_files.make_directory(path.parent)
     private_files.replace(path, token.strip().encode(), wipe=True)
 
 
 def token_names(data_dir: Path) -> list[str]:
     """Returns the names of the stored tokens, sorted and in lower case."""
-    return sorted(path.stem.replace("+", "/") for path in _token_folder(data_dir).glob("[!.]*.token"))
+    return sorted(path.stem.replace("+", "/") for path in _token_directory(data_dir).glob("[!.]*.token"))
 
 
 def delete_token(data_dir: Path, name: str) -> None:
@@ -313,17 +316,17 @@ def delete_token(data_dir: Path, name: str) -> None:
         raise UsageError(f"there is no token {name!r}; found {', '.join(token_names(data_dir)) or 'none'}") from None
 
 
-def _token_for(data_dir: Path, repository: str) -> str:
+def _find_token(data_dir: Path, repository: str) -> str:
     """Returns the stored GitHub token for `repository`, or else for its owner; empty if there is neither."""
     paths = (_token_path(data_dir, name) for name in (repository, repository.partition("/")[0]))
     return next((path.read_text() for path in paths if path.exists()), "")
 
 
-def _token_folder(data_dir: Path) -> Path:
+def _token_directory(data_dir: Path) -> Path:
     return data_dir / "deploy" / "github-tokens"
 
 
 def _token_path(data_dir: Path, name: str) -> Path:
     if not _TOKEN_NAME.fullmatch(name):
         raise UsageError(f"the token's name is {name[:120]!r}; expected OWNER or OWNER/REPOSITORY, as on GitHub")
-    return _token_folder(data_dir) / f"{name.lower().replace('/', '+')}.token"
+    return _token_directory(data_dir) / f"{name.lower().replace('/', '+')}.token"

@@ -46,11 +46,11 @@ class Balancer(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
         seconds = f"more than 0 and at most {haproxy.WAIT_S_MAX} seconds"
         tcp = haproxy.TCP_SOCKET.fullmatch(self.socket)
         reachable = 0 < int(tcp[2]) < 65536 if tcp else self.socket[:1] in ("", "/")
-        for what, value, valid, expected in (
+        for label, value, valid, expected in (
             ("the name", self.name, servers.NAME.fullmatch(self.name), name),
             ("the backend", self.backend, servers.NAME.fullmatch(self.backend), name),
             ("the socket", self.socket, reachable, "an absolute path or HOST:PORT"),
-            ("the host", self.host, catalog.ip_address(self.host), "an IP address"),
+            ("the host", self.host, catalog.normalize_ip_address(self.host), "an IP address"),
             ("the port", self.port, 0 < self.port < 65536, port),
             ("the instance port", self.instance_port, 0 < self.instance_port < 65536, port),
             ("the health path", self.health_path, _PATH.fullmatch(self.health_path), "a URL's path such as /health"),
@@ -58,20 +58,20 @@ class Balancer(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
             ("the health limit", self.health_s, 0 < self.health_s <= haproxy.WAIT_S_MAX, seconds),
         ):
             if not valid:
-                raise UsageError(f"{what} is {value!r:.120}; expected {expected}")
+                raise UsageError(f"{label} is {value!r:.120}; expected {expected}")
 
     @property
     def url(self) -> str:
         """The URL of the HAProxy that Sixfold runs; empty if the user runs their own HAProxy."""
         return "" if self.socket else f"http://{endpoint(self.host, self.port)}"
 
-    def folder(self, data_dir: Path) -> Path:
-        """Returns the folder of Sixfold's HAProxy."""
+    def directory(self, data_dir: Path) -> Path:
+        """Returns the directory of Sixfold's HAProxy."""
         return data_dir.absolute() / "deploy" / "balancers" / self.name
 
-    def socket_in(self, data_dir: Path) -> str:
+    def socket_address(self, data_dir: Path) -> str:
         """Returns the address of the socket on which this balancer's HAProxy accepts commands (its runtime API)."""
-        return self.socket or str(self.folder(data_dir) / haproxy.SOCKET)
+        return self.socket or str(self.directory(data_dir) / haproxy.SOCKET)
 
     def lock(self, data_dir: Path) -> FileLock:
         """Returns the lock that blocks changes to the load balancer while Sixfold starts an HAProxy process.
@@ -79,17 +79,19 @@ class Balancer(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
         Without the lock, a change could be lost: it could go to the old process after the new one has read the
         configuration.
         """
-        private_files.make_folder(self.folder(data_dir))
-        return FileLock(self.folder(data_dir) / "lock")
+        private_files.make_directory(self.directory(data_dir))
+        return FileLock(self.directory(data_dir) / "lock")
 
-    async def read(self, data_dir: Path) -> haproxy.Reading:
+    async def read(self, data_dir: Path) -> haproxy.BackendState:
         """Asks HAProxy for the servers of this load balancer, and returns them. Raises HAProxyError."""
-        return await haproxy.read(self.socket_in(data_dir), self.backend)
+        return await haproxy.read(self.socket_address(data_dir), self.backend)
 
 
-def balancers(known: catalog.Catalog) -> dict[str, Balancer]:
+def balancers(deploy_catalog: catalog.Catalog) -> dict[str, Balancer]:
     """Returns the load balancers by name."""
-    return {name: msgspec.convert(each, Balancer) for name, each in sorted(known.all("balancer").items())}
+    return {
+        name: msgspec.convert(document, Balancer) for name, document in sorted(deploy_catalog.all("balancer").items())
+    }
 
 
 def endpoint(address: str, port: int) -> str:
@@ -97,12 +99,12 @@ def endpoint(address: str, port: int) -> str:
     return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
 
 
-def check_of(name: str) -> TrafficChangeRequested:
+def check_request(name: str) -> TrafficChangeRequested:
     """Creates the event that requests a check of whether the load balancer `name` (HAProxy) is in the wanted state."""
     return TrafficChangeRequested(balancer=name, instance="", action="check")
 
 
-def requests_after(change: DeployCatalogChanged, known: catalog.Catalog) -> list[TrafficChangeRequested]:
+def requests_after(change: DeployCatalogChanged, deploy_catalog: catalog.Catalog) -> list[TrafficChangeRequested]:
     """Returns the requests to send to load balancers after the deployment catalog has changed.
 
     If an instance was deleted, each load balancer is asked to remove it. If a load balancer was changed, a check of
@@ -110,8 +112,11 @@ def requests_after(change: DeployCatalogChanged, known: catalog.Catalog) -> list
     """
     kind, _, name = change.entry.partition("/")
     if kind == "instance" and not change.document:
-        return [TrafficChangeRequested(balancer=each, instance=name, action="remove") for each in known.all("balancer")]
-    return [check_of(name)] if kind == "balancer" else []
+        return [
+            TrafficChangeRequested(balancer=balancer, instance=name, action="remove")
+            for balancer in deploy_catalog.all("balancer")
+        ]
+    return [check_request(name)] if kind == "balancer" else []
 
 
 async def publish(process: Process, *requests: TrafficChangeRequested) -> None:
@@ -125,7 +130,7 @@ async def withdraw(process: Process, instances: Sequence[str]) -> None:
 
     async def leave(balancer: Balancer) -> None:
         requests = [
-            TrafficChangeRequested(balancer=balancer.name, instance=each, action="remove") for each in instances
+            TrafficChangeRequested(balancer=balancer.name, instance=instance, action="remove") for instance in instances
         ]
         await publish(process, *requests)
         deadline_s = process.clock.monotonic() + balancer.drain_s
@@ -134,9 +139,9 @@ async def withdraw(process: Process, instances: Sequence[str]) -> None:
                 pid, live = await balancer.read(process.data_dir)
             except haproxy.HAProxyError:
                 return  # an HAProxy that does not run has no open requests
-            found = [live[each] for each in instances if each in live]
-            old = found and haproxy.old_processes(balancer.socket_in(process.data_dir), pid)
-            if not old and all(each.drained for each in found):
+            statuses = [live[instance] for instance in instances if instance in live]
+            old = statuses and haproxy.old_processes(balancer.socket_address(process.data_dir), pid)
+            if not old and all(status.drained for status in statuses):
                 return
             await process.clock.sleep(_POLL_S)
 

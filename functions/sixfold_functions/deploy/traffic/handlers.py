@@ -24,9 +24,9 @@ from sixfold_functions.deploy import catalog, model
 from sixfold_functions.deploy.traffic import balancer as balancers
 from sixfold_functions.deploy.traffic import haproxy, servers
 from sixfold_functions.deploy.traffic.balancer import Balancer
-from sixfold_functions.deploy.traffic.servers import Facts, Pool
+from sixfold_functions.deploy.traffic.servers import Observation, Pool
 
-BUSY_S, IDLE_S = 0.1, 1.0
+BUSY_INTERVAL_S, IDLE_INTERVAL_S = 0.1, 1.0
 """Time between two checks while a change is in progress, and otherwise."""
 PROBES_MAX = 200
 """Number of health checks at the same time."""
@@ -43,12 +43,12 @@ PROBES_MAX = 200
 async def traffic(event: TrafficChangeRequested, ctx: Context) -> None:
     """Takes instances out of a load balancer's traffic and puts them back."""
     name, pools, now_ms = event.balancer, ctx.table("pools"), clocks.now_ms(ctx.clock)
-    known = await catalog.read(ctx.process)
-    balancer = balancers.balancers(known).get(name)
+    deploy_catalog = await catalog.read(ctx.process)
+    balancer = balancers.balancers(deploy_catalog).get(name)
     stored = await pools.get(name)
     before = msgspec.msgpack.decode(stored, type=Pool) if stored else None
     if before and (balancer is None or balancer.id != before.balancer_id):
-        for change in filter(None, (each.change for each in before.servers.values())):
+        for change in filter(None, (server.change for server in before.servers.values())):
             ctx.emit(*servers.report(change, now_ms, model.FAILED, f"load balancer {name!r} was deleted"))
         pools.delete(name)
         before = None
@@ -58,69 +58,73 @@ async def traffic(event: TrafficChangeRequested, ctx: Context) -> None:
         return
     pool, next_s = before or Pool(balancer_id=balancer.id), 0.0
     if event.action == "check":
-        pool, reports, settled = await _check(balancer, pool, known, ctx)
-        next_s = BUSY_S if pool.checked_ms else IDLE_S
+        pool, reports, is_converged = await _check(balancer, pool, deploy_catalog, ctx)
+        next_s = BUSY_INTERVAL_S if pool.checked_ms else IDLE_INTERVAL_S
     else:
-        (pool, reports), settled = servers.request(pool, event, now_ms), False
+        (pool, reports), is_converged = servers.request(pool, event, now_ms), False
     ctx.emit(*reports)
     if pool != before:
         pools.put(name, msgspec.msgpack.encode(pool))
-    if not settled or (balancer.socket and pool.servers):
-        ctx.schedule(datetime.timedelta(seconds=next_s), balancers.check_of(name), name=name)
+    if not is_converged or (balancer.socket and pool.servers):
+        ctx.schedule(datetime.timedelta(seconds=next_s), balancers.check_request(name), name=name)
 
 
 async def _check(
-    balancer: Balancer, pool: Pool, known: catalog.Catalog, ctx: Context
+    balancer: Balancer, pool: Pool, deploy_catalog: catalog.Catalog, ctx: Context
 ) -> tuple[Pool, list[DeploymentStepReported], bool]:
     """Takes the next step of each traffic change in progress, and sends the necessary commands to HAProxy.
 
     Returns the new state, the reports on ended changes, and whether HAProxy was already in the wanted state.
     """
-    facts = await _ask_instances(balancer, pool, known, ctx.clock)
+    observation = await _observe_instances(balancer, pool, deploy_catalog, ctx.clock)
     try:
         async with contextlib.AsyncExitStack() as stack:
             if not balancer.socket:
-                await stack.enter_async_context(balancer.lock(ctx.data_dir).held(ctx.clock, timeout_s=IDLE_S))
-            pool, facts = await _ask_haproxy(balancer, pool, facts, ctx)
-            after, reports = servers.advance(pool, facts)
+                await stack.enter_async_context(balancer.lock(ctx.data_dir).hold(ctx.clock, timeout_s=IDLE_INTERVAL_S))
+            pool, observation = await _observe_haproxy(balancer, pool, observation, ctx)
+            after, reports = servers.advance(pool, observation)
             if not balancer.socket:
                 await asyncio.to_thread(_configure, balancer, after, ctx)
-            if facts.live is None:
+            if observation.live is None:
                 return after, reports, not after.servers
-            commands = servers.commands(after, balancer.backend, facts.live)
-            refusal = await _send(balancer, commands, ctx)
-            if refusal and refusal != pool.refusal:
-                ctx.log.warning("HAProxy refused a command", action="deploy.traffic.refused", refusal=refusal)
-            return replace(after, refusal=refusal), reports, not (commands or after.checked_ms)
+            commands = servers.commands(after, balancer.backend, observation.live)
+            rejection = await _send(balancer, commands, ctx)
+            if rejection and rejection != pool.rejection:
+                ctx.log.warning("HAProxy rejected a command", action="deploy.traffic.rejected", rejection=rejection)
+            return replace(after, rejection=rejection), reports, not (commands or after.checked_ms)
     except (OSError, UsageError) as error:  # the lock or the configuration file
-        return *servers.advance(pool, facts._replace(live=None, problem=str(error))), False
+        return *servers.advance(pool, observation._replace(live=None, problem=str(error))), False
 
 
-async def _ask_instances(balancer: Balancer, pool: Pool, known: catalog.Catalog, clock: clocks.Clock) -> Facts:
+async def _observe_instances(
+    balancer: Balancer, pool: Pool, deploy_catalog: catalog.Catalog, clock: clocks.Clock
+) -> Observation:
     """Looks up the address of each instance that the load balancer is adding, blocking or removing.
 
     Also checks the health of the instances that wait to get traffic.
     """
     addresses, unhealthy = dict[str, str](), dict[str, str]()
-    turns = asyncio.Semaphore(PROBES_MAX)
+    semaphore = asyncio.Semaphore(PROBES_MAX)
 
-    async def ask(name: str, change: servers.Change) -> None:
-        address = catalog.ip_address(catalog.tag_of(known.all("instance").get(name, {}), catalog.ADDRESS_TAG))
+    async def observe(name: str, change: servers.Change) -> None:
+        address = catalog.normalize_ip_address(
+            catalog.get_tag(deploy_catalog.all("instance").get(name, {}), catalog.ADDRESS_TAG)
+        )
         addresses[name] = address and balancers.endpoint(address, balancer.instance_port)
         if address and change.request.action == "allow" and not change.switched:
-            async with turns:
-                found = await _probe(address, balancer)
+            async with semaphore:
+                failure = await _probe(address, balancer)
             url = f"http://{addresses[name]}{balancer.health_path}"
-            unhealthy[name] = found and f"expected a status from 200 to 399 at {url}, found {found}"
+            unhealthy[name] = failure and f"expected a status from 200 to 399 at {url}, found {failure}"
 
-    await asyncio.gather(*(ask(name, each.change) for name, each in pool.servers.items() if each.change))
-    return Facts(clocks.now_ms(clock), balancer.drain_s, balancer.health_s, addresses, unhealthy)
+    await asyncio.gather(*(observe(name, server.change) for name, server in pool.servers.items() if server.change))
+    return Observation(clocks.now_ms(clock), balancer.drain_s, balancer.health_s, addresses, unhealthy)
 
 
 async def _probe(address: str, balancer: Balancer) -> str:
     """Runs an instance's HTTP health check. Returns "" if it is healthy, else the status code or the error."""
     try:
-        async with asyncio.timeout(haproxy.CHECK_S):
+        async with asyncio.timeout(haproxy.CHECK_TIMEOUT_S):
             reader, writer = await asyncio.open_connection(address, balancer.instance_port)
             with contextlib.closing(writer):
                 writer.write(
@@ -128,34 +132,36 @@ async def _probe(address: str, balancer: Balancer) -> str:
                 )
                 line = await reader.readline()
     except (OSError, ValueError) as error:
-        return f"no answer ({type(error).__name__})"
+        return f"no response ({type(error).__name__})"
     status = re.match(rb"HTTP/1\.[01] ([0-9]{3})", line)
     if status is None:
         return "no HTTP"
     return "" if 200 <= int(status[1]) < 400 else status[1].decode()
 
 
-async def _ask_haproxy(balancer: Balancer, pool: Pool, facts: Facts, ctx: Context) -> tuple[Pool, Facts]:
-    """Reads HAProxy's state, and returns updated copies of `pool` and `facts`.
+async def _observe_haproxy(
+    balancer: Balancer, pool: Pool, observation: Observation, ctx: Context
+) -> tuple[Pool, Observation]:
+    """Reads HAProxy's state, and returns updated copies of `pool` and `observation`.
 
-    `pool` gets HAProxy's process ids. `facts` gets HAProxy's servers, or the error if HAProxy cannot be read.
+    `pool` gets HAProxy's process ids. `observation` gets HAProxy's servers, or the error if HAProxy cannot be read.
     """
     try:
         pid, live = await balancer.read(ctx.data_dir)
     except haproxy.HAProxyError as error:
-        return pool, facts._replace(problem=str(error))
+        return pool, observation._replace(problem=str(error))
     if pool.pids and pid != pool.pids[0]:
-        pool = replace(pool, reloaded_ms=facts.now_ms)
-    old = haproxy.old_processes(balancer.socket_in(ctx.data_dir), pid, pool.pids)
+        pool = replace(pool, reloaded_ms=observation.now_ms)
+    old = haproxy.old_processes(balancer.socket_address(ctx.data_dir), pid, pool.pids)
     # A process on another machine cannot be observed, so it is assumed to run until the drain limit.
-    running = facts.now_ms < pool.reloaded_ms + balancer.drain_s * 1000 if old is None else bool(old)
-    return replace(pool, pids=(pid, *(old or ()))), facts._replace(live=live, old_process=running)
+    running = observation.now_ms < pool.reloaded_ms + balancer.drain_s * 1000 if old is None else bool(old)
+    return replace(pool, pids=(pid, *(old or ()))), observation._replace(live=live, old_process=running)
 
 
 def _configure(balancer: Balancer, pool: Pool, ctx: Context) -> None:
     path, text = (
-        balancer.folder(ctx.data_dir) / haproxy.CONFIGURATION,
-        haproxy.configuration(
+        balancer.directory(ctx.data_dir) / haproxy.CONFIGURATION,
+        haproxy.render_configuration(
             pool.servers, backend=balancer.backend, health_path=balancer.health_path, drain_s=balancer.drain_s
         ),
     )
@@ -165,12 +171,12 @@ def _configure(balancer: Balancer, pool: Pool, ctx: Context) -> None:
 
 async def _send(balancer: Balancer, commands: list[str], ctx: Context) -> str:
     """Sends commands to HAProxy. Returns the first error; empty if all commands succeeded."""
-    refusal = ""
+    rejection = ""
     for command in commands:
         try:
-            answer = await haproxy.ask(balancer.socket_in(ctx.data_dir), command)
+            response = await haproxy.send_command(balancer.socket_address(ctx.data_dir), command)
         except haproxy.HAProxyError as error:
             return str(error)
-        if not refusal and servers.is_refusal(command, answer):
-            refusal = f"HAProxy answers `{command}` with {answer[:200]!r}"
-    return refusal
+        if not rejection and servers.is_rejection(command, response):
+            rejection = f"HAProxy responds to `{command}` with {response[:200]!r}"
+    return rejection

@@ -88,11 +88,11 @@ class Pool(msgspec.Struct, frozen=True, kw_only=True):
     """HAProxy's current process, then the old ones that were still alive."""
     reloaded_ms: int = 0
     """When a new process was first seen."""
-    refusal: str = ""
-    """The error if HAProxy refused a command in the last check; otherwise empty."""
+    rejection: str = ""
+    """The error if HAProxy rejected a command in the last check; otherwise empty."""
 
 
-class Facts(NamedTuple):
+class Observation(NamedTuple):
     """What one check of a load balancer found: the instances' addresses and health, and HAProxy's servers."""
 
     now_ms: int
@@ -110,21 +110,27 @@ class Facts(NamedTuple):
     """Whether a process from before a reload may still have requests."""
 
 
-def request(pool: Pool, wanted: TrafficChangeRequested, now_ms: int) -> tuple[Pool, list[DeploymentStepReported]]:
-    """Records the traffic change `wanted` in `pool`. Returns the new pool, and a report for each change that failed.
+def request(
+    pool: Pool, change_request: TrafficChangeRequested, now_ms: int
+) -> tuple[Pool, list[DeploymentStepReported]]:
+    """Records the traffic change `change_request` in `pool`. Returns the new pool, and a report for each change that failed.
 
     The new change fails if its instance name is invalid. An unfinished older change fails if the new one replaces it.
     """
-    name, change = wanted.instance, Change(request=wanted, started_at_ms=now_ms)
+    name, change = change_request.instance, Change(request=change_request, started_at_ms=now_ms)
     if not NAME.fullmatch(name):
         problem = f"HAProxy cannot have a server {name[:120]!r}; expected a name of letters, digits and . _ -"
         return pool, report(change, now_ms, model.FAILED, problem)
     server, reports = pool.servers.get(name, Server()), []
-    if wanted.action in ("allow", "weigh"):
-        server = replace(server, weight=max(1, min(wanted.weight, WEIGHT_MAX)))
-    if wanted.action in (*_EVENTS, "remove") and not (server.change and server.change.request == wanted):
+    if change_request.action in ("allow", "weigh"):
+        server = replace(server, weight=max(1, min(change_request.weight, WEIGHT_MAX)))
+    if change_request.action in (*_EVENTS, "remove") and not (
+        server.change and server.change.request == change_request
+    ):
         if server.change:
-            reports = report(server.change, now_ms, model.FAILED, f"replaced by a request to {wanted.action} it")
+            reports = report(
+                server.change, now_ms, model.FAILED, f"replaced by a request to {change_request.action} it"
+            )
         server = replace(server, change=change)
     return replace(pool, servers={**pool.servers, name: server}), reports
 
@@ -134,11 +140,11 @@ def report(change: Change, now_ms: int, status: str, message: str) -> list[Deplo
 
     The list is empty if no deployment waits for the change.
     """
-    asked = change.request
-    if asked.action not in _EVENTS or not asked.command_id:
+    change_request = change.request
+    if change_request.action not in _EVENTS or not change_request.command_id:
         return []
     step = Step(
-        lifecycle_event=_EVENTS[asked.action],
+        lifecycle_event=_EVENTS[change_request.action],
         status=status,
         message=message,
         error_code="UnknownError" if status == model.FAILED else "",
@@ -146,10 +152,10 @@ def report(change: Change, now_ms: int, status: str, message: str) -> list[Deplo
         ended_at_ms=now_ms,
     )
     reported = DeploymentStepReported(
-        group_id=asked.group_id,
-        deployment_id=asked.deployment_id,
-        instance=asked.instance,
-        command_id=asked.command_id,
+        group_id=change_request.group_id,
+        deployment_id=change_request.deployment_id,
+        instance=change_request.instance,
+        command_id=change_request.command_id,
         step=step,
     )
     return [reported]
@@ -163,95 +169,103 @@ class _Next(NamedTuple):
     message: str = ""
 
 
-def advance(pool: Pool, facts: Facts) -> tuple[Pool, list[DeploymentStepReported]]:
+def advance(pool: Pool, observation: Observation) -> tuple[Pool, list[DeploymentStepReported]]:
     """Takes the next step for each server that is being added to or removed from a load balancer's traffic.
 
     Returns the new state of `pool`, and a report for each such change that has ended.
     """
-    passed_ms = max(0, min(facts.now_ms - pool.checked_ms, PAUSE_MS_MAX)) if pool.checked_ms else 0
+    passed_ms = max(0, min(observation.now_ms - pool.checked_ms, PAUSE_MS_MAX)) if pool.checked_ms else 0
     servers, reports = dict(pool.servers), []
-    up = {name for name, each in (facts.live or {}).items() if each.status == "UP"}
-    up -= {name for name, each in servers.items() if each.state in ("blocked", "removed")}
+    up = {name for name, live_status in (observation.live or {}).items() if live_status.status == "UP"}
+    up -= {name for name, pool_server in servers.items() if pool_server.state in ("blocked", "removed")}
     for name, before in pool.servers.items():
         server = before
         if before.change is not None:
             change = replace(before.change, waited_ms=before.change.waited_ms + passed_ms)
             server = replace(before, change=change)
             if change.request.action == "allow":
-                server, status, message = _allow(name, server, change, facts, pool.refusal)
+                server, status, message = _allow(name, server, change, observation, pool.rejection)
             elif change.switched:
-                server, status, message = _drain(name, server, change, facts, pool.refusal)
+                server, status, message = _drain(name, server, change, observation, pool.rejection)
             else:
-                server, status, message = _take_out(name, server, change, facts, len(up) - (name in up))
+                server, status, message = _take_out(name, server, change, observation, len(up) - (name in up))
             if status:
-                reports += report(change, facts.now_ms, status, message)
+                reports += report(change, observation.now_ms, status, message)
                 server = replace(server, change=None)
             if server.state == "blocked":
                 up.discard(name)
         servers[name] = server
-        if facts.live is not None and name not in facts.live and not (server.state or server.change):
+        if observation.live is not None and name not in observation.live and not (server.state or server.change):
             del servers[name]
-    for name in [name for name, each in servers.items() if each.state == "removed" and not each.change][:-REMOVED_MAX]:
+    for name in [
+        name for name, pool_server in servers.items() if pool_server.state == "removed" and not pool_server.change
+    ][:-REMOVED_MAX]:
         del servers[name]
-    changing = any(each.change for each in servers.values())
-    return replace(pool, servers=servers, checked_ms=facts.now_ms if changing else 0), reports
+    changing = any(pool_server.change for pool_server in servers.values())
+    return replace(pool, servers=servers, checked_ms=observation.now_ms if changing else 0), reports
 
 
-def _switched(server: Server, change: Change, **fields: object) -> _Next:
+def _enter_second_stage(server: Server, change: Change, **fields: object) -> _Next:
     return _Next(replace(server, change=replace(change, switched=True, waited_ms=0), **fields))
 
 
-def _allow(name: str, server: Server, change: Change, facts: Facts, refusal: str) -> _Next:
-    live, blocked = (facts.live or {}).get(name), replace(server, state="blocked")
+def _allow(name: str, server: Server, change: Change, observation: Observation, rejection: str) -> _Next:
+    live, blocked = (observation.live or {}).get(name), replace(server, state="blocked")
     if change.switched:
         if live and (live.status, live.address) == ("UP", server.address):
             return _Next(server, model.SUCCEEDED)
-        found = f"HAProxy's status of the server is {live.status if live else 'missing'!r}, expected 'UP'"
-        problem = refusal or f"{found}; the server needs a `check` that passes"
-    elif not facts.addresses[name]:
+        description = f"HAProxy's status of the server is {live.status if live else 'missing'!r}, expected 'UP'"
+        problem = rejection or f"{description}; the server needs a `check` that passes"
+    elif not observation.addresses[name]:
         advice = f"set it with `sixfold deploy register {name} --tag Address=IP`"
         return _Next(blocked, model.FAILED, f"the instance has no tag Address with an IP address; {advice}")
-    elif not (problem := facts.unhealthy[name]) and facts.live is not None:
-        return _switched(server, change, state="ready", address=facts.addresses[name])
-    if change.waited_ms < facts.health_s * 1000:
+    elif not (problem := observation.unhealthy[name]) and observation.live is not None:
+        return _enter_second_stage(server, change, state="ready", address=observation.addresses[name])
+    if change.waited_ms < observation.health_s * 1000:
         return _Next(server)
-    return _Next(blocked, model.FAILED, f"gets no traffic after {facts.health_s:g} s: {facts.problem or problem}")
+    return _Next(
+        blocked, model.FAILED, f"gets no traffic after {observation.health_s:g} s: {observation.problem or problem}"
+    )
 
 
-def _take_out(name: str, server: Server, change: Change, facts: Facts, others_up: int) -> _Next:
+def _take_out(name: str, server: Server, change: Change, observation: Observation, others_up: int) -> _Next:
     if change.request.action == "remove":
-        if facts.live is not None and name not in facts.live and not server.state:
+        if observation.live is not None and name not in observation.live and not server.state:
             return _Next(server, model.SUCCEEDED)
-        return _switched(server, change, state="blocked")
-    if facts.live is not None:
-        live, address = facts.live.get(name), facts.addresses[name]
+        return _enter_second_stage(server, change, state="blocked")
+    if observation.live is not None:
+        live, address = observation.live.get(name), observation.addresses[name]
         if live is None and address:
-            for other, each in facts.live.items():
-                if each.address == address and not each.drained:
+            for other, status in observation.live.items():
+                if status.address == address and not status.drained:
                     problem = f"HAProxy's server at {address} is named {other!r}; name it {name!r}, like the instance"
                     return _Next(server, model.FAILED, problem)
         # A server that a reload has dropped is about to be added again.
         serves = live.status.startswith(("UP", "no check")) if live else server.state == "ready"
         if not serves or server.state == "blocked" or others_up >= change.request.up_min:
-            return _switched(server, change, state="blocked")
-    if change.waited_ms < facts.health_s * 1000:
+            return _enter_second_stage(server, change, state="blocked")
+    if change.waited_ms < observation.health_s * 1000:
         return _Next(server)
-    problem = facts.problem or f"{others_up} other servers are UP, expected {change.request.up_min}; repair them first"
-    return _Next(server, model.FAILED, f"was not taken out within {facts.health_s:g} s: {problem}")
+    problem = (
+        observation.problem or f"{others_up} other servers are UP, expected {change.request.up_min}; repair them first"
+    )
+    return _Next(server, model.FAILED, f"was not taken out within {observation.health_s:g} s: {problem}")
 
 
-def _drain(name: str, server: Server, change: Change, facts: Facts, refusal: str) -> _Next:
-    live = (facts.live or {}).get(name)
+def _drain(name: str, server: Server, change: Change, observation: Observation, rejection: str) -> _Next:
+    live = (observation.live or {}).get(name)
     ended = replace(server, state="removed") if change.request.action == "remove" else server
-    if facts.live is not None and (live is None or live.drained) and not facts.old_process:
+    if observation.live is not None and (live is None or live.drained) and not observation.old_process:
         return _Next(ended, model.SUCCEEDED)
-    if change.waited_ms < facts.drain_s * 1000:
+    if change.waited_ms < observation.drain_s * 1000:
         return _Next(server)
-    if facts.live is None or (live and live.status != "MAINT"):
-        problem = facts.problem or refusal or "HAProxy does not keep it in maintenance"
-        return _Next(ended, model.FAILED, f"may still have traffic after {facts.drain_s:g} s: {problem}")
-    left = f"open connections: {live.connections}" if live and live.connections else "an old HAProxy process still runs"
-    return _Next(ended, model.SUCCEEDED, f"continues after the drain limit of {facts.drain_s:g} s; {left}")
+    if observation.live is None or (live and live.status != "MAINT"):
+        problem = observation.problem or rejection or "HAProxy does not keep it in maintenance"
+        return _Next(ended, model.FAILED, f"may still have traffic after {observation.drain_s:g} s: {problem}")
+    remainder = (
+        f"open connections: {live.connections}" if live and live.connections else "an old HAProxy process still runs"
+    )
+    return _Next(ended, model.SUCCEEDED, f"continues after the drain limit of {observation.drain_s:g} s; {remainder}")
 
 
 def commands(pool: Pool, backend: str, live: Mapping[str, Status]) -> list[str]:
@@ -260,12 +274,12 @@ def commands(pool: Pool, backend: str, live: Mapping[str, Status]) -> list[str]:
     The list is empty if nothing can be changed now. Commands that disable a server come last, so that other servers
     are enabled first.
     """
-    found = [
+    pending = [
         command
         for name, server in pool.servers.items()
         for command in _commands(f"{backend}/{name}", server, live.get(name))
     ]
-    return sorted(found, key=lambda command: command.endswith("state maint"))
+    return sorted(pending, key=lambda command: command.endswith("state maint"))
 
 
 def _commands(path: str, server: Server, live: Status | None) -> list[str]:
@@ -285,8 +299,8 @@ def _commands(path: str, server: Server, live: Status | None) -> list[str]:
     return [*weigh, *enable] if server.state == "ready" and live.status in ("MAINT", "DRAIN") else weigh
 
 
-def is_refusal(command: str, answer: str) -> bool:
-    """Returns whether HAProxy's `answer` means that it did not execute `command`."""
+def is_rejection(command: str, response: str) -> bool:
+    """Returns whether HAProxy's `response` means that it did not execute `command`."""
     if command.startswith("enable health") or " addr " in command:
         return False  # the next reading shows the result
-    return answer not in ("", "New server registered.", "Server deleted.")
+    return response not in ("", "New server registered.", "Server deleted.")

@@ -1,7 +1,7 @@
 """The service `deploy.balancer`: runs the HAProxy of a load balancer that has no `--socket`.
 
 The service owns the listening socket and passes it to each HAProxy process. So new connections wait, and are not
-refused, while HAProxy is reloaded (SIGHUP) or started again after a crash.
+rejected, while HAProxy is reloaded (SIGHUP) or started again after a crash.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ from sixfold_functions.deploy.traffic.balancer import Balancer
 from sixfold_functions.deploy.traffic.haproxy import HAProxyError
 
 NAME = "deploy.balancer"
-START_S = 30.0
-STOP_S = 2.0
+START_TIMEOUT_S = 30.0
+STOP_TIMEOUT_S = 2.0
 """Time for requests to end when the service stops."""
 _POLL_S = 0.02
 _BACKLOG = 4096
@@ -40,11 +40,11 @@ async def current(bus: Bus, registry: TypeRegistry) -> list[dict[str, str]]:
 
     Each item has the command-line options of one process.
     """
-    known = await catalog.snapshot(bus, registry)
-    return [{"name": name} for name, each in known.all("balancer").items() if not each.get("socket")]
+    deploy_catalog = await catalog.snapshot(bus, registry)
+    return [{"name": name} for name, document in deploy_catalog.all("balancer").items() if not document.get("socket")]
 
 
-def programs() -> debian.Programs:
+def find_programs() -> debian.Programs:
     """Finds the installed HAProxy, or else downloads Debian's package to the user's cache. Raises UsageError."""
     try:
         return debian.find("haproxy", ["haproxy"])
@@ -74,7 +74,7 @@ async def run(process: Process) -> None:
         try:
             while not process.stopping.is_set():
                 reload.clear()
-                children[:] = [each for each in children if each.returncode is None]
+                children[:] = [child for child in children if child.returncode is None]
                 try:
                     await _start(process, balancer, listener, children)
                 except HAProxyError as error:
@@ -82,10 +82,12 @@ async def run(process: Process) -> None:
                         raise
                     structlog.get_logger().error("the old process continues", action="reload_failed", error=str(error))
                 process.ready()
-                waits = [asyncio.ensure_future(each.wait()) for each in (process.stopping, reload, children[-1])]
+                waits = [
+                    asyncio.ensure_future(awaitable.wait()) for awaitable in (process.stopping, reload, children[-1])
+                ]
                 await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
-                for each in waits:
-                    each.cancel()
+                for future in waits:
+                    future.cancel()
         finally:
             await asyncio.gather(*map(_stop, children))
 
@@ -98,35 +100,37 @@ async def _start(
     Appends the new process to `children`. Raises HAProxyError.
     """
     platform.require_procfs("a load balancer")
-    found, folder = await asyncio.to_thread(programs), balancer.folder(process.data_dir)
-    async with balancer.lock(process.data_dir).held(process.clock):
+    programs, directory = await asyncio.to_thread(find_programs), balancer.directory(process.data_dir)
+    async with balancer.lock(process.data_dir).hold(process.clock):
         private_files.write_new(
-            folder / haproxy.CONFIGURATION,
-            haproxy.configuration(
+            directory / haproxy.CONFIGURATION,
+            haproxy.render_configuration(
                 {}, backend=balancer.backend, health_path=balancer.health_path, drain_s=balancer.drain_s
             ),
         )
         child = await asyncio.create_subprocess_exec(
-            *(found.path("haproxy"), "-db", "-f", str(folder / haproxy.CONFIGURATION)),
-            *(("-sf", *(str(each.pid) for each in children)) if children else ()),
-            cwd=folder,
-            env={**found.environment, haproxy.LISTEN_VARIABLE: str(listener.fileno())},
+            *(programs.path("haproxy"), "-db", "-f", str(directory / haproxy.CONFIGURATION)),
+            *(("-sf", *(str(child.pid) for child in children)) if children else ()),
+            cwd=directory,
+            env={**programs.environment, haproxy.LISTEN_VARIABLE: str(listener.fileno())},
             pass_fds=[listener.fileno()],
             start_new_session=True,
             preexec_fn=platform.parent_death_hook(signal.SIGKILL),  # it must not outlive the service
         )
         children.append(child)
-        deadline_s = process.clock.monotonic() + START_S
-        while await _pid_of(balancer, process) != child.pid:
+        deadline_s = process.clock.monotonic() + START_TIMEOUT_S
+        while await _read_pid(balancer, process) != child.pid:
             if child.returncode is not None or process.clock.monotonic() > deadline_s:
                 await _stop(children.pop())
                 raise HAProxyError(f"HAProxy did not start; see `sixfold logs {NAME}.{balancer.name}`")
             await process.clock.sleep(_POLL_S)
     structlog.get_logger().info("HAProxy has started", action="haproxy_started", pid=child.pid)
-    await balancers.publish(process, balancers.check_of(balancer.name))  # the configuration file may have been lost
+    await balancers.publish(
+        process, balancers.check_request(balancer.name)
+    )  # the configuration file may have been lost
 
 
-async def _pid_of(balancer: Balancer, process: Process) -> int:
+async def _read_pid(balancer: Balancer, process: Process) -> int:
     try:
         return (await balancer.read(process.data_dir)).pid
     except HAProxyError:
@@ -137,6 +141,6 @@ async def _stop(child: asyncio.subprocess.Process) -> None:
     with contextlib.suppress(ProcessLookupError):
         child.send_signal(signal.SIGUSR1)
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(child.wait(), STOP_S)
+            await asyncio.wait_for(child.wait(), STOP_TIMEOUT_S)
         child.kill()
     await child.wait()

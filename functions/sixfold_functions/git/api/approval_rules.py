@@ -12,8 +12,8 @@ from collections.abc import Mapping
 import msgspec
 
 from sixfold.gateway.aws.service import AwsError
-from sixfold_functions.git.api.pull_requests import actor_of, current, page_size, require_open, save
-from sixfold_functions.git.api.request import SHOWN_CHARS_MAX, Operation, Repository, Request, Result
+from sixfold_functions.git.api.pull_requests import get_actor, load_current, parse_page_size, require_open, save
+from sixfold_functions.git.api.request import ECHO_CHARS_MAX, CodeCommitRequest, Operation, Repository, Result
 from sixfold_functions.git.catalog import Change, Document
 from sixfold_functions.git.review import approval_rules, pull_requests
 from sixfold_functions.git.review.approval_rules import ASSOCIATION, TEMPLATE
@@ -29,44 +29,44 @@ BATCH_MAX = 100
 _TEMPLATE_NAME = re.compile(r"[\w.-]{1,100}", re.ASCII)
 
 
-def _content(request: Request, member: str, subject: str, before: Document | None = None) -> str:
+def _parse_content(request: CodeCommitRequest, member: str, subject: str, before: Document | None = None) -> str:
     """Validates and returns the text of an approval rule. `member` names the request parameter that has the text.
 
     `before` is the rule or template that the text replaces.
     """
-    if before and request.given.get("existingRuleContentSha256") not in (None, before["ruleContentSha256"]):
+    if before and request.parameters.get("existingRuleContentSha256") not in (None, before["ruleContentSha256"]):
         raise AwsError("InvalidRuleContentSha256Exception", "The content has changed since you read it; read it again")
-    code, what = f"Invalid{subject.title().replace(' ', '')}ContentException", f"The JSON in the {subject}"
-    if not (length := len(request.given[member])):
+    code, label = f"Invalid{subject.title().replace(' ', '')}ContentException", f"The JSON in the {subject}"
+    if not (length := len(request.parameters[member])):
         raise AwsError(
             code, f"Content for an {subject} is required, but the content of the {subject} was either empty or null."
         )
     if length > CONTENT_CHARS_MAX:
-        raise AwsError(code, f"{what} has {length} characters; the limit is {CONTENT_CHARS_MAX}")
+        raise AwsError(code, f"{label} has {length} characters; the limit is {CONTENT_CHARS_MAX}")
     try:
-        return approval_rules.normalized(request.given[member])
+        return approval_rules.normalize(request.parameters[member])
     except msgspec.ValidationError as error:
-        raise AwsError(code, f"{what} is no rule: {error}") from None
+        raise AwsError(code, f"{label} is no rule: {error}") from None
     except msgspec.DecodeError:
         raise AwsError(
-            code, f"{what} is not valid. Review the JSON and make sure it is valid, and then try again."
+            code, f"{label} is not valid. Review the JSON and make sure it is valid, and then try again."
         ) from None
 
 
 # Approvals.
 
 
-async def _revision(request: Request, *, may_be_old: bool = False) -> PullRequest:
+async def _load_revision(request: CodeCommitRequest, *, may_be_old: bool = False) -> PullRequest:
     """Returns the pull request that the API call names.
 
     Raises AwsError if `revisionId` is not the pull request's current revision, unless `may_be_old` is set.
     """
-    if not request.given["revisionId"]:
+    if not request.parameters["revisionId"]:
         raise AwsError(
             "InvalidRevisionIdException", "A revision ID is required, but the value is either empty or null."
         )
-    _, pull = await current(request)
-    if request.given["revisionId"] != pull.revision_id:
+    _, pull = await load_current(request)
+    if request.parameters["revisionId"] != pull.revision_id:
         if not may_be_old:
             raise AwsError(
                 "RevisionNotCurrentException",
@@ -77,8 +77,8 @@ async def _revision(request: Request, *, may_be_old: bool = False) -> PullReques
     return pull
 
 
-async def _update_approval(request: Request) -> Result:
-    pull, actor, state = await _revision(request), actor_of(request), request.given["approvalState"]
+async def _update_approval(request: CodeCommitRequest) -> Result:
+    pull, actor, state = await _load_revision(request), get_actor(request), request.parameters["approvalState"]
     require_open(pull)
     if actor.arn == pull.author.arn:
         raise AwsError(
@@ -86,40 +86,42 @@ async def _update_approval(request: Request) -> Result:
             "The approval cannot be applied because the user approving the pull request matches the user who created "
             "the pull request. You cannot approve a pull request that you created.",
         )
-    pull.approvers = [each for each in pull.approvers if each.arn != actor.arn] + [actor] * (state == "APPROVE")
+    pull.approvers = [approver for approver in pull.approvers if approver.arn != actor.arn] + [actor] * (
+        state == "APPROVE"
+    )
     if len(pull.approvers) > APPROVALS_MAX:
         raise AwsError("MaximumNumberOfApprovalsExceededException", f"The limit is {APPROVALS_MAX} approvals")
     metadata = {"revisionId": pull.revision_id, "approvalStatus": state}
-    pull.note("APPROVAL_STATE_CHANGED", "approvalStateChanged", actor, request.now_s, **metadata)
+    pull.add_event("APPROVAL_STATE_CHANGED", "approvalStateChanged", actor, request.now_s, **metadata)
     await save(request, pull)
     return {}
 
 
-async def _get_approvals(request: Request) -> Result:
-    pull = await _revision(request, may_be_old=True)
-    return {"approvals": [{"userArn": each.arn, "approvalState": "APPROVE"} for each in pull.approvers]}
+async def _get_approvals(request: CodeCommitRequest) -> Result:
+    pull = await _load_revision(request, may_be_old=True)
+    return {"approvals": [{"userArn": approver.arn, "approvalState": "APPROVE"} for approver in pull.approvers]}
 
 
-async def _override(request: Request) -> Result:
-    pull, actor, status = await _revision(request), actor_of(request), request.given["overrideStatus"]
+async def _override(request: CodeCommitRequest) -> Result:
+    pull, actor, status = await _load_revision(request), get_actor(request), request.parameters["overrideStatus"]
     require_open(pull)
     if (status == "OVERRIDE") == (pull.overrider is not None):
         raise AwsError("OverrideAlreadySetException", f"The override status is {status} already")
     pull.overrider = actor if status == "OVERRIDE" else None
     metadata = {"revisionId": pull.revision_id, "overrideStatus": status}
-    pull.note("APPROVAL_RULE_OVERRIDDEN", "approvalRuleOverridden", actor, request.now_s, **metadata)
+    pull.add_event("APPROVAL_RULE_OVERRIDDEN", "approvalRuleOverridden", actor, request.now_s, **metadata)
     await save(request, pull)
     return {}
 
 
-async def _get_override(request: Request) -> Result:
-    overrider = (await _revision(request, may_be_old=True)).overrider
+async def _get_override(request: CodeCommitRequest) -> Result:
+    overrider = (await _load_revision(request, may_be_old=True)).overrider
     return {"overridden": overrider is not None, "overrider": overrider and overrider.arn}
 
 
-async def _evaluate(request: Request) -> Result:
-    pull = await _revision(request)
-    results = pull.rule_results()
+async def _evaluate(request: CodeCommitRequest) -> Result:
+    pull = await _load_revision(request)
+    results = pull.evaluate_rules()
     return {
         "evaluation": {
             "approved": all(results.values()),
@@ -133,16 +135,16 @@ async def _evaluate(request: Request) -> Result:
 # Rules of one pull request.
 
 
-async def _rule(request: Request) -> tuple[PullRequest, Document | None]:
+async def _load_rule(request: CodeCommitRequest) -> tuple[PullRequest, Document | None]:
     """Returns the open pull request and the approval rule that `request` names. The rule is None if it is missing."""
-    _, pull = await current(request)
+    _, pull = await load_current(request)
     require_open(pull)
-    name = request.given["approvalRuleName"]
-    return pull, next((each for each in pull.rules if each["approvalRuleName"] == name), None)
+    name = request.parameters["approvalRuleName"]
+    return pull, next((rule for rule in pull.rules if rule["approvalRuleName"] == name), None)
 
 
-async def _create_rule(request: Request) -> Result:
-    pull, rule = await _rule(request)
+async def _create_rule(request: CodeCommitRequest) -> Result:
+    pull, rule = await _load_rule(request)
     if rule is not None:
         raise AwsError(
             "ApprovalRuleNameAlreadyExistsException",
@@ -151,44 +153,44 @@ async def _create_rule(request: Request) -> Result:
         )
     if len(pull.rules) >= RULES_MAX:
         raise AwsError("NumberOfRulesExceededException", f"A pull request can have {RULES_MAX} approval rules")
-    content = _content(request, "approvalRuleContent", "approval rule")
-    rule = {"approvalRuleId": str(uuid.uuid4()), "approvalRuleName": request.given["approvalRuleName"]}
-    stored = pull.put_rule(rule, content, actor_of(request), request.now_s)
+    content = _parse_content(request, "approvalRuleContent", "approval rule")
+    rule = {"approvalRuleId": str(uuid.uuid4()), "approvalRuleName": request.parameters["approvalRuleName"]}
+    stored_rule = pull.put_rule(rule, content, get_actor(request), request.now_s)
     await save(request, pull)
-    return {"approvalRule": stored}
+    return {"approvalRule": stored_rule}
 
 
-async def _update_rule(request: Request) -> Result:
-    pull, rule = await _rule(request)
+async def _update_rule(request: CodeCommitRequest) -> Result:
+    pull, rule = await _load_rule(request)
     if rule is None:
         raise AwsError(
             "ApprovalRuleDoesNotExistException",
-            f"No approval rule exists with the following name: {request.given['approvalRuleName']}. Verify that you "
+            f"No approval rule exists with the following name: {request.parameters['approvalRuleName']}. Verify that you "
             "have provided the correct name, and that you have provided the ID of the pull request where this rule has "
             "been applied.",
         )
-    _require_own(rule, "Modify", "modified on")
-    content = _content(request, "newRuleContent", "approval rule", rule)
-    stored = pull.put_rule(rule, content, actor_of(request), request.now_s)
+    _require_not_from_template(rule, "Modify", "modified on")
+    content = _parse_content(request, "newRuleContent", "approval rule", rule)
+    stored_rule = pull.put_rule(rule, content, get_actor(request), request.now_s)
     await save(request, pull)
-    return {"approvalRule": stored}
+    return {"approvalRule": stored_rule}
 
 
-async def _delete_rule(request: Request) -> Result:
-    pull, rule = await _rule(request)
+async def _delete_rule(request: CodeCommitRequest) -> Result:
+    pull, rule = await _load_rule(request)
     if rule is None:
         return {"approvalRuleId": ""}
-    _require_own(rule, "Delete", "deleted from")
-    pull.delete_rule(rule, actor_of(request), request.now_s)
+    _require_not_from_template(rule, "Delete", "deleted from")
+    pull.delete_rule(rule, get_actor(request), request.now_s)
     await save(request, pull)
     return {"approvalRuleId": rule["approvalRuleId"]}
 
 
-def _require_own(rule: Document, verb: str, done: str) -> None:
+def _require_not_from_template(rule: Document, verb: str, participle: str) -> None:
     if "originApprovalRuleTemplate" in rule:
         raise AwsError(
             f"Cannot{verb}ApprovalRuleFromTemplateException",
-            f"The approval rule cannot be {done} the pull request because it was created by an approval rule template "
+            f"The approval rule cannot be {participle} the pull request because it was created by an approval rule template "
             "and automatically applied to the pull request.",
         )
 
@@ -196,8 +198,8 @@ def _require_own(rule: Document, verb: str, done: str) -> None:
 # Templates. In policies, their resource is `*`, as at AWS.
 
 
-def _find_template(request: Request, member: str = "approvalRuleTemplateName") -> Document | None:
-    name = request.given[member]
+def _find_template(request: CodeCommitRequest, member: str = "approvalRuleTemplateName") -> Document | None:
+    name = request.parameters[member]
     if not _TEMPLATE_NAME.fullmatch(name):
         raise AwsError(
             "InvalidApprovalRuleTemplateNameException",
@@ -206,85 +208,90 @@ def _find_template(request: Request, member: str = "approvalRuleTemplateName") -
             "length. For more information, see the Limits topic in the AWS CodeCommit User Guide.",
         )
     return next(
-        (each for each in request.known.all(TEMPLATE).values() if each["approvalRuleTemplateName"] == name), None
+        (
+            template
+            for template in request.catalog.all(TEMPLATE).values()
+            if template["approvalRuleTemplateName"] == name
+        ),
+        None,
     )
 
 
-def _template(request: Request, member: str = "approvalRuleTemplateName") -> Document:
-    found = _find_template(request, member)
-    if found is None:
+def _require_template(request: CodeCommitRequest, member: str = "approvalRuleTemplateName") -> Document:
+    template = _find_template(request, member)
+    if template is None:
         raise AwsError(
             "ApprovalRuleTemplateDoesNotExistException",
-            f"No approval rule template exists in this AWS Region with the following name: {request.given[member]}. "
+            f"No approval rule template exists in this AWS Region with the following name: {request.parameters[member]}. "
             "Make sure that you are signed in to the AWS Region where you created the rule, and then try again.",
         )
-    return found
+    return template
 
 
-def _free_name(request: Request, member: str) -> Document:
+def _parse_unused_name(request: CodeCommitRequest, member: str) -> Document:
     if _find_template(request, member) is not None:
         raise AwsError(
             "ApprovalRuleTemplateNameAlreadyExistsException",
             "The approval rule template cannot be created because a template with that name already exists in your AWS "
             "account.",
         )
-    return {"approvalRuleTemplateName": request.given[member]}
+    return {"approvalRuleTemplateName": request.parameters[member]}
 
 
-def _template_content(request: Request, member: str, before: Document | None = None) -> Document:
-    content = _content(request, member, "approval rule template", before)
+def _parse_template_content(request: CodeCommitRequest, member: str, before: Document | None = None) -> Document:
+    content = _parse_content(request, member, "approval rule template", before)
     return {"approvalRuleTemplateContent": content, "ruleContentSha256": approval_rules.sha256(content)}
 
 
-def _description(request: Request) -> Document:
-    return {"approvalRuleTemplateDescription": request.given.get("approvalRuleTemplateDescription") or None}
+def _parse_description(request: CodeCommitRequest) -> Document:
+    return {"approvalRuleTemplateDescription": request.parameters.get("approvalRuleTemplateDescription") or None}
 
 
-async def _store_template(request: Request, template: Document) -> Result:
-    stored = template | {"lastModifiedDate": request.now_s, "lastModifiedUser": actor_of(request).arn}
-    await request.commit((TEMPLATE, stored["approvalRuleTemplateId"], stored))
-    return {"approvalRuleTemplate": stored}
+async def _store_template(request: CodeCommitRequest, template: Document) -> Result:
+    stored_template = template | {"lastModifiedDate": request.now_s, "lastModifiedUser": get_actor(request).arn}
+    await request.commit((TEMPLATE, stored_template["approvalRuleTemplateId"], stored_template))
+    return {"approvalRuleTemplate": stored_template}
 
 
-async def _create_template(request: Request) -> Result:
-    await request.allow("*")
-    template = _free_name(request, "approvalRuleTemplateName") | _template_content(
+async def _create_template(request: CodeCommitRequest) -> Result:
+    await request.authorize("*")
+    template = _parse_unused_name(request, "approvalRuleTemplateName") | _parse_template_content(
         request, "approvalRuleTemplateContent"
     )
-    if len(request.known.all(TEMPLATE)) >= TEMPLATES_MAX:
+    if len(request.catalog.all(TEMPLATE)) >= TEMPLATES_MAX:
         raise AwsError("NumberOfRuleTemplatesExceededException", f"There are {TEMPLATES_MAX} templates; delete some")
-    new = {"approvalRuleTemplateId": str(uuid.uuid4()), "creationDate": request.now_s}
-    return await _store_template(request, template | _description(request) | new)
+    identity = {"approvalRuleTemplateId": str(uuid.uuid4()), "creationDate": request.now_s}
+    return await _store_template(request, template | _parse_description(request) | identity)
 
 
-async def _get_template(request: Request) -> Result:
-    await request.allow("*")
-    return {"approvalRuleTemplate": _template(request)}
+async def _get_template(request: CodeCommitRequest) -> Result:
+    await request.authorize("*")
+    return {"approvalRuleTemplate": _require_template(request)}
 
 
-async def _update_template_content(request: Request) -> Result:
-    await request.allow("*")
-    template = _template(request)
-    return await _store_template(request, template | _template_content(request, "newRuleContent", template))
+async def _update_template_content(request: CodeCommitRequest) -> Result:
+    await request.authorize("*")
+    template = _require_template(request)
+    return await _store_template(request, template | _parse_template_content(request, "newRuleContent", template))
 
 
-async def _update_template_description(request: Request) -> Result:
-    await request.allow("*")
-    return await _store_template(request, _template(request) | _description(request))
+async def _update_template_description(request: CodeCommitRequest) -> Result:
+    await request.authorize("*")
+    return await _store_template(request, _require_template(request) | _parse_description(request))
 
 
-async def _rename_template(request: Request) -> Result:
-    await request.allow("*")
-    template = _template(request, "oldApprovalRuleTemplateName")
-    return await _store_template(request, template | _free_name(request, "newApprovalRuleTemplateName"))
+async def _rename_template(request: CodeCommitRequest) -> Result:
+    await request.authorize("*")
+    template = _require_template(request, "oldApprovalRuleTemplateName")
+    return await _store_template(request, template | _parse_unused_name(request, "newApprovalRuleTemplateName"))
 
 
-async def _delete_template(request: Request) -> Result:
-    await request.allow("*")
+async def _delete_template(request: CodeCommitRequest) -> Result:
+    await request.authorize("*")
     template = _find_template(request)
     if template is None:
         return {"approvalRuleTemplateId": ""}
-    if _repositories_of(request, template):
+    if _find_associated_repositories(request, template):
         raise AwsError(
             "ApprovalRuleTemplateInUseException",
             "The approval rule template cannot be deleted because it is associated with one or more repositories. You "
@@ -295,48 +302,58 @@ async def _delete_template(request: Request) -> Result:
     return {"approvalRuleTemplateId": template["approvalRuleTemplateId"]}
 
 
-def _page_of_names(request: Request, member: str, names: list[str]) -> Result:
-    size = page_size(request)
+def _paginate_names(request: CodeCommitRequest, member: str, names: list[str]) -> Result:
+    size = parse_page_size(request)
     try:
         return request.page(member, ((name, name) for name in names), size=size)
     except AwsError as error:
         raise AwsError(
-            error.code, f"Error parsing next token: {request.given['nextToken'][:SHOWN_CHARS_MAX]}"
+            error.code, f"Error parsing next token: {request.parameters['nextToken'][:ECHO_CHARS_MAX]}"
         ) from None
 
 
-async def _list_templates(request: Request) -> Result:
-    await request.allow("*")
-    names = [each["approvalRuleTemplateName"] for each in request.known.all(TEMPLATE).values()]
-    return _page_of_names(request, "approvalRuleTemplateNames", names)
+async def _list_templates(request: CodeCommitRequest) -> Result:
+    await request.authorize("*")
+    names = [template["approvalRuleTemplateName"] for template in request.catalog.all(TEMPLATE).values()]
+    return _paginate_names(request, "approvalRuleTemplateNames", names)
 
 
 # Templates and repositories.
 
 
-def _repositories_of(request: Request, template: Document) -> list[str]:
-    entries = request.known.all(ASSOCIATION).values()
-    using = (each for each in entries if template["approvalRuleTemplateId"] in each["templateIds"])
-    return [name for each in using if (name := pull_requests.current_name(request.repositories, each))]
+def _find_associated_repositories(request: CodeCommitRequest, template: Document) -> list[str]:
+    entries = request.catalog.all(ASSOCIATION).values()
+    associations = (
+        association for association in entries if template["approvalRuleTemplateId"] in association["templateIds"]
+    )
+    return [
+        name
+        for association in associations
+        if (name := pull_requests.get_current_name(request.repositories, association))
+    ]
 
 
-async def _list_repositories(request: Request) -> Result:
-    await request.allow("*")
-    return _page_of_names(request, "repositoryNames", _repositories_of(request, _template(request)))
-
-
-async def _list_associated(request: Request) -> Result:
-    templates = approval_rules.templates_of(request.known, (await request.repository()).id)
-    return _page_of_names(
-        request, "approvalRuleTemplateNames", [each["approvalRuleTemplateName"] for each in templates]
+async def _list_repositories(request: CodeCommitRequest) -> Result:
+    await request.authorize("*")
+    return _paginate_names(
+        request, "repositoryNames", _find_associated_repositories(request, _require_template(request))
     )
 
 
-def _association(request: Request, repository: Repository, template: Document) -> Change:
+async def _list_associated(request: CodeCommitRequest) -> Result:
+    templates = approval_rules.get_templates(request.catalog, (await request.require_repository()).id)
+    return _paginate_names(
+        request, "approvalRuleTemplateNames", [template["approvalRuleTemplateName"] for template in templates]
+    )
+
+
+def _build_association_change(request: CodeCommitRequest, repository: Repository, template: Document) -> Change:
     """Returns the catalog change that associates an approval rule template with a repository, or disassociates it."""
-    ids = {each["approvalRuleTemplateId"] for each in approval_rules.templates_of(request.known, repository.id)}
-    own = {template["approvalRuleTemplateId"]}
-    ids = ids - own if "Disassociate" in request.call.operation else ids | own
+    ids = {
+        template["approvalRuleTemplateId"] for template in approval_rules.get_templates(request.catalog, repository.id)
+    }
+    template_ids = {template["approvalRuleTemplateId"]}
+    ids = ids - template_ids if "Disassociate" in request.call.operation else ids | template_ids
     if len(ids) > ASSOCIATIONS_MAX:
         raise AwsError(
             "MaximumRuleTemplatesAssociatedWithRepositoryException",
@@ -346,13 +363,15 @@ def _association(request: Request, repository: Repository, template: Document) -
     return ASSOCIATION, repository.id, entry if ids else None
 
 
-async def _associate(request: Request) -> Result:
-    await request.commit(_association(request, await request.repository(), _template(request)))
+async def _associate(request: CodeCommitRequest) -> Result:
+    await request.commit(
+        _build_association_change(request, await request.require_repository(), _require_template(request))
+    )
     return {}
 
 
-async def _associate_batch(request: Request) -> Result:
-    names = list(dict.fromkeys(request.given["repositoryNames"]))
+async def _associate_batch(request: CodeCommitRequest) -> Result:
+    names = list(dict.fromkeys(request.parameters["repositoryNames"]))
     if not names:
         raise AwsError("RepositoryNamesRequiredException", "repositoryNames is empty; expected at least one name")
     if len(names) > BATCH_MAX:
@@ -360,11 +379,11 @@ async def _associate_batch(request: Request) -> Result:
             "MaximumRepositoryNamesExceededException", f"There are {len(names)} names; the limit is {BATCH_MAX}"
         )
     for name in names:
-        await request.allow_repository(name)
-    template, changes, errors = _template(request), {}, []
+        await request.authorize_repository(name)
+    template, changes, errors = _require_template(request), {}, []
     for name in names:
         try:
-            changes[name] = _association(request, await request.repository(name), template)
+            changes[name] = _build_association_change(request, await request.require_repository(name), template)
         except AwsError as error:
             errors.append({"repositoryName": name, "errorCode": error.code, "errorMessage": error.message})
     await request.commit(*changes.values())

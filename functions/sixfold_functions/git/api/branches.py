@@ -9,17 +9,17 @@ from sixfold.gateway.aws.service import AwsError
 from sixfold_functions.git.api.pull_requests import require_writable
 from sixfold_functions.git.api.request import (
     HEADS,
+    CodeCommitRequest,
     Operation,
     Repository,
-    Request,
     Result,
-    branch_ref,
-    commit_of,
-    object_id,
+    parse_branch_ref,
+    parse_object_id,
+    resolve_commit,
 )
 
 
-def tip_of(repository: Repository, ref: str) -> str:
+def require_tip(repository: Repository, ref: str) -> str:
     """Returns the commit of a branch. Raises AwsError if there is no such branch."""
     tip = repository.tip(ref)
     if not tip:
@@ -27,55 +27,67 @@ def tip_of(repository: Repository, ref: str) -> str:
     return tip
 
 
-async def names(request: Request, repository: Repository) -> list[str]:
+async def list_names(request: CodeCommitRequest, repository: Repository) -> list[str]:
     """Returns the short names of all branches."""
     refs = await asyncio.to_thread(request.repositories.refs, repository.name)
     return [ref.removeprefix(HEADS) for ref in refs if ref.startswith(HEADS)]
 
 
-async def _create(request: Request) -> Result:
-    ref = branch_ref(request.given["branchName"])
-    wanted, repository = (
-        object_id(request.given["commitId"], "InvalidCommitIdException"),
-        await request.repository(ref=ref),
+async def _create(request: CodeCommitRequest) -> Result:
+    ref = parse_branch_ref(request.parameters["branchName"])
+    commit_id, repository = (
+        parse_object_id(request.parameters["commitId"], "InvalidCommitIdException"),
+        await request.require_repository(ref=ref),
     )
-    commit = await request.with_objects(repository, lambda objects: commit_of(objects, wanted))
-    exists = AwsError(
-        "BranchNameExistsException", f"{ref} exists, or its name is the folder of a branch or lies in one; use another"
+    commit = await request.with_objects(repository, lambda objects: resolve_commit(objects, commit_id))
+    exists_error = AwsError(
+        "BranchNameExistsException",
+        f"{ref} exists, or its name is the directory of a branch or lies in one; use another",
     )
-    await request.move(repository, ref, "", commit.oid, moved=exists)
+    await request.move(repository, ref, "", commit.oid, conflict_error=exists_error)
     return {}
 
 
-async def _get(request: Request) -> Result:
-    ref = branch_ref(request.given["branchName"])
-    return {"branch": {"branchName": ref.removeprefix(HEADS), "commitId": tip_of(await request.repository(), ref)}}
+async def _get(request: CodeCommitRequest) -> Result:
+    ref = parse_branch_ref(request.parameters["branchName"])
+    return {
+        "branch": {
+            "branchName": ref.removeprefix(HEADS),
+            "commitId": require_tip(await request.require_repository(), ref),
+        }
+    }
 
 
-async def _list(request: Request) -> Result:
-    return request.page("branches", ((name, name) for name in await names(request, await request.repository())))
+async def _list(request: CodeCommitRequest) -> Result:
+    return request.page(
+        "branches", ((name, name) for name in await list_names(request, await request.require_repository()))
+    )
 
 
-async def _delete(request: Request) -> Result:
-    ref = branch_ref(request.given["branchName"])
-    repository = await request.repository(ref=ref)
+async def _delete(request: CodeCommitRequest) -> Result:
+    ref = parse_branch_ref(request.parameters["branchName"])
+    repository = await request.require_repository(ref=ref)
     tip = repository.tip(ref)
     if not tip:  # as at AWS, so that the call can be repeated
         return {"deletedBranch": {}}
     if ref == HEADS + request.repositories.default_branch(repository.name):
         raise AwsError("DefaultBranchCannotBeDeletedException", f"The current default branch {ref} cannot be deleted")
-    moved = AwsError("ConcurrentReferenceUpdateException", f"{ref} has just changed; look at it, then try again")
-    await request.move(repository, ref, tip, "", moved=moved)
+    conflict_error = AwsError(
+        "ConcurrentReferenceUpdateException", f"{ref} has just changed; look at it, then try again"
+    )
+    await request.move(repository, ref, tip, "", conflict_error=conflict_error)
     return {"deletedBranch": {"branchName": ref.removeprefix(HEADS), "commitId": tip}}
 
 
-async def _set_default(request: Request) -> Result:
-    ref = branch_ref(request.given["defaultBranchName"])
-    repository = await request.repository(ref=ref)
-    tip_of(repository, ref)
+async def _set_default(request: CodeCommitRequest) -> Result:
+    ref = parse_branch_ref(request.parameters["defaultBranchName"])
+    repository = await request.require_repository(ref=ref)
+    require_tip(repository, ref)
     require_writable(repository)
     if (old := HEADS + request.repositories.default_branch(repository.name)) != ref:
-        await request.allow_unprotecting(repository, old)  # clones and `sixfold pipeline run` take the default branch
+        await request.authorize_unprotecting(
+            repository, old
+        )  # clones and `sixfold pipeline run` take the default branch
     await request.record()
     await request.repositories.set_default_branch(repository.name, ref)
     return {}

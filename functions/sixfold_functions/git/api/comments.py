@@ -12,26 +12,26 @@ from collections.abc import Mapping
 
 from sixfold.gateway.aws.service import AwsError
 from sixfold_functions.git.api.pull_requests import (
-    actor_of,
-    arn_filter,
-    current,
-    owner_of,
-    page_size,
+    authorize_owner,
+    find_idempotent_match,
+    get_actor,
+    load_current,
+    parse_arn_filter,
+    parse_page_size,
     require_writable,
-    retried,
     save,
 )
 from sixfold_functions.git.api.request import (
-    SHOWN_CHARS_MAX,
+    ECHO_CHARS_MAX,
+    CodeCommitRequest,
     Operation,
     Repository,
-    Request,
     Result,
-    object_id,
-    path_of,
+    parse_object_id,
+    parse_path,
 )
 from sixfold_functions.git.catalog import Document
-from sixfold_functions.git.object_database import FOLDER, Commit, ObjectDatabase
+from sixfold_functions.git.object_database import DIRECTORY, Commit, ObjectDatabase
 from sixfold_functions.git.review import pull_requests
 
 KIND = "comment"
@@ -55,8 +55,8 @@ _EMOJIS = {
 _COMMIT_MEMBERS = ("beforeCommitId", "afterCommitId")
 
 
-def _content(request: Request) -> str:
-    content: str = request.given["content"]
+def _parse_content(request: CodeCommitRequest) -> str:
+    content: str = request.parameters["content"]
     if not content:
         raise AwsError(
             "CommentContentRequiredException",
@@ -68,31 +68,35 @@ def _content(request: Request) -> str:
     return content
 
 
-def _shown(request: Request, comment: Document) -> Result:
-    reactions, caller = comment["reactions"], actor_of(request).arn
+def _format_comment(request: CodeCommitRequest, comment: Document) -> Result:
+    reactions, caller = comment["reactions"], get_actor(request).arn
     return comment | {
         "callerReactions": [_EMOJIS[code] for code, arn in reactions if arn == caller],
         "reactionCounts": collections.Counter(_EMOJIS[code] for code, _ in reactions),
     }
 
 
-def _about(request: Request, repository: Repository, subject: str) -> list[Document]:
+def _find_comments(request: CodeCommitRequest, repository: Repository, subject: str) -> list[Document]:
     """Returns the comments on `subject`, oldest first. `subject` is the id of a pull request or of a commit."""
-    comments = request.known.all(KIND).values()
-    found = (each for each in comments if each["subject"] == subject and each["repositoryId"] == repository.id)
-    return sorted(found, key=lambda each: each["position"])
+    comments = request.catalog.all(KIND).values()
+    matches = (
+        comment for comment in comments if comment["subject"] == subject and comment["repositoryId"] == repository.id
+    )
+    return sorted(matches, key=lambda comment: comment["position"])
 
 
 # Posting.
 
 
-async def _add(request: Request, repository: Repository, thread: Document, reply_to: str | None = None) -> Document:
+async def _add(
+    request: CodeCommitRequest, repository: Repository, thread: Document, reply_to: str | None = None
+) -> Document:
     """Stores the request's comment in `thread` and returns the comment. A retried request does not store it twice."""
     subject = thread["pullRequestId"] or thread["afterCommitId"]
-    others, content = _about(request, repository, subject), _content(request)
-    earlier, attempt = retried(request, others)
-    if earlier is not None:
-        return earlier
+    others, content = _find_comments(request, repository, subject), _parse_content(request)
+    duplicate, attempt = find_idempotent_match(request, others)
+    if duplicate is not None:
+        return duplicate
     require_writable(repository)
     if len(others) >= COMMENTS_MAX:
         raise AwsError(
@@ -104,9 +108,9 @@ async def _add(request: Request, repository: Repository, thread: Document, reply
         "inReplyTo": reply_to,
         "creationDate": request.now_s,
         "lastModifiedDate": request.now_s,
-        "authorArn": actor_of(request).arn,
+        "authorArn": get_actor(request).arn,
         "deleted": False,
-        "clientRequestToken": request.given.get("clientRequestToken"),
+        "clientRequestToken": request.parameters.get("clientRequestToken"),
         "attempt": attempt,
         "repositoryId": repository.id,
         "repository": repository.name,
@@ -115,27 +119,31 @@ async def _add(request: Request, repository: Repository, thread: Document, reply
         "thread": thread,
         "reactions": [],
     }
-    await pull_requests.keep(request.repositories, repository.name, *(thread[each] for each in _COMMIT_MEMBERS))
+    await pull_requests.pin_commits(
+        request.repositories, repository.name, *(thread[member] for member in _COMMIT_MEMBERS)
+    )
     change = (KIND, comment["commentId"], comment)
-    if entry := request.known.all(pull_requests.KIND).get(subject):
+    if entry := request.catalog.all(pull_requests.KIND).get(subject):
         await save(request, pull_requests.load(entry, repository.name), change)  # updates its last activity
     else:
         await request.commit(change)
     return comment
 
 
-def _commits(request: Request, objects: ObjectDatabase) -> list[Commit | None]:
+def _load_commits(request: CodeCommitRequest, objects: ObjectDatabase) -> list[Commit | None]:
     """Returns the commits `beforeCommitId` and `afterCommitId`; None for one that the call does not give."""
-    found: list[Commit | None] = []
-    for given in map(request.given.get, _COMMIT_MEMBERS):
-        found.append(None if given is None else objects.commit(object_id(given, "InvalidCommitIdException")))
-        if given is not None and found[-1] is None:
-            raise AwsError("CommitDoesNotExistException", f"The repository has no commit {given}; push it first")
-    return found
+    commits: list[Commit | None] = []
+    for commit_id in map(request.parameters.get, _COMMIT_MEMBERS):
+        commits.append(
+            None if commit_id is None else objects.commit(parse_object_id(commit_id, "InvalidCommitIdException"))
+        )
+        if commit_id is not None and commits[-1] is None:
+            raise AwsError("CommitDoesNotExistException", f"The repository has no commit {commit_id}; push it first")
+    return commits
 
 
-def _new_thread(request: Request, objects: ObjectDatabase) -> Document:
-    before, after = _commits(request, objects)
+def _build_thread(request: CodeCommitRequest, objects: ObjectDatabase) -> Document:
+    before, after = _load_commits(request, objects)
     assert after is not None
     if before == after:
         raise AwsError(
@@ -144,71 +152,80 @@ def _new_thread(request: Request, objects: ObjectDatabase) -> Document:
             "the after commit ID must be different commit IDs.",
         )
     thread = {
-        "pullRequestId": request.given.get("pullRequestId"),
+        "pullRequestId": request.parameters.get("pullRequestId"),
         "beforeCommitId": before and before.oid,
         "afterCommitId": after.oid,
     }
-    if not (location := request.given.get("location")):
+    if not (location := request.parameters.get("location")):
         return thread
-    path = path_of(location.get("filePath", ""))
+    path = parse_path(location.get("filePath", ""))
     if location.get("filePosition", 1) < 1:
         raise AwsError("InvalidFilePositionException", f"filePosition is {location['filePosition']}; lines start at 1")
-    entries = (each and objects.entry(each.tree, path) for each in (before, after))
-    old, new = (each.oid if each and each.mode != FOLDER else None for each in entries)
+    entries = (commit and objects.entry(commit.tree, path) for commit in (before, after))
+    old, new = (entry.oid if entry and entry.mode != DIRECTORY else None for entry in entries)
     if not (old or new):
-        raise AwsError("PathDoesNotExistException", f"Neither commit has the file {path[:SHOWN_CHARS_MAX]}")
+        raise AwsError("PathDoesNotExistException", f"Neither commit has the file {path[:ECHO_CHARS_MAX]}")
     return thread | {"location": {**location, "filePath": path}, "beforeBlobId": old, "afterBlobId": new}
 
 
-async def _repository(request: Request) -> Repository:
-    return (await current(request))[0] if "pullRequestId" in request.given else await request.repository()
+async def _load_repository(request: CodeCommitRequest) -> Repository:
+    return (
+        (await load_current(request))[0]
+        if "pullRequestId" in request.parameters
+        else await request.require_repository()
+    )
 
 
-async def _post(request: Request) -> Result:
-    repository = await _repository(request)
-    thread = await request.with_objects(repository, lambda objects: _new_thread(request, objects))
+async def _post(request: CodeCommitRequest) -> Result:
+    repository = await _load_repository(request)
+    thread = await request.with_objects(repository, lambda objects: _build_thread(request, objects))
     comment = await _add(request, repository, thread)
-    return {**thread, "repositoryName": repository.name, "comment": _shown(request, comment)}
+    return {**thread, "repositoryName": repository.name, "comment": _format_comment(request, comment)}
 
 
-async def _reply(request: Request) -> Result:
+async def _reply(request: CodeCommitRequest) -> Result:
     repository, parent = await _find(request, "inReplyTo")
-    return {"comment": _shown(request, await _add(request, repository, parent["thread"], parent["commentId"]))}
+    return {"comment": _format_comment(request, await _add(request, repository, parent["thread"], parent["commentId"]))}
 
 
 # Reading and changing.
 
 
-async def _list(request: Request) -> Result:
-    repository, given = await _repository(request), request.given
-    commits = await request.with_objects(repository, lambda objects: _commits(request, objects))
-    wanted = {member: each.oid for member, each in zip(_COMMIT_MEMBERS, commits, strict=True) if each}
+async def _list(request: CodeCommitRequest) -> Result:
+    repository, parameters = await _load_repository(request), request.parameters
+    commits = await request.with_objects(repository, lambda objects: _load_commits(request, objects))
+    commit_ids = {member: commit.oid for member, commit in zip(_COMMIT_MEMBERS, commits, strict=True) if commit}
     threads: dict[str, tuple[str, Document]] = {}
-    for each in _about(request, repository, given.get("pullRequestId") or wanted["afterCommitId"]):
-        if wanted.items() <= each["thread"].items():
-            new = f"{each['position']:06}", {**each["thread"], "repositoryName": repository.name, "comments": []}
-            threads.setdefault(each["commentId"].partition(":")[0], new)[1]["comments"].append(_shown(request, each))
-    member = "commentsForPullRequestData" if "pullRequestId" in given else "commentsForComparedCommitData"
-    return request.page(member, threads.values(), size=page_size(request, 100, 500))
+    for comment in _find_comments(request, repository, parameters.get("pullRequestId") or commit_ids["afterCommitId"]):
+        if commit_ids.items() <= comment["thread"].items():
+            new_thread = (
+                f"{comment['position']:06}",
+                {**comment["thread"], "repositoryName": repository.name, "comments": []},
+            )
+            threads.setdefault(comment["commentId"].partition(":")[0], new_thread)[1]["comments"].append(
+                _format_comment(request, comment)
+            )
+    member = "commentsForPullRequestData" if "pullRequestId" in parameters else "commentsForComparedCommitData"
+    return request.page(member, threads.values(), size=parse_page_size(request, 100, 500))
 
 
-async def _find(request: Request, member: str = "commentId") -> tuple[Repository, Document]:
+async def _find(request: CodeCommitRequest, member: str = "commentId") -> tuple[Repository, Document]:
     """Returns the repository and the comment whose id is in the request parameter `member`.
 
     Checks the caller's permission. Raises AwsError.
     """
-    if not (wanted := request.given[member]):
+    if not (comment_id := request.parameters[member]):
         raise AwsError("CommentIdRequiredException", f"{member} is empty; expected the id of a comment")
-    comment = request.known.all(KIND).get(wanted)
-    repository = await owner_of(request, comment, f"comment {wanted}")
+    comment = request.catalog.all(KIND).get(comment_id)
+    repository = await authorize_owner(request, comment, f"comment {comment_id}")
     if comment is None or repository is None:
         raise AwsError(
-            "CommentDoesNotExistException", f"The following comment ID does not exist: {wanted[:SHOWN_CHARS_MAX]}"
+            "CommentDoesNotExistException", f"The following comment ID does not exist: {comment_id[:ECHO_CHARS_MAX]}"
         )
     return repository, comment
 
 
-async def _existing(request: Request, preface: str = "") -> Document:
+async def _find_undeleted(request: CodeCommitRequest, preface: str = "") -> Document:
     _, comment = await _find(request)
     if comment["deleted"]:
         raise AwsError(
@@ -219,59 +236,66 @@ async def _existing(request: Request, preface: str = "") -> Document:
     return comment
 
 
-async def _store(request: Request, comment: Document) -> Result:
+async def _store(request: CodeCommitRequest, comment: Document) -> Result:
     await request.commit((KIND, comment["commentId"], comment))
-    return {"comment": _shown(request, comment)}
+    return {"comment": _format_comment(request, comment)}
 
 
-async def _get(request: Request) -> Result:
-    return {"comment": _shown(request, await _existing(request))}
+async def _get(request: CodeCommitRequest) -> Result:
+    return {"comment": _format_comment(request, await _find_undeleted(request))}
 
 
-async def _update(request: Request) -> Result:
-    comment = await _existing(request, "You cannot delete this comment.  ")  # AWS says "delete" here too
-    if comment["authorArn"] != actor_of(request).arn:
+async def _update(request: CodeCommitRequest) -> Result:
+    comment = await _find_undeleted(request, "You cannot delete this comment.  ")  # AWS says "delete" here too
+    if comment["authorArn"] != get_actor(request).arn:
         raise AwsError(
             "CommentNotCreatedByCallerException", "Only its author can change a comment; reply to it instead"
         )
-    return await _store(request, comment | {"content": _content(request), "lastModifiedDate": request.now_s})
+    return await _store(request, comment | {"content": _parse_content(request), "lastModifiedDate": request.now_s})
 
 
-async def _delete(request: Request) -> Result:
-    comment = await _existing(request, "You cannot delete this comment.  ")
+async def _delete(request: CodeCommitRequest) -> Result:
+    comment = await _find_undeleted(request, "You cannot delete this comment.  ")
     return await _store(request, comment | {"content": "", "deleted": True, "lastModifiedDate": request.now_s})
 
 
 # Reactions. A comment stores each one as a pair: the emoji's short code and the user's ARN.
 
 
-def _reaction(code: str) -> dict[str, str]:
+def _format_reaction(code: str) -> dict[str, str]:
     return {"emoji": _EMOJIS[code], "shortCode": code, "unicode": f"U+{ord(_EMOJIS[code]):X}"}
 
 
-async def _put_reaction(request: Request) -> Result:
-    comment, caller, value = await _existing(request), actor_of(request).arn, request.given["reactionValue"]
+async def _put_reaction(request: CodeCommitRequest) -> Result:
+    comment, caller, value = await _find_undeleted(request), get_actor(request).arn, request.parameters["reactionValue"]
     if value.strip(": ").lower() in ("", "none"):
-        reactions = [each for each in comment["reactions"] if each[1] != caller]
+        reactions = [reaction for reaction in comment["reactions"] if reaction[1] != caller]
     else:
-        code = next((each for each in _EMOJIS if value.removesuffix("\ufe0f") in _reaction(each).values()), None)
+        code = next(
+            (
+                short_code
+                for short_code in _EMOJIS
+                if value.removesuffix("\ufe0f") in _format_reaction(short_code).values()
+            ),
+            None,
+        )
         if code is None:
-            raise AwsError("InvalidReactionValueException", f"Unrecognized Reaction Value: {value[:SHOWN_CHARS_MAX]}")
-        reactions = [*(each for each in comment["reactions"] if each != [code, caller]), [code, caller]]
+            raise AwsError("InvalidReactionValueException", f"Unrecognized Reaction Value: {value[:ECHO_CHARS_MAX]}")
+        reactions = [*(reaction for reaction in comment["reactions"] if reaction != [code, caller]), [code, caller]]
     if len(reactions) > REACTIONS_MAX:
         raise AwsError("ReactionLimitExceededException", f"A comment can have {REACTIONS_MAX} reactions")
     await _store(request, comment | {"reactions": reactions})
     return {}
 
 
-async def _get_reactions(request: Request) -> Result:
-    comment, wanted = await _existing(request), arn_filter(request, "reactionUserArn")
+async def _get_reactions(request: CodeCommitRequest) -> Result:
+    comment, user_arn = await _find_undeleted(request), parse_arn_filter(request, "reactionUserArn")
     users = collections.defaultdict(list)
     for code, arn in comment["reactions"]:
-        if wanted in (None, arn):
+        if user_arn in (None, arn):
             users[code].append(arn)
-    found = ((code, {"reaction": _reaction(code), "reactionUsers": arns}) for code, arns in users.items())
-    return request.page("reactionsForComment", found, size=page_size(request))
+    reactions = ((code, {"reaction": _format_reaction(code), "reactionUsers": arns}) for code, arns in users.items())
+    return request.page("reactionsForComment", reactions, size=parse_page_size(request))
 
 
 OPERATIONS: Mapping[str, Operation] = {

@@ -1,4 +1,4 @@
-"""API operations that read commits, files, folders, differences and history. Also validates input for new commits."""
+"""API operations that read commits, files, directories, differences and history. Also validates input for new commits."""
 
 from __future__ import annotations
 
@@ -8,35 +8,42 @@ from typing import NamedTuple
 
 from sixfold.gateway.aws.service import AwsError
 from sixfold_functions.git import object_database
-from sixfold_functions.git.api.request import Operation, Request, Result, commit_of, object_id, path_of
+from sixfold_functions.git.api.request import (
+    CodeCommitRequest,
+    Operation,
+    Result,
+    parse_object_id,
+    parse_path,
+    resolve_commit,
+)
 from sixfold_functions.git.object_database import (
+    DIRECTORY,
     EXECUTABLE,
     FILE,
-    FOLDER,
     SUBMODULE,
     SYMLINK,
     Commit,
-    Entry,
     ObjectDatabase,
     Person,
     TreeEditor,
+    TreeEntry,
 )
 
 COMMITS_MAX = 100
-"""Maximum number of commits in one answer."""
+"""Maximum number of commits in one response."""
 HISTORY_MAX = 100_000
 """Maximum number of versions of a file that a caller can list, over all pages."""
 DIFFERENCES_MAX, HUNKS_MAX = 1000, 1000
 """Maximum size of a page."""
 CONTEXT_LINES_MAX = 20
-_FOLDER_LISTS = {FOLDER: "subFolders", SYMLINK: "symbolicLinks", SUBMODULE: "subModules"}
+_DIRECTORY_LISTS = {DIRECTORY: "subFolders", SYMLINK: "symbolicLinks", SUBMODULE: "subModules"}
 
 
-def _reading(answer: Callable[[Request, ObjectDatabase], Result]) -> Operation:
-    """Turns `answer` into an API operation that checks the caller's permission, then runs `answer` in a thread."""
+def _make_read_operation(read: Callable[[CodeCommitRequest, ObjectDatabase], Result]) -> Operation:
+    """Turns `read` into an API operation that checks the caller's permission, then runs `read` in a thread."""
 
-    async def operation(request: Request) -> Result:
-        return await request.with_objects(await request.repository(), lambda objects: answer(request, objects))
+    async def operation(request: CodeCommitRequest) -> Result:
+        return await request.with_objects(await request.require_repository(), lambda objects: read(request, objects))
 
     return operation
 
@@ -44,7 +51,7 @@ def _reading(answer: Callable[[Request, ObjectDatabase], Result]) -> Operation:
 # Commits.
 
 
-def _shown(commit: Commit) -> Result:
+def _format_commit(commit: Commit) -> Result:
     return {
         "commitId": commit.oid,
         "treeId": commit.tree,
@@ -52,52 +59,52 @@ def _shown(commit: Commit) -> Result:
         "message": commit.message,
         "author": commit.author._asdict(),
         "committer": commit.committer._asdict(),
-        "additionalData": commit.more,
+        "additionalData": commit.extra_headers,
     }
 
 
-def _with_id(objects: ObjectDatabase, text: str) -> Commit:
-    found = objects.commit(object_id(text, "InvalidCommitIdException"))
-    if found is None:
+def _require_commit(objects: ObjectDatabase, text: str) -> Commit:
+    commit = objects.commit(parse_object_id(text, "InvalidCommitIdException"))
+    if commit is None:
         raise AwsError("CommitIdDoesNotExistException", f"Could not retrieve {text}")
-    return found
+    return commit
 
 
-def _commit(request: Request, objects: ObjectDatabase) -> Result:
-    return {"commit": _shown(_with_id(objects, request.given["commitId"]))}
+def _get_commit(request: CodeCommitRequest, objects: ObjectDatabase) -> Result:
+    return {"commit": _format_commit(_require_commit(objects, request.parameters["commitId"]))}
 
 
-def _commits(request: Request, objects: ObjectDatabase) -> Result:
-    wanted, found, errors = request.given["commitIds"], [], []
-    if not wanted:
+def _batch_get_commits(request: CodeCommitRequest, objects: ObjectDatabase) -> Result:
+    commit_ids, commits, errors = request.parameters["commitIds"], [], []
+    if not commit_ids:
         raise AwsError("CommitIdsListRequiredException", "commitIds is empty; expected at least one id")
-    if len(wanted) > COMMITS_MAX:
+    if len(commit_ids) > COMMITS_MAX:
         raise AwsError(
             "CommitIdsLimitExceededException",
             "The operation cannot be completed because the number of requested commits exceeds the maximum allowed. "
             f"The maximum number of commit IDs for BatchGetCommits is {COMMITS_MAX}. Modify your request, and then try "
             "again.",
         )
-    for each in dict.fromkeys(wanted):
+    for commit_id in dict.fromkeys(commit_ids):
         try:
-            found.append(_shown(_with_id(objects, each)))
+            commits.append(_format_commit(_require_commit(objects, commit_id)))
         except AwsError as error:
-            errors.append({"commitId": each, "errorCode": error.code, "errorMessage": error.message})
-    return {"commits": found, "errors": errors}
+            errors.append({"commitId": commit_id, "errorCode": error.code, "errorMessage": error.message})
+    return {"commits": commits, "errors": errors}
 
 
-def _specified(request: Request, objects: ObjectDatabase) -> Commit:
-    return commit_of(objects, request.given.get("commitSpecifier") or "HEAD")
+def _resolve_specifier(request: CodeCommitRequest, objects: ObjectDatabase) -> Commit:
+    return resolve_commit(objects, request.parameters.get("commitSpecifier") or "HEAD")
 
 
-def _history(request: Request, objects: ObjectDatabase) -> Result:
+def _list_file_history(request: CodeCommitRequest, objects: ObjectDatabase) -> Result:
     """Lists the commits that changed a file.
 
     The page token contains the start commit, so new commits on a branch do not shift later pages.
     """
-    size, path = request.page_size("maxResults", COMMITS_MAX), path_of(request.given["filePath"])
-    start, _, skipped = request.given.get("nextToken", "").partition("+")
-    first = objects.commit(start) if request.given.get("nextToken") else _specified(request, objects)
+    size, path = request.parse_page_size("maxResults", COMMITS_MAX), parse_path(request.parameters["filePath"])
+    start, _, skipped = request.parameters.get("nextToken", "").partition("+")
+    first = objects.commit(start) if request.parameters.get("nextToken") else _resolve_specifier(request, objects)
     skipped = skipped if start else "0"
     if first is None or not (skipped.isascii() and skipped.isdigit() and len(skipped) < len(str(HISTORY_MAX))):
         raise AwsError(
@@ -105,38 +112,43 @@ def _history(request: Request, objects: ObjectDatabase) -> Result:
             f"The nextToken is not valid; pass that of the previous page, or use a clone for over {HISTORY_MAX} versions",
         )
     end = int(skipped) + size
-    found, versions = list(object_database.file_history(objects, first.oid, path, end + 1).items()), []
-    for oid, children in found[int(skipped) : end]:
-        commit = _with_id(objects, oid)
+    history, versions = list(object_database.list_file_history(objects, first.oid, path, end + 1).items()), []
+    for oid, children in history[int(skipped) : end]:
+        commit = _require_commit(objects, oid)
         entry = objects.entry(commit.tree, path)
         versions.append(
-            {"commit": _shown(commit), "blobId": entry and entry.oid, "path": path, "revisionChildren": children}
+            {
+                "commit": _format_commit(commit),
+                "blobId": entry and entry.oid,
+                "path": path,
+                "revisionChildren": children,
+            }
         )
-    return {"revisionDag": versions, "nextToken": f"{first.oid}+{end}" if len(found) > end else None}
+    return {"revisionDag": versions, "nextToken": f"{first.oid}+{end}" if len(history) > end else None}
 
 
-# Files and folders.
+# Files and directories.
 
 
-def _content(objects: ObjectDatabase, text: str) -> bytes:
-    found = objects.blob(object_id(text, "InvalidBlobIdException"), FILE_BYTES_MAX)
-    if found is None:
+def _read_blob(objects: ObjectDatabase, text: str) -> bytes:
+    content = objects.blob(parse_object_id(text, "InvalidBlobIdException"), FILE_BYTES_MAX)
+    if content is None:
         raise AwsError(
             "BlobIdDoesNotExistException", f"AWS CodeCommit could not find the blob {text} in the repository."
         )
-    return found
+    return content
 
 
-def _blob(request: Request, objects: ObjectDatabase) -> Result:
-    return {"content": _content(objects, request.given["blobId"])}
+def _get_blob(request: CodeCommitRequest, objects: ObjectDatabase) -> Result:
+    return {"content": _read_blob(objects, request.parameters["blobId"])}
 
 
-def _file(request: Request, objects: ObjectDatabase) -> Result:
-    path, commit = path_of(request.given["filePath"]), _specified(request, objects)
+def _get_file(request: CodeCommitRequest, objects: ObjectDatabase) -> Result:
+    path, commit = parse_path(request.parameters["filePath"]), _resolve_specifier(request, objects)
     entry = objects.entry(commit.tree, path)
     if entry is None or entry.mode not in MODE_NAMES:
         raise AwsError("FileDoesNotExistException", f"Could not find path {path}")
-    content = _content(objects, entry.oid)
+    content = _read_blob(objects, entry.oid)
     ids = {"commitId": commit.oid, "blobId": entry.oid}
     return {
         **ids,
@@ -147,72 +159,74 @@ def _file(request: Request, objects: ObjectDatabase) -> Result:
     }
 
 
-def _folder(request: Request, objects: ObjectDatabase) -> Result:
-    path, commit = path_of(request.given["folderPath"], may_be_root=True), _specified(request, objects)
-    folder = objects.entry(commit.tree, path)
-    if folder is None or folder.mode != FOLDER:
+def _get_directory(request: CodeCommitRequest, objects: ObjectDatabase) -> Result:
+    path, commit = parse_path(request.parameters["folderPath"], may_be_root=True), _resolve_specifier(request, objects)
+    directory = objects.entry(commit.tree, path)
+    if directory is None or directory.mode != DIRECTORY:
         raise AwsError("FolderDoesNotExistException", f"Could not find path {path}")
-    lists: dict[str, list[Result]] = {member: [] for member in ("files", *_FOLDER_LISTS.values())}
-    for raw_name, entry in objects.tree(folder.oid).items():
+    lists: dict[str, list[Result]] = {member: [] for member in ("files", *_DIRECTORY_LISTS.values())}
+    for raw_name, entry in objects.tree(directory.oid).items():
         name = raw_name.encode(errors="surrogateescape").decode(errors="replace")
         ids = dict.fromkeys(("blobId", "treeId", "commitId"), entry.oid)  # the API model keeps only one
         paths = {"absolutePath": f"{path}/{name}".removeprefix("/"), "relativePath": name}
-        lists[_FOLDER_LISTS.get(entry.mode, "files")].append({**ids, **paths, "fileMode": MODE_NAMES.get(entry.mode)})
-    return {"commitId": commit.oid, "folderPath": path, "treeId": folder.oid, **lists}
+        lists[_DIRECTORY_LISTS.get(entry.mode, "files")].append(
+            {**ids, **paths, "fileMode": MODE_NAMES.get(entry.mode)}
+        )
+    return {"commitId": commit.oid, "folderPath": path, "treeId": directory.oid, **lists}
 
 
 # Differences.
 
 
-def _differences(request: Request, objects: ObjectDatabase) -> Result:
-    given, size = request.given, request.page_size("MaxResults", DIFFERENCES_MAX)
-    after_path = path_of(given.get("afterPath", given.get("beforePath", "")), may_be_root=True)
-    before_path = path_of(given.get("beforePath", after_path), may_be_root=True)
-    after, before = objects.entry(commit_of(objects, given["afterCommitSpecifier"]).tree, after_path), None
-    if given.get("beforeCommitSpecifier"):
-        before = objects.entry(commit_of(objects, given["beforeCommitSpecifier"]).tree, before_path)
+def _get_differences(request: CodeCommitRequest, objects: ObjectDatabase) -> Result:
+    parameters, size = request.parameters, request.parse_page_size("MaxResults", DIFFERENCES_MAX)
+    after_path = parse_path(parameters.get("afterPath", parameters.get("beforePath", "")), may_be_root=True)
+    before_path = parse_path(parameters.get("beforePath", after_path), may_be_root=True)
+    after, before = objects.entry(resolve_commit(objects, parameters["afterCommitSpecifier"]).tree, after_path), None
+    if parameters.get("beforeCommitSpecifier"):
+        before = objects.entry(resolve_commit(objects, parameters["beforeCommitSpecifier"]).tree, before_path)
     if before is None and after is None:
         raise AwsError("PathDoesNotExistException", f"Could not find path {after_path}")
-    changed = object_database.changed_files(
-        objects, *(each.oid if each and each.mode == FOLDER else "" for each in (before, after))
+    changes = object_database.diff_trees(
+        objects, *(entry.oid if entry and entry.mode == DIRECTORY else "" for entry in (before, after))
     )
-    old, new = (each if each and each.mode != FOLDER else None for each in (before, after))
+    old, new = (entry if entry and entry.mode != DIRECTORY else None for entry in (before, after))
     if old != new:
-        changed.append(object_database.FileChange("", old, new))
-    page = request.page("changes", ((each.path, each) for each in changed), size=size, cursor="NextToken")
+        changes.append(object_database.FileChange("", old, new))
+    page = request.page("changes", ((change.path, change) for change in changes), size=size, cursor="NextToken")
     differences = [
         {
-            "beforeBlob": _side(each.before, before_path, each.path),
-            "afterBlob": _side(each.after, after_path, each.path),
-            "changeType": "A" if each.before is None else "D" if each.after is None else "M",
+            "beforeBlob": _format_blob(change.before, before_path, change.path),
+            "afterBlob": _format_blob(change.after, after_path, change.path),
+            "changeType": "A" if change.before is None else "D" if change.after is None else "M",
         }
-        for each in page["changes"]
+        for change in page["changes"]
     ]
     return {**page, "differences": differences}
 
 
-def _side(entry: Entry | None, folder: str, path: str) -> Result | None:
-    return entry and {"blobId": entry.oid, "path": f"{folder}/{path}".strip("/"), "mode": f"{entry.mode:o}"}
+def _format_blob(entry: TreeEntry | None, directory: str, path: str) -> Result | None:
+    return entry and {"blobId": entry.oid, "path": f"{directory}/{path}".strip("/"), "mode": f"{entry.mode:o}"}
 
 
-def _blob_differences(request: Request, objects: ObjectDatabase) -> Result:
-    given = request.given
-    size = request.page_size("MaxResults", HUNKS_MAX) if "MaxResults" in given else 100
-    context = given.get("contextLines", 3)
+def _get_blob_differences(request: CodeCommitRequest, objects: ObjectDatabase) -> Result:
+    parameters = request.parameters
+    size = request.parse_page_size("MaxResults", HUNKS_MAX) if "MaxResults" in parameters else 100
+    context = parameters.get("contextLines", 3)
     if not 0 <= context <= CONTEXT_LINES_MAX:
         raise AwsError("ValidationException", f"contextLines is {context}; expected 0 to {CONTEXT_LINES_MAX}")
-    before = _content(objects, given["beforeBlobId"]) if "beforeBlobId" in given else b""
-    after = _content(objects, given["afterBlobId"])
+    before = _read_blob(objects, parameters["beforeBlobId"]) if "beforeBlobId" in parameters else b""
+    after = _read_blob(objects, parameters["afterBlobId"])
     is_binary = object_database.is_binary(before) or object_database.is_binary(after)
-    options = [f"--unified={context}", *(["--ignore-all-space"] if given.get("ignoreWhitespace") else [])]
-    hunks = [] if is_binary else object_database.changed_lines(objects, before, after, *options)
-    numbered = ((f"{index:09}", each) for index, each in enumerate(hunks))
+    options = [f"--unified={context}", *(["--ignore-all-space"] if parameters.get("ignoreWhitespace") else [])]
+    hunks = [] if is_binary else object_database.diff_lines(objects, before, after, *options)
+    numbered = ((f"{index:09}", hunk) for index, hunk in enumerate(hunks))
     page = request.page("hunks", numbered, size=size, cursor="NextToken")
     sizes = {"beforeBlobSize": len(before), "afterBlobSize": len(after)}
-    return {**page, "hunks": [_hunk(each) for each in page["hunks"]], "isBinary": is_binary, **sizes}
+    return {**page, "hunks": [_format_hunk(hunk) for hunk in page["hunks"]], "isBinary": is_binary, **sizes}
 
 
-def _hunk(hunk: object_database.Hunk) -> Result:
+def _format_hunk(hunk: object_database.Hunk) -> Result:
     before, after, changes = iter(hunk.before), iter(hunk.after), []
     for line in hunk.lines:
         kind = {b"+": "ADD", b"-": "DELETE"}.get(line[:1], "CONTEXT")
@@ -231,14 +245,14 @@ def _hunk(hunk: object_database.Hunk) -> Result:
 
 
 OPERATIONS: Mapping[str, Operation] = {
-    "BatchGetCommits": _reading(_commits),
-    "GetBlob": _reading(_blob),
-    "GetBlobDifferences": _reading(_blob_differences),
-    "GetCommit": _reading(_commit),
-    "GetDifferences": _reading(_differences),
-    "GetFile": _reading(_file),
-    "GetFolder": _reading(_folder),
-    "ListFileCommitHistory": _reading(_history),
+    "BatchGetCommits": _make_read_operation(_batch_get_commits),
+    "GetBlob": _make_read_operation(_get_blob),
+    "GetBlobDifferences": _make_read_operation(_get_blob_differences),
+    "GetCommit": _make_read_operation(_get_commit),
+    "GetDifferences": _make_read_operation(_get_differences),
+    "GetFile": _make_read_operation(_get_file),
+    "GetFolder": _make_read_operation(_get_directory),
+    "ListFileCommitHistory": _make_read_operation(_list_file_history),
 }
 
 
@@ -267,11 +281,11 @@ class Authorship(NamedTuple):
         return commit
 
 
-def authorship(request: Request, default_message: str) -> Authorship:
+def parse_authorship(request: CodeCommitRequest, default_message: str) -> Authorship:
     """Returns the commit author and message from an API request. The default author is the caller. Raises AwsError."""
-    given, principal = request.given, request.call.principal
-    name, email = given.get("authorName") or given.get("name", ""), given.get("email", "")
-    message = given.get("commitMessage", default_message)
+    parameters, principal = request.parameters, request.call.principal
+    name, email = parameters.get("authorName") or parameters.get("name", ""), parameters.get("email", "")
+    message = parameters.get("commitMessage", default_message)
     if len(name) > NAME_CHARS_MAX:
         raise AwsError("NameLengthExceededException", f"The name has {len(name)} characters; use {NAME_CHARS_MAX}")
     if len(email) > EMAIL_CHARS_MAX or _NOT_IN_HEADERS.search(email):
@@ -283,7 +297,7 @@ def authorship(request: Request, default_message: str) -> Authorship:
     return Authorship(Person(name, email, f"{int(request.now_s)} +0000"), message.replace("\0", ""))
 
 
-def new_blob(objects: ObjectDatabase, content: bytes) -> str:
+def add_blob(objects: ObjectDatabase, content: bytes) -> str:
     """Stores a file's `content` as a git blob and returns the blob's id. Raises AwsError if the file is too large."""
     if len(content) > FILE_BYTES_MAX:
         raise AwsError(
@@ -293,9 +307,9 @@ def new_blob(objects: ObjectDatabase, content: bytes) -> str:
     return objects.add_blob(content)
 
 
-def existing_file(tree: TreeEditor, path: str, code: str = "FileDoesNotExistException") -> Entry:
+def require_file(tree: TreeEditor, path: str, code: str = "FileDoesNotExistException") -> TreeEntry:
     """Returns the file or link at a path. Raises AwsError with `code` if there is none."""
-    found = tree.file(path)
-    if found is None or found.mode not in MODE_NAMES:
+    entry = tree.file(path)
+    if entry is None or entry.mode not in MODE_NAMES:
         raise AwsError(code, "Cannot find the specified file.")
-    return found
+    return entry

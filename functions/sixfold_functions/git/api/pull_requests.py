@@ -12,18 +12,18 @@ from sixfold.gateway.aws.service import AwsError
 from sixfold_functions.git import access, merge
 from sixfold_functions.git.api import merges
 from sixfold_functions.git.api.request import (
+    ECHO_CHARS_MAX,
     HEADS,
-    SHOWN_CHARS_MAX,
+    CodeCommitRequest,
     Operation,
     Repository,
-    Request,
     Result,
-    branch_ref,
-    object_id,
+    parse_branch_ref,
+    parse_object_id,
 )
 from sixfold_functions.git.catalog import Catalog, Change, Document
 from sixfold_functions.git.review import approval_rules, protection, pull_requests
-from sixfold_functions.git.review.pull_requests import Actor, Merged, PullRequest
+from sixfold_functions.git.review.pull_requests import Actor, PullRequest, PullRequestMerge
 from sixfold_functions.iam import client as iam
 
 OPEN_MAX = 1000
@@ -36,57 +36,59 @@ _NOT_SATISFIED = "PullRequestApprovalRulesNotSatisfiedException"
 # Helpers that the operations on approvals and comments also use.
 
 
-def actor_of(request: Request) -> Actor:
+def get_actor(request: CodeCommitRequest) -> Actor:
     """Returns the name and ARN of the user or role that made the request."""
     principal = request.call.principal
     assert principal is not None
     return Actor(f"{principal.kind}:{principal.name}", iam.session_arn(request.session))
 
 
-async def owner_of(request: Request, entry: Document | None, what: str, *, ref: str = "") -> Repository | None:
+async def authorize_owner(
+    request: CodeCommitRequest, entry: Document | None, label: str, *, ref: str = ""
+) -> Repository | None:
     """Checks the caller's permission for the repository of a pull request or comment, and returns that repository.
 
-    `entry` is the stored pull request or comment, and `what` names it in errors. Returns None if the entry or the
+    `entry` is the stored pull request or comment, and `label` names it in errors. Returns None if the entry or the
     repository is missing. The error for a denied call reveals neither whether the entry exists nor the name of its
     repository.
     """
     name = "*"
     if entry is not None:
-        name = pull_requests.current_name(request.repositories, entry) or name
+        name = pull_requests.get_current_name(request.repositories, entry) or name
     try:
-        return await request.allow_repository(name, ref=ref)
-    except AwsError as refusal:
-        hidden = f"the repository of {what[:SHOWN_CHARS_MAX]}, if there is one,"
-        raise AwsError(refusal.code, refusal.message.replace(access.arn(name), hidden)) from None
+        return await request.authorize_repository(name, ref=ref)
+    except AwsError as rejection:
+        hidden = f"the repository of {label[:ECHO_CHARS_MAX]}, if there is one,"
+        raise AwsError(rejection.code, rejection.message.replace(access.arn(name), hidden)) from None
 
 
-async def current(request: Request, *, is_merge: bool = False) -> tuple[Repository, PullRequest]:
+async def load_current(request: CodeCommitRequest, *, is_merge: bool = False) -> tuple[Repository, PullRequest]:
     """Returns the repository and the pull request that an API request names, after checking the caller's permission.
 
     The pull request is first updated to the current commits of its branches. Raises AwsError.
     """
-    number = request.given["pullRequestId"]
+    number = request.parameters["pullRequestId"]
     if not _NUMBER.fullmatch(number):
         problem = "not valid" if number else "empty or null and therefore not valid"
         raise AwsError(
             "InvalidPullRequestIdException",
-            f"The following pull request ID is {problem}: {number[:SHOWN_CHARS_MAX]}. To view a list of valid pull "
+            f"The following pull request ID is {problem}: {number[:ECHO_CHARS_MAX]}. To view a list of valid pull "
             "request IDs for this repository, use ListPullRequests.",
         )
-    entry = request.known.all(pull_requests.KIND).get(number)
+    entry = request.catalog.all(pull_requests.KIND).get(number)
     ref = entry["destinationRef"] if entry and is_merge else ""
-    repository = await owner_of(request, entry, f"pull request {number}", ref=ref)
+    repository = await authorize_owner(request, entry, f"pull request {number}", ref=ref)
     if entry is None or repository is None:
         raise AwsError(
             "PullRequestDoesNotExistException",
             "The pull request ID does not exist. Verify that you provided a valid pull request ID, and then try your "
             "operation again. To get a list of pull request IDs, use ListPullRequests.",
         )
-    if (named := request.given.get("repositoryName", repository.name)) != repository.name:
-        await request.repository()
+    if (requested_name := request.parameters.get("repositoryName", repository.name)) != repository.name:
+        await request.require_repository()
         raise AwsError(
             "RepositoryNotAssociatedWithPullRequestException",
-            f"Pull request {number} is in repository {repository.name}, not in {named}",
+            f"Pull request {number} is in repository {repository.name}, not in {requested_name}",
         )
     pull = pull_requests.load(entry, repository.name)
     await pull_requests.follow(request.repositories, pull, request.now_s)
@@ -110,20 +112,20 @@ def require_writable(repository: Repository) -> None:
         )
 
 
-async def save(request: Request, pull: PullRequest, *more: Change, **noted: str) -> None:
+async def save(request: CodeCommitRequest, pull: PullRequest, *changes: Change, **audit_details: str) -> None:
     """Stores a pull request with its new events, and protects its source commit from `git gc`."""
     pull.active_s = request.now_s
-    await pull_requests.keep(request.repositories, pull.repository, pull.source_commit)
-    await request.commit(*more, *pull.changes(), **noted)
+    await pull_requests.pin_commits(request.repositories, pull.repository, pull.source_commit)
+    await request.commit(*changes, *pull.take_changes(), **audit_details)
 
 
-def retried(request: Request, entries: Iterable[Document]) -> tuple[Document | None, str]:
+def find_idempotent_match(request: CodeCommitRequest, entries: Iterable[Document]) -> tuple[Document | None, str]:
     """Detects whether `request` repeats an earlier API call, by its parameter `clientRequestToken`.
 
     Returns a pair: the item of `entries` that the earlier call created (or None), and a hash of this call. If the
     caller creates a new item, it must store the hash in the item's field `attempt`.
     """
-    token = request.given.get("clientRequestToken", str(uuid.uuid4()))
+    token = request.parameters.get("clientRequestToken", str(uuid.uuid4()))
     if not 1 <= len(token) <= 256:
         raise AwsError(
             "InvalidClientRequestTokenException",
@@ -131,19 +133,19 @@ def retried(request: Request, entries: Iterable[Document]) -> tuple[Document | N
             "characters.",
         )
     caller, content = (
-        hashlib.sha256(json.dumps(each, sort_keys=True).encode()).hexdigest()[:32]
-        for each in ([actor_of(request).arn, token], request.given)
+        hashlib.sha256(json.dumps(part, sort_keys=True).encode()).hexdigest()[:32]
+        for part in ([get_actor(request).arn, token], request.parameters)
     )
-    earlier = next((each for each in entries if each["attempt"].startswith(caller)), None)
-    if earlier is not None and earlier["attempt"] != caller + content:
+    duplicate = next((entry for entry in entries if entry["attempt"].startswith(caller)), None)
+    if duplicate is not None and duplicate["attempt"] != caller + content:
         raise AwsError(
             "IdempotencyParameterMismatchException",
             "This clientRequestToken was used with other parameters; use a new one",
         )
-    return earlier, caller + content
+    return duplicate, caller + content
 
 
-def _shown(pull: PullRequest) -> Result:
+def _format_pull(pull: PullRequest) -> Result:
     target = {
         "repositoryName": pull.repository,
         "sourceReference": pull.source_ref,
@@ -173,23 +175,23 @@ def _shown(pull: PullRequest) -> Result:
 # Opening and reading.
 
 
-async def _create(request: Request) -> Result:
-    given, targets = request.given, request.given["targets"]
+async def _create(request: CodeCommitRequest) -> Result:
+    parameters, targets = request.parameters, request.parameters["targets"]
     if not targets:
         raise AwsError("TargetsRequiredException", "targets is empty; expected one with the repository and the source")
     if len(targets) > 1:
-        several = len({each["repositoryName"] for each in targets}) > 1
-        code = "MultipleRepositoriesInPullRequestException" if several else "InvalidTargetsException"
+        has_several_repositories = len({target["repositoryName"] for target in targets}) > 1
+        code = "MultipleRepositoriesInPullRequestException" if has_several_repositories else "InvalidTargetsException"
         raise AwsError(code, f"There are {len(targets)} targets; a pull request has one")
     [target] = targets
-    earlier, attempt = retried(request, request.known.all(pull_requests.KIND).values())
-    repository = await request.repository(target["repositoryName"])
-    if earlier is not None and earlier["repositoryId"] == repository.id:
-        return _shown(pull_requests.load(earlier, repository.name))
+    duplicate, attempt = find_idempotent_match(request, request.catalog.all(pull_requests.KIND).values())
+    repository = await request.require_repository(target["repositoryName"])
+    if duplicate is not None and duplicate["repositoryId"] == repository.id:
+        return _format_pull(pull_requests.load(duplicate, repository.name))
     require_writable(repository)
     default = request.repositories.default_branch(repository.name)
-    source_ref, source = _branch(repository, target["sourceReference"])
-    destination_ref, destination = _branch(repository, target.get("destinationReference", default))
+    source_ref, source = _resolve_branch(repository, target["sourceReference"])
+    destination_ref, destination = _resolve_branch(repository, target.get("destinationReference", default))
     if source_ref == destination_ref:
         raise AwsError(
             "SourceAndDestinationAreSameException",
@@ -197,65 +199,72 @@ async def _create(request: Request) -> Result:
             "are identical. Make sure that your source branch and destination branch have unique names and that the "
             "tips of the branches are different.",
         )
-    if sum(each["closedBy"] is None for each in pull_requests.of_repository(request.known, repository.id)) >= OPEN_MAX:
+    if (
+        sum(entry["closedBy"] is None for entry in pull_requests.iter_for_repository(request.catalog, repository.id))
+        >= OPEN_MAX
+    ):
         raise AwsError("MaximumOpenPullRequestsExceededException", f"{OPEN_MAX} pull requests are open; close some")
-    number = request.known.all(_COUNTER).get(pull_requests.KIND, {}).get("last", 0) + 1
+    number = request.catalog.all(_COUNTER).get(pull_requests.KIND, {}).get("last", 0) + 1
     pull = PullRequest(
         id=str(number),
         repository_id=repository.id,
         repository=repository.name,
-        title=_title(request),
-        description=given.get("description", ""),
-        author=actor_of(request),
-        token=given.get("clientRequestToken", ""),
+        title=_parse_title(request),
+        description=parameters.get("description", ""),
+        author=get_actor(request),
+        token=parameters.get("clientRequestToken", ""),
         attempt=attempt,
         source_ref=source_ref,
         destination_ref=destination_ref,
         source_commit=source,
         destination_commit=destination,
-        merge_base=await request.with_objects(repository, lambda objects: merge.base_of(objects, destination, source)),
-        pusher=pull_requests.last_pusher(request.repositories, repository.name, source_ref, source),
+        merge_base=await request.with_objects(
+            repository, lambda objects: merge.find_base(objects, destination, source)
+        ),
+        pusher=pull_requests.find_last_pusher(request.repositories, repository.name, source_ref, source),
         created_s=request.now_s,
     )
     commits = {"sourceCommitId": source, "destinationCommitId": destination, "mergeBase": pull.merge_base or None}
-    pull.note("CREATED", "pullRequestCreated", pull.author, request.now_s, repositoryName=repository.name, **commits)
-    _apply_templates(request.known, pull)
+    pull.add_event(
+        "CREATED", "pullRequestCreated", pull.author, request.now_s, repositoryName=repository.name, **commits
+    )
+    _apply_templates(request.catalog, pull)
     await save(request, pull, (_COUNTER, pull_requests.KIND, {"last": number}), pullRequestId=pull.id)
     # Read the refs again: `git.pull_requests` may have handled a push before this pull request was stored.
     await pull_requests.follow(request.repositories, pull, request.now_s)
     if pull.new_events:
         await save(request, pull)
-    return _shown(pull)
+    return _format_pull(pull)
 
 
-def _title(request: Request) -> str:
-    if not request.given["title"].strip():
+def _parse_title(request: CodeCommitRequest) -> str:
+    if not request.parameters["title"].strip():
         raise AwsError("TitleRequiredException", "The title is empty; expected 1 to 150 characters")
-    return str(request.given["title"])
+    return str(request.parameters["title"])
 
 
-def _branch(repository: Repository, name: str) -> tuple[str, str]:
+def _resolve_branch(repository: Repository, name: str) -> tuple[str, str]:
     """Returns the full ref and the commit of a branch. Raises AwsError."""
     if not name:
         raise AwsError("ReferenceNameRequiredException", "The reference is empty; expected the name of a branch")
     is_other = name.startswith("refs/") and not name.startswith(HEADS)
-    ref = name if is_other else branch_ref(name, "InvalidReferenceNameException")
+    ref = name if is_other else parse_branch_ref(name, "InvalidReferenceNameException")
     if not is_other and (tip := repository.tip(ref)):
         return ref, tip
-    shown = name[:SHOWN_CHARS_MAX]
+    short_name = name[:ECHO_CHARS_MAX]
     if is_other or repository.tip(f"refs/tags/{name}"):
         raise AwsError(
-            "ReferenceTypeNotSupportedException", f"{shown} is no branch; a pull request is between branches"
+            "ReferenceTypeNotSupportedException", f"{short_name} is no branch; a pull request is between branches"
         )
     raise AwsError(
-        "ReferenceDoesNotExistException", f"Repository {repository.name} has no branch {shown}; push it first"
+        "ReferenceDoesNotExistException", f"Repository {repository.name} has no branch {short_name}; push it first"
     )
 
 
-def _apply_templates(known: Catalog, pull: PullRequest) -> None:
+def _apply_templates(catalog: Catalog, pull: PullRequest) -> None:
     """Adds approval rules to a pull request: one for each repository template that covers its destination branch."""
     service = Actor("", "codecommit.amazonaws.com")
-    for template in approval_rules.templates_of(known, pull.repository_id):
+    for template in approval_rules.get_templates(catalog, pull.repository_id):
         content = template["approvalRuleTemplateContent"]
         if approval_rules.applies(content, pull.destination_ref):
             origin = {member: template[member] for member in ("approvalRuleTemplateId", "approvalRuleTemplateName")}
@@ -263,106 +272,118 @@ def _apply_templates(known: Catalog, pull: PullRequest) -> None:
             pull.put_rule(rule | {"approvalRuleId": str(uuid.uuid4())}, content, service, pull.created_s)
 
 
-async def _get(request: Request) -> Result:
-    return _shown((await current(request))[1])
+async def _get(request: CodeCommitRequest) -> Result:
+    return _format_pull((await load_current(request))[1])
 
 
-def arn_filter(request: Request, member: str) -> str | None:
+def parse_arn_filter(request: CodeCommitRequest, member: str) -> str | None:
     """Returns the ARN in the parameter `member`, or None. Raises AwsError if the value is not an ARN."""
-    arn: str | None = request.given.get(member)
+    arn: str | None = request.parameters.get(member)
     if arn is not None and not arn.startswith("arn:"):
         code = f"Invalid{member[0].upper()}{member[1:]}Exception"
-        raise AwsError(code, f"{member} is {arn[:SHOWN_CHARS_MAX]!r}; expected the ARN of a user or a session")
+        raise AwsError(code, f"{member} is {arn[:ECHO_CHARS_MAX]!r}; expected the ARN of a user or a session")
     return arn
 
 
-def page_size(request: Request, default: int = 1000, limit: int = 1000) -> int:
+def parse_page_size(request: CodeCommitRequest, default: int = 1000, limit: int = 1000) -> int:
     """Returns the page size that the call asks for in `maxResults`. Raises AwsError if it is out of range."""
-    size: int = request.given.get("maxResults", default)
+    size: int = request.parameters.get("maxResults", default)
     if not 1 <= size <= limit:
         raise AwsError("InvalidMaxResultsException", f"A valid limit is between 1 and {limit}")
     return size
 
 
-async def _list(request: Request) -> Result:
-    repository, author = await request.repository(), arn_filter(request, "authorArn")
-    status = request.given.get("pullRequestStatus")
+async def _list(request: CodeCommitRequest) -> Result:
+    repository, author = await request.require_repository(), parse_arn_filter(request, "authorArn")
+    status = request.parameters.get("pullRequestStatus")
     newest_first = (
-        (f"{10**18 - int(each['id']):019}", each["id"])
-        for each in pull_requests.of_repository(request.known, repository.id)
-        if author in (None, each["author"]["arn"]) and status in (None, "CLOSED" if each["closedBy"] else "OPEN")
+        (f"{10**18 - int(entry['id']):019}", entry["id"])
+        for entry in pull_requests.iter_for_repository(request.catalog, repository.id)
+        if author in (None, entry["author"]["arn"]) and status in (None, "CLOSED" if entry["closedBy"] else "OPEN")
     )
-    return request.page("pullRequestIds", newest_first, size=page_size(request))
+    return request.page("pullRequestIds", newest_first, size=parse_page_size(request))
 
 
-async def _describe_events(request: Request) -> Result:
-    _, pull = await current(request)
-    actor, kind = arn_filter(request, "actorArn"), request.given.get("pullRequestEventType")
+async def _describe_events(request: CodeCommitRequest) -> Result:
+    _, pull = await load_current(request)
+    actor, kind = parse_arn_filter(request, "actorArn"), request.parameters.get("pullRequestEventType")
     events = (
-        (f"{each['number']:012}", each)
-        for each in pull_requests.events_of(request.known, pull)
-        if actor in (None, each["actorArn"]) and kind in (None, each["pullRequestEventType"])
+        (f"{event['number']:012}", event)
+        for event in pull_requests.list_events(request.catalog, pull)
+        if actor in (None, event["actorArn"]) and kind in (None, event["pullRequestEventType"])
     )
-    return request.page("pullRequestEvents", events, size=page_size(request, 100, 100))
+    return request.page("pullRequestEvents", events, size=parse_page_size(request, 100, 100))
 
 
 # Changing and merging.
 
 
-async def _update_text(request: Request) -> Result:
-    _, pull = await current(request)
+async def _update_text(request: CodeCommitRequest) -> Result:
+    _, pull = await load_current(request)
     require_open(pull)
-    pull.title = _title(request) if "title" in request.given else pull.title
-    pull.description = request.given.get("description", pull.description)
+    pull.title = _parse_title(request) if "title" in request.parameters else pull.title
+    pull.description = request.parameters.get("description", pull.description)
     await save(request, pull)
-    return _shown(pull)
+    return _format_pull(pull)
 
 
-async def _update_status(request: Request) -> Result:
-    _, pull = await current(request)
-    if request.given["pullRequestStatus"] == "OPEN" and not pull.is_open:
+async def _update_status(request: CodeCommitRequest) -> Result:
+    _, pull = await load_current(request)
+    if request.parameters["pullRequestStatus"] == "OPEN" and not pull.is_open:
         raise AwsError(
             "InvalidPullRequestStatusUpdateException",
             "The pull request status update is not valid. The only valid value change is from Open to Closed.",
         )
-    if request.given["pullRequestStatus"] == "CLOSED" and pull.is_open:
-        pull.close(actor_of(request), request.now_s)
+    if request.parameters["pullRequestStatus"] == "CLOSED" and pull.is_open:
+        pull.close(get_actor(request), request.now_s)
     if pull.new_events:
         await save(request, pull)
-    return _shown(pull)
+    return _format_pull(pull)
 
 
-def _merge(option: str) -> Operation:
-    async def operation(request: Request) -> Result:
-        repository, pull = await current(request, is_merge=True)
+def _make_merge_operation(option: str) -> Operation:
+    async def operation(request: CodeCommitRequest) -> Result:
+        repository, pull = await load_current(request, is_merge=True)
         if pull.merged is None:  # a repeated call only returns the earlier merge
             await _require_mergeable(request, repository, pull)
             # Merge the commits that were checked, not the branches. `move` fails if the destination has moved.
             old, message = pull.destination_commit, f"{pull.title} (#{pull.id})"
-            new = (await merges.merged_commit(request, repository, option, old, pull.source_commit, message)).commit
-            pull.merging = merged = Merged(new, option, actor_of(request))
+            new = (
+                await merges.create_merge_commit(request, repository, option, old, pull.source_commit, message)
+            ).commit
+            pull.merging = merged = PullRequestMerge(new, option, get_actor(request))
             await save(request, pull, ref=pull.destination_ref, old=old, new=new)
             await request.move(repository, pull.destination_ref, old, new, change="merge")
             pull.close_as_merged(merged, request.now_s)
         if pull.new_events:
             await save(request, pull)
-        return _shown(pull)
+        return _format_pull(pull)
 
     return operation
 
 
-async def _require_mergeable(request: Request, repository: Repository, pull: PullRequest) -> None:
+async def _require_mergeable(request: CodeCommitRequest, repository: Repository, pull: PullRequest) -> None:
     require_open(pull, "merged")
     require_writable(repository)
-    given = request.given
-    if object_id(given.get("sourceCommitId", pull.source_commit), "InvalidCommitIdException") != pull.source_commit:
+    parameters = request.parameters
+    if (
+        parse_object_id(parameters.get("sourceCommitId", pull.source_commit), "InvalidCommitIdException")
+        != pull.source_commit
+    ):
         raise AwsError(
             "TipOfSourceReferenceIsDifferentException",
             f"{pull.source_ref} is at {pull.source_commit}, not at sourceCommitId; review the new commits",
         )
-    missing = [each for each in await pull_requests.requirements(request.process, request.known, pull) if each.blocks]
-    if any(each.kind != "rule" for each in missing):
-        needs = "; ".join(f"{each.name}: {each.state}" + (each.detail and f" ({each.detail})") for each in missing)
+    missing = [
+        requirement
+        for requirement in await pull_requests.evaluate_requirements(request.process, request.catalog, pull)
+        if requirement.is_blocking
+    ]
+    if any(requirement.kind != "rule" for requirement in missing):
+        needs = "; ".join(
+            f"{requirement.name}: {requirement.state}" + (requirement.detail and f" ({requirement.detail})")
+            for requirement in missing
+        )
         raise AwsError(_NOT_SATISFIED, f"{pull.destination_ref} is protected, and the merge needs {needs}")
     if missing:
         raise AwsError(
@@ -370,16 +391,18 @@ async def _require_mergeable(request: Request, repository: Repository, pull: Pul
             "You cannot merge the pull request because the requirements for one or more approval rules have not been "
             "met. For details about the approval rules that still have requirements, use EvaluatePullRequestApprovalRules.",
         )
-    wanted = protection.of_ref(request.known, repository.id, pull.destination_ref)
-    edits = any(given.get("conflictResolution", {}).values()) or "ACCEPT" in given.get("conflictResolutionStrategy", "")
-    if edits and wanted and (wanted.approvals or wanted.checks):
+    branch_protection = protection.find_for_ref(request.catalog, repository.id, pull.destination_ref)
+    edits = any(parameters.get("conflictResolution", {}).values()) or "ACCEPT" in parameters.get(
+        "conflictResolutionStrategy", ""
+    )
+    if edits and branch_protection and (branch_protection.approvals or branch_protection.checks):
         raise AwsError(
             "InvalidConflictResolutionException",
-            f"{pull.destination_ref} is protected, and nobody has reviewed or checked these resolutions; resolve the "
+            f"{pull.destination_ref} is protected, and no user has reviewed or checked these resolutions; resolve the "
             "conflicts on the source branch",
         )
     tips = (pull.destination_commit, pull.source_commit)
-    may_hide = wanted and wanted.approvals and pull.merge_base != pull.destination_commit
+    may_hide = branch_protection and branch_protection.approvals and pull.merge_base != pull.destination_commit
     if may_hide and await request.with_objects(repository, lambda objects: merge.has_several_bases(objects, *tips)):
         raise AwsError(
             _NOT_SATISFIED,
@@ -393,9 +416,9 @@ OPERATIONS: Mapping[str, Operation] = {
     "DescribePullRequestEvents": _describe_events,
     "GetPullRequest": _get,
     "ListPullRequests": _list,
-    "MergePullRequestByFastForward": _merge(merges.FAST_FORWARD),
-    "MergePullRequestBySquash": _merge(merges.SQUASH),
-    "MergePullRequestByThreeWay": _merge(merges.THREE_WAY),
+    "MergePullRequestByFastForward": _make_merge_operation(merges.FAST_FORWARD),
+    "MergePullRequestBySquash": _make_merge_operation(merges.SQUASH),
+    "MergePullRequestByThreeWay": _make_merge_operation(merges.THREE_WAY),
     "UpdatePullRequestDescription": _update_text,
     "UpdatePullRequestStatus": _update_status,
     "UpdatePullRequestTitle": _update_text,

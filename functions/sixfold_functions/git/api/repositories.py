@@ -14,7 +14,15 @@ from sixfold.gateway.aws.service import AwsError
 from sixfold.publisher import Publisher
 from sixfold_events.types.git import GitPushed
 from sixfold_functions.git import access, catalog, client, triggers
-from sixfold_functions.git.api.request import HEADS, SOURCE, Operation, Repository, Request, Result, branch_ref
+from sixfold_functions.git.api.request import (
+    HEADS,
+    SOURCE,
+    CodeCommitRequest,
+    Operation,
+    Repository,
+    Result,
+    parse_branch_ref,
+)
 from sixfold_functions.git.transport import ssh_access
 from sixfold_functions.git.triggers import Trigger
 
@@ -25,7 +33,7 @@ TAGS_MAX = 50
 _ARN = re.compile(r"arn:aws[a-z-]*:codecommit:[a-z0-9-]+:(\d{12}):([\w.-]{1,100})", re.ASCII)
 
 
-def _dates(repository: Repository) -> tuple[float, float]:
+def _read_dates(repository: Repository) -> tuple[float, float]:
     """Returns when a repository was created, and when its settings or refs last changed."""
     changed_s = [repository.settings.get("lastModifiedDate", 0.0)]
     created_s = 0.0
@@ -35,10 +43,10 @@ def _dates(repository: Repository) -> tuple[float, float]:
     return round(created_s, 3), round(max(created_s, *changed_s), 3)
 
 
-def _metadata(request: Request, repository: Repository) -> Result:
-    name, (created_s, changed_s) = repository.name, _dates(repository)
+def _format_metadata(request: CodeCommitRequest, repository: Repository) -> Result:
+    name, (created_s, changed_s) = repository.name, _read_dates(repository)
     try:
-        ssh = ssh_access.announced(request.process.data_dir)
+        ssh = ssh_access.read_announcement(request.process.data_dir)
     except FileNotFoundError:  # the SSH server starts with the first key
         ssh = None
     return {
@@ -55,125 +63,127 @@ def _metadata(request: Request, repository: Repository) -> Result:
     }
 
 
-def _taken(name: str) -> AwsError:
+def _name_exists_error(name: str) -> AwsError:
     return AwsError("RepositoryNameExistsException", f"Repository named {name} already exists")
 
 
-def _no_keys() -> AwsError:
+def _kms_unsupported_error() -> AwsError:
     return AwsError(
         "EncryptionKeyInvalidUsageException",
-        "Sixfold does not encrypt repositories with KMS keys; leave out kmsKeyId, and encrypt the data folder's disk",
+        "Sixfold does not encrypt repositories with KMS keys; leave out kmsKeyId, and encrypt the data directory's disk",
     )
 
 
-async def _create(request: Request) -> Result:
-    name, tags = request.given["repositoryName"], _checked_tags(request.given.get("tags", {}))
-    await request.allow(access.arn(name))
+async def _create(request: CodeCommitRequest) -> Result:
+    name, tags = request.parameters["repositoryName"], _validate_tags(request.parameters.get("tags", {}))
+    await request.authorize(access.arn(name))
     if tags:  # tags can give access, so they need a permission of their own
-        await request.allow(access.arn(name), action="codecommit:TagResource")
-    if "kmsKeyId" in request.given:
-        raise _no_keys()
+        await request.authorize(access.arn(name), action="codecommit:TagResource")
+    if "kmsKeyId" in request.parameters:
+        raise _kms_unsupported_error()
     if request.find(name):
-        raise _taken(name)
+        raise _name_exists_error(name)
     if len(await asyncio.to_thread(request.repositories.names)) >= REPOSITORIES_MAX:
         raise AwsError("RepositoryLimitExceededException", f"The limit is {REPOSITORIES_MAX}; delete a repository")
     await request.record()
     try:
         path = await request.repositories.create(name)
     except client.RepositoryExistsError:
-        raise _taken(name) from None
-    repository = Repository(name, request.repositories.id_of(name), path, {})
-    description = request.given.get("repositoryDescription", "")
+        raise _name_exists_error(name) from None
+    repository = Repository(name, request.repositories.get_id(name), path, {})
+    description = request.parameters.get("repositoryDescription", "")
     if tags or description:
         repository = await request.change_settings(repository, tags=tags, description=description)
-    return {"repositoryMetadata": _metadata(request, repository)}
+    return {"repositoryMetadata": _format_metadata(request, repository)}
 
 
-async def _get(request: Request) -> Result:
-    return {"repositoryMetadata": _metadata(request, await request.repository())}
+async def _get(request: CodeCommitRequest) -> Result:
+    return {"repositoryMetadata": _format_metadata(request, await request.require_repository())}
 
 
-async def _batch_get(request: Request) -> Result:
-    names = request.given["repositoryNames"]
+async def _batch_get(request: CodeCommitRequest) -> Result:
+    names = request.parameters["repositoryNames"]
     if not names:
-        await request.allow("*")
+        await request.authorize("*")
         raise AwsError("RepositoryNamesRequiredException", "repositoryNames is empty; expected at least one name")
     if len(names) > BATCH_MAX:
         raise AwsError("MaximumRepositoryNamesExceededException", f"Found {len(names)} names; the limit is {BATCH_MAX}")
-    found = {name: await request.allow_repository(name) for name in names}
-    missing = [name for name, each in found.items() if each is None]
+    repositories = {name: await request.authorize_repository(name) for name in names}
+    missing = [name for name, repository in repositories.items() if repository is None]
     code = "RepositoryDoesNotExistException"
     errors = [
         {"repositoryName": name, "errorCode": code, "errorMessage": f"{name} for {account.ACCOUNT}"} for name in missing
     ]
-    shown = await asyncio.to_thread(lambda: [_metadata(request, each) for each in found.values() if each])
-    return {"repositories": shown, "repositoriesNotFound": missing, "errors": errors}
+    metadata_list = await asyncio.to_thread(
+        lambda: [_format_metadata(request, repository) for repository in repositories.values() if repository]
+    )
+    return {"repositories": metadata_list, "repositoriesNotFound": missing, "errors": errors}
 
 
-async def _list(request: Request) -> Result:
-    await request.allow("*")
+async def _list(request: CodeCommitRequest) -> Result:
+    await request.authorize("*")
     by_date, is_descending = (
-        request.given.get("sortBy") == "lastModifiedDate",
-        request.given.get("order") == "descending",
+        request.parameters.get("sortBy") == "lastModifiedDate",
+        request.parameters.get("order") == "descending",
     )
 
-    def listed(repository: Repository) -> tuple[str, Result]:
-        key = f"{_dates(repository)[1] if by_date else 0:020.3f}{repository.name:100}"
+    def build_entry(repository: Repository) -> tuple[str, Result]:
+        key = f"{_read_dates(repository)[1] if by_date else 0:020.3f}{repository.name:100}"
         # `page` sorts in ascending order. All keys have the same length, so inverted characters reverse the order.
-        key = "".join(chr(0x9F - ord(each)) for each in key) if is_descending else key
+        key = "".join(chr(0x9F - ord(character)) for character in key) if is_descending else key
         return key, {"repositoryName": repository.name, "repositoryId": repository.id}
 
-    def all_listed() -> list[tuple[str, Result]]:
-        return [listed(each) for each in map(request.find, request.repositories.names()) if each]
+    def list_entries() -> list[tuple[str, Result]]:
+        return [build_entry(repository) for repository in map(request.find, request.repositories.names()) if repository]
 
-    return request.page("repositories", await asyncio.to_thread(all_listed))
+    return request.page("repositories", await asyncio.to_thread(list_entries))
 
 
-async def _describe(request: Request) -> Result:
+async def _update_description(request: CodeCommitRequest) -> Result:
     await request.change_settings(
-        await request.repository(), description=request.given.get("repositoryDescription", "")
+        await request.require_repository(), description=request.parameters.get("repositoryDescription", "")
     )
     return {}
 
 
-async def _set_key(request: Request) -> Result:
-    await request.repository()
-    raise _no_keys()
+async def _set_key(request: CodeCommitRequest) -> Result:
+    await request.require_repository()
+    raise _kms_unsupported_error()
 
 
-async def _rename(request: Request) -> Result:
-    repository, name = await request.repository(request.given["oldName"]), request.given["newName"]
+async def _rename(request: CodeCommitRequest) -> Result:
+    repository, name = await request.require_repository(request.parameters["oldName"]), request.parameters["newName"]
     # Policies name repositories, so a new name changes who may use this one.
-    await request.allow(access.arn(name), tags=repository.settings.get("tags", {}))
+    await request.authorize(access.arn(name), tags=repository.settings.get("tags", {}))
     if name == repository.name:
         return {}
     if request.find(name):
-        raise _taken(name)
-    await request.allow_unprotecting(repository)
+        raise _name_exists_error(name)
+    await request.authorize_unprotecting(repository)
     await request.record()
     try:
         await request.repositories.rename(repository.name, name)
     except client.RepositoryExistsError:
-        raise _taken(name) from None
+        raise _name_exists_error(name) from None
     return {}
 
 
-async def _delete(request: Request) -> Result:
-    repository = await request.allow_repository(request.given["repositoryName"])
+async def _delete(request: CodeCommitRequest) -> Result:
+    repository = await request.authorize_repository(request.parameters["repositoryName"])
     if repository is not None:
-        await request.allow_unprotecting(repository)
+        await request.authorize_unprotecting(repository)
     await request.record()
     if repository is None:  # as at AWS, so that the call can be repeated
         return {}
     await request.repositories.delete(repository.name)
-    await catalog.STORE.write(request.process, *request.known.deletions(repository.id))
+    await catalog.STORE.write(request.process, *request.catalog.deletions(repository.id))
     return {"repositoryId": repository.id}
 
 
 # Tags.
 
 
-def _checked_tags(tags: Mapping[str, str]) -> Mapping[str, str]:
+def _validate_tags(tags: Mapping[str, str]) -> Mapping[str, str]:
     if len(tags) > TAGS_MAX:
         raise AwsError("TooManyTagsException", f"There would be {len(tags)} tags; the limit is {TAGS_MAX}")
     if any(key.lower().startswith("aws:") for key in tags):
@@ -181,29 +191,29 @@ def _checked_tags(tags: Mapping[str, str]) -> Mapping[str, str]:
     return tags
 
 
-async def _tagged(request: Request) -> Repository:
-    parts = _ARN.fullmatch(request.given["resourceArn"])
+async def _resolve_resource_arn(request: CodeCommitRequest) -> Repository:
+    parts = _ARN.fullmatch(request.parameters["resourceArn"])
     if parts is None or parts[1] != account.ACCOUNT:
         raise AwsError("InvalidResourceArnException", "Inputted resource arn is not formatted correctly.")
-    return await request.repository(parts[2])
+    return await request.require_repository(parts[2])
 
 
-async def _tag(request: Request) -> Result:
-    repository = await _tagged(request)
-    tags = _checked_tags({**repository.settings.get("tags", {}), **request.given["tags"]})
+async def _tag(request: CodeCommitRequest) -> Result:
+    repository = await _resolve_resource_arn(request)
+    tags = _validate_tags({**repository.settings.get("tags", {}), **request.parameters["tags"]})
     await request.change_settings(repository, tags=tags)
     return {}
 
 
-async def _untag(request: Request) -> Result:
-    repository, removed = await _tagged(request), set(request.given["tagKeys"])
+async def _untag(request: CodeCommitRequest) -> Result:
+    repository, removed = await _resolve_resource_arn(request), set(request.parameters["tagKeys"])
     tags = {key: value for key, value in repository.settings.get("tags", {}).items() if key not in removed}
     await request.change_settings(repository, tags=tags)
     return {}
 
 
-async def _list_tags(request: Request) -> Result:
-    return {"tags": (await _tagged(request)).settings.get("tags", {})}
+async def _list_tags(request: CodeCommitRequest) -> Result:
+    return {"tags": (await _resolve_resource_arn(request)).settings.get("tags", {})}
 
 
 # Triggers. The caller needs the permission to use each destination.
@@ -214,73 +224,75 @@ _TRIGGER_NAME = re.compile(r"[^\x00-\x1f\x7f]{1,100}")
 _INVALID_DESTINATION = "InvalidRepositoryTriggerDestinationArnException"
 
 
-async def _checked_triggers(request: Request) -> Sequence[Trigger]:
+async def _validate_triggers(request: CodeCommitRequest) -> Sequence[Trigger]:
     """Returns the triggers of a call. Raises AwsError for an invalid one, or one that the caller may not use."""
-    given = request.given["triggers"]
-    if len(given) > TRIGGERS_MAX:
+    requested_triggers = request.parameters["triggers"]
+    if len(requested_triggers) > TRIGGERS_MAX:
         raise AwsError("MaximumRepositoryTriggersExceededException", f"The limit is {TRIGGERS_MAX} triggers")
-    names = [each["name"] for each in given]
+    names = [trigger["name"] for trigger in requested_triggers]
     if len(set(names)) < len(names) or not all(map(_TRIGGER_NAME.fullmatch, names)):
         raise AwsError("InvalidRepositoryTriggerNameException", "Expected different names of 1 to 100 characters")
-    for each in given:
-        if not each["events"]:
+    for trigger in requested_triggers:
+        if not trigger["events"]:
             raise AwsError("RepositoryTriggerEventsListRequiredException", "events is empty; expected for example all")
-        if len(each["events"]) > len(set(each["events"])) or ("all" in each["events"] and len(each["events"]) > 1):
+        if len(trigger["events"]) > len(set(trigger["events"])) or (
+            "all" in trigger["events"] and len(trigger["events"]) > 1
+        ):
             raise AwsError("InvalidRepositoryTriggerEventsException", "Expected either all, or different other events")
-        if len(each.get("customData", "")) > CUSTOM_DATA_CHARS_MAX:
+        if len(trigger.get("customData", "")) > CUSTOM_DATA_CHARS_MAX:
             raise AwsError(
                 "InvalidRepositoryTriggerCustomDataException", f"The limit is {CUSTOM_DATA_CHARS_MAX} characters"
             )
-        if len(each.get("branches", ())) > BRANCHES_MAX:
+        if len(trigger.get("branches", ())) > BRANCHES_MAX:
             raise AwsError("MaximumBranchesExceededException", f"The limit is {BRANCHES_MAX} branches for a trigger")
-        for branch in each.get("branches", ()):
-            branch_ref(branch, "InvalidRepositoryTriggerBranchNameException")
-        await _allow_destination(request, each["destinationArn"])
-    return [{"branches": [], **each} for each in given]
+        for branch in trigger.get("branches", ()):
+            parse_branch_ref(branch, "InvalidRepositoryTriggerBranchNameException")
+        await _authorize_destination(request, trigger["destinationArn"])
+    return [{"branches": [], **trigger} for trigger in requested_triggers]
 
 
-async def _allow_destination(request: Request, arn: str) -> None:
+async def _authorize_destination(request: CodeCommitRequest, arn: str) -> None:
     """Checks that the caller's policies allow sending to `arn`, the topic or function that a trigger notifies.
 
     AWS checks the destination's resource policy instead, but Sixfold has no such policies.
     """
-    destination = triggers.destination_of(arn)
+    destination = triggers.parse_destination(arn)
     if destination is None:
         raise AwsError(_INVALID_DESTINATION, "Repository trigger destination arn is incorrectly formatted")
     name = destination.name
     if destination.is_topic:
-        await request.allow(f"arn:aws:sns:{REGION}:{ACCOUNT}:{name}", action="sns:Publish")
+        await request.authorize(f"arn:aws:sns:{REGION}:{ACCOUNT}:{name}", action="sns:Publish")
         return
-    await request.allow(f"arn:aws:lambda:{REGION}:{ACCOUNT}:function:{name}", action="lambda:InvokeFunction")
+    await request.authorize(f"arn:aws:lambda:{REGION}:{ACCOUNT}:function:{name}", action="lambda:InvokeFunction")
     if not isinstance(request.gateway.functions.get(name), LambdaFunction):
         raise AwsError(
             _INVALID_DESTINATION, f"There is no Lambda handler {name}; a function for typed events can read git.pushed"
         )
 
 
-def _destinations(wanted: Sequence[Trigger]) -> dict[str, str]:
+def _format_destinations(requested_triggers: Sequence[Trigger]) -> dict[str, str]:
     """Returns the triggers' destination ARNs for the audit trail, without their custom data, which may be secret."""
-    return {f"destinationArn.{index}": each["destinationArn"] for index, each in enumerate(wanted, 1)}
+    return {f"destinationArn.{index}": trigger["destinationArn"] for index, trigger in enumerate(requested_triggers, 1)}
 
 
-async def _put_triggers(request: Request) -> Result:
-    repository, configuration_id = await request.repository(), request.call.request_id
-    wanted = await _checked_triggers(request)
-    await request.record(noted=_destinations(wanted))
-    await request.change_settings(repository, triggers=wanted, configurationId=configuration_id)
+async def _put_triggers(request: CodeCommitRequest) -> Result:
+    repository, configuration_id = await request.require_repository(), request.call.request_id
+    requested_triggers = await _validate_triggers(request)
+    await request.record(details=_format_destinations(requested_triggers))
+    await request.change_settings(repository, triggers=requested_triggers, configurationId=configuration_id)
     return {"configurationId": configuration_id}
 
 
-async def _get_triggers(request: Request) -> Result:
-    repository = await request.repository()
+async def _get_triggers(request: CodeCommitRequest) -> Result:
+    repository = await request.require_repository()
     return {"configurationId": repository.id, "triggers": [], **repository.settings}
 
 
-async def _test_triggers(request: Request) -> Result:
-    repository, wanted = await request.repository(), await _checked_triggers(request)
-    await request.record(noted=_destinations(wanted))
-    bus, call, failed = request.process.require_bus(), request.call, {}
-    for trigger in wanted:
+async def _test_triggers(request: CodeCommitRequest) -> Result:
+    repository, requested_triggers = await request.require_repository(), await _validate_triggers(request)
+    await request.record(details=_format_destinations(requested_triggers))
+    bus, call, failures = request.process.require_bus(), request.call, {}
+    for trigger in requested_triggers:
         branch = next(iter(trigger["branches"]), request.repositories.default_branch(repository.name))
         push = GitPushed(
             repository=repository.name,
@@ -296,10 +308,10 @@ async def _test_triggers(request: Request) -> Result:
         if not isinstance(outcome, str):
             await Publisher(bus, source=SOURCE, clock=request.process.clock).publish(outcome)
         elif outcome:
-            failed[trigger["name"]] = outcome
+            failures[trigger["name"]] = outcome
     return {
-        "successfulExecutions": [each["name"] for each in wanted if each["name"] not in failed],
-        "failedExecutions": [{"trigger": name, "failureMessage": reason} for name, reason in failed.items()],
+        "successfulExecutions": [trigger["name"] for trigger in requested_triggers if trigger["name"] not in failures],
+        "failedExecutions": [{"trigger": name, "failureMessage": reason} for name, reason in failures.items()],
     }
 
 
@@ -315,7 +327,7 @@ OPERATIONS: Mapping[str, Operation] = {
     "TagResource": _tag,
     "TestRepositoryTriggers": _test_triggers,
     "UntagResource": _untag,
-    "UpdateRepositoryDescription": _describe,
+    "UpdateRepositoryDescription": _update_description,
     "UpdateRepositoryEncryptionKey": _set_key,
     "UpdateRepositoryName": _rename,
 }

@@ -27,7 +27,7 @@ Result = Mapping[str, Any]
 
 SOURCE = "/gateway/git"
 HEADS = "refs/heads/"
-SHOWN_CHARS_MAX = 256
+ECHO_CHARS_MAX = 256
 """Maximum length of a caller's text in an error message."""
 PATH_BYTES_MAX = 4096
 BRANCH_CHARS_MAX = 256
@@ -37,18 +37,18 @@ THREADS_MAX = 4
 _UNRECORDED = frozenset({"fileContent", "putFiles", "conflictResolution", "content", "commitMessage", "triggers"})
 
 
-class Shared:
+class ApiContext:
     """The state that all API calls of a gateway share."""
 
     def __init__(self, gateway: Gateway) -> None:
         self.gateway = gateway
         self.repositories = client.open_repositories(gateway.process)
-        self.recorder = iam.Recorder(gateway.process, SOURCE)
+        self.recorder = iam.CallRecorder(gateway.process, SOURCE)
         self.threads = asyncio.Semaphore(THREADS_MAX)
 
 
 class Repository(NamedTuple):
-    """The git repository that an API call works on: its name, id, folder and settings."""
+    """The git repository that an API call works on: its name, id, directory and settings."""
 
     name: str
     id: str
@@ -61,18 +61,18 @@ class Repository(NamedTuple):
         return object_database.read_ref(self.path, ref)
 
 
-class Request(iam.ApiCall):
+class CodeCommitRequest(iam.ApiCall):
     """One call of CodeCommit's API, with access to the repositories and the permission checks.
 
-    An operation must check the permission with the method `repository` or `allow` before it reveals anything.
+    An operation must check the permission with the method `require_repository` or `authorize` before it reveals anything.
     """
 
-    def __init__(self, shared: Shared, call: Call, known: Catalog) -> None:
-        super().__init__(shared.gateway.process, call, shared.recorder)
-        self.gateway = shared.gateway
-        self.repositories = shared.repositories
-        self.known = known
-        self._threads = shared.threads
+    def __init__(self, context: ApiContext, call: Call, git_catalog: Catalog) -> None:
+        super().__init__(context.gateway.process, call, context.recorder)
+        self.gateway = context.gateway
+        self.repositories = context.repositories
+        self.catalog = git_catalog
+        self._threads = context.threads
 
     def is_recorded(self, member: str) -> bool:
         """Returns whether the audit trail records the parameter `member`.
@@ -93,46 +93,52 @@ class Request(iam.ApiCall):
     def find(self, name: str) -> Repository | None:
         """Returns a repository if it exists. Checks no permission."""
         try:
-            repository_id = self.repositories.id_of(name)
-            return Repository(name, repository_id, self.repositories.path(name), self.known.repository(repository_id))
+            repository_id = self.repositories.get_id(name)
+            return Repository(name, repository_id, self.repositories.path(name), self.catalog.repository(repository_id))
         except (client.RepositoryNotFoundError, client.RepositoryNameError):
             return None
 
-    async def allow_repository(self, name: str, *, action: str = "", ref: str = "") -> Repository | None:
+    async def authorize_repository(self, name: str, *, action: str = "", ref: str = "") -> Repository | None:
         """Checks that the caller may do `action` on the repository `name` and, if `ref` is given, on that git ref.
 
         Returns the repository, or None if it does not exist.
         """
-        found = self.find(name)
-        tags = found.settings.get("tags", {}) if found else {}
-        await self.allow(access.arn(name), action=action, tags=tags, context={access.REFERENCES: (ref,)} if ref else {})
-        return found
+        repository = self.find(name)
+        tags = repository.settings.get("tags", {}) if repository else {}
+        await self.authorize(
+            access.arn(name), action=action, tags=tags, context={access.REFERENCES: (ref,)} if ref else {}
+        )
+        return repository
 
-    async def repository(self, name: str = "", *, action: str = "", ref: str = "") -> Repository:
+    async def require_repository(self, name: str = "", *, action: str = "", ref: str = "") -> Repository:
         """Returns the repository `name`, after checking the caller's permission for it.
 
         `name` defaults to the call's parameter `repositoryName`. Raises AwsError if the repository does not exist.
         """
-        name = name or self.given["repositoryName"]
-        found = await self.allow_repository(name, action=action, ref=ref)
-        if found is None:
+        name = name or self.parameters["repositoryName"]
+        repository = await self.authorize_repository(name, action=action, ref=ref)
+        if repository is None:
             raise AwsError("RepositoryDoesNotExistException", f"{name} for {account.ACCOUNT}")
-        return found
+        return repository
 
-    async def allow_unprotecting(self, repository: Repository, ref: str = "") -> None:
+    async def authorize_unprotecting(self, repository: Repository, ref: str = "") -> None:
         """Checks the permission for a change that could get around the protection of `ref` (default: of any ref).
 
         If a protection applies, the caller needs the permission to remove it.
         """
-        known = self.known
-        if protection.of_ref(known, repository.id, ref) if ref else protection.of_repository(known, repository.id):
-            await self.allow_repository(repository.name, action=protection.PROTECT)
+        git_catalog = self.catalog
+        if (
+            protection.find_for_ref(git_catalog, repository.id, ref)
+            if ref
+            else protection.list_for_repository(git_catalog, repository.id)
+        ):
+            await self.authorize_repository(repository.name, action=protection.PROTECT)
 
     async def with_objects(self, repository: Repository, work: Callable[[ObjectDatabase], T]) -> T:
         """Calls `work` in a thread, with the git object database of `repository`. Returns its result."""
 
         def run() -> T:
-            with object_database.opened(self.repositories, repository.name) as objects:
+            with object_database.open_database(self.repositories, repository.name) as objects:
                 return work(objects)
 
         async with self._threads:
@@ -140,12 +146,12 @@ class Request(iam.ApiCall):
 
     # Changes. The audit record is written first, so every change has one.
 
-    async def commit(self, *changes: catalog.Change, **noted: str) -> None:
+    async def commit(self, *changes: catalog.Change, **audit_details: str) -> None:
         """Records this API call in the audit trail, and then stores `changes` in the catalog.
 
         The keyword arguments are added to the audit record as details.
         """
-        await self.record(noted=noted)
+        await self.record(details=audit_details)
         await catalog.STORE.write(self.process, *changes)
 
     async def change_settings(self, repository: Repository, **settings: object) -> Repository:
@@ -154,10 +160,10 @@ class Request(iam.ApiCall):
         await self.commit((catalog.REPOSITORY, repository.id, document))
         return repository._replace(settings=document)
 
-    async def check_move(self, repository: Repository, ref: str, change: protection.Change) -> None:
-        """Raises RefusedError if `ref` may not be changed in this way, for example because it is protected.
+    async def check_move(self, repository: Repository, ref: str, change: protection.RefChange) -> None:
+        """Raises RejectedError if `ref` may not be changed in this way, for example because it is protected.
 
-        Call it before storing git objects, so that a refused change stores none.
+        Call it before storing git objects, so that a rejected change stores none.
         """
         await refs.check(self.process, self.call.principal, repository.name, ref, change)
 
@@ -168,13 +174,13 @@ class Request(iam.ApiCall):
         old: str,
         new: str,
         *,
-        change: protection.Change | None = None,
-        moved: AwsError | None = None,
+        change: protection.RefChange | None = None,
+        conflict_error: AwsError | None = None,
     ) -> None:
         """Records this API call in the audit trail, then moves `ref` from commit `old` to commit `new`.
 
-        An empty id means that the ref does not exist. If the ref is not at `old`, raises the error `moved` (default:
-        ConcurrentReferenceUpdateException). Raises RefusedError, which the client gets as AccessDeniedException, if the
+        An empty id means that the ref does not exist. If the ref is not at `old`, raises the error `conflict_error` (default:
+        ConcurrentReferenceUpdateException). Raises RejectedError, which the client gets as AccessDeniedException, if the
         ref is protected or the repository is archived.
         """
         try:
@@ -186,10 +192,10 @@ class Request(iam.ApiCall):
                 new or NO_COMMIT,
                 principal=self.call.principal,
                 change=change,
-                before=lambda: self.record(noted={"ref": ref, "old": old, "new": new}),
+                on_allowed=lambda: self.record(details={"ref": ref, "old": old, "new": new}),
             )
-        except refs.MovedError:
-            raise moved or AwsError(
+        except refs.RefMovedError:
+            raise conflict_error or AwsError(
                 "ConcurrentReferenceUpdateException",
                 f"The merge cannot be completed because the following branch has been modified: {ref}. Another user "
                 "might have modified this branch while the merge was in progress. Wait a few minutes, and then try again.",
@@ -209,58 +215,56 @@ class Request(iam.ApiCall):
         """Returns one page of `items`, with CodeCommit's default page size and error code."""
         return super().page(member, items, size=size, cursor=cursor, code=code)
 
-    def page_size(self, member: str, limit: int, code: str = "InvalidMaxResultsException") -> int:
+    def parse_page_size(self, member: str, limit: int, code: str = "InvalidMaxResultsException") -> int:
         """Returns the page size that the request asks for in its parameter `member`; the default is `limit`.
 
         Raises AwsError with `code` unless the size is from 1 to `limit`.
         """
-        size: int = self.given.get(member, limit)
+        size: int = self.parameters.get(member, limit)
         if not 1 <= size <= limit:
             raise AwsError(code, f"{member} is {size}; expected 1 to {limit}")
         return size
 
 
-Operation = Callable[[Request], Awaitable[Result]]
+Operation = Callable[[CodeCommitRequest], Awaitable[Result]]
 
 
-def commit_of(objects: ObjectDatabase, specifier: str) -> Commit:
+def resolve_commit(objects: ObjectDatabase, specifier: str) -> Commit:
     """Returns the commit that `specifier` names: a commit id, a branch, a tag or a full ref. Raises AwsError."""
     if not specifier:
         raise AwsError("InvalidCommitException", "The commit specifier is empty; expected an id, a branch or a tag")
-    found = objects.resolve(specifier)
-    if found is None:
+    commit = objects.resolve(specifier)
+    if commit is None:
         raise AwsError(
             "CommitDoesNotExistException",
-            f"AWS CodeCommit could not find the commit specifier {specifier[:SHOWN_CHARS_MAX]}. Either the specifier "
+            f"AWS CodeCommit could not find the commit specifier {specifier[:ECHO_CHARS_MAX]}. Either the specifier "
             "does not exist, or the commit has not yet been pushed to the remote repository.",
         )
-    return found
+    return commit
 
 
-def object_id(text: str, code: str) -> str:
+def parse_object_id(text: str, code: str) -> str:
     """Returns `text` in lower case if it is a full git object id. Otherwise raises AwsError with `code`."""
     if not OID.fullmatch(text.lower()):
-        raise AwsError(code, f"{text[:SHOWN_CHARS_MAX]} is not a valid git object ID")
+        raise AwsError(code, f"{text[:ECHO_CHARS_MAX]} is not a valid git object ID")
     return text.lower()
 
 
-def branch_ref(name: str, code: str = "InvalidBranchNameException") -> str:
+def parse_branch_ref(name: str, code: str = "InvalidBranchNameException") -> str:
     """Returns the full ref for a short or full branch name. Raises AwsError with `code` for an invalid name."""
     if not name:
         raise AwsError(code, "Branch name cannot be empty")
-    short = name.removeprefix(HEADS)
-    is_ambiguous = short == "HEAD" or short.startswith(("-", "refs/")) or OID.fullmatch(short)
-    if is_ambiguous or len(short) > BRANCH_CHARS_MAX or not object_database.is_ref_name(HEADS + short):
-        raise AwsError(
-            code, f"{name[:SHOWN_CHARS_MAX]!r} is not a valid branch name; see git check-ref-format --branch"
-        )
-    return HEADS + short
+    short_name = name.removeprefix(HEADS)
+    is_ambiguous = short_name == "HEAD" or short_name.startswith(("-", "refs/")) or OID.fullmatch(short_name)
+    if is_ambiguous or len(short_name) > BRANCH_CHARS_MAX or not object_database.is_ref_name(HEADS + short_name):
+        raise AwsError(code, f"{name[:ECHO_CHARS_MAX]!r} is not a valid branch name; see git check-ref-format --branch")
+    return HEADS + short_name
 
 
-def path_of(text: str, *, may_be_root: bool = False) -> str:
+def parse_path(text: str, *, may_be_root: bool = False) -> str:
     """Returns the file path `text` without slashes at its ends. Raises AwsError if the path is invalid.
 
-    The repository's root folder is valid only if `may_be_root` is True. Its path is the empty string.
+    The repository's root directory is valid only if `may_be_root` is True. Its path is the empty string.
     """
     path = text.strip("/")
     if may_be_root and path in ("", "."):
@@ -270,6 +274,6 @@ def path_of(text: str, *, may_be_root: bool = False) -> str:
     if {"", ".", ".."} & set(path.split("/")) or "\0" in path or len(path.encode(errors="replace")) > PATH_BYTES_MAX:
         raise AwsError(
             "InvalidPathException",
-            f"{text[:SHOWN_CHARS_MAX]!r} is not a valid path; expected up to {PATH_BYTES_MAX} bytes without . and ..",
+            f"{text[:ECHO_CHARS_MAX]!r} is not a valid path; expected up to {PATH_BYTES_MAX} bytes without . and ..",
         )
     return path

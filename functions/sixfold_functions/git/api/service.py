@@ -25,7 +25,7 @@ from sixfold_functions.git.api import (
     pull_requests,
     repositories,
 )
-from sixfold_functions.git.api.request import Operation, Request, Result, Shared
+from sixfold_functions.git.api.request import ApiContext, CodeCommitRequest, Operation, Result
 from sixfold_functions.git.object_database import PathConflictError, UnsafeObjectError
 from sixfold_functions.git.storage import command
 from sixfold_functions.iam import client as iam
@@ -79,34 +79,36 @@ _CHECKED_LATER = frozenset({"approvalRuleContent", "branchName", "defaultBranchN
 
 def register(gateway: Gateway) -> None:
     """Adds the API of AWS CodeCommit to a gateway. Nothing is loaded or read before the first request."""
-    shared = Shared(gateway)
+    context = ApiContext(gateway)
 
-    async def answer(call: Call) -> Result:
-        return await _answer(shared, call)
+    async def handle(call: Call) -> Result:
+        return await _handle_call(context, call)
 
     addresses = (Address("json", "CodeCommit_20150413"),)
-    handlers = dict.fromkeys(OPERATIONS, answer)
-    gateway.aws.append(Service("codecommit", handlers, addresses=addresses, validates=True, takes_files=True))
+    handlers = dict.fromkeys(OPERATIONS, handle)
+    gateway.aws.append(Service("codecommit", handlers, addresses=addresses, validates=True, allows_large_bodies=True))
 
 
-async def _answer(shared: Shared, call: Call) -> Result:
-    process, model = shared.gateway.process, service.service(call.service).operation_model(call.operation)
-    iam.caller_of(call, int(process.clock.now()))  # refuses an unknown caller before the parameters are checked
+async def _handle_call(context: ApiContext, call: Call) -> Result:
+    process, model = context.gateway.process, service.load_model(call.service).operation_model(call.operation)
+    iam.get_caller_session(
+        call, int(process.clock.now())
+    )  # rejects an unknown caller before the parameters are checked
     _validate(model, model.input_shape, call.parameters, "")
-    changes = not call.operation.startswith(_READING)
-    locked = changes and call.operation not in _UNLOCKED
-    async with catalog.STORE.changing(process) if locked else contextlib.nullcontext() as current:
-        request = Request(shared, call, current or await catalog.STORE.read(process))
+    is_write = not call.operation.startswith(_READING)
+    needs_lock = is_write and call.operation not in _UNLOCKED
+    async with catalog.STORE.lock(process) if needs_lock else contextlib.nullcontext() as locked_catalog:
+        request = CodeCommitRequest(context, call, locked_catalog or await catalog.STORE.read(process))
         try:
             result = await _run(request, model)
-        except AwsError as refusal:
-            if changes or refusal.code == "AccessDeniedException":
-                await request.record(refusal)
+        except AwsError as rejection:
+            if is_write or rejection.code == "AccessDeniedException":
+                await request.record(rejection)
             raise
-    return validation.shaped_answer(model.output_shape, result)
+    return validation.filter_output(model.output_shape, result)
 
 
-async def _run(request: Request, model: OperationModel) -> Result:
+async def _run(request: CodeCommitRequest, model: OperationModel) -> Result:
     """Runs the operation, and translates git's and the storage's errors to CodeCommit's error codes."""
     try:
         return await OPERATIONS[model.name](request)
@@ -114,32 +116,32 @@ async def _run(request: Request, model: OperationModel) -> Result:
         raise AwsError("RepositoryDoesNotExistException", str(error)) from None
     except client.RepositoryNameError as error:
         raise AwsError("InvalidRepositoryNameException", str(error)) from None
-    except refs.RefusedError as error:
+    except refs.RefRejectedError as error:
         raise AwsError("AccessDeniedException", str(error)) from None
     except command.GitMissingError as error:  # not a server error, which clients would retry
         raise AwsError("ManualMergeRequiredException", str(error)) from None
     except UnsafeObjectError as error:
-        raise AwsError("InvalidPathException", f"Git refuses the change, as it would in a push: {error}") from None
+        raise AwsError("InvalidPathException", f"Git rejects the change, as it would in a push: {error}") from None
     except PathConflictError as error:
         raise AwsError("InvalidPathException", str(error)) from None
     except client.TooLargeError as error:
         codes = ("FileTooLarge", "MaximumFileContentToLoadExceeded", "FolderContentSizeLimitExceeded")
-        raise AwsError(_declared(model, *codes) or "FileTooLargeException", str(error)) from None
+        raise AwsError(_find_declared_code(model, *codes) or "FileTooLargeException", str(error)) from None
 
 
-def _declared(model: OperationModel, *codes: str) -> str:
+def _find_declared_code(model: OperationModel, *codes: str) -> str:
     """Returns the first of the error `codes` that AWS declares for the operation `model`; empty if there is none.
 
     The suffix `Exception` is added to each code, also in the result.
     """
-    known = {each.name for each in model.error_shapes}
-    return next((f"{code}Exception" for code in codes if f"{code}Exception" in known), "")
+    declared_codes = {shape.name for shape in model.error_shapes}
+    return next((f"{code}Exception" for code in codes if f"{code}Exception" in declared_codes), "")
 
 
-def _refusal(model: OperationModel, member: str, message: str, *forms: str) -> AwsError:
+def _validation_error(model: OperationModel, member: str, message: str, *forms: str) -> AwsError:
     subjects = _SUBJECTS.get(member, (member[:1].upper() + member[1:],))
     codes = [form.format(subject) for form in forms for subject in subjects]
-    return AwsError(_declared(model, *codes) or f"{codes[0]}Exception", message)
+    return AwsError(_find_declared_code(model, *codes) or f"{codes[0]}Exception", message)
 
 
 def _validate(model: OperationModel, shape: Shape, value: Any, member: str) -> None:
@@ -150,12 +152,14 @@ def _validate(model: OperationModel, shape: Shape, value: Any, member: str) -> N
     if isinstance(shape, StructureShape):
         for name in (*shape.required_members, *_ALSO_REQUIRED.get(model.name, ())):
             if value.get(name) is None:
-                raise _refusal(model, name, f"{name} is missing; the operation requires it", "{}Required", "Invalid{}")
-        for name, each in value.items():
-            if not isinstance(each, bytes):  # operations check the sizes of files
-                _validate(model, shape.members[name], each, name)
+                raise _validation_error(
+                    model, name, f"{name} is missing; the operation requires it", "{}Required", "Invalid{}"
+                )
+        for name, member_value in value.items():
+            if not isinstance(member_value, bytes):  # operations check the sizes of files
+                _validate(model, shape.members[name], member_value, name)
     elif isinstance(shape, ListShape) and isinstance(shape.member, StructureShape):
-        for each in value:
-            _validate(model, shape.member, each, member)
-    elif member not in _CHECKED_LATER and (problem := validation.violation(shape, value, member)):
-        raise _refusal(model, member, problem, "Invalid{}")
+        for element in value:
+            _validate(model, shape.member, element, member)
+    elif member not in _CHECKED_LATER and (problem := validation.describe_violation(shape, value, member)):
+        raise _validation_error(model, member, problem, "Invalid{}")

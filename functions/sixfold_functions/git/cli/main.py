@@ -31,11 +31,11 @@ app.add_typer(ssh_keys.app, name="ssh-key")
 NameArgument = Annotated[str, typer.Argument(help="Name of the repository.")]
 
 
-def _repositories(ctx: typer.Context) -> GitRepositories:
+def _open_repositories(ctx: typer.Context) -> GitRepositories:
     return GitRepositories(base.settings(ctx).data_dir)
 
 
-def _clone_url(ctx: typer.Context, name: str) -> str | None:
+def _get_clone_url(ctx: typer.Context, name: str) -> str | None:
     url = system_file.gateway_url(base.settings(ctx).data_dir)
     return f"{url}/git/{name}" if url else None
 
@@ -54,8 +54,8 @@ def create(
 
     Example:  sixfold git create web
     """
-    path = base.run(_repositories(ctx).create(name, branch=branch, fast_forward_only=fast_forward_only))
-    url = _clone_url(ctx, name)
+    path = base.run(_open_repositories(ctx).create(name, branch=branch, fast_forward_only=fast_forward_only))
+    url = _get_clone_url(ctx, name)
     advice = (
         f"to push to it from a working copy, first run: sixfold git setup . --remote {name}"
         if url
@@ -74,26 +74,26 @@ def list_(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
 
     Example:  sixfold git list
     """
-    repositories = _repositories(ctx)
+    repositories = _open_repositories(ctx)
     rows: list[dict[str, Any]] = [
-        {"name": name, "clone_url": _clone_url(ctx, name), "refs": _public(repositories.refs(name))}
+        {"name": name, "clone_url": _get_clone_url(ctx, name), "refs": _filter_public_refs(repositories.refs(name))}
         for name in repositories.names()
     ]
 
-    def table() -> Table:
-        drawn = Table("repository", "branches", "tags", "clone")
+    def render_table() -> Table:
+        table = Table("repository", "branches", "tags", "clone")
         for row in rows:
             heads = [ref.removeprefix("refs/heads/") for ref in row["refs"] if ref.startswith("refs/heads/")]
             tags = sum(ref.startswith("refs/tags/") for ref in row["refs"])
-            drawn.add_row(
+            table.add_row(
                 row["name"], ", ".join(heads[:5]) or "(empty)", str(tags), row["clone_url"] or "(not running)"
             )
-        return drawn
+        return table
 
-    output.show(rows, as_json=as_json, render=table)
+    output.show(rows, as_json=as_json, render=render_table)
 
 
-def _public(refs: dict[str, str]) -> dict[str, str]:
+def _filter_public_refs(refs: dict[str, str]) -> dict[str, str]:
     return {ref: oid for ref, oid in refs.items() if not ref.startswith(reflog.SERVER_REFS)}
 
 
@@ -110,19 +110,19 @@ def log(
     Example:  sixfold git log web main -n 5
     """
     try:
-        commits = _repositories(ctx).log(name, revision, entries_max=limit)
+        commits = _open_repositories(ctx).log(name, revision, entries_max=limit)
     except errors.SixfoldError as error:
         output.fail(error)
 
-    def table() -> Table:
-        drawn = Table("commit", "when", "author", "subject")
-        for each in commits:
-            when = datetime.datetime.fromtimestamp(each.authored_at_ms / 1000, datetime.UTC)
-            written = map(output.literal, (each.author, each.subject))
-            drawn.add_row(each.commit[:12], f"{when:%Y-%m-%d %H:%M}", *written)
-        return drawn
+    def render_table() -> Table:
+        table = Table("commit", "when", "author", "subject")
+        for commit in commits:
+            authored_at = datetime.datetime.fromtimestamp(commit.authored_at_ms / 1000, datetime.UTC)
+            cells = map(output.escape_markup, (commit.author, commit.subject))
+            table.add_row(commit.commit[:12], f"{authored_at:%Y-%m-%d %H:%M}", *cells)
+        return table
 
-    output.show(commits, as_json=as_json, render=table)
+    output.show(commits, as_json=as_json, render=render_table)
 
 
 @app.command("clone-url")
@@ -137,18 +137,18 @@ def clone_url(
     Example:  sixfold git clone-url web
     """
     try:
-        _repositories(ctx).path(name)
+        _open_repositories(ctx).path(name)
     except errors.SixfoldError as error:
         output.fail(error)
-    url = f"{base.run(ssh_keys.ssh_server(ctx))['url']}/git/{name}" if ssh else _clone_url(ctx, name)
+    url = f"{base.run(ssh_keys.describe_ssh_server(ctx))['url']}/git/{name}" if ssh else _get_clone_url(ctx, name)
     if url is None:
         output.fail(
             errors.UsageError(
-                "no gateway is running for this data folder; start it with `sixfold up`, or check --data-dir"
+                "no gateway is running for this data directory; start it with `sixfold up`, or check --data-dir"
             )
         )
     if as_json:
-        output.line({"name": name, "clone_url": url})
+        output.print_json({"name": name, "clone_url": url})
     else:
         sys.stdout.write(url + "\n")
 
@@ -175,21 +175,21 @@ def login(
     if access_key is None:
         import botocore.session
 
-        found = botocore.session.Session().get_credentials()
-        if found is None:
+        aws_credentials = botocore.session.Session().get_credentials()
+        if aws_credentials is None:
             output.fail(
                 errors.UsageError(
                     "no access key found; set --access-key, or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
                 )
             )
-        access_key, secret = found.access_key, f"{found.secret_key}\n{found.token or ''}"
+        access_key, secret = aws_credentials.access_key, f"{aws_credentials.secret_key}\n{aws_credentials.token or ''}"
     else:
         secret = typer.prompt("Secret access key", hide_input=True, err=True)
-    folder = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config") / "sixfold" / "git"
-    path = folder / f"{re.sub(r'[^A-Za-z0-9.-]', '_', url)}.secret"
-    private_files.make_folder(folder)
+    directory = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config") / "sixfold" / "git"
+    path = directory / f"{re.sub(r'[^A-Za-z0-9.-]', '_', url)}.secret"
+    private_files.make_directory(directory)
     private_files.replace(path, secret.encode())
-    _configure(["--global"], _credential(url, access_key, path))
+    _configure(["--global"], _build_credential_config(url, access_key, path))
     output.show(
         {"url": url, "access_key": access_key, "secret_file": str(path)},
         as_json=as_json,
@@ -199,7 +199,7 @@ def login(
     )
 
 
-def _credential(url: str, access_key: str, secret_file: Path) -> list[list[str]]:
+def _build_credential_config(url: str, access_key: str, secret_file: Path) -> list[list[str]]:
     """Returns git's credential settings for `url`.
 
     A password is valid for one repository, so git must send the repository's path to the helper.
@@ -208,7 +208,7 @@ def _credential(url: str, access_key: str, secret_file: Path) -> list[list[str]]
     # The empty value disables the user's own helpers (a keyring, a plain file), which would store the password.
     return [
         ["--replace-all", f"{key}.helper", ""],
-        ["--add", f"{key}.helper", credential_helper.helper(url, access_key, str(secret_file))],
+        ["--add", f"{key}.helper", credential_helper.build_helper_command(url, access_key, str(secret_file))],
         [f"{key}.useHttpPath", "true"],
         [f"http.{url}.proactiveAuth", "basic"],  # git 2.46 and later then omit the first request, which gets 401
     ]
@@ -217,7 +217,7 @@ def _credential(url: str, access_key: str, secret_file: Path) -> list[list[str]]
 @app.command()
 def setup(
     ctx: typer.Context,
-    folder: Annotated[
+    directory: Annotated[
         Path | None, typer.Argument(help="Working copy to configure. Default: only print the settings.")
     ] = None,
     name: Annotated[
@@ -237,34 +237,40 @@ def setup(
         output.fail(
             errors.UsageError(f"no gateway is running for {data_dir}; start it with `sixfold up`, or check --data-dir")
         )
-    changes = _credential(url, credential_helper.OPERATOR, data_dir / credentials.FOLDER / credentials.BOOTSTRAP)
+    changes = _build_credential_config(
+        url, credential_helper.OPERATOR, data_dir / credentials.DIRECTORY / credentials.BOOTSTRAP
+    )
     if name is not None:
         changes.append(["remote.sixfold.url", f"{url}/git/{name}"])
         changes.append(["--replace-all", "remote.sixfold.fetch", "+refs/heads/*:refs/remotes/sixfold/*"])
-    if folder is not None:
-        _configure(["-C", str(folder)], changes)
+    if directory is not None:
+        _configure(["-C", str(directory)], changes)
     remote = f"{url}/git/{name}" if name is not None else None
     if as_json:
-        words = [["git", "config", *change] for change in changes]
-        output.line({"folder": str(folder) if folder else None, "remote": remote, "commands": words})
-    elif folder is None:
+        commands = [["git", "config", *change] for change in changes]
+        output.print_json({"directory": str(directory) if directory else None, "remote": remote, "commands": commands})
+    elif directory is None:
         sys.stdout.writelines(f"git config {shlex.join(change)}\n" for change in changes)
     else:
         push = f"; to push to {remote}: git push sixfold HEAD:main" if remote else ""
-        sys.stdout.write(f"git in {folder} now authenticates to {url} as the operator{push}\n")
+        sys.stdout.write(f"git in {directory} now authenticates to {url} as the operator{push}\n")
 
 
-def _configure(where: list[str], changes: list[list[str]]) -> None:
-    """Runs `git config` for each change. The argument `where` selects the configuration: `-C FOLDER` or `--global`."""
+def _configure(scope_args: list[str], changes: list[list[str]]) -> None:
+    """Runs `git config` for each change. The argument `scope_args` selects the configuration: `-C DIRECTORY` or `--global`."""
     for change in changes:
-        words = ["git", "config", *where, *change] if where == ["--global"] else ["git", *where, "config", *change]
-        done = subprocess.run(words, capture_output=True, text=True, check=False)
-        if done.returncode:
-            hint = "" if where == ["--global"] else "; check that the folder is a working copy"
-            output.fail(errors.UsageError(f"`{shlex.join(words[:4])} …` failed: {done.stderr.strip()}{hint}"))
+        args = (
+            ["git", "config", *scope_args, *change]
+            if scope_args == ["--global"]
+            else ["git", *scope_args, "config", *change]
+        )
+        completed = subprocess.run(args, capture_output=True, text=True, check=False)
+        if completed.returncode:
+            hint = "" if scope_args == ["--global"] else "; check that the directory is a working copy"
+            output.fail(errors.UsageError(f"`{shlex.join(args[:4])} …` failed: {completed.stderr.strip()}{hint}"))
 
 
-# Commands that change a repository. They work in the data folder, as the operator.
+# Commands that change a repository. They work in the data directory, as the operator.
 
 
 @app.command()
@@ -278,7 +284,7 @@ def rename(
 
     Example:  sixfold git rename web shop
     """
-    base.run(_repositories(ctx).rename(name, new_name))
+    base.run(_open_repositories(ctx).rename(name, new_name))
     text = f"Renamed {name} to [bold]{new_name}[/bold]; change the remotes, IAM policies and pipelines that name it"
     output.show({"name": new_name, "old_name": name}, as_json=as_json, render=lambda: text)
 
@@ -297,15 +303,15 @@ def delete(
     from sixfold_functions.git import catalog
 
     async def run() -> None:
-        repositories = _repositories(ctx)
+        repositories = _open_repositories(ctx)
         if not force and repositories.refs(name):
             raise errors.UsageError(
                 f"repository '{name}' has commits; add --force to delete them, or keep them: sixfold git archive {name}"
             )
-        async with base.process(ctx, [GitCatalogChanged]) as process, catalog.STORE.changing(process) as known:
-            repository_id = repositories.id_of(name)
+        async with base.process(ctx, [GitCatalogChanged]) as process, catalog.STORE.lock(process) as git_catalog:
+            repository_id = repositories.get_id(name)
             await repositories.delete(name)
-            await catalog.STORE.write(process, *known.deletions(repository_id))
+            await catalog.STORE.write(process, *git_catalog.deletions(repository_id))
 
     base.run(run())
     output.show({"name": name}, as_json=as_json, render=lambda: f"Deleted repository {name}")
@@ -334,13 +340,17 @@ def unarchive(ctx: typer.Context, name: NameArgument, as_json: output.JsonOption
 async def _set_archived(ctx: typer.Context, name: str, *, archived: bool) -> None:
     from sixfold_functions.git import catalog
 
-    repositories = _repositories(ctx)
-    repository_id = repositories.id_of(name)
-    async with base.process(ctx, [GitCatalogChanged]) as process, catalog.STORE.changing(process) as known:
-        changed = {**known.repository(repository_id), "archived": archived, "lastModifiedDate": process.clock.now()}
-        await catalog.STORE.write(process, (catalog.REPOSITORY, repository_id, changed))
+    repositories = _open_repositories(ctx)
+    repository_id = repositories.get_id(name)
+    async with base.process(ctx, [GitCatalogChanged]) as process, catalog.STORE.lock(process) as git_catalog:
+        settings = {
+            **git_catalog.repository(repository_id),
+            "archived": archived,
+            "lastModifiedDate": process.clock.now(),
+        }
+        await catalog.STORE.write(process, (catalog.REPOSITORY, repository_id, settings))
     if archived:
-        async with repositories.writing(name, exclusive=True):
+        async with repositories.lock_for_writing(name, exclusive=True):
             pass  # getting the lock waits for pushes that are still running
 
 
@@ -358,14 +368,18 @@ def default_branch(
     from sixfold_functions.git import catalog
 
     async def run() -> str:
-        repositories = _repositories(ctx)
+        repositories = _open_repositories(ctx)
         if branch is not None:
-            repository_id = repositories.id_of(name)
+            repository_id = repositories.get_id(name)
             async with base.process(ctx, [GitCatalogChanged]) as process:
                 if (await catalog.STORE.read(process)).repository(repository_id).get("archived"):
                     raise errors.UsageError(f"repository '{name}' is archived; first run: sixfold git unarchive {name}")
             await repositories.set_default_branch(name, branch)
         return repositories.default_branch(name)
 
-    current = base.run(run())
-    output.show({"name": name, "default_branch": current}, as_json=as_json, render=lambda: output.literal(current))
+    current_branch = base.run(run())
+    output.show(
+        {"name": name, "default_branch": current_branch},
+        as_json=as_json,
+        render=lambda: output.escape_markup(current_branch),
+    )

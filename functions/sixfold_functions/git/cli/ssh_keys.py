@@ -39,21 +39,21 @@ def add(
     """
 
     async def run() -> dict[str, Any]:
-        body = await asyncio.to_thread(_public_key_in, file)
-        row = _row(
-            (await _Iam(ctx).call("upload_ssh_public_key", UserName=user, SSHPublicKeyBody=body))["SSHPublicKey"]
+        body = await asyncio.to_thread(_read_public_key, file)
+        row = _to_row(
+            (await _IamClient(ctx).call("upload_ssh_public_key", UserName=user, SSHPublicKeyBody=body))["SSHPublicKey"]
         )
         try:
-            return {**row, **await ssh_server(ctx)}
+            return {**row, **await describe_ssh_server(ctx)}
         except errors.SixfoldError as error:
             raise errors.SixfoldError(f"key {row['key_id']} is added, but {error}") from error
 
-    added = base.run(run())
+    added_key = base.run(run())
     text = (
-        f"Added key {added['key_id']} to user {user}; to clone a repository: git clone {added['url']}/git/NAME\n"
-        f"The server's key has the fingerprint {_fingerprint(added['host_key'])}"
+        f"Added key {added_key['key_id']} to user {user}; to clone a repository: git clone {added_key['url']}/git/NAME\n"
+        f"The server's key has the fingerprint {_fingerprint(added_key['host_key'])}"
     )
-    output.show(added, as_json=as_json, render=lambda: Text(text))
+    output.show(added_key, as_json=as_json, render=lambda: Text(text))
 
 
 @app.command("list")
@@ -64,21 +64,23 @@ def list_(ctx: typer.Context, user: UserArgument, as_json: output.JsonOption = F
     """
 
     async def run() -> list[dict[str, Any]]:
-        iam, rows = _Iam(ctx), []
-        for each in (await iam.call("list_ssh_public_keys", UserName=user))["SSHPublicKeys"]:
-            named = {"UserName": user, "SSHPublicKeyId": each["SSHPublicKeyId"]}
-            rows.append(_row((await iam.call("get_ssh_public_key", **named, Encoding="SSH"))["SSHPublicKey"]))
+        iam, rows = _IamClient(ctx), []
+        for key in (await iam.call("list_ssh_public_keys", UserName=user))["SSHPublicKeys"]:
+            key_parameters = {"UserName": user, "SSHPublicKeyId": key["SSHPublicKeyId"]}
+            rows.append(
+                _to_row((await iam.call("get_ssh_public_key", **key_parameters, Encoding="SSH"))["SSHPublicKey"])
+            )
         return rows
 
     rows = base.run(run())
 
-    def table() -> Table:
-        drawn = Table("key", "status", "fingerprint", "comment")
+    def render_table() -> Table:
+        table = Table("key", "status", "fingerprint", "comment")
         for row in rows:
-            drawn.add_row(row["key_id"], row["status"], row["fingerprint"], output.literal(row["comment"]))
-        return drawn
+            table.add_row(row["key_id"], row["status"], row["fingerprint"], output.escape_markup(row["comment"]))
+        return table
 
-    output.show(rows, as_json=as_json, render=table)
+    output.show(rows, as_json=as_json, render=render_table)
 
 
 @app.command()
@@ -88,47 +90,47 @@ def remove(
     key: Annotated[str, typer.Argument(help="Id of the key (APKA…).")],
     as_json: output.JsonOption = False,
 ) -> None:
-    """Remove an SSH key. It is refused at once, also in connections that are open.
+    """Remove an SSH key. It is rejected at once, also in connections that are open.
 
     Example:  sixfold git ssh-key remove alice APKAOGQPS2MNN5AP24J6
     """
 
     async def run() -> None:
-        await _Iam(ctx).call("delete_ssh_public_key", UserName=user, SSHPublicKeyId=key)
+        await _IamClient(ctx).call("delete_ssh_public_key", UserName=user, SSHPublicKeyId=key)
 
     base.run(run())
     output.show({"user": user, "key_id": key}, as_json=as_json, render=lambda: f"Removed key {key} of user {user}")
 
 
-async def ssh_server(ctx: typer.Context) -> dict[str, str]:
+async def describe_ssh_server(ctx: typer.Context) -> dict[str, str]:
     """Returns the `url` and the public `host_key` of the SSH server. Raises SixfoldError if it does not run."""
     async with await base.gateway_client(ctx) as http:
-        answer = await http.get("/git-ssh")
-    found: dict[str, str] = answer.json()
-    if answer.status_code != 200:
-        raise errors.SixfoldError(found.get("error") or answer.text[:500])
-    return found
+        response = await http.get("/git-ssh")
+    body: dict[str, str] = response.json()
+    if response.status_code != 200:
+        raise errors.SixfoldError(body.get("error") or response.text[:500])
+    return body
 
 
-class _Iam:
+class _IamClient:
     """A client for the IAM API of the running gateway. Creating it raises UsageError if no gateway runs."""
 
     def __init__(self, ctx: typer.Context) -> None:
         import botocore.config
         import botocore.session
 
-        folder = base.settings(ctx).data_dir
-        url = system_file.gateway_url(folder)
+        directory = base.settings(ctx).data_dir
+        url = system_file.gateway_url(directory)
         if url is None:
             raise errors.UsageError(
-                f"no gateway is running for {folder}; start it with `sixfold up`, or check --data-dir"
+                f"no gateway is running for {directory}; start it with `sixfold up`, or check --data-dir"
             )
         self._client = botocore.session.Session().create_client(
             "iam",
             endpoint_url=url,
             region_name=credential_helper.REGION,
             aws_access_key_id=credential_helper.OPERATOR,
-            aws_secret_access_key=credentials.token(folder / credentials.FOLDER / credentials.BOOTSTRAP),
+            aws_secret_access_key=credentials.read_token(directory / credentials.DIRECTORY / credentials.BOOTSTRAP),
             config=botocore.config.Config(retries={"total_max_attempts": 1}, proxies={}),
         )
 
@@ -145,10 +147,10 @@ class _Iam:
             raise errors.SixfoldError(f"cannot call IAM: {error}; check the gateway with `sixfold status`") from error
 
 
-def _public_key_in(file: Path) -> str:
+def _read_public_key(file: Path) -> str:
     try:
-        with file.open(errors="replace") as opened:
-            text = opened.read(KEY_BYTES_MAX)
+        with file.open(errors="replace") as stream:
+            text = stream.read(KEY_BYTES_MAX)
     except OSError as error:
         raise errors.UsageError(f"cannot read {file}: {error.strerror}; check the path") from error
     if "PRIVATE KEY" in text or not text.strip():
@@ -156,7 +158,7 @@ def _public_key_in(file: Path) -> str:
     return text.encode("latin-1", errors="replace").decode("latin-1")  # IAM's API has no other characters
 
 
-def _row(key: dict[str, Any]) -> dict[str, Any]:
+def _to_row(key: dict[str, Any]) -> dict[str, Any]:
     body = key["SSHPublicKeyBody"]
     return {
         "user": key["UserName"],

@@ -34,7 +34,7 @@ class _Content(msgspec.Struct, rename="pascal", forbid_unknown_fields=True):
     destination_references: Annotated[list[_Text], msgspec.Meta(max_length=100)] = []
 
 
-def normalized(content: str) -> str:
+def normalize(content: str) -> str:
     """Returns a rule's content without white space, as AWS stores it.
 
     Raises msgspec.ValidationError if it is not a valid rule, and msgspec.DecodeError if it is not JSON.
@@ -52,16 +52,16 @@ def sha256(content: str) -> str:
     return hashlib.sha256(content.encode()).hexdigest()
 
 
-def templates_of(known: Documents, repository_id: str) -> list[Document]:
+def get_templates(catalog: Documents, repository_id: str) -> list[Document]:
     """Returns the approval rule templates that are associated with a repository."""
-    ids = known.all(ASSOCIATION).get(repository_id, {}).get("templateIds", ())
-    return [known.all(TEMPLATE)[each] for each in ids if each in known.all(TEMPLATE)]
+    ids = catalog.all(ASSOCIATION).get(repository_id, {}).get("templateIds", ())
+    return [catalog.all(TEMPLATE)[template_id] for template_id in ids if template_id in catalog.all(TEMPLATE)]
 
 
 def applies(content: str, destination_ref: str) -> bool:
     """Returns whether the approval rule template `content` applies to pull requests into `destination_ref`."""
     patterns = msgspec.json.decode(content, type=_Content).destination_references
-    return not patterns or any(_matches(destination_ref, each) for each in patterns)
+    return not patterns or any(_matches(destination_ref, pattern) for pattern in patterns)
 
 
 def is_satisfied(content: str, approver_arns: Collection[str]) -> bool:
@@ -70,8 +70,9 @@ def is_satisfied(content: str, approver_arns: Collection[str]) -> bool:
     Each statement of the rule needs a number of approvals from its pool, the list of those who may approve.
     """
     return all(
-        sum(_is_member(arn, each.approval_pool_members) for arn in approver_arns) >= each.number_of_approvals_needed
-        for each in msgspec.json.decode(content, type=_Content).statements
+        sum(_is_member(arn, statement.approval_pool_members) for arn in approver_arns)
+        >= statement.number_of_approvals_needed
+        for statement in msgspec.json.decode(content, type=_Content).statements
     )
 
 
@@ -83,7 +84,7 @@ def _is_member(arn: str, pool: list[str]) -> bool:
     *_, account, resource = arn.split(":", 5)
     kind, _, name = resource.partition("/")
     by_name = f"{_BY_NAME}{account}:{name.rpartition('/')[2] if kind == 'user' else name}"
-    return not pool or any(_matches(by_name if each.startswith(_BY_NAME) else arn, each) for each in pool)
+    return not pool or any(_matches(by_name if pattern.startswith(_BY_NAME) else arn, pattern) for pattern in pool)
 
 
 def _matches(text: str, pattern: str) -> bool:

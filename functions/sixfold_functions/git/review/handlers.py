@@ -17,7 +17,7 @@ async def track(event: GitPushed | GitCatalogChanged, ctx: Context) -> None:
     """Updates the open pull requests of a pushed branch, and emits an event for each that is opened, updated or closed."""
     if isinstance(event, GitCatalogChanged):
         # The event is derived from the stored entry, so a crash cannot leave a change without its event.
-        ctx.emit(*_changes_in(event))
+        ctx.emit(*_derive_events(event))
     elif event.ref.startswith("refs/heads/"):
         try:
             await _follow(ctx.process, event)
@@ -28,29 +28,29 @@ async def track(event: GitPushed | GitCatalogChanged, ctx: Context) -> None:
 async def _follow(process: Process, push: GitPushed) -> None:
     repositories = client.GitRepositories(process.data_dir)
 
-    async def followed(known: catalog.Catalog, number: str) -> PullRequest | None:
+    async def follow_pull(git_catalog: catalog.Catalog, number: str) -> PullRequest | None:
         """Updates a pull request from its branches. Returns the pull request if this caused a new event, else None."""
-        if (document := known.all(pull_requests.KIND).get(number)) is None:
+        if (document := git_catalog.all(pull_requests.KIND).get(number)) is None:
             return None
         pull = pull_requests.load(document, push.repository)
         await pull_requests.follow(repositories, pull, round(process.clock.now(), 3))
         return pull if pull.new_events else None
 
-    known = await catalog.STORE.read(process)
-    concerned = [
-        each["id"]
-        for each in pull_requests.of_repository(known, repositories.id_of(push.repository))
-        if each["closedBy"] is None and push.ref in (each["sourceRef"], each["destinationRef"])
+    git_catalog = await catalog.STORE.read(process)
+    pull_ids = [
+        entry["id"]
+        for entry in pull_requests.iter_for_repository(git_catalog, repositories.get_id(push.repository))
+        if entry["closedBy"] is None and push.ref in (entry["sourceRef"], entry["destinationRef"])
     ]
-    for number in concerned:
-        if await followed(known, number):  # check without the lock first, because most are unchanged
-            async with catalog.STORE.changing(process) as current:
-                if pull := await followed(current, number):
-                    await pull_requests.keep(repositories, pull.repository, pull.source_commit)
-                    await catalog.STORE.write(process, *pull.changes())
+    for number in pull_ids:
+        if await follow_pull(git_catalog, number):  # check without the lock first, because most are unchanged
+            async with catalog.STORE.lock(process) as locked_catalog:
+                if pull := await follow_pull(locked_catalog, number):
+                    await pull_requests.pin_commits(repositories, pull.repository, pull.source_commit)
+                    await catalog.STORE.write(process, *pull.take_changes())
 
 
-def _changes_in(event: GitCatalogChanged) -> list[PullRequestChanged]:
+def _derive_events(event: GitCatalogChanged) -> list[PullRequestChanged]:
     if not (event.entry.startswith(f"{pull_requests.KIND}/") and event.document):
         return []
     pull = pull_requests.load(json.loads(event.document))

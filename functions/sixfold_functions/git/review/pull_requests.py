@@ -48,19 +48,19 @@ class Actor(msgspec.Struct, frozen=True):
         return f"{kind}:{name.partition('/')[0].rstrip('.,')}" if kind in ("user", "role") else kind
 
 
-class Merged(msgspec.Struct, frozen=True):
+class PullRequestMerge(msgspec.Struct, frozen=True):
     """A merge of a pull request."""
 
     commit: str
     option: str | None
-    """As in CodeCommit's `mergeOption`; None if somebody merged in a clone and pushed."""
+    """As in CodeCommit's `mergeOption`; None if a user merged in a clone and pushed."""
     by: Actor
 
 
 class PullRequest(msgspec.Struct, kw_only=True, rename="camel", dict=True):
     """A pull request, as an in-memory copy of its stored entry in the catalog.
 
-    Its methods change only this copy, and add events to the pull request's history. The method `changes` returns the
+    Its methods change only this copy, and add events to the pull request's history. The method `take_changes` returns the
     catalog entries that the caller must store.
     """
 
@@ -90,9 +90,9 @@ class PullRequest(msgspec.Struct, kw_only=True, rename="camel", dict=True):
     approvers: list[Actor] = []
     """Who approves the current revision."""
     overrider: Actor | None = None
-    merging: Merged | None = None
+    merging: PullRequestMerge | None = None
     """Stored before a merge moves the destination, so that `follow` can finish the merge after a crash."""
-    merged: Merged | None = None
+    merged: PullRequestMerge | None = None
     events_count: int = 0
 
     def __post_init__(self) -> None:
@@ -116,7 +116,7 @@ class PullRequest(msgspec.Struct, kw_only=True, rename="camel", dict=True):
         commit, option, by = msgspec.structs.astuple(self.merged)
         return {"isMerged": True, "mergedBy": by.arn or None, "mergeCommitId": commit, "mergeOption": option}
 
-    def note(self, kind: str, member: str, actor: Actor, now_s: float, **metadata: Any) -> None:
+    def add_event(self, kind: str, member: str, actor: Actor, now_s: float, **metadata: Any) -> None:
         """Adds an event to the history of the pull request, in the format of CodeCommit's API.
 
         The event's type is `PULL_REQUEST_<kind>`. `metadata` is stored in the event's field `<member>EventMetadata`.
@@ -138,12 +138,12 @@ class PullRequest(msgspec.Struct, kw_only=True, rename="camel", dict=True):
     def close(self, actor: Actor, now_s: float) -> None:
         """Closes the pull request without a merge."""
         self.closed_by, self.merging = actor, None
-        self.note("STATUS_CHANGED", "pullRequestStatusChanged", actor, now_s, pullRequestStatus="CLOSED")
+        self.add_event("STATUS_CHANGED", "pullRequestStatusChanged", actor, now_s, pullRequestStatus="CLOSED")
 
-    def close_as_merged(self, merged: Merged, now_s: float) -> None:
+    def close_as_merged(self, merged: PullRequestMerge, now_s: float) -> None:
         """Closes the pull request as merged. The destination branch must already contain the merge."""
         self.closed_by, self.merging, self.merged = merged.by, None, merged
-        self.note(
+        self.add_event(
             *("MERGE_STATE_CHANGED", "pullRequestMergedStateChanged", merged.by, now_s),
             repositoryName=self.repository,
             destinationReference=self.destination_ref,
@@ -152,35 +152,35 @@ class PullRequest(msgspec.Struct, kw_only=True, rename="camel", dict=True):
 
     def put_rule(self, rule: Document, content: str, actor: Actor, now_s: float) -> Document:
         """Adds an approval rule with `content`, or changes the content of an existing one. Returns the stored rule."""
-        stored = {"creationDate": now_s, **rule, "lastModifiedDate": now_s, "lastModifiedUser": actor.arn}
-        stored |= {"approvalRuleContent": content, "ruleContentSha256": approval_rules.sha256(content)}
-        self._note_rule("UPDATED" if rule in self.rules else "CREATED", stored, actor, now_s)
-        self.rules = [*(each for each in self.rules if each != rule), stored]
-        return stored
+        stored_rule = {"creationDate": now_s, **rule, "lastModifiedDate": now_s, "lastModifiedUser": actor.arn}
+        stored_rule |= {"approvalRuleContent": content, "ruleContentSha256": approval_rules.sha256(content)}
+        self._add_rule_event("UPDATED" if rule in self.rules else "CREATED", stored_rule, actor, now_s)
+        self.rules = [*(other_rule for other_rule in self.rules if other_rule != rule), stored_rule]
+        return stored_rule
 
     def delete_rule(self, rule: Document, actor: Actor, now_s: float) -> None:
         """Removes an approval rule."""
-        self._note_rule("DELETED", rule, actor, now_s)
-        self.rules = [each for each in self.rules if each != rule]
+        self._add_rule_event("DELETED", rule, actor, now_s)
+        self.rules = [other_rule for other_rule in self.rules if other_rule != rule]
 
-    def _note_rule(self, change: str, rule: Document, actor: Actor, now_s: float) -> None:
+    def _add_rule_event(self, change: str, rule: Document, actor: Actor, now_s: float) -> None:
         metadata = {member: rule[member] for member in ("approvalRuleId", "approvalRuleName", "approvalRuleContent")}
-        self.note(f"APPROVAL_RULE_{change}", "approvalRule", actor, now_s, **metadata)
+        self.add_event(f"APPROVAL_RULE_{change}", "approvalRule", actor, now_s, **metadata)
 
-    def changes(self) -> list[Change]:
+    def take_changes(self) -> list[Change]:
         """Returns the entries to store for this pull request: one for each of its new events, and one for itself.
 
         Also empties the list of new events (the field `new_events`).
         """
         events, self.new_events = self.new_events, []
         return [
-            *((EVENT_KIND, f"{self.id}/{each['number'] % EVENTS_MAX}", each) for each in events),
+            *((EVENT_KIND, f"{self.id}/{event['number'] % EVENTS_MAX}", event) for event in events),
             (KIND, self.id, msgspec.to_builtins(self)),
         ]
 
-    def rule_results(self) -> dict[str, bool]:
+    def evaluate_rules(self) -> dict[str, bool]:
         """Returns for each approval rule, by name, whether the approvals satisfy it."""
-        arns = [each.arn for each in self.approvers]
+        arns = [approver.arn for approver in self.approvers]
         return {
             rule["approvalRuleName"]: approval_rules.is_satisfied(rule["approvalRuleContent"], arns)
             for rule in self.rules
@@ -192,32 +192,36 @@ def load(document: Document, repository: str = "") -> PullRequest:
     return msgspec.convert({**document, "repository": repository or document["repository"]}, PullRequest)
 
 
-def current_name(repositories: client.GitRepositories, entry: Document) -> str:
+def get_current_name(repositories: client.GitRepositories, entry: Document) -> str:
     """Returns the current name of the repository that the catalog `entry` refers to.
 
     Returns an empty string if the repository was deleted.
     """
 
-    def is_it(name: str) -> bool:
+    def has_matching_id(name: str) -> bool:
         try:
-            return bool(repositories.id_of(name) == entry["repositoryId"])
+            return bool(repositories.get_id(name) == entry["repositoryId"])
         except client.GitError:
             return False
 
-    return str(entry["repository"]) if is_it(entry["repository"]) else next(filter(is_it, repositories.names()), "")
+    return (
+        str(entry["repository"])
+        if has_matching_id(entry["repository"])
+        else next(filter(has_matching_id, repositories.names()), "")
+    )
 
 
-def of_repository(known: Documents, repository_id: str) -> Iterator[Document]:
+def iter_for_repository(catalog: Documents, repository_id: str) -> Iterator[Document]:
     """Yields the stored documents of all pull requests of a repository."""
-    return (each for each in known.all(KIND).values() if each["repositoryId"] == repository_id)
+    return (entry for entry in catalog.all(KIND).values() if entry["repositoryId"] == repository_id)
 
 
-def events_of(known: Documents, pull: PullRequest) -> list[Document]:
+def list_events(catalog: Documents, pull: PullRequest) -> list[Document]:
     """Returns the events of a pull request, oldest first."""
-    stored = pull.events_count - len(pull.new_events)
-    numbers = range(max(1, stored - EVENTS_MAX + 1), stored + 1)
-    found = (known.all(EVENT_KIND).get(f"{pull.id}/{number % EVENTS_MAX}") for number in numbers)
-    return [*filter(None, found), *pull.new_events]
+    stored_count = pull.events_count - len(pull.new_events)
+    numbers = range(max(1, stored_count - EVENTS_MAX + 1), stored_count + 1)
+    events = (catalog.all(EVENT_KIND).get(f"{pull.id}/{number % EVENTS_MAX}") for number in numbers)
+    return [*filter(None, events), *pull.new_events]
 
 
 # Following the branches.
@@ -247,9 +251,9 @@ async def follow(repositories: client.GitRepositories, pull: PullRequest, now_s:
     before = pull.source_commit
     pull.source_commit, pull.destination_commit, pull.merge_base = source, destination, base
     if source != before:
-        pull.pusher = last_pusher(repositories, pull.repository, pull.source_ref, source)
+        pull.pusher = find_last_pusher(repositories, pull.repository, pull.source_ref, source)
         pull.approvers, pull.overrider, pull.merging = [], None, None
-        pull.note(
+        pull.add_event(
             *("SOURCE_REFERENCE_UPDATED", "pullRequestSourceReferenceUpdated", pull.pusher, now_s),
             repositoryName=pull.repository,
             beforeCommitId=before,
@@ -260,30 +264,30 @@ async def follow(repositories: client.GitRepositories, pull: PullRequest, now_s:
 
 def _compare(
     repositories: client.GitRepositories, pull: PullRequest, source: str, destination: str
-) -> tuple[str, Merged | None]:
+) -> tuple[str, PullRequestMerge | None]:
     """Compares the commits `source` and `destination` to find out whether the pull request is already merged.
 
     Returns their merge base and the details of the merge. The details are None if the pull request is not merged.
     """
     if pull.merging and pull.merging.commit == destination:  # the usual case during a merge
         return pull.merge_base, pull.merging
-    with object_database.opened(repositories, pull.repository) as objects:
+    with object_database.open_database(repositories, pull.repository) as objects:
 
-        def has_arrived(commit: str) -> bool:
+        def is_merged(commit: str) -> bool:
             # `git gc` removes the commit of a merge that never moved the destination.
-            return objects.commit(commit) is not None and merge.base_of(objects, destination, commit) == commit
+            return objects.commit(commit) is not None and merge.find_base(objects, destination, commit) == commit
 
-        base = merge.base_of(objects, destination, source)
-        if pull.merging and has_arrived(pull.merging.commit):
+        base = merge.find_base(objects, destination, source)
+        if pull.merging and is_merged(pull.merging.commit):
             return base, pull.merging
         had_own_commits = pull.merge_base != pull.source_commit
-        if base == source and had_own_commits and has_arrived(pull.source_commit):
-            pusher = last_pusher(repositories, pull.repository, pull.destination_ref, destination)
-            return base, Merged(destination, None, pusher)
+        if base == source and had_own_commits and is_merged(pull.source_commit):
+            pusher = find_last_pusher(repositories, pull.repository, pull.destination_ref, destination)
+            return base, PullRequestMerge(destination, None, pusher)
         return base, None
 
 
-def last_pusher(repositories: client.GitRepositories, repository: str, ref: str, commit: str) -> Actor:
+def find_last_pusher(repositories: client.GitRepositories, repository: str, ref: str, commit: str) -> Actor:
     """Returns who last moved an existing ref to `commit`, according to the reflog.
 
     The reflog is up to date, because git writes it before it moves the ref.
@@ -296,13 +300,13 @@ def last_pusher(repositories: client.GitRepositories, repository: str, ref: str,
                 tail = file.read().partition(b"\n")[2] if start else file.read()
                 for line in reversed(reflog.parse_log(tail)):
                     if line.new == commit:
-                        return Actor(line.who, _arn_of(line.who))
+                        return Actor(line.who, _to_arn(line.who))
     except OSError:
         pass
     return Actor("")
 
 
-def _arn_of(principal: str) -> str:
+def _to_arn(principal: str) -> str:
     kind, _, name = principal.partition(":")
     service, resource = {
         "operator": ("iam", "root"),
@@ -313,9 +317,9 @@ def _arn_of(principal: str) -> str:
     return service and f"arn:aws:{service}::{account.ACCOUNT}:{resource}"
 
 
-async def keep(repositories: client.GitRepositories, repository: str, *commits: str | None) -> None:
+async def pin_commits(repositories: client.GitRepositories, repository: str, *commits: str | None) -> None:
     """Creates a hidden ref for each commit, so that the commit stays even if its branch is changed or deleted."""
-    refs = {f"{protection.HIDDEN}keep/{commit}": commit for commit in commits if commit}
+    refs = {f"{protection.HIDDEN_REFS}keep/{commit}": commit for commit in commits if commit}
     commands = "".join(f"update {ref} {oid}\n" for ref, oid in refs.items() if not repositories.ref(repository, ref))
     if commands:
         packing.remove_stale_ref_locks(repositories.path(repository), refs)
@@ -337,40 +341,46 @@ class Requirement(msgspec.Struct, frozen=True):
     required: bool = True
 
     @property
-    def blocks(self) -> bool:
+    def is_blocking(self) -> bool:
         """Whether this condition prevents the merge: it is required and not met."""
         return self.required and self.state != "success"
 
 
-async def requirements(process: Process, known: Documents, pull: PullRequest) -> list[Requirement]:
+async def evaluate_requirements(process: Process, catalog: Documents, pull: PullRequest) -> list[Requirement]:
     """Returns the conditions for the merge of a pull request, with the current statuses of its source commit."""
-    wanted = protection.of_ref(known, pull.repository_id, pull.destination_ref)
-    return _judged(pull, wanted, await statuses.read(process, pull.repository, pull.source_commit))
+    branch_protection = protection.find_for_ref(catalog, pull.repository_id, pull.destination_ref)
+    return _build_requirements(
+        pull, branch_protection, await statuses.read(process, pull.repository, pull.source_commit)
+    )
 
 
-def _judged(
-    pull: PullRequest, wanted: protection.Protection | None, posted: Mapping[str, CommitStatusPosted]
+def _build_requirements(
+    pull: PullRequest,
+    branch_protection: protection.Protection | None,
+    commit_statuses: Mapping[str, CommitStatusPosted],
 ) -> list[Requirement]:
-    found = [
-        Requirement("rule", f"approval rule {name}", _state(met), required=pull.overrider is None)
-        for name, met in pull.rule_results().items()
+    requirements = [
+        Requirement("rule", f"approval rule {name}", _to_state(is_met), required=pull.overrider is None)
+        for name, is_met in pull.evaluate_rules().items()
     ]
-    if wanted and wanted.approvals:
-        count = len({each.person for each in pull.approvers} - {pull.author.person, pull.pusher.person})
-        detail = f"{count} of {wanted.approvals}, without the author and the last pusher"
-        found.append(Requirement("approvals", "approvals", _state(count >= wanted.approvals), detail))
-    checks = wanted.checks if wanted else ()
-    for context in sorted({*checks, *posted}):
-        status = posted.get(context)
+    if branch_protection and branch_protection.approvals:
+        count = len({approver.person for approver in pull.approvers} - {pull.author.person, pull.pusher.person})
+        detail = f"{count} of {branch_protection.approvals}, without the author and the last pusher"
+        requirements.append(
+            Requirement("approvals", "approvals", _to_state(count >= branch_protection.approvals), detail)
+        )
+    checks = branch_protection.checks if branch_protection else ()
+    for context in sorted({*checks, *commit_statuses}):
+        status = commit_statuses.get(context)
         state, detail = (status.state, f"{status.description} {status.url}".strip()) if status else ("missing", "")
-        found.append(Requirement("check", f"check {context}", state, detail, context in checks))
-    if wanted and wanted.up_to_date:
+        requirements.append(Requirement("check", f"check {context}", state, detail, context in checks))
+    if branch_protection and branch_protection.up_to_date:
         branch = pull.destination_ref.removeprefix("refs/heads/")
-        met = pull.merge_base == pull.destination_commit
-        detail = "" if met else f"merge {branch} into the source, or rebase it, and push"
-        found.append(Requirement("up_to_date", f"newest commit of {branch}", _state(met), detail))
-    return found
+        is_met = pull.merge_base == pull.destination_commit
+        detail = "" if is_met else f"merge {branch} into the source, or rebase it, and push"
+        requirements.append(Requirement("up_to_date", f"newest commit of {branch}", _to_state(is_met), detail))
+    return requirements
 
 
-def _state(is_met: bool) -> str:
+def _to_state(is_met: bool) -> str:
     return "success" if is_met else "missing"

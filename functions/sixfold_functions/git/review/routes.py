@@ -40,36 +40,36 @@ class NewStatus(msgspec.Struct, frozen=True):
     """Body of `POST /git/<name>/statuses/<commit>`."""
 
     state: Literal["pending", "success", "failure", "error"]
-    context: protection.Context = "default"
+    context: protection.CheckContext = "default"
     description: Annotated[str, msgspec.Meta(max_length=140)] | None = None
     target_url: Annotated[str, msgspec.Meta(pattern=r"\A(https?://[!-~]{1,1000})?\Z")] | None = None
 
 
-class _Call:
+class _ReviewCall:
     """An HTTP request to the code review routes of one repository, with its caller and its permission checks."""
 
-    def __init__(self, process: Process, recorder: iam.Recorder, request: Request, operation: str) -> None:
+    def __init__(self, process: Process, recorder: iam.CallRecorder, request: Request, operation: str) -> None:
         self.process = process
         self.request = request
         self.repositories = client.GitRepositories(process.data_dir)
         self.name: str = request.path_params["repository"].removesuffix(".git")
         self.principal = request.scope["principal"]
-        call = iam.ApiCall.of_route(request, "codecommit", operation, repositoryName=self.name)
+        call = iam.ApiCall.from_route(request, "codecommit", operation, repositoryName=self.name)
         self.api = iam.ApiCall(process, call, recorder)
 
-    async def allow(self, action: str, context: Mapping[str, tuple[str, ...]] | None = None) -> str:
+    async def authorize(self, action: str, context: Mapping[str, tuple[str, ...]] | None = None) -> str:
         """Checks that the caller may perform `action` on the repository, and returns the repository's id.
 
         The permission is checked first, so that a caller without it cannot find out whether the repository exists.
         """
         try:
-            tags = (await catalog.STORE.read(self.process)).repository(self.repositories.id_of(self.name)).get("tags")
+            tags = (await catalog.STORE.read(self.process)).repository(self.repositories.get_id(self.name)).get("tags")
         except client.GitError:
             tags = None
-        await self.api.allow(access.arn(self.name), action=action, tags=tags or {}, context=context)
-        return self.repositories.id_of(self.name)
+        await self.api.authorize(access.arn(self.name), action=action, tags=tags or {}, context=context)
+        return self.repositories.get_id(self.name)
 
-    async def body(self, shape: type[T], example: str) -> T:
+    async def read_body(self, shape: type[T], example: str) -> T:
         """Decodes the request's JSON body as the type `shape`.
 
         If the body is invalid, raises Problem (HTTP 422) with a message that shows `example`.
@@ -79,179 +79,192 @@ class _Call:
         except (msgspec.DecodeError, UnicodeError) as error:
             raise Problem(422, f"expected JSON like {example}: {error}") from None
 
-    async def commit(self) -> str:
+    async def resolve_commit(self) -> str:
         """Returns the id of the commit that the request's URL names."""
         return await asyncio.to_thread(self.repositories.resolve, self.name, self.request.path_params["revision"])
 
-    async def pull_request(self, action: str) -> tuple[catalog.Catalog, pull_requests.PullRequest]:
+    async def load_pull_request(self, action: str) -> tuple[catalog.Catalog, pull_requests.PullRequest]:
         """Checks a permission, and returns the current state of the pull request that the request's URL names."""
-        repository_id, number = await self.allow(action), self.request.path_params["number"]
-        known = await catalog.STORE.read(self.process)
-        document = known.all(pull_requests.KIND).get(number)
+        repository_id, number = await self.authorize(action), self.request.path_params["number"]
+        git_catalog = await catalog.STORE.read(self.process)
+        document = git_catalog.all(pull_requests.KIND).get(number)
         if document is None or document["repositoryId"] != repository_id:
             raise Problem(404, f"repository '{self.name}' has no pull request {number[:20]!r}; see `sixfold pr list`")
         pull = pull_requests.load(document, self.name)
         await pull_requests.follow(self.repositories, pull, self.api.now_s)
-        return known, pull
+        return git_catalog, pull
 
 
 # Commit statuses.
 
 
-async def _post_status(call: _Call) -> Response:
-    new = await call.body(NewStatus, '{"state": "success", "context": "ci/test"}')
-    await call.allow(POST_STATUS, {CONTEXT_KEY: (new.context,)})
-    if new.context.casefold().startswith(statuses.PIPELINE_CONTEXT):
+async def _post_status(call: _ReviewCall) -> Response:
+    new_status = await call.read_body(NewStatus, '{"state": "success", "context": "ci/test"}')
+    await call.authorize(POST_STATUS, {CONTEXT_KEY: (new_status.context,)})
+    if new_status.context.casefold().startswith(statuses.PIPELINE_CONTEXT):
         raise Problem(403, f"only pipelines post contexts that start with {statuses.PIPELINE_CONTEXT}; choose another")
     commit = call.request.path_params["revision"]
-    if not OID.fullmatch(commit) or await call.commit() != commit:  # a branch may have moved since the check ran
+    if (
+        not OID.fullmatch(commit) or await call.resolve_commit() != commit
+    ):  # a branch may have moved since the check ran
         raise Problem(422, f"expected the 40 digits of the commit that was checked, found {commit[:60]!r}")
-    contexts = {new.context, *await statuses.read(call.process, call.name, commit)}
-    if sum(not each.startswith(statuses.PIPELINE_CONTEXT) for each in contexts) > statuses.CONTEXTS_MAX:
+    contexts = {new_status.context, *await statuses.read(call.process, call.name, commit)}
+    if sum(not context.startswith(statuses.PIPELINE_CONTEXT) for context in contexts) > statuses.CONTEXTS_MAX:
         raise Problem(422, f"this commit has {statuses.CONTEXTS_MAX} contexts, which is the limit; use one of them")
     event = CommitStatusPosted(
         repository=call.name,
         commit=commit,
-        context=new.context,
-        state=new.state,
-        description=new.description or "",
-        url=new.target_url or "",
+        context=new_status.context,
+        state=new_status.state,
+        description=new_status.description or "",
+        url=new_status.target_url or "",
         creator=f"{call.principal.kind}:{call.principal.name}",
         at_ms=clocks.now_ms(call.process.clock),
     )
-    await call.api.record(noted={"commitId": commit, "context": new.context, "state": new.state})
+    await call.api.record(details={"commitId": commit, "context": new_status.context, "state": new_status.state})
     await Publisher(call.process.require_bus(), source=SOURCE, clock=call.process.clock).publish(event)
-    return _json(_shown(event), 201)
+    return _json_response(_format_status(event), 201)
 
 
-async def _newest_statuses(call: _Call) -> tuple[str, list[CommitStatusPosted]]:
-    await call.allow(access.PULL)
-    commit = await call.commit()
-    posted = await statuses.read(call.process, call.name, commit)
-    return commit, sorted(posted.values(), key=lambda each: -each.at_ms)
+async def _read_newest_statuses(call: _ReviewCall) -> tuple[str, list[CommitStatusPosted]]:
+    await call.authorize(access.PULL)
+    commit = await call.resolve_commit()
+    commit_statuses = await statuses.read(call.process, call.name, commit)
+    return commit, sorted(commit_statuses.values(), key=lambda status: -status.at_ms)
 
 
-async def _list_statuses(call: _Call) -> Response:
-    return _json([_shown(each) for each in (await _newest_statuses(call))[1]])
+async def _list_statuses(call: _ReviewCall) -> Response:
+    return _json_response([_format_status(status) for status in (await _read_newest_statuses(call))[1]])
 
 
-async def _combined_status(call: _Call) -> Response:
-    commit, posted = await _newest_statuses(call)
-    shown = [_shown(each) for each in posted]
-    return _json({"state": statuses.combined(posted), "sha": commit, "total_count": len(shown), "statuses": shown})
+async def _get_combined_status(call: _ReviewCall) -> Response:
+    commit, commit_statuses = await _read_newest_statuses(call)
+    documents = [_format_status(status) for status in commit_statuses]
+    return _json_response(
+        {
+            "state": statuses.combined_state(commit_statuses),
+            "sha": commit,
+            "total_count": len(documents),
+            "statuses": documents,
+        }
+    )
 
 
-def _shown(status: CommitStatusPosted) -> dict[str, Any]:
-    at = f"{datetime.datetime.fromtimestamp(status.at_ms / 1000, datetime.UTC):%Y-%m-%dT%H:%M:%SZ}"
+def _format_status(status: CommitStatusPosted) -> dict[str, Any]:
+    timestamp = f"{datetime.datetime.fromtimestamp(status.at_ms / 1000, datetime.UTC):%Y-%m-%dT%H:%M:%SZ}"
     return {
         "state": status.state,
         "context": status.context,
         "description": status.description or None,
         "target_url": status.url or None,
         "creator": {"login": status.creator},
-        "created_at": at,
-        "updated_at": at,
+        "created_at": timestamp,
+        "updated_at": timestamp,
     }
 
 
 # Protections.
 
 
-async def _list_protections(call: _Call) -> Response:
-    repository_id = await call.allow(access.PULL)
-    return _json(protection.of_repository(await catalog.STORE.read(call.process), repository_id))
+async def _list_protections(call: _ReviewCall) -> Response:
+    repository_id = await call.authorize(access.PULL)
+    return _json_response(protection.list_for_repository(await catalog.STORE.read(call.process), repository_id))
 
 
-async def _protect(call: _Call) -> Response:
-    await call.allow(PROTECT)
-    new = await call.body(Protection, '{"pattern": "refs/heads/release/*", "approvals": 1, "checks": ["ci/test"]}')
-    if new.pattern.startswith("refs/tags/") and new != Protection(pattern=new.pattern):
+async def _protect(call: _ReviewCall) -> Response:
+    await call.authorize(PROTECT)
+    new_protection = await call.read_body(
+        Protection, '{"pattern": "refs/heads/release/*", "approvals": 1, "checks": ["ci/test"]}'
+    )
+    if new_protection.pattern.startswith("refs/tags/") and new_protection != Protection(pattern=new_protection.pattern):
         raise Problem(422, "nothing is merged into a tag, so it cannot require approvals or checks; leave them out")
-    await _replace_protection(call, new.pattern, new)
-    return _json(new)
+    await _replace_protection(call, new_protection.pattern, new_protection)
+    return _json_response(new_protection)
 
 
-async def _unprotect(call: _Call) -> Response:
-    await call.allow(PROTECT)
+async def _unprotect(call: _ReviewCall) -> Response:
+    await call.authorize(PROTECT)
     await _replace_protection(call, call.request.query_params.get("pattern", ""), None)
     return Response(status_code=204)
 
 
-async def _replace_protection(call: _Call, pattern: str, new: Protection | None) -> None:
-    async with catalog.STORE.changing(call.process) as known:
-        repository_id = call.repositories.id_of(call.name)
-        by_pattern = {each.pattern: each for each in protection.of_repository(known, repository_id)}
-        if new is not None:
-            by_pattern[pattern] = new
+async def _replace_protection(call: _ReviewCall, pattern: str, new_protection: Protection | None) -> None:
+    async with catalog.STORE.lock(call.process) as git_catalog:
+        repository_id = call.repositories.get_id(call.name)
+        by_pattern = {rule.pattern: rule for rule in protection.list_for_repository(git_catalog, repository_id)}
+        if new_protection is not None:
+            by_pattern[pattern] = new_protection
         elif by_pattern.pop(pattern, None) is None:
             listing = f"sixfold git protections {call.name}"
             raise Problem(404, f"there is no protection with the pattern {pattern[:300]!r}; see `{listing}`")
         if len(by_pattern) > protection.PROTECTIONS_MAX:
             raise Problem(422, f"a repository can have {protection.PROTECTIONS_MAX} protections; join some with `*`")
-        protections = msgspec.to_builtins([by_pattern[each] for each in sorted(by_pattern)])
+        protections = msgspec.to_builtins([by_pattern[key] for key in sorted(by_pattern)])
         document = {"repositoryId": repository_id, "protections": protections} if protections else None
-        await call.api.record(noted={"pattern": pattern, "protection": msgspec.json.encode(new).decode()})
+        await call.api.record(details={"pattern": pattern, "protection": msgspec.json.encode(new_protection).decode()})
         await catalog.STORE.write(call.process, (protection.KIND, repository_id, document))
 
 
 # Pull requests.
 
 
-async def _checks(call: _Call) -> Response:
-    known, pull = await call.pull_request("codecommit:GetPullRequest")
-    return _json(await pull_requests.requirements(call.process, known, pull))
+async def _get_checks(call: _ReviewCall) -> Response:
+    git_catalog, pull = await call.load_pull_request("codecommit:GetPullRequest")
+    return _json_response(await pull_requests.evaluate_requirements(call.process, git_catalog, pull))
 
 
-async def _diff(call: _Call) -> Response:
-    _, pull = await call.pull_request(access.PULL)
+async def _get_diff(call: _ReviewCall) -> Response:
+    _, pull = await call.load_pull_request(access.PULL)
     commits = (pull.merge_base or pull.destination_commit, pull.source_commit)
-    words = ("diff-tree", "-r", "--patch", "--find-renames", *commits)
+    args = ("diff-tree", "-r", "--patch", "--find-renames", *commits)
     try:
         return Response(
-            await call.repositories.run(call.name, *words, bytes_max=DIFF_BYTES_MAX), media_type="text/plain"
+            await call.repositories.run(call.name, *args, bytes_max=DIFF_BYTES_MAX), media_type="text/plain"
         )
     except client.TooLargeError:
-        advice = f"run `git diff {' '.join(each[:12] for each in commits)}` in a clone"
+        advice = f"run `git diff {' '.join(commit[:12] for commit in commits)}` in a clone"
         raise Problem(422, f"the diff is larger than {DIFF_BYTES_MAX >> 20} MiB; {advice}") from None
 
 
-def _json(content: object, status: int = 200) -> Response:
+def _json_response(content: object, status: int = 200) -> Response:
     return Response(msgspec.json.encode(content), status, media_type="application/json")
 
 
-_Handler = Callable[[_Call], Awaitable[Response]]
+_Handler = Callable[[_ReviewCall], Awaitable[Response]]
 _ROUTES: tuple[tuple[str, str, str, _Handler], ...] = (
     ("POST", "statuses/{revision}", "PostCommitStatus", _post_status),
     ("GET", "commits/{revision:path}/statuses", "ListCommitStatuses", _list_statuses),
-    ("GET", "commits/{revision:path}/status", "GetCommitStatus", _combined_status),
+    ("GET", "commits/{revision:path}/status", "GetCommitStatus", _get_combined_status),
     ("GET", "protections", "ListProtections", _list_protections),
     ("PUT", "protections", "PutProtection", _protect),
     ("DELETE", "protections", "DeleteProtection", _unprotect),
-    ("GET", "pulls/{number}/checks", "GetPullRequestChecks", _checks),
-    ("GET", "pulls/{number}/diff", "GetPullRequestDiff", _diff),
+    ("GET", "pulls/{number}/checks", "GetPullRequestChecks", _get_checks),
+    ("GET", "pulls/{number}/diff", "GetPullRequestDiff", _get_diff),
 )
 """Method, path below `/git/<name>/`, name in the audit trail, and handler."""
 
 
 def routes(gateway: Gateway) -> list[Route]:
     """Returns the HTTP routes for code review. The audit trail records each change and each call that IAM denies."""
-    recorder = iam.Recorder(gateway.process, SOURCE)
+    recorder = iam.CallRecorder(gateway.process, SOURCE)
 
-    def route(method: str, path: str, operation: str, handler: _Handler) -> Route:
-        async def answer(request: Request) -> Response:
-            call = _Call(gateway.process, recorder, request, operation)
+    def build_route(method: str, path: str, operation: str, handler: _Handler) -> Route:
+        async def handle(request: Request) -> Response:
+            call = _ReviewCall(gateway.process, recorder, request, operation)
             try:
                 return await handler(call)
             except (client.RepositoryNameError, client.RepositoryNotFoundError, client.RevisionNotFoundError) as error:
                 raise Problem(404, str(error)) from None
-            except AwsError as refusal:
-                if refusal.code != "AccessDeniedException":
-                    raise Problem(503, refusal.message) from None
+            except AwsError as rejection:
+                if rejection.code != "AccessDeniedException":
+                    raise Problem(503, rejection.message) from None
                 with contextlib.suppress(AwsError):
-                    await call.api.record(refusal)
-                raise Problem(403, refusal.message) from None
+                    await call.api.record(rejection)
+                raise Problem(403, rejection.message) from None
 
-        where = f"/git/{{repository}}/{path}"
-        return Route(path=where, endpoint=answer, methods=(method,), allow=access.KINDS, body_bytes_max=BODY_BYTES_MAX)
+        full_path = f"/git/{{repository}}/{path}"
+        return Route(
+            path=full_path, endpoint=handle, methods=(method,), allow=access.KINDS, body_bytes_max=BODY_BYTES_MAX
+        )
 
-    return [route(*each) for each in _ROUTES]
+    return [build_route(*spec) for spec in _ROUTES]

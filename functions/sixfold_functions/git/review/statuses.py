@@ -29,7 +29,7 @@ class Statuses:
 
     def __init__(self, statuses_max: int = STATUSES_MAX) -> None:
         self._commits: dict[tuple[str, str], dict[str, CommitStatusPosted]] = {}
-        self._room = statuses_max
+        self._free_slots = statuses_max
 
     def apply(self, event: Event) -> None:
         """Stores the commit status in an event of the topic `git.statuses`."""
@@ -38,22 +38,22 @@ class Statuses:
         if event.context.startswith(PIPELINE_CONTEXT) and not event.creator.startswith("pipeline:"):
             return
         contexts = self._commits.pop((event.repository, event.commit), {})
-        self._room -= event.context not in contexts
+        self._free_slots -= event.context not in contexts
         self._commits[event.repository, event.commit] = {**contexts, event.context: event}
-        while self._room < 0:
-            self._room += len(self._commits.pop(next(iter(self._commits))))
+        while self._free_slots < 0:
+            self._free_slots += len(self._commits.pop(next(iter(self._commits))))
 
-    def of(self, repository: str, commit: str) -> Mapping[str, CommitStatusPosted]:
+    def for_commit(self, repository: str, commit: str) -> Mapping[str, CommitStatusPosted]:
         """Returns the statuses of a commit, by the name of their check."""
         return self._commits.get((repository, commit), {})
 
 
-class _Open:
+class _StatusView:
     """One process's copy of the commit statuses, with the topic reader that keeps it up to date."""
 
     def __init__(self, process: Process) -> None:
         self.statuses = Statuses()
-        self.view = process.follower(TOPIC.name, self.statuses.apply)
+        self.view = process.topic_view(TOPIC.name, self.statuses.apply)
 
     async def close(self) -> None:
         await self.view.close()
@@ -61,14 +61,14 @@ class _Open:
 
 async def read(process: Process, repository: str, commit: str) -> Mapping[str, CommitStatusPosted]:
     """Returns the current statuses of a commit, by the name of their check. Raises BusError."""
-    opened = await process.resources.get(_Open)
-    await opened.view.catch_up()
-    return opened.statuses.of(repository, commit)
+    status_view = await process.resources.get(_StatusView)
+    await status_view.view.catch_up()
+    return status_view.statuses.for_commit(repository, commit)
 
 
-def combined(statuses: Iterable[CommitStatusPosted]) -> str:
+def combined_state(statuses: Iterable[CommitStatusPosted]) -> str:
     """Returns one state for all statuses of a commit, by the rule of GitHub's "combined status"."""
-    states = {each.state for each in statuses}
+    states = {status.state for status in statuses}
     if states & {"failure", "error"}:
         return "failure"
     return "success" if states == {"success"} else "pending"

@@ -1,1 +1,1 @@
-"""Repositories in the data folder: their objects, LFS objects, working copies and packs."""
+"""Repositories in the data directory: their objects, LFS objects, working copies and packs."""

@@ -39,11 +39,11 @@ def version() -> tuple[int, int]:
     if program is None:
         raise GitMissingError("git is not on PATH; install git 2.31 or later (apt install git)")
     text = subprocess.run([program, "--version"], capture_output=True, text=True, check=True, timeout=30).stdout
-    found = re.search(r"(\d+)\.(\d+)", text)
-    number = (int(found[1]), int(found[2])) if found else (0, 0)
-    if number < VERSION_MIN:
+    match = re.search(r"(\d+)\.(\d+)", text)
+    installed_version = (int(match[1]), int(match[2])) if match else (0, 0)
+    if installed_version < VERSION_MIN:
         raise GitMissingError(f"{program} is {text.strip()}; expected git 2.31 or later")
-    return number
+    return installed_version
 
 
 def problems(data_dir: Path) -> Iterator[Problem]:
@@ -54,9 +54,9 @@ def problems(data_dir: Path) -> Iterator[Problem]:
         yield Problem(str(error).partition(";")[0], "install git 2.31 or later (Debian: `apt install git`)")
 
 
-def plain_environment(**extra: str) -> dict[str, str]:
+def build_base_environment(**extra: str) -> dict[str, str]:
     """Returns environment variables that make git run without user or system configuration, prompts and credentials."""
-    passed = {name: os.environ[name] for name in _PASSED_ON if name in os.environ}
+    inherited = {name: os.environ[name] for name in _PASSED_ON if name in os.environ}
     fixed = {
         "HOME": os.devnull,
         "LC_ALL": "C",
@@ -65,10 +65,10 @@ def plain_environment(**extra: str) -> dict[str, str]:
         "GIT_TERMINAL_PROMPT": "0",
         "GIT_OPTIONAL_LOCKS": "0",
     }
-    return {**passed, **fixed, **extra}
+    return {**inherited, **fixed, **extra}
 
 
-def serving_environment(
+def build_serving_environment(
     repository: Path,
     settings: GitSettings,
     *,
@@ -82,15 +82,17 @@ def serving_environment(
     `pusher` and the push `options` are written to the reflog. `protocol` is the client's `Git-Protocol` header; an
     invalid one is ignored. If `may_force` is false, git rejects pushes that are not a fast-forward.
     """
-    names = {"GIT_COMMITTER_NAME": pusher or "sixfold", "GIT_COMMITTER_EMAIL": reflog.address_of(options)}
-    names["GIT_NO_REPLACE_OBJECTS"] = "1"  # a pushed replace ref must not change what counts as a fast-forward
+    variables = {"GIT_COMMITTER_NAME": pusher or "sixfold", "GIT_COMMITTER_EMAIL": reflog.encode_options(options)}
+    variables["GIT_NO_REPLACE_OBJECTS"] = "1"  # a pushed replace ref must not change what counts as a fast-forward
     if protocol and _PROTOCOL.fullmatch(protocol):
-        names["GIT_PROTOCOL"] = protocol
-    own = {} if may_force else {"receive.denyNonFastForwards": "true"}
-    return plain_environment(**names, **as_environment({**configuration(repository, settings), **own}))
+        variables["GIT_PROTOCOL"] = protocol
+    overrides = {} if may_force else {"receive.denyNonFastForwards": "true"}
+    return build_base_environment(
+        **variables, **to_environment({**build_configuration(repository, settings), **overrides})
+    )
 
 
-def configuration(repository: Path, settings: GitSettings) -> dict[str, str]:
+def build_configuration(repository: Path, settings: GitSettings) -> dict[str, str]:
     """Returns the git settings for every command in `repository`. They override the repository's `config` file."""
     durable = {"core.fsync": "all", "core.fsyncMethod": "fsync"}  # the default method on macOS is not durable
     if version() < (2, 36):
@@ -129,7 +131,7 @@ def configuration(repository: Path, settings: GitSettings) -> dict[str, str]:
     }
 
 
-def as_environment(values: Mapping[str, str]) -> dict[str, str]:
+def to_environment(values: Mapping[str, str]) -> dict[str, str]:
     """Encodes settings as `GIT_CONFIG_COUNT`, `GIT_CONFIG_KEY_n` and `GIT_CONFIG_VALUE_n`."""
     environment = {"GIT_CONFIG_COUNT": str(len(values))}
     for index, (key, value) in enumerate(values.items()):
@@ -145,13 +147,13 @@ GIT_TIMEOUT_S = 600.0
 CHUNK_BYTES = 1 << 19
 _BACKGROUND_NICENESS = 10
 _CLEAN_UP_S = 2.0
-_COMPLAINT_BYTES_MAX = 2000
+_STDERR_BYTES_MAX = 2000
 
 
 class GitProcess:
     """A git process in its own process group, with its pipes.
 
-    This class does not use asyncio's subprocesses, for two reasons. uvloop starts a process for each folder in PATH
+    This class does not use asyncio's subprocesses, for two reasons. uvloop starts a process for each directory in PATH
     until it finds git, which doubles the cost of a short command. uvloop also uses sockets instead of pipes, so the
     method `widen_output` could not enlarge the output pipe.
     """
@@ -168,7 +170,7 @@ class GitProcess:
 
     @classmethod
     @contextlib.asynccontextmanager
-    async def started(
+    async def start(
         cls, arguments: Sequence[str], environment: Mapping[str, str], *, read_errors: bool = False
     ) -> AsyncIterator[GitProcess]:
         """Starts git, and stops it at the end of the block. Git gets a moment to remove its temporary files.
@@ -212,10 +214,10 @@ class GitProcess:
         await self._exited.wait()
         return self._child.wait()
 
-    def signal(self, number: int) -> None:
+    def signal(self, signal_number: int) -> None:
         """Sends a signal to the process, if it still runs, and to everything that it started."""
         if self._child.returncode is None:
-            platform.signal_group(self._child.pid, number)
+            platform.signal_group(self._child.pid, signal_number)
 
     def lower_priority(self) -> None:
         with contextlib.suppress(OSError):
@@ -231,7 +233,7 @@ class GitProcess:
         pipe = self._child.stderr if errors else self._child.stdout
         assert pipe is not None
         # Waiting first also lets other tasks run between the parts.
-        await self._ready(pipe.fileno(), writing=False)
+        await self._wait_until_ready(pipe.fileno(), writing=False)
         return os.read(pipe.fileno(), CHUNK_BYTES)
 
     async def write(self, data: bytes) -> None:
@@ -242,13 +244,13 @@ class GitProcess:
             try:
                 rest = rest[os.write(self._child.stdin.fileno(), rest) :]
             except BlockingIOError:
-                await self._ready(self._child.stdin.fileno(), writing=True)
+                await self._wait_until_ready(self._child.stdin.fileno(), writing=True)
 
     def close_input(self) -> None:
         assert self._child.stdin is not None
         self._child.stdin.close()
 
-    async def _ready(self, descriptor: int, *, writing: bool) -> None:
+    async def _wait_until_ready(self, descriptor: int, *, writing: bool) -> None:
         ready, loop = asyncio.Event(), self._loop
         (loop.add_writer if writing else loop.add_reader)(descriptor, ready.set)
         try:
@@ -278,29 +280,29 @@ async def git_bytes(
     output is larger than `bytes_max`.
     """
     version()
-    words, output = " ".join(arguments), bytearray()
-    environment = plain_environment(**(extra or {}))
-    async with GitProcess.started(arguments, environment, read_errors=True) as process:
+    command_line, output = " ".join(arguments), bytearray()
+    environment = build_base_environment(**(extra or {}))
+    async with GitProcess.start(arguments, environment, read_errors=True) as process:
         if background:
             process.lower_priority()
-        feeding, complaining = asyncio.create_task(_feed(process, stdin)), asyncio.create_task(_complaint(process))
+        stdin_task, stderr_task = asyncio.create_task(_feed(process, stdin)), asyncio.create_task(_read_stderr(process))
         try:
             async with asyncio.timeout(timeout_s):
                 while chunk := await process.read():
                     output += chunk
                     if bytes_max is not None and len(output) > bytes_max:
-                        raise TooLargeError(f"git {words} printed more than {bytes_max} bytes; ask for less")
-                complaint, code = await complaining, await process.wait()
+                        raise TooLargeError(f"git {command_line} printed more than {bytes_max} bytes; ask for less")
+                stderr, code = await stderr_task, await process.wait()
         except TimeoutError:
             raise GitCommandError(
-                f"git {words} took more than {timeout_s:.0f} s; check whether the disk is slow"
+                f"git {command_line} took more than {timeout_s:.0f} s; check whether the disk is slow"
             ) from None
         finally:
-            feeding.cancel()
-            complaining.cancel()
-            await asyncio.wait([feeding, complaining])
+            stdin_task.cancel()
+            stderr_task.cancel()
+            await asyncio.wait([stdin_task, stderr_task])
     if code:
-        raise GitCommandError(f"git {words} failed with exit code {code}: {complaint}")
+        raise GitCommandError(f"git {command_line} failed with exit code {code}: {stderr}")
     return bytes(output)
 
 
@@ -310,8 +312,8 @@ async def _feed(process: GitProcess, data: bytes) -> None:
     process.close_input()
 
 
-async def _complaint(process: GitProcess) -> str:
-    end = b""
+async def _read_stderr(process: GitProcess) -> str:
+    tail = b""
     while chunk := await process.read(errors=True):
-        end = (end + chunk)[-_COMPLAINT_BYTES_MAX:]
-    return end.decode(errors="replace").strip()
+        tail = (tail + chunk)[-_STDERR_BYTES_MAX:]
+    return tail.decode(errors="replace").strip()

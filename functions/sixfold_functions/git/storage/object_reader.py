@@ -30,7 +30,7 @@ class ObjectReader:
 
     @classmethod
     @contextmanager
-    def opened(cls, repository: Path, environment: dict[str, str]) -> Iterator[ObjectReader]:
+    def open(cls, repository: Path, environment: dict[str, str]) -> Iterator[ObjectReader]:
         """Runs `git cat-file` for `repository` during the `with` block."""
         # Ignore replace refs: with a pushed one, git would return a different object than the requested one.
         command = ["git", "--no-replace-objects", f"--git-dir={repository}", "cat-file", "--batch"]
@@ -60,17 +60,17 @@ class ObjectReader:
         head = self._child.stdout.readline().split()
         if len(head) == 2:  # the id, and "missing"
             raise KeyError(oid)
-        ended = GitCommandError(
+        exit_error = GitCommandError(
             f"git cat-file exited while it read {oid.decode()}; check that the machine has enough memory"
         )
         if not head:
-            raise ended
+            raise exit_error
         kind, size = head[1], int(head[2])
         if size > bytes_max:
             raise TooLargeError(f"{kind.decode()} {oid.decode()[:12]} has {size} bytes; expected at most {bytes_max}")
         data = self._child.stdout.read(size + 1)
         if len(data) <= size:
-            raise ended
+            raise exit_error
         try:
             return ShaFile.from_raw_string(_TYPES[kind], data[:-1], oid)
         except ObjectFormatException:  # a push accepts the malformed time zones that old histories have
@@ -78,4 +78,4 @@ class ObjectReader:
             return ShaFile.from_raw_string(_TYPES[kind], _TIME_ZONE.sub(rb"\1 +0000", fields) + gap + message, oid)
 
 
-_TYPES = {each.type_name: each.type_num for each in (Blob, Commit, Tag, Tree)}
+_TYPES = {object_class.type_name: object_class.type_num for object_class in (Blob, Commit, Tag, Tree)}

@@ -17,7 +17,7 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold_functions.git.settings import GitSettings
-from sixfold_functions.git.storage import command, folder_lock
+from sixfold_functions.git.storage import command, directory_lock
 from sixfold_functions.git.storage.command import git_bytes
 from sixfold_functions.git.storage.repositories import is_ref_name
 
@@ -29,7 +29,7 @@ _NEW_REFS_AGE_S_MAX = 3600.0
 It is longer, because deleting the file while git uses it could damage all packed refs.
 """
 _LOOSE_SAMPLE_MAX = 4
-"""Maximum number of loose objects in one of git's 256 folders before a repack; about a thousand in all."""
+"""Maximum number of loose objects in one of git's 256 directories before a repack; about a thousand in all."""
 _STEPS = (
     ("repack", "--quiet", "-a", "-d", "-n", "--keep-unreachable", "--write-bitmap-index"),
     ("commit-graph", "write", "--reachable", "--no-progress"),
@@ -44,24 +44,26 @@ async def repack_if_needed(repository: Path, settings: GitSettings) -> None:
     if not await asyncio.to_thread(_needs_repack, repository, settings):
         return
     # The lock excludes repacks by other gateways, and checkouts that copy the object files.
-    async with folder_lock.held(repository / "objects", exclusive=True, timeout_s=settings.wait_timeout_s) as locked:
+    async with directory_lock.try_lock(
+        repository / "objects", exclusive=True, timeout_s=settings.wait_timeout_s
+    ) as locked:
         if not locked or not await asyncio.to_thread(_needs_repack, repository, settings):
             return
         before_s = clocks.SystemClock().now() - 2 * settings.call_timeout_s
         await asyncio.to_thread(_remove_leftovers, repository, before_s)
-        environment = command.serving_environment(repository, settings)
+        environment = command.build_serving_environment(repository, settings)
         for step in _STEPS:
             # Relative paths stay in this repository if it is renamed meanwhile.
-            words = ("-C", str(repository), "--git-dir=.", *step)
-            await git_bytes(*words, extra=environment, timeout_s=settings.call_timeout_s, background=True)
+            args = ("-C", str(repository), "--git-dir=.", *step)
+            await git_bytes(*args, extra=environment, timeout_s=settings.call_timeout_s, background=True)
     log.info("repository packed", action="git.packed", repository=repository.stem)
 
 
 def _needs_repack(repository: Path, settings: GitSettings) -> bool:
-    files = _listed(repository / "objects" / "pack")
+    files = _list_directory(repository / "objects" / "pack")
     # Git does not repack a pack with a `.keep` file. Counting it would cause a repack after every push.
     packs = [name for name in files if name.endswith(".pack") and name.replace(".pack", ".keep") not in files]
-    if len(packs) > settings.packs_max or len(_listed(repository / "objects" / "17")) > _LOOSE_SAMPLE_MAX:
+    if len(packs) > settings.packs_max or len(_list_directory(repository / "objects" / "17")) > _LOOSE_SAMPLE_MAX:
         return True
     sizes_bytes = {True: 0, False: 0}
     for name in packs:
@@ -71,9 +73,9 @@ def _needs_repack(repository: Path, settings: GitSettings) -> bool:
     return sizes_bytes[False] > max(settings.unindexed_bytes_max, sizes_bytes[True] // 10)
 
 
-def _listed(folder: Path) -> set[str]:
+def _list_directory(directory: Path) -> set[str]:
     try:
-        return set(os.listdir(folder))
+        return set(os.listdir(directory))
     except FileNotFoundError:
         return set()
 

@@ -1,4 +1,4 @@
-"""Creates, reads, renames and deletes repositories directly in the data folder, without a server."""
+"""Creates, reads, renames and deletes repositories directly in the data directory, without a server."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ from dulwich.repo import Repo
 from sixfold import errors, platform
 from sixfold.files import content_store, private_files, system_file
 from sixfold_functions.git import reflog
-from sixfold_functions.git.settings import GitSettings, ssh_address
-from sixfold_functions.git.storage import command, folder_lock
+from sixfold_functions.git.settings import GitSettings, parse_ssh_address
+from sixfold_functions.git.storage import command, directory_lock
 from sixfold_functions.git.storage.command import git, git_bytes
 from sixfold_functions.git.storage.errors import (
     FileNotInCommitError,
@@ -62,87 +62,89 @@ class CommitInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class GitRepositories:
-    """The repositories of a data folder. Each is stored in `git/<name>.git`."""
+    """The repositories of a data directory. Each is stored in `git/<name>.git`."""
 
     def __init__(self, data_dir: Path, settings: GitSettings | None = None) -> None:
-        self.folder = data_dir.absolute() / "git"
+        self.directory = data_dir.absolute() / "git"
         self.settings = settings or GitSettings()
-        self.lfs = LfsStore(content_store.FolderObjects(data_dir / "artifacts"))
+        self.lfs = LfsStore(content_store.DirectoryObjects(data_dir / "artifacts"))
 
     def path(self, name: str) -> Path:
-        """Returns the folder of a repository. Raises RepositoryNameError or RepositoryNotFoundError."""
+        """Returns the directory of a repository. Raises RepositoryNameError or RepositoryNotFoundError."""
         path = self._path(name)
         if not (path / "HEAD").is_file():
-            raise _not_found(name)
+            raise _not_found_error(name)
         return path
 
     def _path(self, name: str) -> Path:
-        problem = reflog.name_problem(name)
+        problem = reflog.check_name(name)
         if problem:
             raise RepositoryNameError(problem)
-        return self.folder / f"{name}.git"
+        return self.directory / f"{name}.git"
 
     def names(self) -> list[str]:
         """Returns the names of all repositories, sorted."""
-        return sorted(path.parent.name.removesuffix(".git") for path in self.folder.glob("[!.]*.git/HEAD"))
+        return sorted(path.parent.name.removesuffix(".git") for path in self.directory.glob("[!.]*.git/HEAD"))
 
     async def create(self, name: str, *, branch: str = "main", fast_forward_only: bool = False) -> Path:
-        """Creates an empty repository atomically and returns its folder. Raises RepositoryExistsError.
+        """Creates an empty repository atomically and returns its directory. Raises RepositoryExistsError.
 
         With `fast_forward_only`, the repository rejects pushes that delete a branch or rewrite its history.
         """
         target = self._path(name)
-        exists = self._exists(name)
+        exists_error = self._exists_error(name)
         if await asyncio.to_thread(target.exists):
-            raise exists
-        self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        partial = Path(tempfile.mkdtemp(prefix=".creating-", dir=self.folder))
+            raise exists_error
+        self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        partial = Path(tempfile.mkdtemp(prefix=".creating-", dir=self.directory))
         try:
             # The defaults of git 3 are SHA-256 and reftable, which has no reflog files. Older versions lack the option
             # for the format of refs, and ignore the variable.
             options = ("--quiet", "--bare", f"--initial-branch={branch}", "--template=", "--object-format=sha1")
             await git("init", *options, str(partial), extra={"GIT_DEFAULT_REF_FORMAT": "files"})
-            values = command.configuration(target, self.settings)
-            # The server passes all settings with each call. These are also stored for people who run git in the folder.
-            kept = {key: value for key, value in values.items() if key.startswith(("core.log", "core.fsync", "gc."))}
+            values = command.build_configuration(target, self.settings)
+            # The server passes all settings with each call. These are also stored for people who run git in the directory.
+            stored_config = {
+                key: value for key, value in values.items() if key.startswith(("core.log", "core.fsync", "gc."))
+            }
             if fast_forward_only:
-                kept |= {"receive.denyNonFastForwards": "true", "receive.denyDeletes": "true"}
+                stored_config |= {"receive.denyNonFastForwards": "true", "receive.denyDeletes": "true"}
             try:
-                await asyncio.to_thread(_finish, partial, target, kept)
+                await asyncio.to_thread(_finish, partial, target, stored_config)
             except OSError:
                 if await asyncio.to_thread(target.exists):
-                    raise exists from None
+                    raise exists_error from None
                 raise
-            await asyncio.to_thread(platform.sync_path, self.folder)
+            await asyncio.to_thread(platform.sync_path, self.directory)
         finally:
             shutil.rmtree(partial, ignore_errors=True)
         return target
 
-    def _exists(self, name: str) -> RepositoryExistsError:
+    def _exists_error(self, name: str) -> RepositoryExistsError:
         return RepositoryExistsError(
-            f"repository '{name}' already exists in {self.folder}; push to it, or choose another name"
+            f"repository '{name}' already exists in {self.directory}; push to it, or choose another name"
         )
 
-    def id_of(self, name: str) -> str:
+    def get_id(self, name: str) -> str:
         """Returns the UUID of a repository. A rename keeps it; a new repository with the same name has another one."""
         file = self.path(name) / "sixfold" / "id"
         try:
             return file.read_text()
-        except FileNotFoundError:  # somebody has copied a bare repository into the data folder
+        except FileNotFoundError:  # a user has copied a bare repository into the data directory
             try:
-                _give_id(file.parent.parent)
+                _assign_id(file.parent.parent)
                 return file.read_text()
             except FileNotFoundError:
-                raise _not_found(name) from None
+                raise _not_found_error(name) from None
 
     @contextlib.asynccontextmanager
-    async def writing(self, name: str, *, exclusive: bool = False) -> AsyncIterator[Path]:
-        """Yields the folder of a repository, and keeps others from renaming or deleting it.
+    async def lock_for_writing(self, name: str, *, exclusive: bool = False) -> AsyncIterator[Path]:
+        """Yields the directory of a repository, and keeps others from renaming or deleting it.
 
         Writers do not wait for each other, unless one is `exclusive`. Raises RepositoryBusyError.
         """
         path, timeout_s = self.path(name), self.settings.wait_timeout_s
-        async with folder_lock.held(path, exclusive=exclusive, timeout_s=timeout_s) as locked:
+        async with directory_lock.try_lock(path, exclusive=exclusive, timeout_s=timeout_s) as locked:
             if not locked:
                 self.path(name)
                 raise RepositoryBusyError(
@@ -156,27 +158,27 @@ class GitRepositories:
         Raises RepositoryExistsError or RepositoryBusyError.
         """
         target = self._path(new)
-        async with self.writing(old, exclusive=True) as path:
+        async with self.lock_for_writing(old, exclusive=True) as path:
             if await asyncio.to_thread(target.exists):
-                raise self._exists(new)
+                raise self._exists_error(new)
             try:
                 await asyncio.to_thread(path.rename, target)
             except OSError:
                 if await asyncio.to_thread(target.exists):
-                    raise self._exists(new) from None
+                    raise self._exists_error(new) from None
                 raise
-            await asyncio.to_thread(platform.sync_path, self.folder)
+            await asyncio.to_thread(platform.sync_path, self.directory)
 
     async def delete(self, name: str) -> None:
         """Waits for running pushes, then deletes a repository atomically. Raises RepositoryBusyError."""
-        async with self.writing(name, exclusive=True) as path:
-            await asyncio.to_thread(path.rename, self.folder / f".deleted-{secrets.token_hex(8)}")
-            await asyncio.to_thread(platform.sync_path, self.folder)
+        async with self.lock_for_writing(name, exclusive=True) as path:
+            await asyncio.to_thread(path.rename, self.directory / f".deleted-{secrets.token_hex(8)}")
+            await asyncio.to_thread(platform.sync_path, self.directory)
         await asyncio.to_thread(self.remove_deleted)
 
     def remove_deleted(self) -> None:
         """Removes the files of deleted repositories, also those that a crash has left."""
-        for path in self.folder.glob(".deleted-*"):
+        for path in self.directory.glob(".deleted-*"):
             shutil.rmtree(path, ignore_errors=True)
 
     def default_branch(self, name: str) -> str:
@@ -186,7 +188,7 @@ class GitRepositories:
     async def set_default_branch(self, name: str, branch: str) -> None:
         """Makes an existing branch the default branch, durably. Raises RevisionNotFoundError."""
         ref = _HEADS + branch.removeprefix(_HEADS)
-        async with self.writing(name) as path:
+        async with self.lock_for_writing(name) as path:
             if self.ref(name, ref) is None:
                 raise RevisionNotFoundError(
                     f"repository '{name}' has no branch {branch!r}; list its branches with `sixfold git list`"
@@ -200,7 +202,7 @@ class GitRepositories:
             refs = await asyncio.to_thread(self.refs, name)
             branches = sorted(ref.removeprefix(_HEADS) for ref in refs if ref.startswith(_HEADS))
             if branches:
-                await self.set_default_branch(name, min(branches, key=lambda each: each not in ("main", "master")))
+                await self.set_default_branch(name, min(branches, key=lambda branch: branch not in ("main", "master")))
 
     def ref(self, name: str, ref: str) -> str | None:
         """Returns the id that a ref such as `refs/heads/main` points to; None if there is no such ref."""
@@ -212,13 +214,13 @@ class GitRepositories:
         `old` and `new` are commit ids; an id of only zeros stands for a commit without files. A renamed file is listed
         with its old and its new path. Raises GitCommandError.
         """
-        trees = [_EMPTY_TREE if each == reflog.NO_COMMIT else _commit_id(each) for each in (old, new)]
-        words = ("diff-tree", "-r", "-z", "--name-only", "--no-renames", *trees)
+        trees = [_EMPTY_TREE if commit == reflog.NO_COMMIT else _require_commit_id(commit) for commit in (old, new)]
+        args = ("diff-tree", "-r", "-z", "--name-only", "--no-renames", *trees)
         try:
-            listed = await self.run(name, *words, bytes_max=CHANGED_PATHS_BYTES_MAX)
+            listing = await self.run(name, *args, bytes_max=CHANGED_PATHS_BYTES_MAX)
         except TooLargeError:
             return None
-        return listed.decode(errors="replace").split("\0")[:-1]
+        return listing.decode(errors="replace").split("\0")[:-1]
 
     async def run(self, name: str, *arguments: str, stdin: bytes = b"", bytes_max: int | None = None) -> bytes:
         """Runs a git command in the repository `name`, with the server's settings, and returns its output.
@@ -226,82 +228,82 @@ class GitRepositories:
         Raises GitCommandError, and TooLargeError if the output is larger than `bytes_max`.
         """
         path = self.path(name)
-        environment = command.serving_environment(path, self.settings)
-        words = ("--no-replace-objects", f"--git-dir={path}", *arguments)
-        return await git_bytes(*words, extra=environment, stdin=stdin, bytes_max=bytes_max)
+        environment = command.build_serving_environment(path, self.settings)
+        args = ("--no-replace-objects", f"--git-dir={path}", *arguments)
+        return await git_bytes(*args, extra=environment, stdin=stdin, bytes_max=bytes_max)
 
     def refs(self, name: str) -> dict[str, str]:
         """Returns all refs except HEAD, with the ids that they point to."""
         with Repo(str(self.path(name))) as repo:
-            found = repo.get_refs().items()
-            return {ref.decode(errors="surrogateescape"): oid.decode() for ref, oid in found if ref != b"HEAD"}
+            refs = repo.get_refs().items()
+            return {ref.decode(errors="surrogateescape"): oid.decode() for ref, oid in refs if ref != b"HEAD"}
 
     def resolve(self, name: str, revision: str) -> str:
         """Returns the commit id of a branch, tag, full ref, `HEAD` or commit id. Raises RevisionNotFoundError."""
-        with self._opened(name) as objects:
-            return self._commit(objects, name, revision).id.decode()
+        with self._open_reader(name) as objects:
+            return self._resolve_commit(objects, name, revision).id.decode()
 
     def log(self, name: str, revision: str = "HEAD", *, entries_max: int = 50) -> list[CommitInfo]:
         """Returns the newest commits reachable from `revision`, newest first. Empty for an empty repository."""
-        with self._opened(name) as objects:
+        with self._open_reader(name) as objects:
             if revision == "HEAD" and not self.refs(name):
                 return []
-            newest = _newest_first(objects, self._commit(objects, name, revision))
-            return [_info(commit) for commit in itertools.islice(newest, entries_max)]
+            commits = _walk_newest_first(objects, self._resolve_commit(objects, name, revision))
+            return [_to_commit_info(commit) for commit in itertools.islice(commits, entries_max)]
 
     def file(self, name: str, commit: str, path: str, *, bytes_max: int = 1 << 20) -> bytes:
         """Returns the content of a file at a commit.
 
         Raises FileNotInCommitError, or TooLargeError if the file is larger than `bytes_max`.
         """
-        with self._opened(name) as objects:
-            where = f"{path!r} at {commit[:12]} of repository '{name}'"
+        with self._open_reader(name) as objects:
+            location = f"{path!r} at {commit[:12]} of repository '{name}'"
             try:
-                tree = objects[self._commit(objects, name, commit).tree]
+                tree = objects[self._resolve_commit(objects, name, commit).tree]
                 assert isinstance(tree, Tree)
                 _, oid = tree.lookup_path(objects.__getitem__, path.encode())
                 blob = objects.read(oid, bytes_max)
             except (KeyError, NotTreeError):
-                raise FileNotInCommitError(f"there is no {where}") from None
+                raise FileNotInCommitError(f"there is no {location}") from None
             except TooLargeError as error:
-                raise TooLargeError(f"{where} is too large: {error}") from None
+                raise TooLargeError(f"{location} is too large: {error}") from None
             if not isinstance(blob, Blob):
-                raise FileNotInCommitError(f"{where} is a folder; expected a file")
+                raise FileNotInCommitError(f"{location} is a directory; expected a file")
             return blob.as_raw_string()
 
     @contextlib.contextmanager
-    def _opened(self, name: str) -> Iterator[ObjectReader]:
+    def _open_reader(self, name: str) -> Iterator[ObjectReader]:
         """Yields a reader for the git objects of the repository `name`. Use the reader from one thread only."""
         path = self.path(name)
-        with ObjectReader.opened(path, command.serving_environment(path, self.settings)) as objects:
+        with ObjectReader.open(path, command.build_serving_environment(path, self.settings)) as objects:
             yield objects
 
-    def _commit(self, objects: ObjectReader, name: str, revision: str) -> Commit:
-        for oid in self._candidates(name, revision):
+    def _resolve_commit(self, objects: ObjectReader, name: str, revision: str) -> Commit:
+        for oid in self._list_candidates(name, revision):
             with contextlib.suppress(KeyError):
-                found = objects[oid]
-                while isinstance(found, Tag):
-                    found = objects[ObjectID(found.object[1])]
-                if isinstance(found, Commit):
-                    return found
+                git_object = objects[oid]
+                while isinstance(git_object, Tag):
+                    git_object = objects[ObjectID(git_object.object[1])]
+                if isinstance(git_object, Commit):
+                    return git_object
         raise RevisionNotFoundError(
             f"repository '{name}' has no commit, branch or tag {revision!r}; list its refs with `sixfold git list --json`"
         )
 
-    def _candidates(self, name: str, revision: str) -> list[ObjectID]:
+    def _list_candidates(self, name: str, revision: str) -> list[ObjectID]:
         """Returns the ids of the objects that `revision` can mean. A branch and a tag can have the same name.
 
         A commit id or a full ref is never looked up as a branch name, because any pusher could create such a branch.
         """
-        text, found = revision.encode(errors="surrogateescape"), []
+        text, oids = revision.encode(errors="surrogateescape"), []
         if OID.fullmatch(revision):
             return [ObjectID(text)]
         is_full = revision == "HEAD" or revision.startswith("refs/")
         with Repo(str(self.path(name))) as repo:
             for ref in (text,) if is_full else (b"refs/heads/" + text, b"refs/tags/" + text):
                 with contextlib.suppress(KeyError, ValueError, RefFormatError):
-                    found.append(repo.refs[Ref(ref)])
-        return found
+                    oids.append(repo.refs[Ref(ref)])
+        return oids
 
     async def checkout(
         self, name: str, commit: str, target: Path, *, shared: bool = True, submodules: MayRead | None = None
@@ -317,19 +319,19 @@ class GitRepositories:
 
         Raises GitCommandError, LfsObjectError, SubmoduleError, and TooLargeError before too much is written.
         """
-        urls = self._own_urls() if submodules else []
+        urls = self._list_own_urls() if submodules else []
         checkout = Checkout(self.path, self.settings, self.lfs, shared=shared, may_read=submodules, own_urls=urls)
-        return await checkout.create(name, _commit_id(commit), target)
+        return await checkout.create(name, _require_commit_id(commit), target)
 
-    def _own_urls(self) -> list[str]:
+    def _list_own_urls(self) -> list[str]:
         """Returns the URLs of the gateway and of the SSH server, under each host name of this machine."""
-        gateway_url = system_file.gateway_url(self.folder.parent)
+        gateway_url = system_file.gateway_url(self.directory.parent)
         urls = [gateway_url] if gateway_url else []
         with contextlib.suppress(errors.UsageError):
-            urls.append(f"ssh://127.0.0.1:{ssh_address(os.environ)[1]}")
+            urls.append(f"ssh://127.0.0.1:{parse_ssh_address(os.environ)[1]}")
         names = [socket.gethostname(), *filter(None, os.environ.get(_NAMES_VARIABLE, "").replace(" ", "").split(","))]
-        others = [f"{parts.scheme}://{name}:{parts.port}" for parts in map(urlsplit, urls) for name in names]
-        return [*urls, *others, *(f"https://{name}" for name in names)]
+        host_urls = [f"{parts.scheme}://{name}:{parts.port}" for parts in map(urlsplit, urls) for name in names]
+        return [*urls, *host_urls, *(f"https://{name}" for name in names)]
 
 
 _EMPTY_TREE = "4b825dc642cb6eb9a060e54bf8d69288fbee4904"
@@ -342,36 +344,36 @@ def is_ref_name(ref: str) -> bool:
     """
     is_utf8 = ref.encode(errors="replace").decode() == ref
     is_short = max(map(len, ref.encode(errors="replace").split(b"/"))) <= _PART_BYTES_MAX
-    return ref.startswith("refs/") and is_utf8 and is_short and check_ref_format(_encoded(ref))
+    return ref.startswith("refs/") and is_utf8 and is_short and check_ref_format(_encode_ref(ref))
 
 
 def read_refs(path: Path, refs: Iterable[str]) -> dict[str, str]:
     """Maps each ref in `refs` to its object id in the repository at `path`, without running git. Omits missing refs."""
     container = DiskRefsContainer(os.fsencode(path))
-    found = {}
+    oids = {}
     for ref in filter(is_ref_name, refs):
         # The loose ref first: `git pack-refs` writes the packed one before it deletes the loose one.
-        value = container.read_loose_ref(_encoded(ref)) or container.get_packed_refs().get(_encoded(ref))
+        value = container.read_loose_ref(_encode_ref(ref)) or container.get_packed_refs().get(_encode_ref(ref))
         if value and len(value) == 40:
-            found[ref] = value.decode()
-    return found
+            oids[ref] = value.decode()
+    return oids
 
 
-def _encoded(ref: str) -> Ref:
+def _encode_ref(ref: str) -> Ref:
     return Ref(ref.encode(errors="surrogateescape"))
 
 
-def _not_found(name: str) -> RepositoryNotFoundError:
+def _not_found_error(name: str) -> RepositoryNotFoundError:
     return RepositoryNotFoundError(f"repository '{name}' does not exist; create it with: sixfold git create {name}")
 
 
-def _commit_id(commit: str) -> str:
+def _require_commit_id(commit: str) -> str:
     if not OID.fullmatch(commit):
         raise RevisionNotFoundError(f"{commit[:80]!r} is not a commit id; expected 40 hexadecimal digits")
     return commit
 
 
-def _give_id(path: Path) -> None:
+def _assign_id(path: Path) -> None:
     (path / "sixfold").mkdir(mode=0o700, exist_ok=True)
     private_files.write_new(path / "sixfold" / "id", str(uuid.uuid4()).encode())
 
@@ -381,26 +383,26 @@ def _finish(partial: Path, target: Path, values: dict[str, str]) -> None:
         for key, value in values.items():
             section, _, name = key.rpartition(".")
             file.write(f"[{section}]\n\t{name} = {value}\n")
-    _give_id(partial)
+    _assign_id(partial)
     for name in ("HEAD", "config"):  # `git init` does not sync them
         platform.sync_path(partial / name)
     platform.sync_path(partial)
     partial.rename(target)
 
 
-def _newest_first(objects: ObjectReader, start: Commit) -> Iterator[Commit]:
+def _walk_newest_first(objects: ObjectReader, start: Commit) -> Iterator[Commit]:
     """Yields a commit and its ancestors. dulwich's own walker fails on an old commit whose date it cannot read."""
-    waiting, seen = [(0, 0, start)], {start.id}
-    while waiting:
-        commit = heapq.heappop(waiting)[2]
+    heap, visited_ids = [(0, 0, start)], {start.id}
+    while heap:
+        commit = heapq.heappop(heap)[2]
         yield commit
         for oid in commit.parents:
-            if oid not in seen and isinstance(parent := objects[oid], Commit):
-                seen.add(oid)
-                heapq.heappush(waiting, (-(parent.commit_time or 0), len(seen), parent))
+            if oid not in visited_ids and isinstance(parent := objects[oid], Commit):
+                visited_ids.add(oid)
+                heapq.heappush(heap, (-(parent.commit_time or 0), len(visited_ids), parent))
 
 
-def _info(commit: Commit) -> CommitInfo:
+def _to_commit_info(commit: Commit) -> CommitInfo:
     return CommitInfo(
         commit=commit.id.decode(),
         author=(commit.author or b"").decode(errors="replace"),

@@ -20,7 +20,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from sixfold_functions.git.settings import GitSettings
-from sixfold_functions.git.storage import command, folder_lock, lfs
+from sixfold_functions.git.storage import command, directory_lock, lfs
 from sixfold_functions.git.storage.command import git_bytes
 from sixfold_functions.git.storage.errors import (
     GitCommandError,
@@ -33,14 +33,14 @@ from sixfold_functions.git.storage.errors import (
 WORKING_COPY_BYTES_MAX = 8 << 30
 """Maximum size of a working copy with its submodules. A push of a few kilobytes can have files that fill the disk."""
 WORKING_COPY_FILES_MAX = 1_000_000
-"""Maximum number of files and folders in a working copy with its submodules."""
+"""Maximum number of files and directories in a working copy with its submodules."""
 SUBMODULES_MAX = 100
 SUBMODULE_DEPTH_MAX = 5
 _GITMODULES_BYTES_MAX = 1 << 20
 _LINE_BYTES_MAX = 1 << 16
 """Maximum length of a line that git prints about one file. Linux allows paths of 4 KiB."""
 _REPOSITORY_PATH = re.compile(r"/(?:git|v1/repos)/([^/]+)")
-_SAFE = command.as_environment(
+_SAFE_ENVIRONMENT = command.to_environment(
     {
         "safe.directory": "*",
         "safe.bareRepository": "all",
@@ -68,7 +68,7 @@ class Checkout:
 
     def __init__(
         self,
-        path_of: Callable[[str], Path],
+        get_path: Callable[[str], Path],
         settings: GitSettings,
         store: lfs.LfsStore,
         *,
@@ -76,7 +76,7 @@ class Checkout:
         may_read: MayRead | None,
         own_urls: Sequence[str],
     ) -> None:
-        self._path_of = path_of
+        self._get_path = get_path
         self._settings = settings
         self._store = store
         self._shared = shared
@@ -88,24 +88,24 @@ class Checkout:
 
     async def create(self, name: str, commit: str, target: Path, depth: int = 0) -> list[str]:
         """Checks out `commit` of the repository `name` into `target`. Returns the paths of submodules left empty."""
-        source = self._path_of(name)
+        source = self._get_path(name)
         contents = await asyncio.to_thread(self._measure, source, commit)
         await self._clone(source, commit, target)
-        for folder in ("hooks", "info"):  # scripts expect them; git's template would also copy a dozen samples
-            (target / ".git" / folder).mkdir(exist_ok=True)
-        await _git_in(target, "checkout", "--quiet", "--detach", commit)
+        for directory in ("hooks", "info"):  # scripts expect them; git's template would also copy a dozen samples
+            (target / ".git" / directory).mkdir(exist_ok=True)
+        await _run_git_in(target, "checkout", "--quiet", "--detach", commit)
         if contents.attributes:
             await self._fill_lfs_files(name, source, target)
-        return await self._submodules(name, target, depth + 1) if contents.submodules else []
+        return await self._check_out_submodules(name, target, depth + 1) if contents.submodules else []
 
     def _measure(self, repository: Path, commit: str) -> _Contents:
         """Raises TooLargeError if the files of `commit` exceed the limits.
 
-        Folders count as well: a few tree objects that refer to each other repeatedly can expand to billions of folders.
+        Directories count as well: a few tree objects that refer to each other repeatedly can expand to billions of directories.
         """
-        words = ["git", "--no-replace-objects", f"--git-dir={repository}", "ls-tree", "-r", "-t", "--long", commit]
-        environment, contents = command.serving_environment(repository, self._settings), _Contents()
-        with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, env=environment) as child:
+        argv = ["git", "--no-replace-objects", f"--git-dir={repository}", "ls-tree", "-r", "-t", "--long", commit]
+        environment, contents = command.build_serving_environment(repository, self._settings), _Contents()
+        with subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, env=environment) as child:
             assert child.stdout is not None
             try:
                 for line in iter(functools.partial(child.stdout.readline, _LINE_BYTES_MAX), b""):
@@ -113,7 +113,7 @@ class Checkout:
                     self._bytes_left -= int(size) if size.isdigit() else 0
                     self._files_left -= 1
                     if self._bytes_left < 0 or self._files_left < 0 or not line.endswith(b"\n"):
-                        raise _too_large(f"commit {commit[:12]}")
+                        raise _too_large_error(f"commit {commit[:12]}")
                     contents.attributes |= b".gitattributes" in line
                     contents.submodules |= line.startswith(b"160000")
             finally:
@@ -121,25 +121,27 @@ class Checkout:
         return contents
 
     async def _clone(self, source: Path, commit: str, target: Path) -> None:
-        clone = functools.partial(git_bytes, "clone", "--quiet", "--no-checkout", "--template=", extra=_SAFE)
+        clone = functools.partial(
+            git_bytes, "clone", "--quiet", "--no-checkout", "--template=", extra=_SAFE_ENVIRONMENT
+        )
         if self._shared:
             await clone("--shared", str(source), str(target))
             return
         # Copying the files is fastest. It can miss objects during a repack, and fails if a push moves its files.
-        async with folder_lock.held(source / "objects", exclusive=False, timeout_s=0) as unchanging:
-            if unchanging:
+        async with directory_lock.try_lock(source / "objects", exclusive=False, timeout_s=0) as is_locked:
+            if is_locked:
                 with contextlib.suppress(GitCommandError):
                     await clone("--no-hardlinks", str(source), str(target))
                     return
         await asyncio.to_thread(shutil.rmtree, target, ignore_errors=True)
         await clone("--no-local", str(source), str(target))
-        await _git_in(target, "fetch", "--quiet", "origin", commit)
+        await _run_git_in(target, "fetch", "--quiet", "origin", commit)
 
     async def _fill_lfs_files(self, name: str, source: Path, target: Path) -> None:
-        filled = []
-        for path in (await _git_in(target, "ls-files", "-z", "--", ":(attr:filter=lfs)")).split(b"\0")[:-1]:
+        filled_paths = []
+        for path in (await _run_git_in(target, "ls-files", "-z", "--", ":(attr:filter=lfs)")).split(b"\0")[:-1]:
             file = target / os.fsdecode(path)
-            pointer, mode = await asyncio.to_thread(_pointer_in, file)
+            pointer, mode = await asyncio.to_thread(_read_pointer, file)
             if pointer is None:
                 continue
             oid, size_bytes = pointer
@@ -150,32 +152,34 @@ class Checkout:
                 )
             self._bytes_left -= size_bytes
             if self._bytes_left < 0:
-                raise _too_large(f"the working copy of '{name}' with its LFS files")
+                raise _too_large_error(f"the working copy of '{name}' with its LFS files")
             await self._store.objects.save(oid, file)
             await asyncio.to_thread(file.chmod, mode)
-            filled.append(path + b"\0")
-        if filled:  # otherwise git without git-lfs shows these files as changed
-            await _git_in(target, "update-index", "--assume-unchanged", "-z", "--stdin", stdin=b"".join(filled))
+            filled_paths.append(path + b"\0")
+        if filled_paths:  # otherwise git without git-lfs shows these files as changed
+            await _run_git_in(
+                target, "update-index", "--assume-unchanged", "-z", "--stdin", stdin=b"".join(filled_paths)
+            )
 
-    async def _submodules(self, name: str, target: Path, depth: int) -> list[str]:
-        urls = await _submodule_urls(target) if self._may_read else {}
-        empty = []
-        for entry in (await _git_in(target, "ls-files", "-z", "--stage")).split(b"\0"):
+    async def _check_out_submodules(self, name: str, target: Path, depth: int) -> list[str]:
+        urls = await _read_submodule_urls(target) if self._may_read else {}
+        empty_paths = []
+        for entry in (await _run_git_in(target, "ls-files", "-z", "--stage")).split(b"\0"):
             if not entry.startswith(b"160000"):
                 continue
             fields, _, path = os.fsdecode(entry).partition("\t")
-            other = repository_of(urls.get(path, ""), name, self._own_urls)
-            if other is None:
-                empty.append(path)
+            repository = parse_submodule_url(urls.get(path, ""), name, self._own_urls)
+            if repository is None:
+                empty_paths.append(path)
                 continue
             try:
-                inner = await self._submodule(other, fields.split()[1], target, path, depth)
+                nested_paths = await self._check_out_submodule(repository, fields.split()[1], target, path, depth)
             except GitError as error:
                 raise SubmoduleError(f"submodule {path!r} of '{name}': {error}") from None
-            empty += [f"{path}/{each}" for each in inner]
-        return empty
+            empty_paths += [f"{path}/{nested_path}" for nested_path in nested_paths]
+        return empty_paths
 
-    async def _submodule(self, name: str, commit: str, parent: Path, path: str, depth: int) -> list[str]:
+    async def _check_out_submodule(self, name: str, commit: str, parent: Path, path: str, depth: int) -> list[str]:
         assert self._may_read is not None
         self._submodules_left -= 1
         if self._submodules_left < 0 or depth > SUBMODULE_DEPTH_MAX:
@@ -185,11 +189,11 @@ class Checkout:
         if not await self._may_read(name):
             raise SubmoduleError(f"repository '{name}' may not be read; allow codecommit:GitPull for it in a policy")
         if not await asyncio.to_thread(_is_inside, parent, path):
-            raise SubmoduleError("expected a folder of the working copy, found a link; move the submodule")
+            raise SubmoduleError("expected a directory of the working copy, found a link; move the submodule")
         return await self.create(name, commit, parent / path, depth)
 
 
-def repository_of(url: str, parent: str, own_urls: Sequence[str]) -> str | None:
+def parse_submodule_url(url: str, parent: str, own_urls: Sequence[str]) -> str | None:
     """Returns the name of the repository that a submodule's `url` refers to; None if it is not on this server.
 
     `parent` is the repository that contains the submodule. `own_urls` are the URLs of this server.
@@ -198,25 +202,25 @@ def repository_of(url: str, parent: str, own_urls: Sequence[str]) -> str | None:
         path = posixpath.normpath(f"/git/{parent}/{url}")
     else:
         try:
-            path = urlsplit(url).path.rstrip("/") if _origin(url) in map(_origin, own_urls) else ""
+            path = urlsplit(url).path.rstrip("/") if _parse_origin(url) in map(_parse_origin, own_urls) else ""
         except ValueError:
             return None
-    place = _REPOSITORY_PATH.fullmatch(path)
-    return place[1].removesuffix(".git") if place else None
+    match = _REPOSITORY_PATH.fullmatch(path)
+    return match[1].removesuffix(".git") if match else None
 
 
-def _origin(url: str) -> tuple[str, str | None, int | None]:
+def _parse_origin(url: str) -> tuple[str, str | None, int | None]:
     parts = urlsplit(url)
     return parts.scheme, "127.0.0.1" if parts.hostname == "localhost" else parts.hostname, parts.port
 
 
-async def _submodule_urls(target: Path) -> dict[str, str]:
+async def _read_submodule_urls(target: Path) -> dict[str, str]:
     """Returns the URLs in `.gitmodules` by the paths of their submodules."""
     if not await asyncio.to_thread(os.path.lexists, target / ".gitmodules"):
         return {}
-    words = ("config", "-z", "--no-includes", "--blob", "HEAD:.gitmodules", "--list")
-    listed = os.fsdecode(await _git_in(target, *words, bytes_max=_GITMODULES_BYTES_MAX))
-    values = dict(entry.partition("\n")[::2] for entry in listed.split("\0"))
+    args = ("config", "-z", "--no-includes", "--blob", "HEAD:.gitmodules", "--list")
+    listing = os.fsdecode(await _run_git_in(target, *args, bytes_max=_GITMODULES_BYTES_MAX))
+    values = dict(entry.partition("\n")[::2] for entry in listing.split("\0"))
     return {
         path: values.get(key.removesuffix("path") + "url", "")
         for key, path in values.items()
@@ -224,23 +228,23 @@ async def _submodule_urls(target: Path) -> dict[str, str]:
     }
 
 
-async def _git_in(target: Path, *arguments: str, stdin: bytes = b"", bytes_max: int | None = None) -> bytes:
-    return await git_bytes("-C", str(target), *arguments, extra=_SAFE, stdin=stdin, bytes_max=bytes_max)
+async def _run_git_in(target: Path, *arguments: str, stdin: bytes = b"", bytes_max: int | None = None) -> bytes:
+    return await git_bytes("-C", str(target), *arguments, extra=_SAFE_ENVIRONMENT, stdin=stdin, bytes_max=bytes_max)
 
 
-def _pointer_in(file: Path) -> tuple[tuple[str, int] | None, int]:
+def _read_pointer(file: Path) -> tuple[tuple[str, int] | None, int]:
     """Returns the LFS pointer in a file, if it is one, and the file's mode. Does not follow a link."""
-    found = file.lstat()
-    small = stat.S_ISREG(found.st_mode) and found.st_size < lfs.POINTER_BYTES_MAX
-    return lfs.pointer_of(file.read_bytes()) if small else None, stat.S_IMODE(found.st_mode)
+    file_stat = file.lstat()
+    is_small = stat.S_ISREG(file_stat.st_mode) and file_stat.st_size < lfs.POINTER_BYTES_MAX
+    return lfs.parse_pointer(file.read_bytes()) if is_small else None, stat.S_IMODE(file_stat.st_mode)
 
 
-def _is_inside(folder: Path, path: str) -> bool:
-    return (folder / path).resolve() == folder.resolve() / path
+def _is_inside(directory: Path, path: str) -> bool:
+    return (directory / path).resolve() == directory.resolve() / path
 
 
-def _too_large(what: str) -> TooLargeError:
+def _too_large_error(subject: str) -> TooLargeError:
     return TooLargeError(
-        f"{what} has more than {WORKING_COPY_FILES_MAX} files or {WORKING_COPY_BYTES_MAX} bytes, or too long paths; "
+        f"{subject} has more than {WORKING_COPY_FILES_MAX} files or {WORKING_COPY_BYTES_MAX} bytes, or too long paths; "
         "push fewer or smaller files"
     )

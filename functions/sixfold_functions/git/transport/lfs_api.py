@@ -19,8 +19,8 @@ from sixfold import errors
 from sixfold.gateway import Route
 from sixfold_functions.git import access
 from sixfold_functions.git.storage.errors import LfsObjectError
-from sixfold_functions.git.transport.service import ClientGoneError, GitService, RequestError, status_of
-from sixfold_functions.git.transport.smart_http import Body, repository_of
+from sixfold_functions.git.transport.service import ClientDisconnectedError, GitService, RequestError, to_http_status
+from sixfold_functions.git.transport.smart_http import RequestBody, get_repository_name
 
 MEDIA_TYPE = "application/vnd.git-lfs+json"
 BODY_BYTES_MAX = 1 << 20
@@ -34,7 +34,7 @@ class Pointer(msgspec.Struct, frozen=True):
     size: Annotated[int, msgspec.Meta(ge=0)]
 
 
-class Batch(msgspec.Struct, frozen=True):
+class BatchRequest(msgspec.Struct, frozen=True):
     """Body of a request to the batch API of Git LFS: the objects that a client wants to upload or download."""
 
     operation: Literal["upload", "download"]
@@ -54,11 +54,11 @@ class LfsApi:
     def routes(self, prefix: str) -> list[Route]:
         """Returns the routes. `prefix` is the URL path of a repository, with the placeholder `{repository}`."""
         table = (
-            ("objects/batch", ("POST",), self._batch, BODY_BYTES_MAX),
+            ("objects/batch", ("POST",), self._handle_batch, BODY_BYTES_MAX),
             ("objects/verify", ("POST",), self._verify, BODY_BYTES_MAX),
             ("objects/{oid}", ("GET",), self._download, BODY_BYTES_MAX),
             ("objects/{oid}", ("PUT",), self._upload, None),
-            ("locks{rest:path}", ("GET", "POST"), _locks, BODY_BYTES_MAX),
+            ("locks{rest:path}", ("GET", "POST"), _reject_locks, BODY_BYTES_MAX),
         )
         return [
             Route(
@@ -72,85 +72,93 @@ class LfsApi:
         ]
 
     async def _admit(self, request: Request, *, writes: bool) -> Path:
-        return await self._service.admit(request.scope.get("principal"), repository_of(request), writes=writes)
+        return await self._service.admit(request.scope.get("principal"), get_repository_name(request), writes=writes)
 
-    async def _batch(self, request: Request) -> Response:
-        batch = await _decoded(request, Batch)
+    async def _handle_batch(self, request: Request) -> Response:
+        batch = await _decode_body(request, BatchRequest)
         path = await self._admit(request, writes=batch.operation == "upload")
-        if len(batch.objects) > (most := self._settings.lfs_batch_objects_max):
-            raise RequestError(413, f"expected at most {most} objects, found {len(batch.objects)}; ask for fewer")
+        if len(batch.objects) > (objects_max := self._settings.lfs_batch_objects_max):
+            raise RequestError(
+                413, f"expected at most {objects_max} objects, found {len(batch.objects)}; ask for fewer"
+            )
         if "basic" not in (batch.transfers or ["basic"]):
             raise RequestError(422, "only the transfer `basic` is supported; unset lfs.standalonetransferagent")
         base = str(request.url.replace(query="")).removesuffix("/batch")
         # The transfers use the credential of this request. If it expires, git-lfs asks again with a new one.
         header = {"Authorization": request.headers.get("authorization", "")}
         objects = [
-            {"oid": each.oid, "size": each.size, **await self._actions(path, batch.operation, each, base, header)}
-            for each in batch.objects
+            {
+                "oid": pointer.oid,
+                "size": pointer.size,
+                **await self._build_actions(path, batch.operation, pointer, base, header),
+            }
+            for pointer in batch.objects
         ]
         return JSONResponse({"transfer": "basic", "objects": objects, "hash_algo": "sha256"}, media_type=MEDIA_TYPE)
 
-    async def _actions(
+    async def _build_actions(
         self, path: Path, operation: str, pointer: Pointer, base: str, header: dict[str, str]
     ) -> dict[str, Any]:
-        size_bytes, most = await self._store.size(path, pointer.oid), self._settings.lfs_object_bytes_max
+        size_bytes, bytes_max = await self._store.size(path, pointer.oid), self._settings.lfs_object_bytes_max
         transfer = {"href": f"{base}/{pointer.oid}", "header": header}
         if size_bytes not in (None, pointer.size):
             return _object_error(422, f"the object has {size_bytes} bytes, not {pointer.size}; check its pointer file")
         if operation == "download":
             if size_bytes is None:
-                return _object_error(404, _MISSING)
+                return _object_error(404, _MISSING_MESSAGE)
             return {"authenticated": True, "actions": {"download": transfer}}
         if size_bytes is not None:
             return {}
-        if pointer.size > most:
-            return _object_error(422, f"expected an object of at most {most} bytes, found {pointer.size}; split it")
+        if pointer.size > bytes_max:
+            return _object_error(
+                422, f"expected an object of at most {bytes_max} bytes, found {pointer.size}; split it"
+            )
         verify = {"href": f"{base}/verify", "header": header}
         return {"authenticated": True, "actions": {"upload": transfer, "verify": verify}}
 
     async def _verify(self, request: Request) -> Response:
-        pointer = await _decoded(request, Pointer)
+        pointer = await _decode_body(request, Pointer)
         if await self._store.size(await self._admit(request, writes=True), pointer.oid) != pointer.size:
-            raise RequestError(404, _MISSING)
+            raise RequestError(404, _MISSING_MESSAGE)
         return JSONResponse({}, media_type=MEDIA_TYPE)
 
     async def _download(self, request: Request) -> Response:
         oid = request.path_params["oid"]
         size_bytes = await self._store.size(await self._admit(request, writes=False), oid)
         if size_bytes is None:
-            raise RequestError(404, _MISSING)
+            raise RequestError(404, _MISSING_MESSAGE)
         headers = {"Content-Length": str(size_bytes), "X-Content-Type-Options": "nosniff"}
         return StreamingResponse(self._store.objects.open(oid), media_type="application/octet-stream", headers=headers)
 
     async def _upload(self, request: Request) -> Response:
         await self._admit(request, writes=True)
-        length, most = request.headers.get("content-length", ""), self._settings.lfs_object_bytes_max
+        length, bytes_max = request.headers.get("content-length", ""), self._settings.lfs_object_bytes_max
         if not length.isdecimal():
             raise RequestError(411, "expected the size of the object in Content-Length")
-        if int(length) > most:
-            raise RequestError(413, f"expected an object of at most {most} bytes, found {length}; split it")
-        body = Body(request.receive, "", most, self._settings.idle_timeout_s)
+        if int(length) > bytes_max:
+            raise RequestError(413, f"expected an object of at most {bytes_max} bytes, found {length}; split it")
+        body = RequestBody(request.receive, "", bytes_max, self._settings.idle_timeout_s)
         try:
             async with (
                 asyncio.timeout(self._settings.call_timeout_s),
-                self._service.repositories.writing(repository_of(request)) as path,
+                self._service.repositories.lock_for_writing(get_repository_name(request)) as path,
             ):
                 await self._store.put(path, request.path_params["oid"], int(length), body)
         except LfsObjectError as error:
             raise RequestError(422, str(error)) from None
-        except ClientGoneError:
+        except ClientDisconnectedError:
             raise RequestError(400, "the client disconnected before the end of the object") from None
         return Response()
 
 
-_MISSING = "the repository does not have this object; upload it with: git lfs push --all REMOTE"
+_MISSING_MESSAGE = "the repository does not have this object; upload it with: git lfs push --all REMOTE"
 
 
-async def _locks(_: Request) -> Response:
+async def _reject_locks(_: Request) -> Response:
     raise RequestError(404, "this server does not support LFS locks; turn them off: git config lfs.locksverify false")
 
 
-async def _decoded(request: Request, kind: type[T]) -> T:
+async def _decode_body(request: Request, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(await request.body(), type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -165,4 +173,4 @@ async def _with_json_errors(endpoint: Callable[[Request], Awaitable[Response]], 
     try:
         return await endpoint(request)
     except errors.SixfoldError as error:
-        return JSONResponse({"message": str(error)}, status_code=status_of(error), media_type=MEDIA_TYPE)
+        return JSONResponse({"message": str(error)}, status_code=to_http_status(error), media_type=MEDIA_TYPE)

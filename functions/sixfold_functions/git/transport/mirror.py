@@ -31,10 +31,10 @@ class Remote:
     user: str
     password: str = field(repr=False)
 
-    async def run(self, *words: str, settings: Mapping[str, str] | None = None, stdin: bytes = b"") -> str:
+    async def run(self, *args: str, settings: Mapping[str, str] | None = None, stdin: bytes = b"") -> str:
         """Runs a git command that talks to the server. Passes the password in the environment, not as an argument."""
         basic = base64.b64encode(f"{self.user}:{self.password}".encode()).decode()
-        own = {
+        http_settings = {
             "http.extraHeader": f"Authorization: Basic {basic}",
             "http.followRedirects": "false",  # git would send the header to the other address
             "http.lowSpeedLimit": "1",
@@ -44,30 +44,30 @@ class Remote:
         extra |= {"GIT_SSL_CAINFO": os.environ["SSL_CERT_FILE"]} if "SSL_CERT_FILE" in os.environ else {}
         extra |= {
             "GIT_ALLOW_PROTOCOL": "http:https",
-            **command.as_environment({**(settings or {}), **own}),
+            **command.to_environment({**(settings or {}), **http_settings}),
         }
         try:
-            printed = await git_bytes(*words, extra=extra, stdin=stdin, bytes_max=LISTING_BYTES_MAX)
+            stdout = await git_bytes(*args, extra=extra, stdin=stdin, bytes_max=LISTING_BYTES_MAX)
         except GitCommandError as error:
-            said = str(error).partition(" failed with exit code ")[2].partition(": ")[2] or str(error)
-            said = "the server refused the token" if "could not read Username" in said else said
-            raise GitCommandError(f"cannot fetch from {self.url}; check the address and the token: {said}") from None
-        return printed.decode(errors="surrogateescape")
+            reason = str(error).partition(" failed with exit code ")[2].partition(": ")[2] or str(error)
+            reason = "the server rejected the token" if "could not read Username" in reason else reason
+            raise GitCommandError(f"cannot fetch from {self.url}; check the address and the token: {reason}") from None
+        return stdout.decode(errors="surrogateescape")
 
-    async def _listed(self, *options: str, patterns: Sequence[str] = ()) -> list[list[str]]:
-        # Without `--git-dir`, git would use the settings of a repository around the current folder.
-        listed = await self.run(f"--git-dir={os.devnull}", "ls-remote", *options, "--", self.url, *patterns)
-        return [line.split("\t", 1) for line in listed.split("\n") if "\t" in line]
+    async def _ls_remote(self, *options: str, patterns: Sequence[str] = ()) -> list[list[str]]:
+        # Without `--git-dir`, git would use the settings of a repository around the current directory.
+        listing = await self.run(f"--git-dir={os.devnull}", "ls-remote", *options, "--", self.url, *patterns)
+        return [line.split("\t", 1) for line in listing.split("\n") if "\t" in line]
 
     async def default_branch(self) -> str:
         """Returns the short name of the remote's default branch; empty without commits. Raises GitCommandError."""
-        targets = (value for value, name in await self._listed("--symref", patterns=["HEAD"]) if name == "HEAD")
-        return next((each.removeprefix("ref: refs/heads/") for each in targets if each.startswith("ref: ")), "")
+        targets = (value for value, name in await self._ls_remote("--symref", patterns=["HEAD"]) if name == "HEAD")
+        return next((target.removeprefix("ref: refs/heads/") for target in targets if target.startswith("ref: ")), "")
 
     async def refs(self) -> dict[str, str]:
         """Returns the remote's branches and tags with their ids. Raises GitCommandError."""
-        listed = await self._listed("--heads", "--tags", "--refs")
-        return {ref: value for value, ref in listed if ref.startswith(_PUBLIC) and is_ref_name(ref)}
+        rows = await self._ls_remote("--heads", "--tags", "--refs")
+        return {ref: value for value, ref in rows if ref.startswith(_PUBLIC) and is_ref_name(ref)}
 
 
 class Mirror:
@@ -86,22 +86,35 @@ class Mirror:
         the same arguments to complete the update.
         """
         process, repositories, name = self._process, self._repositories, self._name
-        if (await catalog.STORE.read(process)).repository(repositories.id_of(name)).get("archived"):
+        if (await catalog.STORE.read(process)).repository(repositories.get_id(name)).get("archived"):
             return
-        publication = PushEventPublisher(repositories, process.require_bus(), process.clock)
-        async with repositories.writing(name) as path, FileLock(path / "sixfold" / "mirror").held(process.clock):
-            theirs, ours = await self._remote.refs(), await asyncio.to_thread(repositories.refs, name)
-            wanted = {
-                each for each in (theirs.keys() | ours.keys() if refs is None else refs) if each.startswith(_PUBLIC)
+        event_publisher = PushEventPublisher(repositories, process.require_bus(), process.clock)
+        async with (
+            repositories.lock_for_writing(name) as path,
+            FileLock(path / "sixfold" / "mirror").hold(process.clock),
+        ):
+            remote_refs, local_refs = await self._remote.refs(), await asyncio.to_thread(repositories.refs, name)
+            selected_refs = {
+                ref
+                for ref in (remote_refs.keys() | local_refs.keys() if refs is None else refs)
+                if ref.startswith(_PUBLIC)
             }
-            changed = {ref: theirs[ref] for ref in wanted & theirs.keys() if theirs[ref] != ours.get(ref)}
-            gone = [ref for ref in ours.keys() - theirs.keys() if ref in wanted or _is_in_the_way(ref, changed)]
-            await self._fetch(changed.values())
-            if gone:
-                await publication.before_deletion(name, gone, actor, options)
-                await self._set(dict.fromkeys(gone, reflog.NO_COMMIT), actor, options)
-            await self._set(changed, actor, options)
-            await publication.publish(name, [*wanted, *gone])
+            changed_refs = {
+                ref: remote_refs[ref]
+                for ref in selected_refs & remote_refs.keys()
+                if remote_refs[ref] != local_refs.get(ref)
+            }
+            deleted_refs = [
+                ref
+                for ref in local_refs.keys() - remote_refs.keys()
+                if ref in selected_refs or _has_name_conflict(ref, changed_refs)
+            ]
+            await self._fetch(changed_refs.values())
+            if deleted_refs:
+                await event_publisher.prepare_deletion(name, deleted_refs, actor, options)
+                await self._set_refs(dict.fromkeys(deleted_refs, reflog.NO_COMMIT), actor, options)
+            await self._set_refs(changed_refs, actor, options)
+            await event_publisher.publish(name, [*selected_refs, *deleted_refs])
         await packing.repack_if_needed(path, repositories.settings)
 
     async def fetch(self, refs: Collection[str], commits: Collection[str]) -> dict[str, str]:
@@ -109,20 +122,20 @@ class Mirror:
 
         Returns the remote's object id for each of `refs` that exists there.
         """
-        found = {ref: value for ref, value in (await self._remote.refs()).items() if ref in refs}
-        async with self._repositories.writing(self._name):
-            await self._fetch([*found.values(), *commits])
-        return found
+        remote_refs = {ref: value for ref, value in (await self._remote.refs()).items() if ref in refs}
+        async with self._repositories.lock_for_writing(self._name):
+            await self._fetch([*remote_refs.values(), *commits])
+        return remote_refs
 
-    async def commit_of(self, digits: str) -> str:
-        """Returns the id of the local commit that begins with `digits`; empty unless there is exactly one."""
+    async def resolve_prefix(self, digits: str) -> str:
+        """Returns the id of the local commit that starts with `digits`; empty unless there is exactly one."""
         if not digits:
             return ""
         # `git rev-parse DIGITS` would prefer a branch or a tag with that name.
         candidates = await self._repositories.run(self._name, "rev-parse", f"--disambiguate={digits}")
-        typed = await self._repositories.run(self._name, "cat-file", "--batch-check", stdin=candidates)
-        found = [line.split()[0] for line in typed.decode().splitlines() if " commit " in line]
-        return found[0] if len(found) == 1 else ""
+        object_lines = await self._repositories.run(self._name, "cat-file", "--batch-check", stdin=candidates)
+        commits = [line.split()[0] for line in object_lines.decode().splitlines() if " commit " in line]
+        return commits[0] if len(commits) == 1 else ""
 
     async def merge_base(self, commit: str, other: str | None) -> str:
         """Returns the newest commit that two commits share; empty if there is none."""
@@ -131,17 +144,17 @@ class Mirror:
         except GitCommandError:
             return ""
 
-    async def keep(self, name: str, commit: str) -> None:
+    async def pin_commit(self, name: str, commit: str) -> None:
         """Points a hidden ref to a commit, so that the commit is never removed."""
-        async with self._repositories.writing(self._name):
-            await self._set({f"{reflog.SERVER_REFS.rstrip('/')}/{name}": commit}, "", ())
+        async with self._repositories.lock_for_writing(self._name):
+            await self._set_refs({f"{reflog.SERVER_REFS.rstrip('/')}/{name}": commit}, "", ())
 
     async def _fetch(self, ids: Collection[str]) -> None:
         """Fetches the git objects `ids` and all objects that they refer to. Git checks them like pushed objects."""
         if not ids:
             return
         path = self._repositories.path(self._name)
-        settings = command.configuration(path, self._repositories.settings)
+        settings = command.build_configuration(path, self._repositories.settings)
         checks = ("receive.fsck", "receive.unpackLimit")
         settings |= {"fetch" + key.removeprefix("receive"): settings[key] for key in settings if key.startswith(checks)}
         options = (
@@ -152,16 +165,18 @@ class Mirror:
             "--no-recurse-submodules",
             "--stdin",
         )
-        wanted = "".join(f"{each}\n" for each in sorted(set(ids))).encode()
+        oid_lines = "".join(f"{oid}\n" for oid in sorted(set(ids))).encode()
         await self._remote.run(
-            f"--git-dir={path}", "fetch", *options, self._remote.url, settings=settings, stdin=wanted
+            f"--git-dir={path}", "fetch", *options, self._remote.url, settings=settings, stdin=oid_lines
         )
 
-    async def _set(self, values: Mapping[str, str], actor: str, options: Sequence[str]) -> None:
+    async def _set_refs(self, values: Mapping[str, str], actor: str, options: Sequence[str]) -> None:
         if not values:
             return
         path = self._repositories.path(self._name)
-        environment = command.serving_environment(path, self._repositories.settings, pusher=actor, options=options)
+        environment = command.build_serving_environment(
+            path, self._repositories.settings, pusher=actor, options=options
+        )
         packing.remove_stale_ref_locks(path, values)
         lines = "".join(f"update {ref}\0{value}\0\0" for ref, value in values.items()).encode(errors="surrogateescape")
         await git_bytes(
@@ -169,6 +184,6 @@ class Mirror:
         )
 
 
-def _is_in_the_way(ref: str, others: Collection[str]) -> bool:
+def _has_name_conflict(ref: str, others: Collection[str]) -> bool:
     """Returns whether the name `ref` conflicts with one of `others`, as `a` does with `a/b`. Git cannot store both."""
-    return any(each.startswith(f"{ref}/") or ref.startswith(f"{each}/") for each in others)
+    return any(other.startswith(f"{ref}/") or ref.startswith(f"{other}/") for other in others)

@@ -13,7 +13,7 @@ from typing import Literal
 FLUSH = b"0000"
 _COMMAND = re.compile(rb"([0-9a-f]{40}) ([0-9a-f]{40}) ([^\0\n]{1,4096})(?:\0([^\0]*))?")
 _SHALLOW = re.compile(rb"shallow [0-9a-f]{40}")
-_NOTHING = b"0" * 40
+_ZERO_ID = b"0" * 40
 DATA_BAND, PROGRESS_BAND, ERROR_BAND = 1, 2, 3
 _BAND_BYTES = 60_000
 RefChange = Literal["create", "update", "delete"]
@@ -23,17 +23,17 @@ class ProtocolError(ValueError):
     """The client or git sent data that is not valid in the pkt-line format."""
 
 
-def packet(data: bytes) -> bytes:
+def encode_packet(data: bytes) -> bytes:
     """Encodes `data` as a pkt-line: four hex digits for the length including themselves, then the data."""
     return b"%04x" % (len(data) + 4) + data
 
 
-def band(number: int, text: str) -> bytes:
-    """Encodes at most 900 bytes of `text` as a pkt-line for git's side-band channel `number`."""
-    return packet(bytes((number,)) + text.encode()[:900])
+def encode_band(channel: int, text: str) -> bytes:
+    """Encodes at most 900 bytes of `text` as a pkt-line for git's side-band channel `channel`."""
+    return encode_packet(bytes((channel,)) + text.encode()[:900])
 
 
-class Packets:
+class PacketParser:
     """Splits a byte stream into pkt-lines."""
 
     def __init__(self, *, to_flush: bool = False) -> None:
@@ -44,7 +44,7 @@ class Packets:
 
     def feed(self, data: bytes) -> list[bytes]:
         """Returns the packets that are now complete, each with its length prefix."""
-        buffer, position, found = self.rest + data, 0, []
+        buffer, position, packets = self.rest + data, 0, []
         while len(buffer) - position >= 4:
             try:
                 length = int(buffer[position : position + 4], 16)
@@ -54,18 +54,18 @@ class Packets:
             size = max(length, 4)  # 0000, 0001 and 0002 are the flush, delimiter and response-end packets
             if len(buffer) - position < size:
                 break
-            found.append(buffer[position : position + size])
+            packets.append(buffer[position : position + size])
             position += size
             if self._to_flush and length == 0:
                 break
         self.rest = buffer[position:]
-        return found
+        return packets
 
 
 class PushCommands:
     """Parses the ref updates and the push options at the start of a push request. Ignores the pack after them.
 
-    Permissions are checked for what this class finds, so it refuses every line that it does not understand.
+    Permissions are checked for what this class finds, so it rejects every line that it does not understand.
     """
 
     def __init__(self, bytes_max: int) -> None:
@@ -73,9 +73,9 @@ class PushCommands:
         """Full name of each ref that the push changes, and how."""
         self.options: list[str] = []
         self.capabilities: set[bytes] = set()
-        self.done = False
+        self.is_complete = False
         self._in_options = False
-        self._packets = Packets(to_flush=True)
+        self._packets = PacketParser(to_flush=True)
         self._bytes_left = bytes_max
 
     @property
@@ -89,37 +89,41 @@ class PushCommands:
 
     def feed(self, data: bytes) -> None:
         """Parses more bytes of the request. Raises ProtocolError if they are not valid."""
-        while not self.done and (packets := self._packets.feed(data)):
+        while not self.is_complete and (packets := self._packets.feed(data)):
             data = b""
-            for each in packets:
-                self._bytes_left -= len(each)
-                self._take(each)
-        if self._bytes_left < (0 if self.done else len(self._packets.rest)):
+            for packet in packets:
+                self._bytes_left -= len(packet)
+                self._parse_packet(packet)
+        if self._bytes_left < (0 if self.is_complete else len(self._packets.rest)):
             raise ProtocolError("the push updates too many refs; push fewer at a time")
 
-    def _take(self, each: bytes) -> None:
-        line = each[4:].removesuffix(b"\n")
-        if each == FLUSH:
-            self.done = self._in_options or b"push-options" not in self.capabilities
+    def _parse_packet(self, packet: bytes) -> None:
+        line = packet[4:].removesuffix(b"\n")
+        if packet == FLUSH:
+            self.is_complete = self._in_options or b"push-options" not in self.capabilities
             self._in_options = True
-        elif self._in_options and len(each) > 4:
+        elif self._in_options and len(packet) > 4:
             self.options.append(line.decode(errors="replace"))
-        elif found := _COMMAND.fullmatch(line):
-            old, new, ref, capabilities = found.groups(b"")
-            change: RefChange = "delete" if new == _NOTHING else "create" if old == _NOTHING else "update"
+        elif match := _COMMAND.fullmatch(line):
+            old, new, ref, capabilities = match.groups(b"")
+            change: RefChange = "delete" if new == _ZERO_ID else "create" if old == _ZERO_ID else "update"
             self.changes.append((ref.decode(errors="surrogateescape"), change))
             self.capabilities.update(capabilities.split())
         elif not _SHALLOW.fullmatch(line):
-            raise ProtocolError(f"expected the update of a ref, found {each[:100]!r}; signed pushes are not supported")
+            raise ProtocolError(
+                f"expected the update of a ref, found {packet[:100]!r}; signed pushes are not supported"
+            )
 
-    def refusal(self, reasons: Mapping[str, str]) -> bytes:
-        """Returns the response that refuses all refs of this push. `reasons` maps some of the refs to a reason."""
-        lines = [f"ng {ref} {reasons.get(ref, 'another ref of this push is refused')[:900]}\n" for ref in self.refs]
-        report = b"".join(packet(each.encode(errors="surrogateescape")) for each in ("unpack ok\n", *lines)) + FLUSH
+    def build_rejection(self, reasons: Mapping[str, str]) -> bytes:
+        """Returns the response that rejects all refs of this push. `reasons` maps some of the refs to a reason."""
+        lines = [f"ng {ref} {reasons.get(ref, 'another ref of this push is rejected')[:900]}\n" for ref in self.refs]
+        report = (
+            b"".join(encode_packet(line.encode(errors="surrogateescape")) for line in ("unpack ok\n", *lines)) + FLUSH
+        )
         if not self.side_band:
             return report
         parts = (report[start : start + _BAND_BYTES] for start in range(0, len(report), _BAND_BYTES))
-        return b"".join(packet(bytes((DATA_BAND,)) + part) for part in parts) + FLUSH
+        return b"".join(encode_packet(bytes((DATA_BAND,)) + part) for part in parts) + FLUSH
 
 
 class ReportBuffer:
@@ -130,8 +134,8 @@ class ReportBuffer:
 
     def __init__(self, bytes_max: int) -> None:
         self.side_band = False
-        self._packets = Packets()
-        self._held: list[bytes] = []
+        self._packets = PacketParser()
+        self._buffered: list[bytes] = []
         self._bytes_left = bytes_max
 
     def feed(self, data: bytes) -> bytes:
@@ -140,28 +144,28 @@ class ReportBuffer:
         Git's report of the result is held back.
         """
         if not self.side_band:
-            self._hold(data)
+            self._buffer(data)
             return b""
-        passing = []
-        for each in self._packets.feed(data):
-            if len(each) > 4 and each[4] != DATA_BAND:
-                passing.append(each)
+        forwarded = []
+        for packet in self._packets.feed(data):
+            if len(packet) > 4 and packet[4] != DATA_BAND:
+                forwarded.append(packet)
             else:
-                self._hold(each)
-        return b"".join(passing)
+                self._buffer(packet)
+        return b"".join(forwarded)
 
-    def _hold(self, data: bytes) -> None:
+    def _buffer(self, data: bytes) -> None:
         self._bytes_left -= len(data)
         if self._bytes_left < 0:
             raise ProtocolError("git's report of the push is too large; push fewer refs at a time")
-        self._held.append(data)
+        self._buffered.append(data)
 
     def release(self) -> bytes:
         """Returns git's buffered report of the push. Call it only after the push's events are published."""
-        return b"".join(self._held) + self._packets.rest
+        return b"".join(self._buffered) + self._packets.rest
 
-    def refuse(self, message: str) -> bytes:
+    def reject(self, message: str) -> bytes:
         """Returns an error message for the git client, to send instead of git's report on the result of the push."""
         if self.side_band:
-            return band(ERROR_BAND, message) + FLUSH
-        return packet(f"unpack {message}\n".encode()) + FLUSH
+            return encode_band(ERROR_BAND, message) + FLUSH
+        return encode_packet(f"unpack {message}\n".encode()) + FLUSH

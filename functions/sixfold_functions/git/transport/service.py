@@ -35,7 +35,7 @@ from sixfold_functions.git.transport import pkt_line
 
 Program = Literal["git-upload-pack", "git-receive-pack"]
 PROGRAMS: Mapping[str, Program] = {"git-upload-pack": "git-upload-pack", "git-receive-pack": "git-receive-pack"}
-LATE = (
+EVENTS_DELAYED_MESSAGE = (
     "sixfold: the refs are updated, but the git.pushed events are delayed because the event bus is unavailable; "
     "pipelines start as soon as the events are published"
 )
@@ -55,28 +55,26 @@ class RequestError(errors.SixfoldError):
         self.status = status
 
 
-class ClientGoneError(Exception):
+class ClientDisconnectedError(Exception):
     """The client closed the connection before the end of its request."""
 
 
-class Child:
+class GitChild:
     """A git process with an idle timeout."""
 
     def __init__(self, process: GitProcess, idle_timeout_s: float) -> None:
         self.process = process
         self._idle_timeout_s = idle_timeout_s
-        self._taken = 0
+        self._chunks_written = 0
 
     @classmethod
     @contextlib.asynccontextmanager
-    async def of(
+    async def spawn(
         cls, program: Program, repository: Path, *options: str, environment: Mapping[str, str], idle_timeout_s: float
-    ) -> AsyncIterator[Child]:
+    ) -> AsyncIterator[GitChild]:
         """Runs the git program `program` on `repository` during a `with` block. Ends its process group afterwards."""
         # Errors for the client are sent on a side band; stderr goes to the gateway's log.
-        async with GitProcess.started(
-            [program.removeprefix("git-"), *options, str(repository)], environment
-        ) as process:
+        async with GitProcess.start([program.removeprefix("git-"), *options, str(repository)], environment) as process:
             yield cls(process, idle_timeout_s)
 
     async def feed(self, request: AsyncIterable[bytes], head: Iterable[bytes] = ()) -> None:
@@ -87,26 +85,26 @@ class Child:
         chunks = aiter(request)
         with contextlib.suppress(BrokenPipeError):
             for chunk in head:
-                await self._take(chunk)
+                await self._write_chunk(chunk)
             async for chunk in chunks:
-                await self._take(chunk)
+                await self._write_chunk(chunk)
         async for _ in chunks:
             pass
         self.process.close_input()
 
-    async def _take(self, chunk: bytes) -> None:
+    async def _write_chunk(self, chunk: bytes) -> None:
         await self.process.write(chunk)
-        self._taken += 1
+        self._chunks_written += 1
 
     async def output(self) -> AsyncIterator[bytes]:
         """Yields the output until the process ends. Raises RequestError if it is idle for too long."""
         while True:
-            taken = self._taken
+            chunks_written = self._chunks_written
             try:
                 async with asyncio.timeout(self._idle_timeout_s):
                     chunk = await self.process.read()
             except TimeoutError:
-                if self._taken != taken:
+                if self._chunks_written != chunks_written:
                     continue  # a long upload: git is still reading
                 raise RequestError(
                     504, f"git made no progress for {self._idle_timeout_s:.0f} s and was stopped; try again"
@@ -115,24 +113,24 @@ class Child:
                 return
             yield chunk
 
-    async def ended(self) -> int:
+    async def wait(self) -> int:
         """Waits for the end of the process and returns its exit code."""
         async with asyncio.timeout(self._idle_timeout_s):
             return await self.process.wait()
 
     @contextlib.asynccontextmanager
-    async def beside(self, work: Coroutine[None, None, None]) -> AsyncIterator[asyncio.Task[None]]:
+    async def run_alongside(self, work: Coroutine[None, None, None]) -> AsyncIterator[asyncio.Task[None]]:
         """Runs `work` as a task during the `with` block and cancels it at the end.
 
         If `work` fails, the child process gets SIGTERM, so that its output ends too.
         """
 
-        def finished(task: asyncio.Task[None]) -> None:
+        def on_done(task: asyncio.Task[None]) -> None:
             if not task.cancelled() and task.exception() is not None:
                 self.process.signal(signal.SIGTERM)
 
         task = asyncio.create_task(work)
-        task.add_done_callback(finished)
+        task.add_done_callback(on_done)
         try:
             yield task
         finally:
@@ -140,7 +138,7 @@ class Child:
             await asyncio.wait([task])
 
 
-def status_of(error: errors.SixfoldError) -> int:
+def to_http_status(error: errors.SixfoldError) -> int:
     """Returns the HTTP status code for an error in a git fetch or push; 500 for an unexpected error."""
     if isinstance(error, RequestError):
         return error.status
@@ -162,12 +160,12 @@ class Exchange:
     write: Callable[[bytes], Awaitable[None]]
     end: Callable[[], Awaitable[None]]
     """Tells the client that the response is complete."""
-    until_gone: Callable[[], Awaitable[None]]
+    wait_for_disconnect: Callable[[], Awaitable[None]]
     """Returns when the client disconnects. It is called after the whole request was read."""
 
 
 class GitService:
-    """Serves the repositories of a data folder. Its methods raise SixfoldError with a text for the client."""
+    """Serves the repositories of a data directory. Its methods raise SixfoldError with a text for the client."""
 
     def __init__(self, process: Process, repositories: GitRepositories, maintenance: RepositoryMaintenance) -> None:
         self.repositories = repositories
@@ -186,13 +184,13 @@ class GitService:
         return self.settings.pack_bytes_max + self.settings.commands_bytes_max
 
     async def admit(self, principal: Principal | None, name: str, *, writes: bool) -> Path:
-        """Checks the caller's permission for a repository, and returns the repository's folder.
+        """Checks the caller's permission for a repository, and returns the repository's directory.
 
         The caller must be allowed to read it or, with `writes`, to push to at least one ref.
         """
         await self._permissions.require(principal, access.PUSH if writes else access.PULL, name)
         path = self.repositories.path(name)
-        if writes and (await catalog.STORE.read(self._process)).repository(self.repositories.id_of(name)).get(
+        if writes and (await catalog.STORE.read(self._process)).repository(self.repositories.get_id(name)).get(
             "archived"
         ):
             raise access.ForbiddenError(
@@ -200,7 +198,7 @@ class GitService:
             )
         return path
 
-    async def advertisement(self, program: Program, principal: Principal | None, name: str, protocol: str) -> bytes:
+    async def advertise_refs(self, program: Program, principal: Principal | None, name: str, protocol: str) -> bytes:
         """Returns git's first response to a client: the server's capabilities and the repository's refs.
 
         With 100,000 refs, the response has about 7 MB.
@@ -209,21 +207,21 @@ class GitService:
         is_constant = (program, protocol) == ("git-upload-pack", _VERSION_2)
         if is_constant and self._features:
             return self._features
-        environment = command.serving_environment(path, self.settings, protocol=protocol)
+        environment = command.build_serving_environment(path, self.settings, protocol=protocol)
         async with (
-            self._turn(self._fetches[name]),
-            self._child(program, path, environment, "--stateless-rpc", "--advertise-refs") as child,
+            self._acquire_slot(self._fetches[name]),
+            self._spawn(program, path, environment, "--stateless-rpc", "--advertise-refs") as child,
         ):
             child.process.close_input()
             body = b"".join([chunk async for chunk in child.output()])
-            if await child.ended() != 0:
+            if await child.wait() != 0:
                 raise RequestError(500, f"git could not read repository '{name}'; see the gateway's log for the reason")
         if is_constant:
             self._features = body
         return body
 
     async def serve(self, program: Program, exchange: Exchange) -> None:
-        """Serves a fetch or a push as a stream. Raises SixfoldError, or ClientGoneError if the client disconnects."""
+        """Serves a fetch or a push as a stream. Raises SixfoldError, or ClientDisconnectedError if the client disconnects."""
         idle_timeout_s = self.settings.idle_timeout_s
 
         async def write(data: bytes) -> None:
@@ -245,24 +243,24 @@ class GitService:
     async def _fetch(self, exchange: Exchange) -> None:
         """Serves a fetch. Stops git if the client disconnects."""
         path = await self.admit(exchange.principal, exchange.repository, writes=False)
-        environment = command.serving_environment(path, self.settings, protocol=exchange.protocol)
+        environment = command.build_serving_environment(path, self.settings, protocol=exchange.protocol)
         options = ("--stateless-rpc",) if exchange.stateless else ()
         async with (
-            self._turn(self._fetches[exchange.repository]),
-            self._child("git-upload-pack", path, environment, *options) as child,
+            self._acquire_slot(self._fetches[exchange.repository]),
+            self._spawn("git-upload-pack", path, environment, *options) as child,
         ):
             child.process.widen_output()
 
             async def feed() -> None:
                 await child.feed(exchange.request)
-                await exchange.until_gone()
-                raise ClientGoneError
+                await exchange.wait_for_disconnect()
+                raise ClientDisconnectedError
 
-            async with child.beside(feed()) as feeding:
+            async with child.run_alongside(feed()) as feed_task:
                 async for chunk in child.output():
                     await exchange.write(chunk)
-                if feeding.done():
-                    await feeding
+                if feed_task.done():
+                    await feed_task
             await exchange.end()
 
     async def _push(self, exchange: Exchange) -> None:
@@ -271,58 +269,60 @@ class GitService:
         if exchange.stateless:
             await self._permissions.require(principal, access.PUSH, name)
         else:
-            await exchange.write(await self.advertisement("git-receive-pack", principal, name, exchange.protocol))
+            await exchange.write(await self.advertise_refs("git-receive-pack", principal, name, exchange.protocol))
         commands = pkt_line.PushCommands(self.settings.commands_bytes_max)
         chunks, head = aiter(exchange.request), list[bytes]()
         async for chunk in chunks:
             head.append(chunk)
             commands.feed(chunk)
-            if commands.done:
+            if commands.is_complete:
                 break
         if not commands.changes:  # nothing to push, or git's probe before a large request
             await _decline(exchange, chunks, b"")
             return
-        if not commands.done:
+        if not commands.is_complete:
             raise pkt_line.ProtocolError("the request ends within its list of refs; push again")
-        async with self._turn(self._pushes[name]), self.repositories.writing(name):
+        async with self._acquire_slot(self._pushes[name]), self.repositories.lock_for_writing(name):
             path = await self.admit(principal, name, writes=True)
             reasons, may_force = await self._review(principal, name, commands)
             if not reasons:
                 await self._receive(exchange, path, commands, head, chunks, may_force=may_force)
                 return
-        await _decline(exchange, chunks, commands.refusal(reasons))
+        await _decline(exchange, chunks, commands.build_rejection(reasons))
 
     async def _review(
         self, principal: Principal | None, name: str, commands: pkt_line.PushCommands
     ) -> tuple[dict[str, str], bool]:
-        """Returns the reason for each refused ref of a push, and whether a force push is allowed."""
+        """Returns the reason for each rejected ref of a push, and whether a force push is allowed."""
         bytes_max = self.settings.options_bytes_max
         if (size_bytes := len(msgspec.json.encode(commands.options))) > bytes_max:
             reason = f"expected at most {bytes_max} bytes of push options, found {size_bytes}; use fewer"
             return dict.fromkeys(commands.refs, reason), False
         # `admit` has just read the catalog. Asking `protection` about every ref would read it again for each.
-        known = await catalog.STORE.read(self._process, age_s_max=float("inf"))
-        is_protected = functools.partial(protection.of_ref, known, self.repositories.id_of(name))
+        git_catalog = await catalog.STORE.read(self._process, age_s_max=float("inf"))
+        find_protection = functools.partial(protection.find_for_ref, git_catalog, self.repositories.get_id(name))
         default = f"refs/heads/{self.repositories.default_branch(name)}"
         reasons, may_force = {}, True
         for ref, change in commands.changes:
-            guarded = f"{ref}/".startswith(protection.HIDDEN) or is_protected(ref) is not None
-            reason = await self._forbidden(principal, name, ref, change)
+            is_protected = f"{ref}/".startswith(protection.HIDDEN_REFS) or find_protection(ref) is not None
+            reason = await self._get_denial_reason(principal, name, ref, change)
             if not reason and change != "delete" and not is_ref_name(ref):
                 reason = "expected a valid name of a ref, in UTF-8 and not too long; choose another name"
-            if not reason and guarded:
-                reason = await protection.refusal(self._process, principal, name, ref, change)
+            if not reason and is_protected:
+                reason = await protection.get_rejection_reason(self._process, principal, name, ref, change)
             if not reason and (ref, change) == (default, "delete"):
                 reason = f"it is the default branch; first choose another one: sixfold git default-branch {name} BRANCH"
             if reason:
                 reasons[ref] = reason
             elif change == "update" and may_force:
-                may_force = await self._permissions.allows(principal, access.FORCE, name, ref) and (
-                    not guarded or await protection.may_force(self._process, principal, name, ref)
+                may_force = await self._permissions.is_allowed(principal, access.FORCE, name, ref) and (
+                    not is_protected or await protection.may_force(self._process, principal, name, ref)
                 )
         return reasons, may_force
 
-    async def _forbidden(self, principal: Principal | None, name: str, ref: str, change: pkt_line.RefChange) -> str:
+    async def _get_denial_reason(
+        self, principal: Principal | None, name: str, ref: str, change: pkt_line.RefChange
+    ) -> str:
         try:
             await self._permissions.require(principal, access.PUSH, name, [ref])
             if change == "delete":
@@ -347,9 +347,9 @@ class GitService:
         principal, name, refs = exchange.principal, exchange.repository, commands.refs
         pusher = f"{principal.kind}:{principal.name}" if principal is not None else ""
         if deleted := [ref for ref, change in commands.changes if change == "delete"]:
-            await self._maintenance.publication.before_deletion(name, deleted, pusher, commands.options)
+            await self._maintenance.event_publisher.prepare_deletion(name, deleted, pusher, commands.options)
         packing.remove_stale_ref_locks(path, refs)
-        environment = command.serving_environment(
+        environment = command.build_serving_environment(
             path, self.settings, pusher=pusher, options=commands.options, may_force=may_force
         )
         report = pkt_line.ReportBuffer(self.settings.commands_bytes_max)
@@ -357,47 +357,49 @@ class GitService:
         try:
             # If the client disconnects during the upload, git is stopped. It then updates no ref.
             async with (
-                self._child("git-receive-pack", path, environment, "--stateless-rpc") as child,
-                child.beside(child.feed(rest, head)) as feeding,
+                self._spawn("git-receive-pack", path, environment, "--stateless-rpc") as child,
+                child.run_alongside(child.feed(rest, head)) as feed_task,
             ):
                 async for chunk in child.output():
-                    if passing := report.feed(chunk):
-                        await exchange.write(passing)
-                await child.ended()
-                if exchange.stateless or feeding.done():
-                    await feeding
+                    if forwarded := report.feed(chunk):
+                        await exchange.write(forwarded)
+                await child.wait()
+                if exchange.stateless or feed_task.done():
+                    await feed_task
         except BaseException:
             # Git may have updated refs before the error: it does not wait for the end of the request or for a reader.
-            self._maintenance.late(name)
+            self._maintenance.schedule_catch_up(name)
             raise
-        await self._publish_and_answer(exchange, refs, report)
+        await self._publish_and_respond(exchange, refs, report)
 
-    async def _publish_and_answer(self, exchange: Exchange, refs: list[str], report: pkt_line.ReportBuffer) -> None:
+    async def _publish_and_respond(self, exchange: Exchange, refs: list[str], report: pkt_line.ReportBuffer) -> None:
         """Publishes the events of a push, and sends git's report to the client as soon as the events are durable.
 
         A separate task sends the report. So the client does not wait while the server notes on disk what it published,
         and the next push does not wait for this client.
         """
-        answering: list[asyncio.Task[None]] = []
+        response_tasks: list[asyncio.Task[None]] = []
 
-        async def durable() -> None:
-            if not answering:
-                answering.append(asyncio.create_task(_answer(exchange, report.release())))
+        async def on_durable() -> None:
+            if not response_tasks:
+                response_tasks.append(asyncio.create_task(_respond(exchange, report.release())))
 
         try:
-            await self._maintenance.publish(exchange.repository, refs, durable)
-            await (answering[0] if answering else _answer(exchange, report.refuse(LATE)))
+            await self._maintenance.publish(exchange.repository, refs, on_durable)
+            await (response_tasks[0] if response_tasks else _respond(exchange, report.reject(EVENTS_DELAYED_MESSAGE)))
         finally:
-            for task in answering:
+            for task in response_tasks:
                 task.cancel()
 
-    def _child(
+    def _spawn(
         self, program: Program, path: Path, environment: Mapping[str, str], *options: str
-    ) -> contextlib.AbstractAsyncContextManager[Child]:
-        return Child.of(program, path, *options, environment=environment, idle_timeout_s=self.settings.idle_timeout_s)
+    ) -> contextlib.AbstractAsyncContextManager[GitChild]:
+        return GitChild.spawn(
+            program, path, *options, environment=environment, idle_timeout_s=self.settings.idle_timeout_s
+        )
 
     @contextlib.asynccontextmanager
-    async def _turn(self, semaphore: asyncio.Semaphore) -> AsyncIterator[None]:
+    async def _acquire_slot(self, semaphore: asyncio.Semaphore) -> AsyncIterator[None]:
         try:
             async with asyncio.timeout(self.settings.wait_timeout_s):
                 await semaphore.acquire()
@@ -409,13 +411,13 @@ class GitService:
             semaphore.release()
 
 
-async def _answer(exchange: Exchange, data: bytes) -> None:
+async def _respond(exchange: Exchange, data: bytes) -> None:
     await exchange.write(data)
     await exchange.end()
 
 
 async def _decline(exchange: Exchange, rest: AsyncIterator[bytes], report: bytes) -> None:
-    """Answers a push with `report`, without running git.
+    """Responds to a push with `report`, without running git.
 
     Reads and discards the rest of the request, because the client does not stop sending it.
     """
@@ -424,4 +426,4 @@ async def _decline(exchange: Exchange, rest: AsyncIterator[bytes], report: bytes
     if exchange.stateless or report:
         async for _ in rest:
             pass
-    await _answer(exchange, report if exchange.stateless else b"")
+    await _respond(exchange, report if exchange.stateless else b"")

@@ -22,18 +22,18 @@ from sixfold_functions.git.storage.command import CHUNK_BYTES
 from sixfold_functions.git.transport import pkt_line
 from sixfold_functions.git.transport.service import (
     PROGRAMS,
-    ClientGoneError,
+    ClientDisconnectedError,
     Exchange,
     GitService,
     Program,
     RequestError,
-    status_of,
+    to_http_status,
 )
 
 log = structlog.get_logger()
 
 
-def repository_of(request: Request) -> str:
+def get_repository_name(request: Request) -> str:
     """Returns the name of the repository in the path of a request."""
     return str(request.path_params["repository"]).removesuffix(".git")
 
@@ -56,29 +56,31 @@ class SmartHttp:
 
     async def info_refs(self, request: Request) -> Response:
         """`GET …/info/refs?service=…`: lists the refs and the server's features."""
-        wanted = request.query_params.get("service", "")
+        program = request.query_params.get("service", "")
         try:
-            if wanted not in PROGRAMS:
-                raise RequestError(403, f"expected ?service=git-upload-pack or git-receive-pack, found {wanted!r}")
+            if program not in PROGRAMS:
+                raise RequestError(403, f"expected ?service=git-upload-pack or git-receive-pack, found {program!r}")
             principal, protocol = request.scope.get("principal"), request.headers.get("git-protocol", "")
-            body = await self._service.advertisement(PROGRAMS[wanted], principal, repository_of(request), protocol)
+            body = await self._service.advertise_refs(
+                PROGRAMS[program], principal, get_repository_name(request), protocol
+            )
         except errors.SixfoldError as error:
-            return PlainTextResponse(f"{error}\n", status_code=status_of(error))
+            return PlainTextResponse(f"{error}\n", status_code=to_http_status(error))
         if not body.startswith(b"000eversion 2"):
-            body = pkt_line.packet(f"# service={wanted}\n".encode()) + pkt_line.FLUSH + body
+            body = pkt_line.encode_packet(f"# service={program}\n".encode()) + pkt_line.FLUSH + body
         headers = {"Cache-Control": "no-cache, max-age=0, must-revalidate"}
-        return Response(body, media_type=f"application/x-{wanted}-advertisement", headers=headers)
+        return Response(body, media_type=f"application/x-{program}-advertisement", headers=headers)
 
     async def upload_pack(self, request: Request) -> Response:
         """`POST …/git-upload-pack`: a fetch or a clone."""
-        return _Call(self._service, "git-upload-pack", request)
+        return _GitRpcResponse(self._service, "git-upload-pack", request)
 
     async def receive_pack(self, request: Request) -> Response:
         """`POST …/git-receive-pack`: a push."""
-        return _Call(self._service, "git-receive-pack", request)
+        return _GitRpcResponse(self._service, "git-receive-pack", request)
 
 
-class _Call(Response):
+class _GitRpcResponse(Response):
     """A response that reads the request while it sends; Starlette's own responses cannot do that."""
 
     def __init__(self, service: GitService, program: Program, request: Request) -> None:
@@ -88,31 +90,31 @@ class _Call(Response):
         self._request = request
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        service, headers, name = self._service, self._request.headers, repository_of(self._request)
-        answer = Answer(send, f"application/x-{self._program}-result")
+        service, headers, name = self._service, self._request.headers, get_repository_name(self._request)
+        response = StreamingResponse(send, f"application/x-{self._program}-result")
         try:
             if headers.get("content-type") != f"application/x-{self._program}-request":
                 raise RequestError(415, f"expected Content-Type application/x-{self._program}-request")
             encoding, bytes_max = headers.get("content-encoding", ""), service.request_bytes_max(self._program)
-            body = Body(receive, encoding, bytes_max, service.settings.idle_timeout_s)
+            body = RequestBody(receive, encoding, bytes_max, service.settings.idle_timeout_s)
             exchange = Exchange(
                 principal=scope.get("principal"),
                 repository=name,
                 protocol=headers.get("git-protocol", ""),
                 stateless=True,
                 request=body,
-                write=answer.write,
-                end=answer.end,
-                until_gone=body.until_gone,
+                write=response.write,
+                end=response.end,
+                wait_for_disconnect=body.wait_for_disconnect,
             )
             await service.serve(self._program, exchange)
         except errors.SixfoldError as error:
-            await answer.fail(status_of(error), str(error))
-        except ClientGoneError:
-            log.info("client disconnected", action="git.client_left", repository=name, service=self._program)
+            await response.fail(to_http_status(error), str(error))
+        except ClientDisconnectedError:
+            log.info("client disconnected", action="git.client_disconnected", repository=name, service=self._program)
 
 
-class Body:
+class RequestBody:
     """The decompressed request body, up to a size limit. Also detects when the client disconnects."""
 
     def __init__(self, receive: Receive, encoding: str, bytes_max: int, idle_timeout_s: float) -> None:
@@ -127,13 +129,13 @@ class Body:
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
         while not self.ended:
-            message = await self._next()
+            message = await self._receive_message()
             if message["type"] == "http.disconnect":
-                raise ClientGoneError
+                raise ClientDisconnectedError
             self.ended = not message.get("more_body", False)
             data = message.get("body", b"")
             if self._inflater is None:
-                yield self._counted(data)
+                yield self._count_bytes(data)
             else:
                 # A small request can decompress to gigabytes, so decompress one chunk at a time, as git consumes it.
                 while data:
@@ -144,30 +146,30 @@ class Body:
                     if self._inflater.unused_data:
                         raise RequestError(400, "the request body is not valid gzip: data follows its end")
                     data = self._inflater.unconsumed_tail
-                    yield self._counted(chunk)
+                    yield self._count_bytes(chunk)
                 if self.ended and not self._inflater.eof:
                     raise RequestError(400, "the request body is not valid gzip: the end is missing")
 
-    async def _next(self) -> Message:
+    async def _receive_message(self) -> Message:
         try:
             async with asyncio.timeout(self._idle_timeout_s):
                 return await self._receive()
         except TimeoutError:
             raise RequestError(408, f"no data received for {self._idle_timeout_s:.0f} s; push or fetch again") from None
 
-    def _counted(self, chunk: bytes) -> bytes:
+    def _count_bytes(self, chunk: bytes) -> bytes:
         self._bytes_left -= len(chunk)
         if self._bytes_left < 0:
             raise RequestError(413, f"the request is larger than {self._bytes_max} bytes; push fewer commits at a time")
         return chunk
 
-    async def until_gone(self) -> None:
+    async def wait_for_disconnect(self) -> None:
         """Returns when the client disconnects. Call it after the whole body was read."""
         while (await self._receive())["type"] != "http.disconnect":
             pass
 
 
-class Answer:
+class StreamingResponse:
     """A streaming response.
 
     The status line is sent together with the first data, so that an early error can still set the status.
@@ -176,12 +178,12 @@ class Answer:
     def __init__(self, send: Send, content_type: str) -> None:
         self._send = send
         self._content_type = content_type
-        self.begun = False
+        self.started = False
 
     async def write(self, data: bytes) -> None:
         """Sends `data` as part of the HTTP response body. Returns when the connection is ready for more."""
-        if not self.begun:
-            await self._head(200, self._content_type)
+        if not self.started:
+            await self._send_head(200, self._content_type)
         if data:
             await self._send({"type": "http.response.body", "body": data, "more_body": True})
 
@@ -192,17 +194,17 @@ class Answer:
     async def fail(self, status: int, message: str) -> None:
         """Sends an error status with a text that git shows to the user.
 
-        If the response has already begun, it is left incomplete; the server then closes the connection, and git reports
+        If the response has already started, it is left incomplete; the server then closes the connection, and git reports
         that.
         """
-        if self.begun:
-            log.warning("response aborted", action="git.broken_off", error=message)
+        if self.started:
+            log.warning("response aborted", action="git.aborted", error=message)
             return
-        await self._head(status, "text/plain; charset=utf-8")
+        await self._send_head(status, "text/plain; charset=utf-8")
         await self._send({"type": "http.response.body", "body": message.encode() + b"\n", "more_body": False})
 
-    async def _head(self, status: int, content_type: str) -> None:
-        self.begun = True
+    async def _send_head(self, status: int, content_type: str) -> None:
+        self.started = True
         headers = [
             (b"content-type", content_type.encode()),
             (b"cache-control", b"no-cache, max-age=0, must-revalidate"),

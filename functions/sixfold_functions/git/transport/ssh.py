@@ -28,15 +28,21 @@ from sixfold.process import Process
 from sixfold_functions.git import access, settings
 from sixfold_functions.git.storage.command import CHUNK_BYTES
 from sixfold_functions.git.transport import ssh_access
-from sixfold_functions.git.transport.service import PROGRAMS, ClientGoneError, Exchange, GitService, RequestError
+from sixfold_functions.git.transport.service import (
+    PROGRAMS,
+    ClientDisconnectedError,
+    Exchange,
+    GitService,
+    RequestError,
+)
 from sixfold_functions.iam import client as iam
 
-LOGIN_S = 30.0
-STRANGERS_MAX = 100
+LOGIN_TIMEOUT_S = 30.0
+UNAUTHENTICATED_MAX = 100
 """Maximum number of connections that have not signed in yet."""
 CONNECTIONS_PER_KEY_MAX = 64
-REFUSED_KEYS_MAX = 20
-"""Maximum number of refused keys in one connection. An SSH agent offers all of its keys."""
+REJECTED_KEYS_MAX = 20
+"""Maximum number of rejected keys in one connection. An SSH agent offers all of its keys."""
 KEEPALIVE_S = 60.0
 _PATH = re.compile(r"/?(?:git/|v1/repos/)?([^/]+?)(?:\.git)?/?")
 log = structlog.get_logger()
@@ -60,19 +66,19 @@ class SshServer:
     ) -> SshServer:
         """Starts the SSH server on `address`. Creates the host key first if there is none. Raises UsageError."""
         server = cls(process, service, gateway_url)
-        host_key = await asyncio.to_thread(_host_key, process)
+        host_key = await asyncio.to_thread(_load_host_key, process)
         asyncssh.set_log_level("WARNING")
         try:
             server._acceptor = await asyncssh.listen(
                 *address,
                 config=None,
                 server_factory=lambda: _Connection(server),
-                process_factory=server._session,
+                process_factory=server._handle_session,
                 server_host_keys=[host_key],
                 server_version="sixfold",
-                login_timeout=LOGIN_S,
-                max_startups=STRANGERS_MAX,
-                max_auth_tries=REFUSED_KEYS_MAX,
+                login_timeout=LOGIN_TIMEOUT_S,
+                max_startups=UNAUTHENTICATED_MAX,
+                max_auth_tries=REJECTED_KEYS_MAX,
                 keepalive_interval=KEEPALIVE_S,
                 encoding=None,
                 allow_pty=False,
@@ -86,22 +92,22 @@ class SshServer:
                 f"choose another address with {settings.SSH_VARIABLE}, and start the system again"
             ) from error
         host = "127.0.0.1" if address[0] in ("0.0.0.0", "::") else address[0]  # noqa: S104 (compared, not bound)
-        url = f"ssh://git@{_in_url(host)}:{server._acceptor.get_port()}"
-        public = host_key.export_public_key().decode().strip()
-        await asyncio.to_thread(ssh_access.announce, process.data_dir, url=url, host_key=public)
+        url = f"ssh://git@{_format_host(host)}:{server._acceptor.get_port()}"
+        public_key = host_key.export_public_key().decode().strip()
+        await asyncio.to_thread(ssh_access.announce, process.data_dir, url=url, host_key=public_key)
         log.info("the SSH server listens", action="git.ssh", url=url)
         return server
 
     async def close(self) -> None:
         """Stops listening, and ends all connections and their git processes."""
         self._acceptor.close()
-        for each in tuple(self.connections):
-            each.connection.abort()
+        for client in tuple(self.connections):
+            client.connection.abort()
         for task in self._sessions:
             task.cancel()
         await asyncio.gather(*self._sessions, return_exceptions=True)
 
-    async def _session(self, channel: asyncssh.SSHServerProcess[bytes]) -> None:
+    async def _handle_session(self, channel: asyncssh.SSHServerProcess[bytes]) -> None:
         """Runs the command of a session. An error goes to its stderr, which git shows."""
         key_id = channel.get_extra_info("key_id")
         task = asyncio.create_task(self._run(key_id, channel))
@@ -111,8 +117,8 @@ class SshServer:
         except errors.SixfoldError as error:
             with contextlib.suppress(OSError):
                 channel.stderr.write(f"sixfold: {error}\n".encode(errors="replace"))
-        except (ClientGoneError, ConnectionError, asyncssh.Error):
-            log.info("client disconnected", action="git.client_left", key=key_id)
+        except (ClientDisconnectedError, ConnectionError, asyncssh.Error):
+            log.info("client disconnected", action="git.client_disconnected", key=key_id)
         except Exception:
             log.exception("an SSH session failed", action="git.ssh", key=key_id)
         finally:
@@ -121,10 +127,10 @@ class SshServer:
 
     async def _run(self, key_id: str, channel: asyncssh.SSHServerProcess[bytes]) -> None:
         # A connection can stay open for days, so each command checks the key again.
-        principal = await ssh_access.owner_of(self.process, key_id)
+        principal = await ssh_access.find_key_owner(self.process, key_id)
         if principal is None:
             raise access.ForbiddenError("this SSH key is no longer accepted; add one with `sixfold git ssh-key add`")
-        program, name, rest = _parsed(channel.command or "")
+        program, name, rest = _parse_command(channel.command or "")
 
         async def write(data: bytes) -> None:
             channel.stdout.write(data)
@@ -139,15 +145,15 @@ class SshServer:
                 repository=name,
                 protocol=channel.env.get("GIT_PROTOCOL", ""),
                 stateless=False,
-                request=_request(channel, self._service.request_bytes_max(PROGRAMS[program])),
+                request=_read_request(channel, self._service.request_bytes_max(PROGRAMS[program])),
                 write=write,
                 end=end,
-                until_gone=channel.wait_closed,
+                wait_for_disconnect=channel.wait_closed,
             )
             await self._service.serve(PROGRAMS[program], exchange)
         elif program == "git-lfs-authenticate" and rest[:1] in (["download"], ["upload"]):
             await self._service.admit(principal, name, writes=rest[0] == "upload")
-            await write(self._lfs_access(key_id, name, channel.get_extra_info("sockname")[0]))
+            await write(self._build_lfs_access(key_id, name, channel.get_extra_info("sockname")[0]))
             await end()
         else:
             raise RequestError(
@@ -156,19 +162,19 @@ class SshServer:
                 "it runs git-upload-pack, git-receive-pack and git-lfs-authenticate for one repository",
             )
 
-    def _lfs_access(self, key_id: str, name: str, local_address: str) -> bytes:
-        """Returns the answer to `git-lfs-authenticate`: the URL of the LFS API and a token.
+    def _build_lfs_access(self, key_id: str, name: str, local_address: str) -> bytes:
+        """Returns the response to `git-lfs-authenticate`: the URL of the LFS API and a token.
 
         For a client on another machine, the URL has the address that the client connected to.
         """
         url = self._gateway_url
         is_local = ipaddress.ip_address(local_address).is_loopback
-        place = url.netloc if is_local else f"{_in_url(local_address)}:{url.port}"
+        authority = url.netloc if is_local else f"{_format_host(local_address)}:{url.port}"
         return msgspec.json.encode(
             {
-                "href": f"{url.scheme}://{place}/git/{name}.git/info/lfs",
-                "header": {"Authorization": self._tokens.authorization(key_id, name)},
-                "expires_in": ssh_access.TOKEN_S,
+                "href": f"{url.scheme}://{authority}/git/{name}.git/info/lfs",
+                "header": {"Authorization": self._tokens.create_authorization(key_id, name)},
+                "expires_in": ssh_access.TOKEN_TTL_S,
             }
         )
 
@@ -176,7 +182,7 @@ class SshServer:
 class _Connection(asyncssh.SSHServer):
     """The SSH connection of one client.
 
-    The library asyncssh refuses whatever this class does not allow, such as passwords and forwarding.
+    The library asyncssh rejects whatever this class does not allow, such as passwords and forwarding.
     """
 
     def __init__(self, server: SshServer) -> None:
@@ -203,25 +209,25 @@ class _Connection(asyncssh.SSHServer):
         that was checked last.
         """
         try:
-            directory = await ssh_access.current_directory(self._server.process)
+            directory = await ssh_access.read_iam_directory(self._server.process)
         except BusError as error:
             log.warning("an SSH key cannot be checked", action="git.ssh", error=str(error))
             return False
-        found = iam.active_ssh_key_id(directory, base64.b64encode(key.public_data).decode())
-        if found is None:
+        key_id = iam.active_ssh_key_id(directory, base64.b64encode(key.public_data).decode())
+        if key_id is None:
             return False
-        self._offered_key_id = found
-        return sum(each.key_id == found for each in self._server.connections) < CONNECTIONS_PER_KEY_MAX
+        self._offered_key_id = key_id
+        return sum(client.key_id == key_id for client in self._server.connections) < CONNECTIONS_PER_KEY_MAX
 
     def auth_completed(self) -> None:
         self.key_id = self._offered_key_id
         self.connection.set_extra_info(key_id=self.key_id)
 
 
-def _host_key(process: Process) -> asyncssh.SSHKey:
+def _load_host_key(process: Process) -> asyncssh.SSHKey:
     file = ssh_access.host_key_file(process.data_dir)
     if not file.exists():
-        private_files.make_folder(file.parent)
+        private_files.make_directory(file.parent)
         private_files.write_new(file, asyncssh.generate_private_key("ssh-ed25519").export_private_key())
     private_files.check(file)
     try:
@@ -230,7 +236,7 @@ def _host_key(process: Process) -> asyncssh.SSHKey:
         raise errors.UsageError(f"expected a private SSH key in {file}; delete the file to get a new one") from None
 
 
-def _parsed(command: str) -> tuple[str, str, list[str]]:
+def _parse_command(command: str) -> tuple[str, str, list[str]]:
     """Splits the command of an SSH session into the program, the repository's name and further arguments.
 
     All are empty if the command does not have this form. Raises RequestError if the repository's path is invalid.
@@ -239,23 +245,23 @@ def _parsed(command: str) -> tuple[str, str, list[str]]:
         program, path, *rest = shlex.split(command[:1000])
     except ValueError:
         return "", "", []
-    found = _PATH.fullmatch(path)
-    if found is None:
+    match = _PATH.fullmatch(path)
+    if match is None:
         raise RequestError(404, f"expected a path such as /git/NAME, found {path!r}; see `sixfold git clone-url --ssh`")
-    return program, found[1], rest
+    return program, match[1], rest
 
 
-async def _request(channel: asyncssh.SSHServerProcess[bytes], bytes_max: int) -> AsyncIterator[bytes]:
-    seen_bytes = 0
+async def _read_request(channel: asyncssh.SSHServerProcess[bytes], bytes_max: int) -> AsyncIterator[bytes]:
+    received_bytes = 0
     try:
         while chunk := await channel.stdin.read(CHUNK_BYTES):
-            seen_bytes += len(chunk)
-            if seen_bytes > bytes_max:
+            received_bytes += len(chunk)
+            if received_bytes > bytes_max:
                 raise RequestError(413, f"the request is larger than {bytes_max} bytes; push fewer commits at a time")
             yield chunk
     except (asyncssh.BreakReceived, asyncssh.SignalReceived, asyncssh.TerminalSizeChanged):
-        raise ClientGoneError from None
+        raise ClientDisconnectedError from None
 
 
-def _in_url(host: str) -> str:
+def _format_host(host: str) -> str:
     return f"[{host}]" if ":" in host else host

@@ -20,38 +20,40 @@ from sixfold.gateway.routes import Signer
 from sixfold.process import Process
 from sixfold_functions.iam import client as iam
 
-TOKEN_S = 900
+TOKEN_TTL_S = 900
 _USER = "ssh-key/"
 _TOKEN = re.compile(r"(\d{1,12})\.[0-9a-f]{64}", re.ASCII)
 _LFS_PATH = re.compile(r"/git/([^/]+)\.git/info/lfs/.+")
 
 
-def folder_of(data_dir: Path) -> Path:
+def ssh_directory(data_dir: Path) -> Path:
     return data_dir / "git" / ".ssh"
 
 
 def host_key_file(data_dir: Path) -> Path:
     # Not in `git/`, which compose.yaml shares with the builds' container.
-    return data_dir / credentials.FOLDER / "ssh" / "host_key"
+    return data_dir / credentials.DIRECTORY / "ssh" / "host_key"
 
 
 def announce(data_dir: Path, *, url: str, host_key: str) -> None:
-    """Writes the SSH server's URL and public host key to the data folder, where other gateways read them."""
-    private_files.replace(folder_of(data_dir) / "server.json", msgspec.json.encode({"url": url, "host_key": host_key}))
+    """Writes the SSH server's URL and public host key to the data directory, where other gateways read them."""
+    private_files.replace(
+        ssh_directory(data_dir) / "server.json", msgspec.json.encode({"url": url, "host_key": host_key})
+    )
 
 
-def announced(data_dir: Path) -> dict[str, str]:
-    return msgspec.json.decode((folder_of(data_dir) / "server.json").read_bytes(), type=dict[str, str])
+def read_announcement(data_dir: Path) -> dict[str, str]:
+    return msgspec.json.decode((ssh_directory(data_dir) / "server.json").read_bytes(), type=dict[str, str])
 
 
-async def current_directory(process: Process) -> iam.Directory:
-    """Returns IAM's current users and keys, so that a deleted SSH key is refused at once. Raises BusError."""
+async def read_iam_directory(process: Process) -> iam.Directory:
+    """Returns IAM's current users and keys, so that a deleted SSH key is rejected at once. Raises BusError."""
     return await (await process.resources.get(iam.open_directory)).current()
 
 
-async def owner_of(process: Process, key_id: str) -> Principal | None:
+async def find_key_owner(process: Process, key_id: str) -> Principal | None:
     """Returns the user who has an active SSH key with this id. Raises BusError."""
-    session = iam.session_of_ssh_key(await current_directory(process), key_id, int(process.clock.now()))
+    session = iam.find_ssh_key_session(await read_iam_directory(process), key_id, int(process.clock.now()))
     return None if session is None else Principal(iam.USER, session.name, session)
 
 
@@ -64,9 +66,9 @@ class LfsTokens:
     def __init__(self, process: Process) -> None:
         self._process = process
 
-    def authorization(self, key_id: str, repository: str) -> str:
+    def create_authorization(self, key_id: str, repository: str) -> str:
         """Creates an LFS token for an SSH key and a repository. Returns it as the value of an Authorization header."""
-        token = self._token(key_id, repository, int(self._process.clock.now()) + TOKEN_S)
+        token = self._sign_token(key_id, repository, int(self._process.clock.now()) + TOKEN_TTL_S)
         return "Basic " + base64.b64encode(f"{_USER}{key_id}:{token}".encode()).decode()
 
     async def principal(self, user: str, password: str, scope: Scope, _: Signer) -> Principal | None:
@@ -76,14 +78,18 @@ class LfsTokens:
         """
         if not user.startswith(_USER) or not host_key_file(self._process.data_dir).exists():
             return None
-        key_id, token, place = user.removeprefix(_USER), _TOKEN.fullmatch(password), _LFS_PATH.fullmatch(scope["path"])
-        if token is None or place is None or int(token[1]) < self._process.clock.now():
+        key_id, token, path_match = (
+            user.removeprefix(_USER),
+            _TOKEN.fullmatch(password),
+            _LFS_PATH.fullmatch(scope["path"]),
+        )
+        if token is None or path_match is None or int(token[1]) < self._process.clock.now():
             return None
-        if not hmac.compare_digest(self._token(key_id, place[1], int(token[1])), password):
+        if not hmac.compare_digest(self._sign_token(key_id, path_match[1], int(token[1])), password):
             return None
-        return await owner_of(self._process, key_id)
+        return await find_key_owner(self._process, key_id)
 
-    def _token(self, key_id: str, repository: str, expires_at_s: int) -> str:
+    def _sign_token(self, key_id: str, repository: str, expires_at_s: int) -> str:
         secret = host_key_file(self._process.data_dir).read_bytes()
-        signed = msgspec.json.encode(["sixfold lfs token", key_id, repository, expires_at_s])
-        return f"{expires_at_s}.{hmac.digest(secret, signed, 'sha256').hex()}"
+        message = msgspec.json.encode(["sixfold lfs token", key_id, repository, expires_at_s])
+        return f"{expires_at_s}.{hmac.digest(secret, message, 'sha256').hex()}"

@@ -27,7 +27,7 @@ from sixfold_functions.iam import client as iam
 if TYPE_CHECKING:
     from sixfold_functions.git.transport.ssh import SshServer
 
-AGAIN_S = 1.0
+RETRY_DELAY_S = 1.0
 """Delay between attempts to read the users while the bus is unavailable."""
 log = structlog.get_logger()
 
@@ -35,35 +35,35 @@ log = structlog.get_logger()
 class SshListener:
     """Runs the SSH server for Git, as soon as any user has an SSH key.
 
-    If several gateways share a data folder, only the first one that sees a key runs the server.
+    If several gateways share a data directory, only the first one that sees a key runs the server.
     """
 
     def __init__(self, process: Process, service: GitService, gateway_url: str) -> None:
         self._process = process
         self._service = service
         self._gateway_url = gateway_url
-        self._wanted = asyncio.Event()
-        self._starting = asyncio.Lock()
-        self._owner = FileLock(ssh_access.folder_of(process.data_dir) / "lock")
+        self._start_requested = asyncio.Event()
+        self._start_lock = asyncio.Lock()
+        self._owner = FileLock(ssh_access.ssh_directory(process.data_dir) / "lock")
         self._server: SshServer | None = None
 
     async def run(self) -> None:
         """Waits until an IAM user has an SSH key, and then runs the SSH server until cancelled."""
-        opened = await self._process.resources.get(iam.open_directory)
-        opened.on_ssh_key.append(self._wanted.set)
+        directory_cache = await self._process.resources.get(iam.open_directory)
+        directory_cache.on_ssh_key.append(self._start_requested.set)
         try:
-            if iam.has_ssh_keys(opened.directory):
-                self._wanted.set()
+            if iam.has_ssh_keys(directory_cache.directory):
+                self._start_requested.set()
             elif ssh_access.host_key_file(self._process.data_dir).exists():
-                await self._read_users(opened)
-            while await self._wanted.wait():
-                self._wanted.clear()
+                await self._read_users(directory_cache)
+            while await self._start_requested.wait():
+                self._start_requested.clear()
                 try:
-                    await self._start_for_keys(opened.directory)
+                    await self._start_for_keys(directory_cache.directory)
                 except errors.SixfoldError as error:  # tried again with the next key, or by `sixfold git ssh-key`
                     log.error("the SSH server cannot start", action="git.ssh", error=str(error))
         finally:
-            opened.on_ssh_key.remove(self._wanted.set)
+            directory_cache.on_ssh_key.remove(self._start_requested.set)
             if self._server is not None:
                 await self._server.close()
             self._owner.release()
@@ -75,23 +75,23 @@ class SshListener:
         """
         directory = await (await self._process.resources.get(iam.open_directory)).current()
         await self._start_for_keys(directory)
-        return ssh_access.announced(self._process.data_dir) if iam.has_ssh_keys(directory) else None
+        return ssh_access.read_announcement(self._process.data_dir) if iam.has_ssh_keys(directory) else None
 
-    async def _read_users(self, opened: iam.OpenDirectory) -> None:
+    async def _read_users(self, directory_cache: iam.DirectoryView) -> None:
         while True:
             with contextlib.suppress(BusError):
-                await opened.current()
+                await directory_cache.current()
                 return
-            await self._process.clock.sleep(AGAIN_S)
+            await self._process.clock.sleep(RETRY_DELAY_S)
 
     async def _start_for_keys(self, directory: iam.Directory) -> None:
-        async with self._starting:
+        async with self._start_lock:
             if self._server is not None or not iam.has_ssh_keys(directory):
                 return
-            address = settings.ssh_address(os.environ)
+            address = settings.parse_ssh_address(os.environ)
             self._owner.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             # `start.lock` makes other gateways wait until the address is announced.
-            async with FileLock(self._owner.path.with_name("start.lock")).held(self._process.clock):
+            async with FileLock(self._owner.path.with_name("start.lock")).hold(self._process.clock):
                 try:
                     self._owner.acquire()
                 except LockHeldError:

@@ -24,135 +24,139 @@ PASSED_TO = "ec2.amazonaws.com"
 """Service name that must be trusted by roles for instances."""
 
 
-def resource(ask: OperationRequest) -> str:
+def resource(request: OperationRequest) -> str:
     """Returns the ARN of the instance profile that the request names, for the permission check."""
-    name = ask.get("InstanceProfileName", "*")
-    found = ask.directory.profiles.get(name)
-    return profile_arn(name, ask.get("Path", "/") if found is None else found.path)
+    name = request.get("InstanceProfileName", "*")
+    profile = request.directory.profiles.get(name)
+    return profile_arn(name, request.get("Path", "/") if profile is None else profile.path)
 
 
-def create(ask: OperationRequest) -> OperationResult:
+def create(request: OperationRequest) -> OperationResult:
     """Handles CreateInstanceProfile."""
-    name = ask.parameters["InstanceProfileName"]
-    if operation.taken(ask.directory.profiles, name):
-        raise operation.exists(f"Instance Profile {name}")
-    operation.check_quota(len(ask.directory.profiles) + 1, PROFILES_MAX, "InstanceProfilesPerAccount")
+    name = request.parameters["InstanceProfileName"]
+    if operation.is_name_in_use(request.directory.profiles, name):
+        raise operation.already_exists_error(f"Instance Profile {name}")
+    operation.check_quota(len(request.directory.profiles) + 1, PROFILES_MAX, "InstanceProfilesPerAccount")
     event = InstanceProfileChanged(
         entry=f"instance-profile/{name}",
         name=name,
-        profile_id=operation.unique_id("AIPA", ask.entropy),
-        created_at_ms=ask.now_ms,
-        path=ask.get("Path", "/"),
-        tags=operation.merged({}, operation.tags_in(ask)),
+        profile_id=operation.unique_id("AIPA", request.entropy),
+        created_at_ms=request.now_ms,
+        path=request.get("Path", "/"),
+        tags=operation.merge_tags({}, operation.parse_tags(request)),
     )
-    return OperationResult({"InstanceProfile": _formatted(ask, event)}, [event])
+    return OperationResult({"InstanceProfile": _format_profile(request, event)}, [event])
 
 
-def get(ask: OperationRequest) -> OperationResult:
+def get(request: OperationRequest) -> OperationResult:
     """Handles GetInstanceProfile."""
-    return OperationResult({"InstanceProfile": _formatted(ask, _find(ask))})
+    return OperationResult({"InstanceProfile": _format_profile(request, _find(request))})
 
 
-def list_(ask: OperationRequest) -> OperationResult:
+def list_(request: OperationRequest) -> OperationResult:
     """Handles ListInstanceProfiles."""
-    found = operation.under_prefix(ask, ask.directory.profiles, lambda each: each.path)
+    profiles = operation.filter_by_path_prefix(request, request.directory.profiles, lambda profile: profile.path)
     return OperationResult(
-        operation.page(ask, "InstanceProfiles", found, lambda each: _formatted(ask, each, tags=False))
+        operation.paginate(
+            request, "InstanceProfiles", profiles, lambda profile: _format_profile(request, profile, tags=False)
+        )
     )
 
 
-def list_of_role(ask: OperationRequest) -> OperationResult:
+def list_for_role(request: OperationRequest) -> OperationResult:
     """Handles ListInstanceProfilesForRole."""
-    role = operation.role_of(ask)
-    found = {name: each for name, each in ask.directory.profiles.items() if each.role == role.name}
+    role = operation.get_role(request)
+    profiles = {name: profile for name, profile in request.directory.profiles.items() if profile.role == role.name}
     return OperationResult(
-        operation.page(ask, "InstanceProfiles", found, lambda each: _formatted(ask, each, tags=False))
+        operation.paginate(
+            request, "InstanceProfiles", profiles, lambda profile: _format_profile(request, profile, tags=False)
+        )
     )
 
 
-def add_role(ask: OperationRequest) -> OperationResult:
+def add_role(request: OperationRequest) -> OperationResult:
     """Handles AddRoleToInstanceProfile."""
-    event, role = _find(ask), operation.role_of(ask)
-    _check_passing(ask, role)
+    event, role = _find(request), operation.get_role(request)
+    _check_pass_role(request, role)
     if event.role:
         operation.check_quota(2, ROLES_MAX, "InstanceSessionsPerInstanceProfile")
     return OperationResult(changes=[replace(event, role=role.name)])
 
 
-def remove_role(ask: OperationRequest) -> OperationResult:
+def remove_role(request: OperationRequest) -> OperationResult:
     """Handles RemoveRoleFromInstanceProfile."""
-    event, name = _find(ask), ask.parameters["RoleName"]
+    event, name = _find(request), request.parameters["RoleName"]
     if event.role != name:
-        raise operation.no_such(f"Role {name} in Instance Profile {event.name}")
+        raise operation.not_found_error(f"Role {name} in Instance Profile {event.name}")
     return OperationResult(changes=[replace(event, role="")])
 
 
-def delete(ask: OperationRequest) -> OperationResult:
+def delete(request: OperationRequest) -> OperationResult:
     """Handles DeleteInstanceProfile. The call is rejected if the profile has a role."""
-    event = _find(ask)
+    event = _find(request)
     if event.role:
-        raise operation.conflict("remove roles from instance profile")
+        raise operation.delete_conflict_error("remove roles from instance profile")
     return OperationResult(changes=[replace(event, tags={}, deleted=True)])
 
 
-def tag(ask: OperationRequest) -> OperationResult:
+def tag(request: OperationRequest) -> OperationResult:
     """Handles TagInstanceProfile."""
-    return operation.tag(ask, _find(ask))
+    return operation.tag(request, _find(request))
 
 
-def untag(ask: OperationRequest) -> OperationResult:
+def untag(request: OperationRequest) -> OperationResult:
     """Handles UntagInstanceProfile."""
-    return operation.untag(ask, _find(ask))
+    return operation.untag(request, _find(request))
 
 
-def list_tags(ask: OperationRequest) -> OperationResult:
+def list_tags(request: OperationRequest) -> OperationResult:
     """Handles ListInstanceProfileTags."""
-    return operation.list_tags(ask, _find(ask))
+    return operation.list_tags(request, _find(request))
 
 
-def _find(ask: OperationRequest) -> InstanceProfileChanged:
-    name = ask.parameters["InstanceProfileName"]
-    found = ask.directory.profiles.get(name)
-    if found is None:
-        raise operation.no_such(f"Instance Profile {name}")
-    return found
+def _find(request: OperationRequest) -> InstanceProfileChanged:
+    name = request.parameters["InstanceProfileName"]
+    profile = request.directory.profiles.get(name)
+    if profile is None:
+        raise operation.not_found_error(f"Instance Profile {name}")
+    return profile
 
 
-def _check_passing(ask: OperationRequest, role: Role) -> None:
+def _check_pass_role(request: OperationRequest, role: Role) -> None:
     """Raises IamApiError (AccessDenied) if the caller may not pass the role to instances."""
-    context = {"iam:PassedToService": (PASSED_TO,), **roles.tags(ask)}
-    now_s = ask.now_ms / 1000
-    if not authorization.permits(ask.directory, ask.session, "iam:PassRole", role.arn, context, now_s).allowed:
-        arn = authorization.session_arn(ask.session)
+    context = {"iam:PassedToService": (PASSED_TO,), **roles.tags(request)}
+    now_s = request.now_ms / 1000
+    if not authorization.permits(request.directory, request.session, "iam:PassRole", role.arn, context, now_s).allowed:
+        arn = authorization.session_arn(request.session)
         raise IamApiError(
             "AccessDenied", f"User: {arn} is not authorized to perform: iam:PassRole on resource: {role.arn}"
         )
 
 
-def _formatted(ask: OperationRequest, event: InstanceProfileChanged, *, tags: bool = True) -> dict[str, Any]:
+def _format_profile(request: OperationRequest, event: InstanceProfileChanged, *, tags: bool = True) -> dict[str, Any]:
     """Formats a profile for the API."""
-    role = ask.directory.roles.get(event.role)
-    answer = {
+    role = request.directory.roles.get(event.role)
+    description = {
         "Path": event.path,
         "InstanceProfileName": event.name,
         "InstanceProfileId": event.profile_id,
         "Arn": profile_arn(event.name, event.path),
-        "CreateDate": operation.at(event.created_at_ms),
-        "Roles": [] if role is None else [roles.told(ask, role, listed=True)],
+        "CreateDate": operation.to_datetime(event.created_at_ms),
+        "Roles": [] if role is None else [roles.format_role(request, role, is_summary=True)],
     }
-    return {**answer, "Tags": operation.tags_told(event.tags)} if tags and event.tags else answer
+    return {**description, "Tags": operation.format_tags(event.tags)} if tags and event.tags else description
 
 
-def _tags(ask: OperationRequest) -> Mapping[str, tuple[str, ...]]:
-    found = ask.directory.profiles.get(ask.get("InstanceProfileName", ""))
-    return {} if found is None else {f"aws:ResourceTag/{name}": (text,) for name, text in found.tags.items()}
+def _tags(request: OperationRequest) -> Mapping[str, tuple[str, ...]]:
+    profile = request.directory.profiles.get(request.get("InstanceProfileName", ""))
+    return {} if profile is None else {f"aws:ResourceTag/{name}": (text,) for name, text in profile.tags.items()}
 
 
 OPERATIONS = {
     "CreateInstanceProfile": Operation(create, resource, changes=True),
     "GetInstanceProfile": Operation(get, resource, context=_tags),
     "ListInstanceProfiles": Operation(list_, lambda _: profile_arn("*")),
-    "ListInstanceProfilesForRole": Operation(list_of_role, roles.resource, context=roles.tags),
+    "ListInstanceProfilesForRole": Operation(list_for_role, roles.resource, context=roles.tags),
     "AddRoleToInstanceProfile": Operation(add_role, resource, changes=True, context=_tags),
     "RemoveRoleFromInstanceProfile": Operation(remove_role, resource, changes=True, context=_tags),
     "DeleteInstanceProfile": Operation(delete, resource, changes=True, context=_tags),

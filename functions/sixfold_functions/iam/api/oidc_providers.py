@@ -22,116 +22,116 @@ PROVIDERS_MAX = 100
 """AWS's quota per account."""
 
 
-def resource(ask: OperationRequest) -> str:
+def resource(request: OperationRequest) -> str:
     """Returns the ARN of the OIDC provider that the request names, for the permission check."""
-    return str(ask.get("OpenIDConnectProviderArn") or issuer_arn(ask.get("Url", "https://*")))
+    return str(request.get("OpenIDConnectProviderArn") or issuer_arn(request.get("Url", "https://*")))
 
 
-def create(ask: OperationRequest) -> OperationResult:
+def create(request: OperationRequest) -> OperationResult:
     """Handles CreateOpenIDConnectProvider."""
-    url = ask.parameters["Url"]
-    if url in ask.directory.registrations:
+    url = request.parameters["Url"]
+    if url in request.directory.registrations:
         raise IamApiError("EntityAlreadyExists", f"Provider with url {url} already exists.")
-    operation.check_quota(len(ask.directory.registrations) + 1, PROVIDERS_MAX, "OpenIdConnectProvidersPerAccount")
+    operation.check_quota(len(request.directory.registrations) + 1, PROVIDERS_MAX, "OpenIdConnectProvidersPerAccount")
     event = IssuerRegistered(
         entry=f"issuer/{url}",
         url=url,
-        audiences=list(dict.fromkeys(ask.get("ClientIDList", ()))),
+        audiences=list(dict.fromkeys(request.get("ClientIDList", ()))),
         jwks="",
-        registered_at_ms=ask.now_ms,
-        thumbprints=list(ask.get("ThumbprintList", ())),
-        tags=operation.merged({}, operation.tags_in(ask)),
+        registered_at_ms=request.now_ms,
+        thumbprints=list(request.get("ThumbprintList", ())),
+        tags=operation.merge_tags({}, operation.parse_tags(request)),
     )
-    tags = operation.tags_told(event.tags)
-    return OperationResult({"OpenIDConnectProviderArn": issuer_arn(url), "Tags": tags or None}, [_checked(event)])
+    tags = operation.format_tags(event.tags)
+    return OperationResult({"OpenIDConnectProviderArn": issuer_arn(url), "Tags": tags or None}, [_validate(event)])
 
 
-def get(ask: OperationRequest) -> OperationResult:
+def get(request: OperationRequest) -> OperationResult:
     """Handles GetOpenIDConnectProvider."""
-    event = _find(ask)
-    answer: dict[str, Any] = {
+    event = _find(request)
+    response: dict[str, Any] = {
         "Url": trust_policy.issuer_key(event.url),
         "ClientIDList": event.audiences,
         "ThumbprintList": event.thumbprints,
-        "CreateDate": operation.at(event.registered_at_ms),
-        "Tags": operation.tags_told(event.tags),
+        "CreateDate": operation.to_datetime(event.registered_at_ms),
+        "Tags": operation.format_tags(event.tags),
     }
-    return OperationResult(answer)
+    return OperationResult(response)
 
 
-def list_(ask: OperationRequest) -> OperationResult:
+def list_(request: OperationRequest) -> OperationResult:
     """Handles ListOpenIDConnectProviders."""
-    arns = [{"Arn": issuer_arn(url)} for url in sorted(ask.directory.registrations)]
+    arns = [{"Arn": issuer_arn(url)} for url in sorted(request.directory.registrations)]
     return OperationResult({"OpenIDConnectProviderList": arns})
 
 
-def delete(ask: OperationRequest) -> OperationResult:
+def delete(request: OperationRequest) -> OperationResult:
     """Handles DeleteOpenIDConnectProvider. No error if the provider does not exist, as in AWS."""
-    event = _named(ask)
+    event = _lookup(request)
     return OperationResult(
         changes=[] if event is None else [replace(event, jwks="", audiences=[], tags={}, deleted=True)]
     )
 
 
-def add_client(ask: OperationRequest) -> OperationResult:
+def add_client(request: OperationRequest) -> OperationResult:
     """Handles AddClientIDToOpenIDConnectProvider. No effect if the client id exists already."""
-    event, name = _find(ask), ask.parameters["ClientID"]
-    return _audiences(event, [*(each for each in event.audiences if each != name), name])
+    event, name = _find(request), request.parameters["ClientID"]
+    return _set_audiences(event, [*(audience for audience in event.audiences if audience != name), name])
 
 
-def remove_client(ask: OperationRequest) -> OperationResult:
+def remove_client(request: OperationRequest) -> OperationResult:
     """Handles RemoveClientIDFromOpenIDConnectProvider."""
-    event, name = _find(ask), ask.parameters["ClientID"]
-    return _audiences(event, [each for each in event.audiences if each != name])
+    event, name = _find(request), request.parameters["ClientID"]
+    return _set_audiences(event, [audience for audience in event.audiences if audience != name])
 
 
-def _audiences(event: IssuerRegistered, audiences: list[str]) -> OperationResult:
+def _set_audiences(event: IssuerRegistered, audiences: list[str]) -> OperationResult:
     operation.check_quota(len(audiences), directory.AUDIENCES_MAX, "ClientIdsPerOpenIdConnectProvider")
-    return OperationResult(changes=[_checked(replace(event, audiences=audiences))])
+    return OperationResult(changes=[_validate(replace(event, audiences=audiences))])
 
 
-def update_thumbprints(ask: OperationRequest) -> OperationResult:
+def update_thumbprints(request: OperationRequest) -> OperationResult:
     """Handles UpdateOpenIDConnectProviderThumbprint."""
-    return OperationResult(changes=[replace(_find(ask), thumbprints=list(ask.parameters["ThumbprintList"]))])
+    return OperationResult(changes=[replace(_find(request), thumbprints=list(request.parameters["ThumbprintList"]))])
 
 
-def tag(ask: OperationRequest) -> OperationResult:
+def tag(request: OperationRequest) -> OperationResult:
     """Handles TagOpenIDConnectProvider."""
-    return operation.tag(ask, _find(ask))
+    return operation.tag(request, _find(request))
 
 
-def untag(ask: OperationRequest) -> OperationResult:
+def untag(request: OperationRequest) -> OperationResult:
     """Handles UntagOpenIDConnectProvider."""
-    return operation.untag(ask, _find(ask))
+    return operation.untag(request, _find(request))
 
 
-def list_tags(ask: OperationRequest) -> OperationResult:
+def list_tags(request: OperationRequest) -> OperationResult:
     """Handles ListOpenIDConnectProviderTags."""
-    return operation.list_tags(ask, _find(ask))
+    return operation.list_tags(request, _find(request))
 
 
-def _named(ask: OperationRequest) -> IssuerRegistered | None:
+def _lookup(request: OperationRequest) -> IssuerRegistered | None:
     """Returns the provider with exactly the ARN in the request, because the permission is checked for that text."""
-    arn = ask.parameters["OpenIDConnectProviderArn"]
-    found = ask.directory.registrations.get(trust_policy.url_of(arn))
-    return found if found is not None and issuer_arn(found.url) == arn else None
+    arn = request.parameters["OpenIDConnectProviderArn"]
+    provider = request.directory.registrations.get(trust_policy.to_issuer_url(arn))
+    return provider if provider is not None and issuer_arn(provider.url) == arn else None
 
 
-def _find(ask: OperationRequest) -> IssuerRegistered:
-    found = _named(ask)
-    if found is None:
-        raise IamApiError("NoSuchEntity", f"OpenIDConnect Provider not found for arn {resource(ask)}")
-    return found
+def _find(request: OperationRequest) -> IssuerRegistered:
+    provider = _lookup(request)
+    if provider is None:
+        raise IamApiError("NoSuchEntity", f"OpenIDConnect Provider not found for arn {resource(request)}")
+    return provider
 
 
-def _tags(ask: OperationRequest) -> dict[str, tuple[str, ...]]:
-    found = _named(ask)
-    return {} if found is None else condition_keys.of_resource_tags(found.tags)
+def _tags(request: OperationRequest) -> dict[str, tuple[str, ...]]:
+    provider = _lookup(request)
+    return {} if provider is None else condition_keys.from_resource_tags(provider.tags)
 
 
-def _checked(event: IssuerRegistered) -> IssuerRegistered:
+def _validate(event: IssuerRegistered) -> IssuerRegistered:
     try:
-        directory.issuer_of(event)
+        directory.parse_issuer(event)
     except directory.InvalidEntryError as error:
         raise IamApiError("InvalidInput", str(error)) from error
     return event

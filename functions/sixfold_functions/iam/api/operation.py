@@ -22,7 +22,7 @@ from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.sts import sessions
 from sixfold_functions.policy import condition_keys
 
-PAGE = 100
+PAGE_SIZE = 100
 """Default number of entries per page; the same as AWS's."""
 TAGS_MAX = 50
 T = TypeVar("T")
@@ -62,58 +62,58 @@ class Operation(NamedTuple):
     changes: bool = False
     context: Callable[[OperationRequest], Mapping[str, tuple[str, ...]]] = lambda _: {}
     """Returns additional condition keys."""
-    further: Callable[[OperationRequest], Sequence[str]] = lambda _: ()
+    extra_resources: Callable[[OperationRequest], Sequence[str]] = lambda _: ()
     """Returns further ARNs for which the caller needs permission."""
 
 
-def no_such(what: str) -> IamApiError:
-    """Creates AWS's error for a missing entity. `what` is, for example, `The user with name x`."""
-    return IamApiError("NoSuchEntity", f"{what} cannot be found.")
+def not_found_error(entity: str) -> IamApiError:
+    """Creates AWS's error for a missing entity. `entity` is, for example, `The user with name x`."""
+    return IamApiError("NoSuchEntity", f"{entity} cannot be found.")
 
 
-def exists(what: str) -> IamApiError:
-    """Creates AWS's error for a name that is already in use. `what` is, for example, `User with name x`."""
-    return IamApiError("EntityAlreadyExists", f"{what} already exists.")
+def already_exists_error(entity: str) -> IamApiError:
+    """Creates AWS's error for a name that is already in use. `entity` is, for example, `User with name x`."""
+    return IamApiError("EntityAlreadyExists", f"{entity} already exists.")
 
 
-def conflict(why: str) -> IamApiError:
-    """Creates AWS's error DeleteConflict. `why` says what the caller must do first, such as "delete policies"."""
-    return IamApiError("DeleteConflict", f"Cannot delete entity, must {why} first.")
+def delete_conflict_error(reason: str) -> IamApiError:
+    """Creates AWS's error DeleteConflict. `reason` says what the caller must do first, such as "delete policies"."""
+    return IamApiError("DeleteConflict", f"Cannot delete entity, must {reason} first.")
 
 
-def check_quota(count: int, most: int, name: str) -> None:
-    """Raises IamApiError (LimitExceeded) if `count` is larger than `most`."""
-    if count > most:
-        raise IamApiError("LimitExceeded", f"Cannot exceed quota for {name}: {most}")
+def check_quota(count: int, limit: int, name: str) -> None:
+    """Raises IamApiError (LimitExceeded) if `count` is larger than `limit`."""
+    if count > limit:
+        raise IamApiError("LimitExceeded", f"Cannot exceed quota for {name}: {limit}")
 
 
-def user_of(ask: OperationRequest) -> User:
+def get_user(request: OperationRequest) -> User:
     """Returns the user in the parameter `UserName`; without it, the calling user. Raises IamApiError."""
-    name = ask.get("UserName")
+    name = request.get("UserName")
     if name is None:
-        if ask.session.kind != sessions.USER:
+        if request.session.kind != sessions.USER:
             raise IamApiError("ValidationError", "Must specify userName when calling with non-User credentials")
-        name = ask.session.name
-    found = ask.directory.users.get(name)
-    if found is None:
-        raise no_such(f"The user with name {name}")
-    return found
+        name = request.session.name
+    user = request.directory.users.get(name)
+    if user is None:
+        raise not_found_error(f"The user with name {name}")
+    return user
 
 
-def role_of(ask: OperationRequest) -> Role:
+def get_role(request: OperationRequest) -> Role:
     """Returns the role in the parameter `RoleName`. Raises IamApiError if it does not exist."""
-    found = ask.directory.roles.get(ask.get("RoleName", ""))
-    if found is None:
-        raise no_such(f"The role with name {ask.get('RoleName')}")
-    return found
+    role = request.directory.roles.get(request.get("RoleName", ""))
+    if role is None:
+        raise not_found_error(f"The role with name {request.get('RoleName')}")
+    return role
 
 
-def group_of(ask: OperationRequest) -> Group:
+def get_group(request: OperationRequest) -> Group:
     """Returns the group in the parameter `GroupName`. Raises IamApiError if it does not exist."""
-    found = ask.directory.groups.get(ask.get("GroupName", ""))
-    if found is None:
-        raise no_such(f"The group with name {ask.get('GroupName')}")
-    return found
+    group = request.directory.groups.get(request.get("GroupName", ""))
+    if group is None:
+        raise not_found_error(f"The group with name {request.get('GroupName')}")
+    return group
 
 
 def unique_id(prefix: str, entropy: sessions.Entropy) -> str:
@@ -121,22 +121,22 @@ def unique_id(prefix: str, entropy: sessions.Entropy) -> str:
     return prefix + base64.b32encode(entropy(15)).decode()[:17]
 
 
-def taken(names: Iterable[str], name: str) -> bool:
+def is_name_in_use(names: Iterable[str], name: str) -> bool:
     """Returns whether a name is in use. Names are case-insensitive, as in AWS."""
-    return condition_keys.fold(name) in {condition_keys.fold(each) for each in names}
+    return condition_keys.fold(name) in {condition_keys.fold(existing) for existing in names}
 
 
-def tags_in(ask: OperationRequest) -> dict[str, str]:
+def parse_tags(request: OperationRequest) -> dict[str, str]:
     """Returns the parameter `Tags` as a dict. Raises IamApiError for duplicate or reserved names."""
-    pairs = ask.get("Tags", ())
-    if len({condition_keys.fold(each["Key"]) for each in pairs}) < len(pairs):
+    pairs = request.get("Tags", ())
+    if len({condition_keys.fold(pair["Key"]) for pair in pairs}) < len(pairs):
         raise IamApiError("InvalidInput", "Duplicate tag keys found. Please note that Tag keys are case insensitive.")
-    if any(each["Key"].lower().startswith("aws:") for each in pairs):
+    if any(pair["Key"].lower().startswith("aws:") for pair in pairs):
         raise IamApiError("InvalidInput", "Tag keys that begin with aws: are reserved for AWS.")
-    return {each["Key"]: each["Value"] for each in pairs}
+    return {pair["Key"]: pair["Value"] for pair in pairs}
 
 
-def merged(old: Mapping[str, str], new: Mapping[str, str]) -> dict[str, str]:
+def merge_tags(old: Mapping[str, str], new: Mapping[str, str]) -> dict[str, str]:
     """Adds or replaces tags. Names are case-insensitive. Raises IamApiError if there are too many."""
     names = {condition_keys.fold(name) for name in new}
     tags = {name: value for name, value in old.items() if condition_keys.fold(name) not in names} | dict(new)
@@ -144,43 +144,45 @@ def merged(old: Mapping[str, str], new: Mapping[str, str]) -> dict[str, str]:
     return tags
 
 
-def without(tags: Mapping[str, str], names: Iterable[str]) -> dict[str, str]:
+def remove_tags(tags: Mapping[str, str], names: Iterable[str]) -> dict[str, str]:
     """Removes tags by name."""
-    gone = {condition_keys.fold(name) for name in names}
-    return {name: value for name, value in tags.items() if condition_keys.fold(name) not in gone}
+    removed = {condition_keys.fold(name) for name in names}
+    return {name: value for name, value in tags.items() if condition_keys.fold(name) not in removed}
 
 
-def tag(ask: OperationRequest, event: Tagged) -> OperationResult:
+def tag(request: OperationRequest, event: Tagged) -> OperationResult:
     """Adds the request's `Tags` to the user, role or other entity that `event` describes."""
-    return OperationResult(changes=[replace(event, tags=merged(event.tags, tags_in(ask)))])
+    return OperationResult(changes=[replace(event, tags=merge_tags(event.tags, parse_tags(request)))])
 
 
-def untag(ask: OperationRequest, event: Tagged) -> OperationResult:
+def untag(request: OperationRequest, event: Tagged) -> OperationResult:
     """Removes the request's `TagKeys` from the user, role or other entity that `event` describes."""
-    return OperationResult(changes=[replace(event, tags=without(event.tags, ask.parameters["TagKeys"]))])
+    return OperationResult(changes=[replace(event, tags=remove_tags(event.tags, request.parameters["TagKeys"]))])
 
 
-def list_tags(ask: OperationRequest, event: Tagged) -> OperationResult:
+def list_tags(request: OperationRequest, event: Tagged) -> OperationResult:
     """Returns one page of an entity's tags."""
-    return OperationResult(page(ask, "Tags", {each["Key"]: each for each in tags_told(event.tags)}, lambda each: each))
+    return OperationResult(
+        paginate(request, "Tags", {pair["Key"]: pair for pair in format_tags(event.tags)}, lambda pair: pair)
+    )
 
 
-def tags_told(tags: Mapping[str, str]) -> list[dict[str, str]]:
+def format_tags(tags: Mapping[str, str]) -> list[dict[str, str]]:
     """Formats tags for the API."""
     return [{"Key": name, "Value": value} for name, value in sorted(tags.items())]
 
 
-def at(time_ms: int) -> datetime.datetime:
+def to_datetime(time_ms: int) -> datetime.datetime:
     """Converts Unix milliseconds to a datetime without fractions of a second, as in AWS."""
     return datetime.datetime.fromtimestamp(time_ms // 1000, datetime.UTC)
 
 
-def document(text: str) -> str:
+def encode_document(text: str) -> str:
     """Percent-encodes a policy document, as AWS does in responses."""
     return quote(text, safe="")
 
 
-def valid(read: Callable[[T], object], event: T) -> T:
+def validate_policy(read: Callable[[T], object], event: T) -> T:
     """Checks that the function `read` can parse `event`, and returns `event`.
 
     Raises IamApiError (MalformedPolicyDocument) if the parsing fails.
@@ -192,24 +194,26 @@ def valid(read: Callable[[T], object], event: T) -> T:
     return event
 
 
-def page(ask: OperationRequest, member: str, items: Mapping[str, T], tell: Callable[[T], Any]) -> dict[str, Any]:
+def paginate(
+    request: OperationRequest, member: str, items: Mapping[str, T], format_item: Callable[[T], Any]
+) -> dict[str, Any]:
     """Returns the page of `items` that the request's `Marker` and `MaxItems` select, sorted by name.
 
-    `member` is the name of the list in the response, and `tell` formats one item. Raises IamApiError (ValidationError).
+    `member` is the name of the list in the response, and `format_item` formats one item. Raises IamApiError (ValidationError).
     """
-    after = _marked(ask.get("Marker"))
+    after = _decode_marker(request.get("Marker"))
     names = sorted(name for name in items if after is None or name > after)
-    count = ask.get("MaxItems", PAGE)
-    answer: dict[str, Any] = {
-        member: [tell(items[name]) for name in names[:count]],
+    count = request.get("MaxItems", PAGE_SIZE)
+    response: dict[str, Any] = {
+        member: [format_item(items[name]) for name in names[:count]],
         "IsTruncated": len(names) > count,
     }
     if len(names) > count:
-        answer["Marker"] = base64.urlsafe_b64encode(names[count - 1].encode()).decode()
-    return answer
+        response["Marker"] = base64.urlsafe_b64encode(names[count - 1].encode()).decode()
+    return response
 
 
-def _marked(marker: str | None) -> str | None:
+def _decode_marker(marker: str | None) -> str | None:
     if marker is None:
         return None
     try:
@@ -218,58 +222,65 @@ def _marked(marker: str | None) -> str | None:
         raise IamApiError("ValidationError", "Marker is invalid; expected the Marker of an earlier page") from error
 
 
-def under_prefix(ask: OperationRequest, items: Mapping[str, T], path: Callable[[T], str]) -> dict[str, T]:
+def filter_by_path_prefix(request: OperationRequest, items: Mapping[str, T], path: Callable[[T], str]) -> dict[str, T]:
     """Returns the items whose path starts with the request's parameter `PathPrefix`."""
-    prefix = ask.get("PathPrefix", "/")
-    return {name: each for name, each in items.items() if path(each).startswith(prefix)}
+    prefix = request.get("PathPrefix", "/")
+    return {name: entity for name, entity in items.items() if path(entity).startswith(prefix)}
 
 
 # Permissions boundaries: managed policies that limit what the policies of a user or role can allow.
-#
 # With the condition key `iam:PermissionsBoundary`, a policy can require that someone creates users and roles only with
 # a certain boundary. Source: AWS IAM User Guide, "Permissions boundaries for IAM entities".
 
-KEY = "iam:PermissionsBoundary"
+BOUNDARY_CONDITION_KEY = "iam:PermissionsBoundary"
 
 
-def wanted(ask: OperationRequest) -> str:
+def requested_boundary(request: OperationRequest) -> str:
     """Returns the policy ARN in the request's parameter `PermissionsBoundary`, or an empty string.
 
     Raises IamApiError if there is no such policy.
     """
-    arn = str(ask.get("PermissionsBoundary") or "")
-    if arn and ask.directory.managed_policy(arn) is None:
+    arn = str(request.get("PermissionsBoundary") or "")
+    if arn and request.directory.managed_policy(arn) is None:
         raise IamApiError("NoSuchEntity", f"Scope ARN: {arn} does not exist or is not attachable.")
     return arn
 
 
-def asked(ask: OperationRequest) -> Mapping[str, tuple[str, ...]]:
+def requested_boundary_keys(request: OperationRequest) -> Mapping[str, tuple[str, ...]]:
     """Returns the request's permissions boundary as the condition key `iam:PermissionsBoundary`, for policy checks.
 
     The result is empty if the request sets no boundary.
     """
-    return {KEY: (ask.parameters["PermissionsBoundary"],)} if ask.get("PermissionsBoundary") else {}
+    return (
+        {BOUNDARY_CONDITION_KEY: (request.parameters["PermissionsBoundary"],)}
+        if request.get("PermissionsBoundary")
+        else {}
+    )
 
 
-def present(entity: Role | User | None) -> Mapping[str, tuple[str, ...]]:
+def current_boundary_keys(entity: Role | User | None) -> Mapping[str, tuple[str, ...]]:
     """Returns the condition key `iam:PermissionsBoundary` with the current boundary of a user or role, if any."""
-    return {KEY: (entity.event.boundary,)} if entity is not None and entity.event.boundary else {}
+    return {BOUNDARY_CONDITION_KEY: (entity.event.boundary,)} if entity is not None and entity.event.boundary else {}
 
 
-def told(arn: str) -> dict[str, dict[str, str]]:
+def format_boundary(arn: str) -> dict[str, dict[str, str]]:
     """Formats a permissions boundary for the API, as a part of a user or role."""
     kind = {"PermissionsBoundaryType": "Policy", "PermissionsBoundaryArn": arn}  # AWS's model names another type
     return {"PermissionsBoundary": kind} if arn else {}
 
 
-def put(find: Callable[[OperationRequest], Role | User]) -> Callable[[OperationRequest], OperationResult]:
+def put_boundary_handler(
+    find: Callable[[OperationRequest], Role | User],
+) -> Callable[[OperationRequest], OperationResult]:
     """Creates the handler of PutUserPermissionsBoundary or PutRolePermissionsBoundary.
 
     `find` looks up the user or role.
     """
-    return lambda ask: OperationResult(changes=[replace(find(ask).event, boundary=wanted(ask))])
+    return lambda request: OperationResult(changes=[replace(find(request).event, boundary=requested_boundary(request))])
 
 
-def delete(find: Callable[[OperationRequest], Role | User]) -> Callable[[OperationRequest], OperationResult]:
+def delete_boundary_handler(
+    find: Callable[[OperationRequest], Role | User],
+) -> Callable[[OperationRequest], OperationResult]:
     """Creates the handler that removes the permissions boundary of the user or role that `find` looks up."""
-    return lambda ask: OperationResult(changes=[replace(find(ask).event, boundary="")])
+    return lambda request: OperationResult(changes=[replace(find(request).event, boundary="")])

@@ -12,9 +12,9 @@ from sixfold_events.types.iam import GroupChanged, PolicyChanged, RoleDefined, U
 from sixfold_functions.iam import authorization, aws_policies, directory
 from sixfold_functions.iam.api import groups, operation, roles, users
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
-from sixfold_functions.iam.directory import Group, InvalidEntryError, Managed, Named, Role, User, policy_arn
+from sixfold_functions.iam.directory import Group, InvalidEntryError, ManagedPolicy, NamedPolicy, Role, User, policy_arn
 from sixfold_functions.iam.errors import IamApiError
-from sixfold_functions.iam.explain import session_of
+from sixfold_functions.iam.explain import build_session
 from sixfold_functions.policy import condition_keys, document, explain
 from sixfold_functions.policy.document import Policy, Request
 
@@ -28,7 +28,7 @@ ATTACHED_MAX = 10
 Entity = UserChanged | GroupChanged | RoleDefined
 
 
-class _Kind:
+class _EntityKind:
     """Handles the operations on inline and attached policies for one kind of entity: users, groups or roles."""
 
     def __init__(
@@ -37,76 +37,82 @@ class _Kind:
         self._name = name
         self._find = find
 
-    def _policies(self, ask: OperationRequest) -> dict[str, str]:
-        return dict(self._find(ask).event.policies)
+    def _policies(self, request: OperationRequest) -> dict[str, str]:
+        return dict(self._find(request).event.policies)
 
-    def _with(self, ask: OperationRequest, policies: dict[str, str]) -> Entity:
-        event = self._find(ask).event
+    def _with_policies(self, request: OperationRequest, policies: dict[str, str]) -> Entity:
+        event = self._find(request).event
         if isinstance(event, RoleDefined):
-            changed = replace(event, policies=policies, defined_at_ms=ask.now_ms)
-            return operation.valid(directory.role_of, changed)
+            changed = replace(event, policies=policies, defined_at_ms=request.now_ms)
+            return operation.validate_policy(directory.parse_role, changed)
         if isinstance(event, GroupChanged):
-            return operation.valid(directory.group_of, replace(event, policies=policies))
-        return operation.valid(directory.user_of, replace(event, policies=policies))
+            return operation.validate_policy(directory.parse_group, replace(event, policies=policies))
+        return operation.validate_policy(directory.parse_user, replace(event, policies=policies))
 
-    def put(self, ask: OperationRequest) -> OperationResult:
+    def put(self, request: OperationRequest) -> OperationResult:
         """Handles PutUserPolicy, PutGroupPolicy, PutRolePolicy."""
-        policies = self._policies(ask) | {ask.parameters["PolicyName"]: ask.parameters["PolicyDocument"]}
-        size, most = sum(size_of(text) for text in policies.values()), SIZES_MAX[self._name]
-        if size > most:
-            name = self._find(ask).name
+        policies = self._policies(request) | {request.parameters["PolicyName"]: request.parameters["PolicyDocument"]}
+        size, size_max = sum(policy_size(text) for text in policies.values()), SIZES_MAX[self._name]
+        if size > size_max:
+            name = self._find(request).name
             raise IamApiError(
-                "LimitExceeded", f"Maximum policy size of {most} bytes exceeded for {self._name.lower()} {name}"
+                "LimitExceeded", f"Maximum policy size of {size_max} bytes exceeded for {self._name.lower()} {name}"
             )
-        return OperationResult(changes=[self._with(ask, policies)])
+        return OperationResult(changes=[self._with_policies(request, policies)])
 
-    def get(self, ask: OperationRequest) -> OperationResult:
+    def get(self, request: OperationRequest) -> OperationResult:
         """Handles GetUserPolicy, GetGroupPolicy, GetRolePolicy."""
-        name = ask.parameters["PolicyName"]
-        text = self._policies(ask).get(name)
+        name = request.parameters["PolicyName"]
+        text = self._policies(request).get(name)
         if text is None:
-            raise self._no_policy(name)
+            raise self._no_policy_error(name)
         return OperationResult(
-            {f"{self._name}Name": self._find(ask).name, "PolicyName": name, "PolicyDocument": operation.document(text)}
+            {
+                f"{self._name}Name": self._find(request).name,
+                "PolicyName": name,
+                "PolicyDocument": operation.encode_document(text),
+            }
         )
 
-    def list_(self, ask: OperationRequest) -> OperationResult:
+    def list_(self, request: OperationRequest) -> OperationResult:
         """Handles ListUserPolicies, ListGroupPolicies, ListRolePolicies."""
-        names = {name: name for name in self._policies(ask)}
-        return OperationResult(operation.page(ask, "PolicyNames", names, lambda name: name))
+        names = {name: name for name in self._policies(request)}
+        return OperationResult(operation.paginate(request, "PolicyNames", names, lambda name: name))
 
-    def delete(self, ask: OperationRequest) -> OperationResult:
+    def delete(self, request: OperationRequest) -> OperationResult:
         """Handles DeleteUserPolicy, DeleteGroupPolicy, DeleteRolePolicy."""
-        policies, name = self._policies(ask), ask.parameters["PolicyName"]
+        policies, name = self._policies(request), request.parameters["PolicyName"]
         if policies.pop(name, None) is None:
-            raise self._no_policy(name)
-        return OperationResult(changes=[self._with(ask, policies)])
+            raise self._no_policy_error(name)
+        return OperationResult(changes=[self._with_policies(request, policies)])
 
-    def _no_policy(self, name: str) -> IamApiError:
-        return operation.no_such(f"The {self._name.lower()} policy with name {name}")
+    def _no_policy_error(self, name: str) -> IamApiError:
+        return operation.not_found_error(f"The {self._name.lower()} policy with name {name}")
 
-    def attach(self, ask: OperationRequest) -> OperationResult:
+    def attach(self, request: OperationRequest) -> OperationResult:
         """Handles AttachUserPolicy, AttachGroupPolicy, AttachRolePolicy. No effect if already attached."""
-        event, arn = self._find(ask).event, ask.parameters["PolicyArn"]
+        event, arn = self._find(request).event, request.parameters["PolicyArn"]
         if not arn.startswith("arn:"):
             raise IamApiError("ValidationError", "Invalid ARN:  Could not be parsed!")
-        if ask.directory.managed_policy(arn) is None:
+        if request.directory.managed_policy(arn) is None:
             raise IamApiError("NoSuchEntity", f"Policy {arn} does not exist or is not attachable.")
-        attached = [each for each in event.attached if each != arn] + [arn]
+        attached = [attached_arn for attached_arn in event.attached if attached_arn != arn] + [arn]
         operation.check_quota(len(attached), ATTACHED_MAX, f"PoliciesPer{self._name}")
         return OperationResult(changes=[replace(event, attached=attached)])
 
-    def detach(self, ask: OperationRequest) -> OperationResult:
+    def detach(self, request: OperationRequest) -> OperationResult:
         """Handles DetachUserPolicy, DetachGroupPolicy, DetachRolePolicy."""
-        event, arn = self._find(ask).event, ask.parameters["PolicyArn"]
+        event, arn = self._find(request).event, request.parameters["PolicyArn"]
         if arn not in event.attached:
             raise IamApiError("NoSuchEntity", f"Policy {arn} was not found.")
-        return OperationResult(changes=[replace(event, attached=[each for each in event.attached if each != arn])])
+        return OperationResult(
+            changes=[replace(event, attached=[attached_arn for attached_arn in event.attached if attached_arn != arn])]
+        )
 
-    def list_attached(self, ask: OperationRequest) -> OperationResult:
+    def list_attached(self, request: OperationRequest) -> OperationResult:
         """Handles ListAttachedUserPolicies, ListAttachedGroupPolicies, ListAttachedRolePolicies."""
-        arns = {arn: arn for arn in self._find(ask).event.attached}
-        return OperationResult(operation.page(ask, "AttachedPolicies", arns, _attached_told))
+        arns = {arn: arn for arn in self._find(request).event.attached}
+        return OperationResult(operation.paginate(request, "AttachedPolicies", arns, _format_attachment))
 
     def operations(self, operation: Callable[..., Operation]) -> dict[str, Operation]:
         """Returns the IAM API operations on the policies of users, groups or roles, by their AWS names."""
@@ -122,35 +128,35 @@ class _Kind:
         }
 
 
-def size_of(text: str) -> int:
+def policy_size(text: str) -> int:
     """Returns the size of a policy as AWS counts it for quotas: the number of characters, without white space."""
     return len("".join(text.split()))
 
 
-def _attached_told(arn: str) -> dict[str, str]:
+def _format_attachment(arn: str) -> dict[str, str]:
     return {"PolicyName": arn.rpartition("/")[2], "PolicyArn": arn}
 
 
-def _of_user(run: Callable[[OperationRequest], OperationResult], *, changes: bool = False) -> Operation:
-    return Operation(run, users.resource, changes, lambda ask: {**users.tags(ask), **_policy_arn(ask)})
+def _user_operation(run: Callable[[OperationRequest], OperationResult], *, changes: bool = False) -> Operation:
+    return Operation(run, users.resource, changes, lambda request: {**users.tags(request), **_policy_arn(request)})
 
 
-def _of_group(run: Callable[[OperationRequest], OperationResult], *, changes: bool = False) -> Operation:
+def _group_operation(run: Callable[[OperationRequest], OperationResult], *, changes: bool = False) -> Operation:
     return Operation(run, groups.resource, changes, _policy_arn)
 
 
-def _of_role(run: Callable[[OperationRequest], OperationResult], *, changes: bool = False) -> Operation:
-    return Operation(run, roles.resource, changes, lambda ask: {**roles.tags(ask), **_policy_arn(ask)})
+def _role_operation(run: Callable[[OperationRequest], OperationResult], *, changes: bool = False) -> Operation:
+    return Operation(run, roles.resource, changes, lambda request: {**roles.tags(request), **_policy_arn(request)})
 
 
-def _policy_arn(ask: OperationRequest) -> dict[str, Any]:
-    return {"iam:PolicyARN": (ask.parameters["PolicyArn"],)} if "PolicyArn" in ask.parameters else {}
+def _policy_arn(request: OperationRequest) -> dict[str, Any]:
+    return {"iam:PolicyARN": (request.parameters["PolicyArn"],)} if "PolicyArn" in request.parameters else {}
 
 
 INLINE_OPERATIONS = {
-    **_Kind("User", operation.user_of).operations(_of_user),
-    **_Kind("Group", operation.group_of).operations(_of_group),
-    **_Kind("Role", operation.role_of).operations(_of_role),
+    **_EntityKind("User", operation.get_user).operations(_user_operation),
+    **_EntityKind("Group", operation.get_group).operations(_group_operation),
+    **_EntityKind("Role", operation.get_role).operations(_role_operation),
 }
 
 
@@ -158,190 +164,205 @@ POLICIES_MAX, VERSIONS_MAX, SIZE_MAX = 1500, 5, 6144
 """AWS's quotas: policies per account, versions per policy, and characters per document without white space."""
 
 
-def resource(ask: OperationRequest) -> str:
+def resource(request: OperationRequest) -> str:
     """Returns the ARN of the managed policy that the request names, for the permission check."""
-    return str(ask.get("PolicyArn") or policy_arn(ask.get("PolicyName", "*"), ask.get("Path", "/")))
+    return str(request.get("PolicyArn") or policy_arn(request.get("PolicyName", "*"), request.get("Path", "/")))
 
 
-def create(ask: OperationRequest) -> OperationResult:
+def create(request: OperationRequest) -> OperationResult:
     """Handles CreatePolicy."""
-    name, text = ask.parameters["PolicyName"], ask.parameters["PolicyDocument"]
-    if operation.taken((each.event.name for each in ask.directory.managed.values()), name):
+    name, text = request.parameters["PolicyName"], request.parameters["PolicyDocument"]
+    if operation.is_name_in_use((policy.event.name for policy in request.directory.managed.values()), name):
         raise IamApiError(
             "EntityAlreadyExists", f"A policy called {name} already exists. Duplicate names are not allowed."
         )
-    operation.check_quota(len(ask.directory.managed) + 1, POLICIES_MAX, "PoliciesPerAccount")
-    operation.check_quota(size_of(text), SIZE_MAX, "PolicySize")
+    operation.check_quota(len(request.directory.managed) + 1, POLICIES_MAX, "PoliciesPerAccount")
+    operation.check_quota(policy_size(text), SIZE_MAX, "PolicySize")
     event = PolicyChanged(
         entry=f"policy/{name}",
         name=name,
-        policy_id=operation.unique_id("ANPA", ask.entropy),
-        created_at_ms=ask.now_ms,
-        updated_at_ms=ask.now_ms,
+        policy_id=operation.unique_id("ANPA", request.entropy),
+        created_at_ms=request.now_ms,
+        updated_at_ms=request.now_ms,
         document=text,
         versions={"v1": text},
-        path=ask.get("Path", "/"),
-        description=ask.get("Description", ""),
-        tags=operation.merged({}, operation.tags_in(ask)),
+        path=request.get("Path", "/"),
+        description=request.get("Description", ""),
+        tags=operation.merge_tags({}, operation.parse_tags(request)),
     )
-    operation.valid(directory.managed_of, event)
+    operation.validate_policy(directory.parse_managed_policy, event)
     _check_version(text)
-    return OperationResult({"Policy": _told(ask, directory.managed_of(event))}, [event])
+    return OperationResult({"Policy": _format_policy(request, directory.parse_managed_policy(event))}, [event])
 
 
-def get(ask: OperationRequest) -> OperationResult:
+def get(request: OperationRequest) -> OperationResult:
     """Handles GetPolicy."""
-    return OperationResult({"Policy": _told(ask, _find(ask))})
+    return OperationResult({"Policy": _format_policy(request, _find(request))})
 
 
-def list_(ask: OperationRequest) -> OperationResult:
+def list_(request: OperationRequest) -> OperationResult:
     """Handles ListPolicies."""
-    prefix, scope = ask.get("PathPrefix", "/"), ask.get("Scope", "All")
-    own = [arn for arn, each in ask.directory.managed.items() if each.event.path.startswith(prefix)]
-    of_aws = [arn for arn in aws_policies.listed() if arn.startswith(f"{aws_policies.PREFIX}{prefix}")]
-    arns = [*(own if scope != "AWS" else ()), *(of_aws if scope != "Local" else ())]
-    if ask.get("OnlyAttached"):
-        arns = [arn for arn in arns if _attached_to(ask, arn)]
-    return OperationResult(operation.page(ask, "Policies", {arn: arn for arn in arns}, lambda arn: _listed(ask, arn)))
+    prefix, scope = request.get("PathPrefix", "/"), request.get("Scope", "All")
+    local_arns = [arn for arn, policy in request.directory.managed.items() if policy.event.path.startswith(prefix)]
+    aws_arns = [arn for arn in aws_policies.list_all() if arn.startswith(f"{aws_policies.PREFIX}{prefix}")]
+    arns = [*(local_arns if scope != "AWS" else ()), *(aws_arns if scope != "Local" else ())]
+    if request.get("OnlyAttached"):
+        arns = [arn for arn in arns if _attached_to(request, arn)]
+    return OperationResult(
+        operation.paginate(request, "Policies", {arn: arn for arn in arns}, lambda arn: _format_summary(request, arn))
+    )
 
 
-def _listed(ask: OperationRequest, arn: str) -> dict[str, Any]:
+def _format_summary(request: OperationRequest, arn: str) -> dict[str, Any]:
     """Formats a policy for ListPolicies. Does not load the document of a policy of AWS, because that is slow."""
-    own = ask.directory.managed.get(arn)
-    return _told(ask, own or Managed(directory.aws_policy_event(aws_policies.listed()[arn]), ()))
+    local = request.directory.managed.get(arn)
+    return _format_policy(request, local or ManagedPolicy(directory.aws_policy_event(aws_policies.list_all()[arn]), ()))
 
 
-def delete(ask: OperationRequest) -> OperationResult:
+def delete(request: OperationRequest) -> OperationResult:
     """Handles DeletePolicy. The call is rejected if the policy is attached or has several versions."""
-    found = _own(ask)
-    if _attached_to(ask, found.arn) or _bounded_by(ask, found.arn):
+    policy = _find_local(request)
+    if _attached_to(request, policy.arn) or _bounded_by(request, policy.arn):
         raise IamApiError("DeleteConflict", "Cannot delete a policy attached to entities.")
-    if len(found.event.versions) > 1:
+    if len(policy.event.versions) > 1:
         raise IamApiError(
             "DeleteConflict",
             "This policy has more than one version. Before you delete a policy, you must delete the "
             "policy's versions. The default version is deleted with the policy.",
         )
-    return OperationResult(changes=[replace(found.event, versions={}, tags={}, deleted=True)])
+    return OperationResult(changes=[replace(policy.event, versions={}, tags={}, deleted=True)])
 
 
-def create_version(ask: OperationRequest) -> OperationResult:
+def create_version(request: OperationRequest) -> OperationResult:
     """Handles CreatePolicyVersion."""
-    event, text = _own(ask).event, ask.parameters["PolicyDocument"]
+    event, text = _find_local(request).event, request.parameters["PolicyDocument"]
     if len(event.versions) >= VERSIONS_MAX:
         raise IamApiError(
             "LimitExceeded", f"A managed policy can have up to {VERSIONS_MAX} versions. Delete one first."
         )
-    operation.check_quota(size_of(text), SIZE_MAX, "PolicySize")
-    number = event.versions_made + 1
+    operation.check_quota(policy_size(text), SIZE_MAX, "PolicySize")
+    number = event.version_count + 1
     version = f"v{number}"
-    changed = replace(event, versions={**event.versions, version: text}, updated_at_ms=ask.now_ms, versions_made=number)
-    operation.valid(directory.managed_of, replace(changed, document=text))
+    changed = replace(
+        event, versions={**event.versions, version: text}, updated_at_ms=request.now_ms, version_count=number
+    )
+    operation.validate_policy(directory.parse_managed_policy, replace(changed, document=text))
     _check_version(text)
-    if ask.get("SetAsDefault"):
+    if request.get("SetAsDefault"):
         changed = replace(changed, document=text, default_version=version)
-    return OperationResult({"PolicyVersion": _version_told(changed, version, text=False)}, [changed])
+    return OperationResult({"PolicyVersion": _format_version(changed, version, text=False)}, [changed])
 
 
 def _check_version(text: str) -> None:
-    """Raises IamApiError if the `Version` of a policy document is not 2012-10-17, as managed policies require."""
+    """Raises IamApiError if the `SubjectVersion` of a policy document is not 2012-10-17, as managed policies require."""
     if json.loads(text).get("Version") != document.VERSION:
         raise IamApiError("MalformedPolicyDocument", f"Policy document must be version {document.VERSION} or greater.")
 
 
-def get_version(ask: OperationRequest) -> OperationResult:
+def get_version(request: OperationRequest) -> OperationResult:
     """Handles GetPolicyVersion."""
-    event = _find(ask).event
-    return OperationResult({"PolicyVersion": _version_told(event, _version(ask, event))})
+    event = _find(request).event
+    return OperationResult({"PolicyVersion": _format_version(event, _version(request, event))})
 
 
-def list_versions(ask: OperationRequest) -> OperationResult:
+def list_versions(request: OperationRequest) -> OperationResult:
     """Handles ListPolicyVersions, newest first."""
-    event = _find(ask).event
+    event = _find(request).event
     versions = {f"{10**9 - int(version[1:])}": version for version in event.versions}
     return OperationResult(
-        operation.page(ask, "Versions", versions, lambda version: _version_told(event, version, text=False))
+        operation.paginate(request, "Versions", versions, lambda version: _format_version(event, version, text=False))
     )
 
 
-def set_default(ask: OperationRequest) -> OperationResult:
+def set_default(request: OperationRequest) -> OperationResult:
     """Handles SetDefaultPolicyVersion."""
-    event = _own(ask).event
-    version = _version(ask, event)
-    changed = replace(event, default_version=version, document=event.versions[version], updated_at_ms=ask.now_ms)
-    return OperationResult(changes=[operation.valid(directory.managed_of, changed)])
+    event = _find_local(request).event
+    version = _version(request, event)
+    changed = replace(event, default_version=version, document=event.versions[version], updated_at_ms=request.now_ms)
+    return OperationResult(changes=[operation.validate_policy(directory.parse_managed_policy, changed)])
 
 
-def delete_version(ask: OperationRequest) -> OperationResult:
+def delete_version(request: OperationRequest) -> OperationResult:
     """Handles DeletePolicyVersion."""
-    event = _own(ask).event
-    version = _version(ask, event)
+    event = _find_local(request).event
+    version = _version(request, event)
     if version == event.default_version:
         raise IamApiError("DeleteConflict", "Cannot delete the default version of a policy.")
     return OperationResult(
-        changes=[replace(event, versions={each: text for each, text in event.versions.items() if each != version})]
+        changes=[
+            replace(
+                event,
+                versions={version_id: text for version_id, text in event.versions.items() if version_id != version},
+            )
+        ]
     )
 
 
-def entities_for(ask: OperationRequest) -> OperationResult:
+def list_entities(request: OperationRequest) -> OperationResult:
     """Handles ListEntitiesForPolicy."""
-    arn, usage = _find(ask).arn, ask.get("PolicyUsageFilter")
-    attached = [] if usage == "PermissionsBoundary" else _attached_to(ask, arn)
-    bounded = [] if usage == "PermissionsPolicy" else _bounded_by(ask, arn)
+    arn, usage = _find(request).arn, request.get("PolicyUsageFilter")
+    attached = [] if usage == "PermissionsBoundary" else _attached_to(request, arn)
+    bounded = [] if usage == "PermissionsPolicy" else _bounded_by(request, arn)
     names = {f"{kind}/{name}": (kind, name, unique_id) for kind, name, unique_id in (*attached, *bounded)}
-    wanted = ask.get("EntityFilter")
-    names = {key: each for key, each in names.items() if wanted in (None, each[0])}
-    page = operation.page(ask, "found", names, lambda each: each)
-    found = page.pop("found")
+    entity_filter = request.get("EntityFilter")
+    names = {key: entity for key, entity in names.items() if entity_filter in (None, entity[0])}
+    page = operation.paginate(request, "found", names, lambda entity: entity)
+    entities = page.pop("found")
     for kind in ("User", "Group", "Role"):
         page[f"Policy{kind}s"] = [
-            {f"{kind}Name": name, f"{kind}Id": unique_id} for each, name, unique_id in found if each == kind
+            {f"{kind}Name": name, f"{kind}Id": unique_id}
+            for entity_kind, name, unique_id in entities
+            if entity_kind == kind
         ]
     return OperationResult(page)
 
 
-def _find(ask: OperationRequest) -> Managed:
-    found = ask.directory.managed_policy(ask.parameters["PolicyArn"])
-    if found is None:
-        raise IamApiError("NoSuchEntity", f"Policy {ask.parameters['PolicyArn']} was not found.")
-    return found
+def _find(request: OperationRequest) -> ManagedPolicy:
+    policy = request.directory.managed_policy(request.parameters["PolicyArn"])
+    if policy is None:
+        raise IamApiError("NoSuchEntity", f"Policy {request.parameters['PolicyArn']} was not found.")
+    return policy
 
 
-def _own(ask: OperationRequest) -> Managed:
+def _find_local(request: OperationRequest) -> ManagedPolicy:
     """Returns the managed policy that the request names. Raises IamApiError if it is missing or belongs to AWS."""
-    found = _find(ask)
-    if found.arn not in ask.directory.managed:
-        raise IamApiError("AccessDenied", f"{found.arn} is a policy of AWS, which cannot be changed.")
-    return found
+    policy = _find(request)
+    if policy.arn not in request.directory.managed:
+        raise IamApiError("AccessDenied", f"{policy.arn} is a policy of AWS, which cannot be changed.")
+    return policy
 
 
-def _version(ask: OperationRequest, event: PolicyChanged) -> str:
-    version = str(ask.parameters["VersionId"])
+def _version(request: OperationRequest, event: PolicyChanged) -> str:
+    version = str(request.parameters["VersionId"])
     if version not in event.versions:
-        raise IamApiError("NoSuchEntity", f"Policy {ask.parameters['PolicyArn']} version {version} does not exist.")
+        raise IamApiError("NoSuchEntity", f"Policy {request.parameters['PolicyArn']} version {version} does not exist.")
     return version
 
 
-_Found = list[tuple[str, str, str]]
+_EntityRefs = list[tuple[str, str, str]]
 """(kind, name, unique id) of users, groups and roles."""
 
 
-def _attached_to(ask: OperationRequest, arn: str) -> _Found:
-    known = ask.directory
-    holders: tuple[User | Group | Role, ...] = (*known.users.values(), *known.groups.values(), *known.roles.values())
-    return [_found(each) for each in holders if arn in each.event.attached]
+def _attached_to(request: OperationRequest, arn: str) -> _EntityRefs:
+    directory = request.directory
+    holders: tuple[User | Group | Role, ...] = (
+        *directory.users.values(),
+        *directory.groups.values(),
+        *directory.roles.values(),
+    )
+    return [_to_entity_ref(holder) for holder in holders if arn in holder.event.attached]
 
 
-def _bounded_by(ask: OperationRequest, arn: str) -> _Found:
-    holders: tuple[User | Role, ...] = (*ask.directory.users.values(), *ask.directory.roles.values())
-    return [_found(each) for each in holders if each.event.boundary == arn]
+def _bounded_by(request: OperationRequest, arn: str) -> _EntityRefs:
+    holders: tuple[User | Role, ...] = (*request.directory.users.values(), *request.directory.roles.values())
+    return [_to_entity_ref(holder) for holder in holders if holder.event.boundary == arn]
 
 
-def _found(holder: User | Group | Role) -> tuple[str, str, str]:
+def _to_entity_ref(holder: User | Group | Role) -> tuple[str, str, str]:
     return type(holder).__name__, holder.name, holder.unique_id
 
 
-def _told(ask: OperationRequest, managed: Managed) -> dict[str, Any]:
+def _format_policy(request: OperationRequest, managed: ManagedPolicy) -> dict[str, Any]:
     event = managed.event
     return {
         "PolicyName": event.name,
@@ -349,28 +370,28 @@ def _told(ask: OperationRequest, managed: Managed) -> dict[str, Any]:
         "Arn": managed.arn,
         "Path": event.path,
         "DefaultVersionId": event.default_version,
-        "AttachmentCount": len(_attached_to(ask, managed.arn)),
-        "PermissionsBoundaryUsageCount": len(_bounded_by(ask, managed.arn)),
+        "AttachmentCount": len(_attached_to(request, managed.arn)),
+        "PermissionsBoundaryUsageCount": len(_bounded_by(request, managed.arn)),
         "IsAttachable": True,
         "Description": event.description or None,
-        "CreateDate": operation.at(event.created_at_ms),
-        "UpdateDate": operation.at(event.updated_at_ms),
-        "Tags": operation.tags_told(event.tags) or None,
+        "CreateDate": operation.to_datetime(event.created_at_ms),
+        "UpdateDate": operation.to_datetime(event.updated_at_ms),
+        "Tags": operation.format_tags(event.tags) or None,
     }
 
 
-def _version_told(event: PolicyChanged, version: str, *, text: bool = True) -> dict[str, Any]:
+def _format_version(event: PolicyChanged, version: str, *, text: bool = True) -> dict[str, Any]:
     return {
-        "Document": operation.document(event.versions[version]) if text else None,
+        "Document": operation.encode_document(event.versions[version]) if text else None,
         "VersionId": version,
         "IsDefaultVersion": version == event.default_version,
-        "CreateDate": operation.at(event.created_at_ms if version == "v1" else event.updated_at_ms),
+        "CreateDate": operation.to_datetime(event.created_at_ms if version == "v1" else event.updated_at_ms),
     }
 
 
-def _tags(ask: OperationRequest) -> dict[str, tuple[str, ...]]:
-    found = ask.directory.managed.get(ask.parameters["PolicyArn"])
-    return {} if found is None else condition_keys.of_resource_tags(found.event.tags)
+def _tags(request: OperationRequest) -> dict[str, tuple[str, ...]]:
+    policy = request.directory.managed.get(request.parameters["PolicyArn"])
+    return {} if policy is None else condition_keys.from_resource_tags(policy.event.tags)
 
 
 MANAGED_OPERATIONS = {
@@ -383,7 +404,7 @@ MANAGED_OPERATIONS = {
     "ListPolicyVersions": Operation(list_versions, resource, context=_tags),
     "SetDefaultPolicyVersion": Operation(set_default, resource, changes=True, context=_tags),
     "DeletePolicyVersion": Operation(delete_version, resource, changes=True, context=_tags),
-    "ListEntitiesForPolicy": Operation(entities_for, resource, context=_tags),
+    "ListEntitiesForPolicy": Operation(list_entities, resource, context=_tags),
 }
 
 
@@ -393,29 +414,35 @@ SIMULATED_CALLS_MAX = 1000
 """Maximum number of actions multiplied by resources in a simulation."""
 
 
-def simulate(ask: OperationRequest) -> OperationResult:
+def simulate(request: OperationRequest) -> OperationResult:
     """Handles SimulatePrincipalPolicy, with results in pages."""
-    if ask.get("PermissionsBoundaryPolicyInputList") or ask.get("ResourcePolicy"):
+    if request.get("PermissionsBoundaryPolicyInputList") or request.get("ResourcePolicy"):
         raise IamApiError("InvalidInput", "ResourcePolicy and PermissionsBoundaryPolicyInputList are not supported")
     try:
-        session = session_of(ask.directory, ask.parameters["PolicySourceArn"], ask.now_ms / 1000, tags={})
-        own, boundary, _ = authorization.policies_of(ask.directory, session)
-        given = [
-            (f"PolicyInputList.{number}", document.permission(text))
-            for number, text in enumerate(ask.get("PolicyInputList", ()), 1)
+        session = build_session(
+            request.directory, request.parameters["PolicySourceArn"], request.now_ms / 1000, tags={}
+        )
+        identity_policies, boundary, _ = authorization.collect_policies(request.directory, session)
+        input_policies = [
+            (f"PolicyInputList.{number}", document.parse_permission_policy(text))
+            for number, text in enumerate(request.get("PolicyInputList", ()), 1)
         ]
     except InvalidEntryError as error:
         raise IamApiError("NoSuchEntity", "Unable to retrieve specified IAM entity.") from error
     except document.MalformedPolicyError as error:
         raise IamApiError("InvalidInput", str(error)) from error
-    policies = [*((each.label, each.policy) for each in own), *given]
-    context = authorization.principal_context(ask.directory, session, ask.now_ms / 1000)
+    policies = [*((named_policy.label, named_policy.policy) for named_policy in identity_policies), *input_policies]
+    context = authorization.principal_context(request.directory, session, request.now_ms / 1000)
     context |= {
-        condition_keys.spelled(each.get("ContextKeyName", "")): tuple(each.get("ContextKeyValues", ()))
-        for each in ask.get("ContextEntries", ())
+        condition_keys.canonical_name(context_entry.get("ContextKeyName", "")): tuple(
+            context_entry.get("ContextKeyValues", ())
+        )
+        for context_entry in request.get("ContextEntries", ())
     }
     calls = [
-        (action, resource) for action in ask.parameters["ActionNames"] for resource in ask.get("ResourceArns", ["*"])
+        (action, resource)
+        for action in request.parameters["ActionNames"]
+        for resource in request.get("ResourceArns", ["*"])
     ]
     if len(calls) > SIMULATED_CALLS_MAX:
         raise IamApiError(
@@ -423,40 +450,44 @@ def simulate(ask: OperationRequest) -> OperationResult:
             f"The call has {len(calls)} combinations of actions and resources, expected at most {SIMULATED_CALLS_MAX}",
         )
     results = {
-        f"{number:05}": _simulated(policies, boundary, Request(action, resource, context))
+        f"{number:05}": _simulate_request(policies, boundary, Request(action, resource, context))
         for number, (action, resource) in enumerate(calls)
     }
-    return OperationResult(operation.page(ask, "EvaluationResults", results, lambda each: each))
+    return OperationResult(operation.paginate(request, "EvaluationResults", results, lambda evaluation: evaluation))
 
 
-def _simulated(policies: list[tuple[str, Policy]], boundary: Named | None, request: Request) -> dict[str, Any]:
-    found = explain.findings(policies, request)
-    decided = explain.decision(found)
+def _simulate_request(
+    policies: list[tuple[str, Policy]], boundary: NamedPolicy | None, request: Request
+) -> dict[str, Any]:
+    findings = explain.evaluate_statements(policies, request)
+    decision = explain.decide(findings)
     bounded: dict[str, Any] = {}
     if boundary is not None:
         limit = document.evaluate([boundary.policy], request)
         bounded = {"PermissionsBoundaryDecisionDetail": {"AllowedByPermissionsBoundary": limit.allowed}}
-        if limit.denied or (not limit.allowed and decided == "allowed"):
-            decided = "explicitDeny" if limit.denied else "implicitDeny"
-    effect = "Deny" if decided == "explicitDeny" else "Allow"
-    matched = [each for each in found if each.applies and each.effect == effect]
+        if limit.denied or (not limit.allowed and decision == "allowed"):
+            decision = "explicitDeny" if limit.denied else "implicitDeny"
+    effect = "Deny" if decision == "explicitDeny" else "Allow"
+    matched = [finding for finding in findings if finding.applies and finding.effect == effect]
     return {
         "EvalActionName": request.action,
         "EvalResourceName": request.resource,
-        "EvalDecision": decided,
-        "MatchedStatements": [{"SourcePolicyId": each.source, "SourcePolicyType": "IAM Policy"} for each in matched],
-        "MissingContextValues": explain.missing(policies, request),
+        "EvalDecision": decision,
+        "MatchedStatements": [
+            {"SourcePolicyId": finding.source, "SourcePolicyType": "IAM Policy"} for finding in matched
+        ],
+        "MissingContextValues": explain.missing_keys(policies, request),
         **bounded,
     }
 
 
-def _simulated_entity(ask: OperationRequest) -> str:
+def _simulated_entity(request: OperationRequest) -> str:
     """Returns the ARN of the user or role that is simulated, with its real path instead of the one in the request."""
-    named = str(ask.parameters["PolicySourceArn"])
+    source_arn = str(request.parameters["PolicySourceArn"])
     try:
-        return authorization.principal_arn(session_of(ask.directory, named, ask.now_ms / 1000, tags={}))
+        return authorization.principal_arn(build_session(request.directory, source_arn, request.now_ms / 1000, tags={}))
     except InvalidEntryError:
-        return named
+        return source_arn
 
 
 SIMULATION_OPERATIONS = {"SimulatePrincipalPolicy": Operation(simulate, _simulated_entity)}

@@ -20,153 +20,161 @@ ROLES_MAX = 5000
 """AWS's maximum quota per account."""
 
 
-def resource(ask: OperationRequest) -> str:
+def resource(request: OperationRequest) -> str:
     """Returns the ARN of the role that the request names, for the permission check."""
-    name = ask.get("RoleName", "*")
-    found = ask.directory.roles.get(name)
-    return found.arn if found is not None else role_arn(name, ask.get("Path", "/"))
+    name = request.get("RoleName", "*")
+    role = request.directory.roles.get(name)
+    return role.arn if role is not None else role_arn(name, request.get("Path", "/"))
 
 
-def tags(ask: OperationRequest) -> Mapping[str, tuple[str, ...]]:
+def tags(request: OperationRequest) -> Mapping[str, tuple[str, ...]]:
     """Returns the IAM condition keys for the role that the request names: its tags and its permissions boundary."""
-    found = ask.directory.roles.get(ask.get("RoleName", ""))
-    own = {} if found is None else {f"aws:ResourceTag/{name}": (text,) for name, text in found.event.tags.items()}
-    return {**own, **operation.present(found), **operation.asked(ask)}
+    role = request.directory.roles.get(request.get("RoleName", ""))
+    tag_keys = {} if role is None else {f"aws:ResourceTag/{name}": (text,) for name, text in role.event.tags.items()}
+    return {**tag_keys, **operation.current_boundary_keys(role), **operation.requested_boundary_keys(request)}
 
 
-def create(ask: OperationRequest) -> OperationResult:
+def create(request: OperationRequest) -> OperationResult:
     """Handles CreateRole."""
-    name = ask.parameters["RoleName"]
-    if operation.taken(ask.directory.roles, name):
-        raise operation.exists(f"Role with name {name}")
-    operation.check_quota(len(ask.directory.roles) + 1, ROLES_MAX, "RolesPerAccount")
+    name = request.parameters["RoleName"]
+    if operation.is_name_in_use(request.directory.roles, name):
+        raise operation.already_exists_error(f"Role with name {name}")
+    operation.check_quota(len(request.directory.roles) + 1, ROLES_MAX, "RolesPerAccount")
     event = RoleDefined(
         entry=f"role/{name}",
         name=name,
-        trust_policy=ask.parameters["AssumeRolePolicyDocument"],
-        defined_at_ms=ask.now_ms,
-        session_s_max=ask.get("MaxSessionDuration", SESSION_S_DEFAULT),
-        role_id=operation.unique_id("AROA", ask.entropy),
-        path=ask.get("Path", "/"),
-        description=ask.get("Description", ""),
-        tags=operation.merged({}, operation.tags_in(ask)),
-        created_at_ms=ask.now_ms,
-        boundary=operation.wanted(ask),
+        trust_policy=request.parameters["AssumeRolePolicyDocument"],
+        defined_at_ms=request.now_ms,
+        session_s_max=request.get("MaxSessionDuration", SESSION_S_DEFAULT),
+        role_id=operation.unique_id("AROA", request.entropy),
+        path=request.get("Path", "/"),
+        description=request.get("Description", ""),
+        tags=operation.merge_tags({}, operation.parse_tags(request)),
+        created_at_ms=request.now_ms,
+        boundary=operation.requested_boundary(request),
     )
-    event = _with_trusted_ids(ask, event)
-    return OperationResult({"Role": told(ask, directory.role_of(event))}, [event])
+    event = _with_trusted_ids(request, event)
+    return OperationResult({"Role": format_role(request, directory.parse_role(event))}, [event])
 
 
-def _with_trusted_ids(ask: OperationRequest, event: RoleDefined) -> RoleDefined:
+def _with_trusted_ids(request: OperationRequest, event: RoleDefined) -> RoleDefined:
     """Returns a copy of `event` that stores the unique id of each user and role in its trust policy.
 
     Raises IamApiError (MalformedPolicyDocument).
     """
-    trust = directory.role_of(operation.valid(directory.role_of, event)).trust
+    trust = directory.parse_role(operation.validate_policy(directory.parse_role, event)).trust
     try:
-        return replace(event, trusted_ids=document.principal_ids_of(trust, ask.directory.principal_id))
+        return replace(event, trusted_ids=document.resolve_principal_ids(trust, request.directory.principal_id))
     except MalformedPolicyError as error:
         raise IamApiError("MalformedPolicyDocument", str(error)) from error
 
 
-def get(ask: OperationRequest) -> OperationResult:
+def get(request: OperationRequest) -> OperationResult:
     """Handles GetRole."""
-    return OperationResult({"Role": {**told(ask, operation.role_of(ask)), "RoleLastUsed": {}}})
+    return OperationResult({"Role": {**format_role(request, operation.get_role(request)), "RoleLastUsed": {}}})
 
 
-def list_(ask: OperationRequest) -> OperationResult:
+def list_(request: OperationRequest) -> OperationResult:
     """Handles ListRoles."""
-    roles = operation.under_prefix(ask, ask.directory.roles, lambda each: each.event.path)
-    return OperationResult(operation.page(ask, "Roles", roles, lambda each: told(ask, each, listed=True)))
+    roles = operation.filter_by_path_prefix(request, request.directory.roles, lambda role: role.event.path)
+    return OperationResult(
+        operation.paginate(request, "Roles", roles, lambda role: format_role(request, role, is_summary=True))
+    )
 
 
-def update(ask: OperationRequest) -> OperationResult:
+def update(request: OperationRequest) -> OperationResult:
     """Handles UpdateRole."""
-    event = operation.role_of(ask).event
+    event = operation.get_role(request).event
     changed = replace(
         event,
-        description=ask.get("Description", event.description),
-        session_s_max=ask.get("MaxSessionDuration", event.session_s_max),
-        defined_at_ms=ask.now_ms,
+        description=request.get("Description", event.description),
+        session_s_max=request.get("MaxSessionDuration", event.session_s_max),
+        defined_at_ms=request.now_ms,
     )
-    return OperationResult({}, [operation.valid(directory.role_of, changed)])
+    return OperationResult({}, [operation.validate_policy(directory.parse_role, changed)])
 
 
-def describe(ask: OperationRequest) -> OperationResult:
+def update_description(request: OperationRequest) -> OperationResult:
     """Handles UpdateRoleDescription."""
-    changed = replace(operation.role_of(ask).event, description=ask.parameters["Description"], defined_at_ms=ask.now_ms)
-    return OperationResult({"Role": told(ask, directory.role_of(changed))}, [changed])
+    changed = replace(
+        operation.get_role(request).event, description=request.parameters["Description"], defined_at_ms=request.now_ms
+    )
+    return OperationResult({"Role": format_role(request, directory.parse_role(changed))}, [changed])
 
 
-def update_trust(ask: OperationRequest) -> OperationResult:
+def update_trust(request: OperationRequest) -> OperationResult:
     """Handles UpdateAssumeRolePolicy."""
     event = replace(
-        operation.role_of(ask).event, trust_policy=ask.parameters["PolicyDocument"], defined_at_ms=ask.now_ms
+        operation.get_role(request).event,
+        trust_policy=request.parameters["PolicyDocument"],
+        defined_at_ms=request.now_ms,
     )
-    return OperationResult({}, [_with_trusted_ids(ask, event)])
+    return OperationResult({}, [_with_trusted_ids(request, event)])
 
 
-def delete(ask: OperationRequest) -> OperationResult:
+def delete(request: OperationRequest) -> OperationResult:
     """Handles DeleteRole. The call is rejected if the role has policies or is in an instance profile."""
-    role = operation.role_of(ask)
+    role = operation.get_role(request)
     if role.event.policies:
-        raise operation.conflict("delete policies")
+        raise operation.delete_conflict_error("delete policies")
     if role.event.attached:
-        raise operation.conflict("detach all policies")
-    if any(each.role == role.name for each in ask.directory.profiles.values()):
-        raise operation.conflict("remove roles from instance profile")
+        raise operation.delete_conflict_error("detach all policies")
+    if any(profile.role == role.name for profile in request.directory.profiles.values()):
+        raise operation.delete_conflict_error("remove roles from instance profile")
     return OperationResult(changes=[replace(role.event, tags={}, description="", deleted=True)])
 
 
-def tag(ask: OperationRequest) -> OperationResult:
+def tag(request: OperationRequest) -> OperationResult:
     """Handles TagRole."""
-    return operation.tag(ask, operation.role_of(ask).event)
+    return operation.tag(request, operation.get_role(request).event)
 
 
-def untag(ask: OperationRequest) -> OperationResult:
+def untag(request: OperationRequest) -> OperationResult:
     """Handles UntagRole."""
-    return operation.untag(ask, operation.role_of(ask).event)
+    return operation.untag(request, operation.get_role(request).event)
 
 
-def list_tags(ask: OperationRequest) -> OperationResult:
+def list_tags(request: OperationRequest) -> OperationResult:
     """Handles ListRoleTags."""
-    return operation.list_tags(ask, operation.role_of(ask).event)
+    return operation.list_tags(request, operation.get_role(request).event)
 
 
-def told(ask: OperationRequest, role: Role, *, listed: bool = False) -> dict[str, Any]:
-    """Formats a role for an API response. Omits the tags and the permissions boundary if `listed` is true."""
+def format_role(request: OperationRequest, role: Role, *, is_summary: bool = False) -> dict[str, Any]:
+    """Formats a role for an API response. Omits the tags and the permissions boundary if `is_summary` is true."""
     event = role.event
-    answer = {
+    description = {
         "Path": event.path,
         "RoleName": event.name,
         "RoleId": role.unique_id,
         "Arn": role.arn,
-        "CreateDate": operation.at(event.created_at_ms),
-        "AssumeRolePolicyDocument": operation.document(
-            document.with_ids_of_gone(event.trust_policy, event.trusted_ids, ask.directory.principal_id)
+        "CreateDate": operation.to_datetime(event.created_at_ms),
+        "AssumeRolePolicyDocument": operation.encode_document(
+            document.replace_deleted_principals(event.trust_policy, event.trusted_ids, request.directory.principal_id)
         ),
         "Description": event.description or None,
         "MaxSessionDuration": event.session_s_max,
     }
-    if listed:
-        return answer
+    if is_summary:
+        return description
     return {
-        **answer,
-        **operation.told(event.boundary),
-        **({"Tags": operation.tags_told(event.tags)} if event.tags else {}),
+        **description,
+        **operation.format_boundary(event.boundary),
+        **({"Tags": operation.format_tags(event.tags)} if event.tags else {}),
     }
 
 
 OPERATIONS = {
-    "CreateRole": Operation(create, resource, changes=True, context=operation.asked),
+    "CreateRole": Operation(create, resource, changes=True, context=operation.requested_boundary_keys),
     "GetRole": Operation(get, resource, context=tags),
     "ListRoles": Operation(list_, lambda _: role_arn("")),
     "UpdateRole": Operation(update, resource, changes=True, context=tags),
-    "UpdateRoleDescription": Operation(describe, resource, changes=True, context=tags),
+    "UpdateRoleDescription": Operation(update_description, resource, changes=True, context=tags),
     "UpdateAssumeRolePolicy": Operation(update_trust, resource, changes=True, context=tags),
-    "PutRolePermissionsBoundary": Operation(operation.put(operation.role_of), resource, changes=True, context=tags),
+    "PutRolePermissionsBoundary": Operation(
+        operation.put_boundary_handler(operation.get_role), resource, changes=True, context=tags
+    ),
     "DeleteRolePermissionsBoundary": Operation(
-        operation.delete(operation.role_of), resource, changes=True, context=tags
+        operation.delete_boundary_handler(operation.get_role), resource, changes=True, context=tags
     ),
     "DeleteRole": Operation(delete, resource, changes=True, context=tags),
     "TagRole": Operation(tag, resource, changes=True, context=tags),

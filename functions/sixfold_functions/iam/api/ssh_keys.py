@@ -36,23 +36,25 @@ _TYPES = (
 )
 
 
-def _all(directory: Directory) -> Iterator[tuple[User, SshPublicKey]]:
+def _iter_keys(directory: Directory) -> Iterator[tuple[User, SshPublicKey]]:
     return ((user, key) for user in directory.users.values() for key in user.event.ssh_keys)
 
 
 def has_ssh_keys(directory: Directory) -> bool:
     """Returns whether any user has an SSH key."""
-    return any(_all(directory))
+    return any(_iter_keys(directory))
 
 
 def active_ssh_key_id(directory: Directory, encoded: str) -> str | None:
     """Returns the id of an active key. `encoded` is the key in base64, the second word of a `.pub` file."""
-    return next((key.key_id for _, key in _all(directory) if key.active and _encoded(key.body) == encoded), None)
+    return next(
+        (key.key_id for _, key in _iter_keys(directory) if key.active and _base64_part(key.body) == encoded), None
+    )
 
 
-def session_of_ssh_key(directory: Directory, key_id: str, now_s: int) -> sessions.Session | None:
+def find_ssh_key_session(directory: Directory, key_id: str, now_s: int) -> sessions.Session | None:
     """Returns the session of the user who has an active key with this id."""
-    user = next((user for user, key in _all(directory) if key.active and key.key_id == key_id), None)
+    user = next((user for user, key in _iter_keys(directory) if key.active and key.key_id == key_id), None)
     if user is None:
         return None
     return sessions.Session(
@@ -68,58 +70,60 @@ def session_of_ssh_key(directory: Directory, key_id: str, now_s: int) -> session
     )
 
 
-def upload(ask: OperationRequest) -> OperationResult:
+def upload(request: OperationRequest) -> OperationResult:
     """Handles UploadSSHPublicKey."""
-    user, body = operation.user_of(ask), _normalized(ask.parameters["SSHPublicKeyBody"])
-    if any(_encoded(key.body) == _encoded(body) for _, key in _all(ask.directory)):
+    user, body = operation.get_user(request), _normalize(request.parameters["SSHPublicKeyBody"])
+    if any(_base64_part(key.body) == _base64_part(body) for _, key in _iter_keys(request.directory)):
         raise IamApiError("DuplicateSSHPublicKey", "A user has this SSH public key already; create another key")
     operation.check_quota(len(user.event.ssh_keys) + 1, KEYS_MAX, "SSHPublicKeysPerUser")
-    key = SshPublicKey(key_id=operation.unique_id("APKA", ask.entropy)[:20], body=body, created_at_ms=ask.now_ms)
+    key = SshPublicKey(
+        key_id=operation.unique_id("APKA", request.entropy)[:20], body=body, created_at_ms=request.now_ms
+    )
     changed = replace(user.event, ssh_keys=[*user.event.ssh_keys, key])
-    return OperationResult({"SSHPublicKey": _described(user, key, body)}, [changed])
+    return OperationResult({"SSHPublicKey": _describe(user, key, body)}, [changed])
 
 
-def get(ask: OperationRequest) -> OperationResult:
+def get(request: OperationRequest) -> OperationResult:
     """Handles GetSSHPublicKey."""
-    user, key = _named(ask)
+    user, key = _find(request)
     body = key.body
-    if ask.parameters["Encoding"] == "PEM":
+    if request.parameters["Encoding"] == "PEM":
         public = serialization.load_ssh_public_key(body.encode())
         body = public.public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo).decode()
-    return OperationResult({"SSHPublicKey": _described(user, key, body)})
+    return OperationResult({"SSHPublicKey": _describe(user, key, body)})
 
 
-def list_(ask: OperationRequest) -> OperationResult:
+def list_(request: OperationRequest) -> OperationResult:
     """Handles ListSSHPublicKeys."""
-    user = operation.user_of(ask)
+    user = operation.get_user(request)
     keys = {key.key_id: key for key in user.event.ssh_keys}
-    return OperationResult(operation.page(ask, "SSHPublicKeys", keys, lambda key: _summary(user, key)))
+    return OperationResult(operation.paginate(request, "SSHPublicKeys", keys, lambda key: _summary(user, key)))
 
 
-def update(ask: OperationRequest) -> OperationResult:
+def update(request: OperationRequest) -> OperationResult:
     """Handles UpdateSSHPublicKey, which activates or deactivates an SSH key."""
-    user, key = _named(ask)
-    new = replace(key, active=ask.parameters["Status"] == "Active")
-    keys = [new if each is key else each for each in user.event.ssh_keys]
+    user, key = _find(request)
+    new = replace(key, active=request.parameters["Status"] == "Active")
+    keys = [new if other is key else other for other in user.event.ssh_keys]
     return OperationResult(changes=[replace(user.event, ssh_keys=keys)])
 
 
-def delete(ask: OperationRequest) -> OperationResult:
+def delete(request: OperationRequest) -> OperationResult:
     """Handles DeleteSSHPublicKey."""
-    user, key = _named(ask)
-    keys = [each for each in user.event.ssh_keys if each is not key]
+    user, key = _find(request)
+    keys = [other for other in user.event.ssh_keys if other is not key]
     return OperationResult(changes=[replace(user.event, ssh_keys=keys)])
 
 
-def _named(ask: OperationRequest) -> tuple[User, SshPublicKey]:
-    user, key_id = operation.user_of(ask), ask.parameters["SSHPublicKeyId"]
-    key = next((each for each in user.event.ssh_keys if each.key_id == key_id), None)
+def _find(request: OperationRequest) -> tuple[User, SshPublicKey]:
+    user, key_id = operation.get_user(request), request.parameters["SSHPublicKeyId"]
+    key = next((other for other in user.event.ssh_keys if other.key_id == key_id), None)
     if key is None:
-        raise operation.no_such(f"The Public Key with id {key_id}")
+        raise operation.not_found_error(f"The Public Key with id {key_id}")
     return user, key
 
 
-def _normalized(text: str) -> str:
+def _normalize(text: str) -> str:
     """Converts a public key from OpenSSH or PEM format to one line in OpenSSH format.
 
     Raises IamApiError for an invalid key. The message does not contain `text`, which might be a private key.
@@ -143,7 +147,7 @@ def _normalized(text: str) -> str:
     return f"{kind} {encoded} {' '.join(comment)[:COMMENT_CHARS_MAX]}".rstrip()
 
 
-def _encoded(body: str) -> str:
+def _base64_part(body: str) -> str:
     return body.split(" ", 2)[1]
 
 
@@ -152,12 +156,12 @@ def _summary(user: User, key: SshPublicKey) -> dict[str, Any]:
         "UserName": user.name,
         "SSHPublicKeyId": key.key_id,
         "Status": "Active" if key.active else "Inactive",
-        "UploadDate": operation.at(key.created_at_ms),
+        "UploadDate": operation.to_datetime(key.created_at_ms),
     }
 
 
-def _described(user: User, key: SshPublicKey, body: str) -> dict[str, Any]:
-    fingerprint = hashlib.md5(base64.b64decode(_encoded(key.body)), usedforsecurity=False).digest().hex(":")
+def _describe(user: User, key: SshPublicKey, body: str) -> dict[str, Any]:
+    fingerprint = hashlib.md5(base64.b64decode(_base64_part(key.body)), usedforsecurity=False).digest().hex(":")
     return {**_summary(user, key), "Fingerprint": fingerprint, "SSHPublicKeyBody": body}
 
 

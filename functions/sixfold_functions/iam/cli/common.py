@@ -32,18 +32,20 @@ class IamError(errors.SixfoldError):
 
 def iam(ctx: typer.Context, method: str, **parameters: Any) -> dict[str, Any]:
     """Calls an IAM operation. Returns its result with all pages. Exits with an error message on failure."""
-    given = {name: value for name, value in parameters.items() if value is not None}
-    return base.run(_call(ctx, method, given))
+    arguments = {name: value for name, value in parameters.items() if value is not None}
+    return base.run(_call(ctx, method, arguments))
 
 
-async def _call(ctx: typer.Context, method: str, given: Mapping[str, Any]) -> dict[str, Any]:
-    folder = base.settings(ctx).data_dir
-    recorded = system_file.read(folder)
+async def _call(ctx: typer.Context, method: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
+    data_dir = base.settings(ctx).data_dir
+    recorded = system_file.read(data_dir)
     if recorded is None:
-        raise errors.UsageError(f"no gateway is running for {folder}; start it with `sixfold up`, or check --data-dir")
-    token = credentials.token(folder / credentials.FOLDER / credentials.BOOTSTRAP)
+        raise errors.UsageError(
+            f"no gateway is running for {data_dir}; start it with `sixfold up`, or check --data-dir"
+        )
+    token = credentials.read_token(data_dir / credentials.DIRECTORY / credentials.BOOTSTRAP)
 
-    def ask() -> dict[str, Any]:
+    def send() -> dict[str, Any]:
         client = botocore.session.Session().create_client(
             "iam",
             endpoint_url=recorded.gateway_url,
@@ -53,52 +55,56 @@ async def _call(ctx: typer.Context, method: str, given: Mapping[str, Any]) -> di
             config=Config(retries={"total_max_attempts": 1}, proxies={}, ignore_configured_endpoint_urls=True),
         )
         if client.can_paginate(method):
-            found: dict[str, Any] = client.get_paginator(method).paginate(**given).build_full_result()
-            return found
-        answer: dict[str, Any] = getattr(client, method)(**given)
-        return answer
+            all_pages: dict[str, Any] = client.get_paginator(method).paginate(**arguments).build_full_result()
+            return all_pages
+        response: dict[str, Any] = getattr(client, method)(**arguments)
+        return response
 
     try:
         with Wait(f"waiting for the gateway at {recorded.gateway_url}"):
-            answer = await asyncio.to_thread(ask)
+            response = await asyncio.to_thread(send)
     except ClientError as error:
-        told = error.response.get("Error", {})
-        raise IamError(told.get("Code", "Unknown"), told.get("Message", "")) from error
+        details = error.response.get("Error", {})
+        raise IamError(details.get("Code", "Unknown"), details.get("Message", "")) from error
     except BotoCoreError as error:
         raise errors.SixfoldError(f"cannot call IAM: {error}; check the gateway with `sixfold status`") from error
-    answer.pop("ResponseMetadata", None)
-    return answer
+    response.pop("ResponseMetadata", None)
+    return response
 
 
-def document(path: Path, what: str) -> str:
+def read_document(path: Path, description: str) -> str:
     """Reads a policy from a file. Raises UsageError."""
     try:
         return path.read_text()
     except (OSError, UnicodeDecodeError) as error:
-        raise errors.UsageError(f"cannot read {what} {path}: {error}; check the path") from error
+        raise errors.UsageError(f"cannot read {description} {path}: {error}; check the path") from error
 
 
-def plain(value: Any) -> Any:
+def to_json_types(value: Any) -> Any:
     """Converts a result to JSON types, with times as strings."""
-    return json.loads(json.dumps(value, default=lambda each: each.isoformat()))
+    return json.loads(json.dumps(value, default=lambda timestamp: timestamp.isoformat()))
 
 
 def show(value: Any, text: Callable[[], str] | None, *, as_json: bool) -> None:
     """Prints the message that `text` returns. With `as_json`, or if `text` is None, prints `value` as JSON instead."""
-    output.show(plain(value), as_json=as_json, render=text or (lambda: escape(json.dumps(plain(value), indent=2))))
+    output.show(
+        to_json_types(value),
+        as_json=as_json,
+        render=text or (lambda: escape(json.dumps(to_json_types(value), indent=2))),
+    )
 
 
-def table(rows: list[dict[str, Any]], columns: Mapping[str, str], *, as_json: bool) -> None:
+def show_table(rows: list[dict[str, Any]], columns: Mapping[str, str], *, as_json: bool) -> None:
     """Prints `rows` as a table. `columns` maps each heading to the key of its value in a row."""
 
-    def drawn() -> Table:
-        found = Table(*columns)
-        for row in plain(rows):
+    def render() -> Table:
+        table = Table(*columns)
+        for row in to_json_types(rows):
             cells = (row.get(member, "") for member in columns.values())
-            found.add_row(*(escape(", ".join(each) if isinstance(each, list) else str(each)) for each in cells))
-        return found
+            table.add_row(*(escape(", ".join(cell) if isinstance(cell, list) else str(cell)) for cell in cells))
+        return table
 
-    output.show(plain(rows), as_json=as_json, render=drawn)
+    output.show(to_json_types(rows), as_json=as_json, render=render)
 
 
 # Commands for the inline policies of users and roles.
@@ -107,16 +113,16 @@ NameArgument = Annotated[str, typer.Argument(help="Name of the user or role.")]
 PolicyArgument = Annotated[str, typer.Argument(help="Name of the policy.")]
 
 
-def add_to(app: typer.Typer, kind: str) -> None:
+def add_policy_commands(app: typer.Typer, kind: str) -> None:
     """Adds commands to `app` that list, put, show and delete policies. `kind` is their owner: "User" or "Role"."""
-    low, member = kind.lower(), f"{kind}Name"
+    noun, member = kind.lower(), f"{kind}Name"
 
     def policies(ctx: typer.Context, name: NameArgument, as_json: output.JsonOption = False) -> None:
-        names = iam(ctx, f"list_{low}_policies", **{member: name})["PolicyNames"]
-        attached = iam(ctx, f"list_attached_{low}_policies", **{member: name})["AttachedPolicies"]
-        rows = [{"PolicyName": each, "Kind": "inline"} for each in names]
-        rows += [{"PolicyName": each["PolicyName"], "Kind": each["PolicyArn"]} for each in attached]
-        table(rows, {"policy": "PolicyName", "kind": "Kind"}, as_json=as_json)
+        names = iam(ctx, f"list_{noun}_policies", **{member: name})["PolicyNames"]
+        attached = iam(ctx, f"list_attached_{noun}_policies", **{member: name})["AttachedPolicies"]
+        rows = [{"PolicyName": policy_name, "Kind": "inline"} for policy_name in names]
+        rows += [{"PolicyName": attachment["PolicyName"], "Kind": attachment["PolicyArn"]} for attachment in attached]
+        show_table(rows, {"policy": "PolicyName", "kind": "Kind"}, as_json=as_json)
 
     def put(
         ctx: typer.Context,
@@ -125,27 +131,27 @@ def add_to(app: typer.Typer, kind: str) -> None:
         file: Annotated[Path, typer.Argument(help="File with the policy (JSON).")],
         as_json: output.JsonOption = False,
     ) -> None:
-        text = document(file, "the policy")
-        iam(ctx, f"put_{low}_policy", **{member: name}, PolicyName=policy, PolicyDocument=text)
-        told = {member: name, "PolicyName": policy}
-        show(told, lambda: f"Policy {policy} of {low} {name} is stored.", as_json=as_json)
+        text = read_document(file, "the policy")
+        iam(ctx, f"put_{noun}_policy", **{member: name}, PolicyName=policy, PolicyDocument=text)
+        summary = {member: name, "PolicyName": policy}
+        show(summary, lambda: f"Policy {policy} of {noun} {name} is stored.", as_json=as_json)
 
     def get(ctx: typer.Context, name: NameArgument, policy: PolicyArgument, as_json: output.JsonOption = False) -> None:
-        found = iam(ctx, f"get_{low}_policy", **{member: name}, PolicyName=policy)
-        show(found["PolicyDocument"], None, as_json=as_json)
+        response = iam(ctx, f"get_{noun}_policy", **{member: name}, PolicyName=policy)
+        show(response["PolicyDocument"], None, as_json=as_json)
 
     def delete(
         ctx: typer.Context, name: NameArgument, policy: PolicyArgument, as_json: output.JsonOption = False
     ) -> None:
-        iam(ctx, f"delete_{low}_policy", **{member: name}, PolicyName=policy)
-        told = {member: name, "PolicyName": policy}
-        show(told, lambda: f"Policy {policy} of {low} {name} is deleted.", as_json=as_json)
+        iam(ctx, f"delete_{noun}_policy", **{member: name}, PolicyName=policy)
+        summary = {member: name, "PolicyName": policy}
+        show(summary, lambda: f"Policy {policy} of {noun} {name} is deleted.", as_json=as_json)
 
     example = "alice" if kind == "User" else "reader"
-    for command, run, words, more in (
-        ("policies", policies, f"List the policies of a {low}.", ""),
-        ("put-policy", put, f"Add or replace a policy of a {low}.", " payments policy.json"),
-        ("show-policy", get, f"Print a policy of a {low}.", " payments"),
-        ("delete-policy", delete, f"Delete a policy of a {low}.", " payments"),
+    for command, run, help_text, example_args in (
+        ("policies", policies, f"List the policies of a {noun}.", ""),
+        ("put-policy", put, f"Add or replace a policy of a {noun}.", " payments policy.json"),
+        ("show-policy", get, f"Print a policy of a {noun}.", " payments"),
+        ("delete-policy", delete, f"Delete a policy of a {noun}.", " payments"),
     ):
-        app.command(command, help=f"{words}\n\nExample:  sixfold {low} {command} {example}{more}")(run)
+        app.command(command, help=f"{help_text}\n\nExample:  sixfold {noun} {command} {example}{example_args}")(run)

@@ -17,7 +17,7 @@ from sixfold.files import private_files
 from sixfold.process import Process
 from sixfold_functions.iam import admin, development_issuer
 from sixfold_functions.iam.cli import common
-from sixfold_functions.iam.directory import ONCE, issuer_arn
+from sixfold_functions.iam.directory import SINGLE_USE_TAG, issuer_arn
 from sixfold_functions.iam.topics import topics
 from sixfold_functions.policy import trust_policy
 
@@ -58,12 +58,12 @@ def token(
     async def run() -> str:
         from sixfold import clock
 
-        return development_issuer.token(
+        return development_issuer.create_token(
             base.settings(ctx).data_dir,
             issuer_name,
             subject=subject,
             audience=audience,
-            claims=dict(_claim(each) for each in claim or ()),
+            claims=dict(_parse_claim(claim_text) for claim_text in claim or ()),
             now_s=int(clock.SystemClock().now()),
             lifetime_s=lifetime_s,
         )
@@ -74,14 +74,14 @@ def token(
     text = base.run(run())
     if out is not None:
         base.run(write(text, out))
-    told = {"subject": subject, "issuer": issuer_name, "audience": audience, "lifetime_s": lifetime_s}
+    summary = {"subject": subject, "issuer": issuer_name, "audience": audience, "lifetime_s": lifetime_s}
     if as_json:
-        output.line({**told, "token": text} if out is None else {**told, "file": str(out)})
+        output.print_json({**summary, "token": text} if out is None else {**summary, "file": str(out)})
     elif out is None:
         sys.stdout.write(text + "\n")
 
 
-def _claim(text: str) -> tuple[str, Any]:
+def _parse_claim(text: str) -> tuple[str, Any]:
     name, separator, value = text.partition("=")
     if not separator or not name:
         raise errors.UsageError(f"--claim is {text!r}; expected NAME=VALUE, for example team=risk")
@@ -105,9 +105,9 @@ async def _process(ctx: typer.Context) -> AsyncIterator[Process]:
 
     Issuers can therefore be registered before the system's first start.
     """
-    async with base.process(ctx) as opened:
-        await opened.require_bus().create_topics(topics)
-        yield opened
+    async with base.process(ctx) as process:
+        await process.require_bus().create_topics(topics)
+        yield process
 
 
 @issuer_app.command()
@@ -132,20 +132,20 @@ def create(
 
     Example:  sixfold issuer create https://login.example.com --audience sixfold
     """
-    tags = {ONCE: "true"} if once else {}
+    tags = {SINGLE_USE_TAG: "true"} if once else {}
     if jwks is None:
         pairs = [{"Key": name, "Value": value} for name, value in tags.items()]
-        made = common.iam(ctx, "create_open_id_connect_provider", Url=url, ClientIDList=audience, Tags=pairs)
+        response = common.iam(ctx, "create_open_id_connect_provider", Url=url, ClientIDList=audience, Tags=pairs)
     else:
-        text = common.document(jwks, "the JWKS")
+        text = common.read_document(jwks, "the JWKS")
 
         async def pin() -> None:
             async with _process(ctx) as process:
                 await admin.register_issuer(process, url, audiences=audience, jwks=text, tags=tags)
 
         base.run(pin())
-        made = {"OpenIDConnectProviderArn": issuer_arn(url)}
-    common.show(made, lambda: f"Tokens of {url} are now accepted.", as_json=as_json)
+        response = {"OpenIDConnectProviderArn": issuer_arn(url)}
+    common.show(response, lambda: f"Tokens of {url} are now accepted.", as_json=as_json)
 
 
 @issuer_app.command("create-local")
@@ -157,20 +157,20 @@ def create_local(
 ) -> None:
     """Create a development issuer, for tokens from `sixfold identity token`.
 
-    Its signing key is stored in the data folder.
+    Its signing key is stored in the data directory.
 
     Example:  sixfold issuer create-local
     """
 
     async def run() -> str:
         async with _process(ctx) as process:
-            url = development_issuer.url_of(name)
+            url = development_issuer.issuer_url(name)
             jwks = development_issuer.create(process.data_dir, name)
             await admin.register_issuer(process, url, audiences=[audience], jwks=jwks)
             return url
 
     url = base.run(run())
-    path = development_issuer.path_of(base.settings(ctx).data_dir, name)
+    path = development_issuer.key_path(base.settings(ctx).data_dir, name)
     output.show(
         {"name": name, "url": url, "audience": audience, "key": str(path)},
         as_json=as_json,
@@ -185,10 +185,10 @@ def list_issuers(ctx: typer.Context, as_json: output.JsonOption = False) -> None
     Example:  sixfold issuer list
     """
     rows = []
-    for each in common.iam(ctx, "list_open_id_connect_providers")["OpenIDConnectProviderList"]:
-        found = common.iam(ctx, "get_open_id_connect_provider", OpenIDConnectProviderArn=each["Arn"])
-        rows.append({**found, **each, "Url": trust_policy.url_of(each["Arn"])})
-    common.table(rows, {"issuer": "Url", "audiences": "ClientIDList"}, as_json=as_json)
+    for provider in common.iam(ctx, "list_open_id_connect_providers")["OpenIDConnectProviderList"]:
+        details = common.iam(ctx, "get_open_id_connect_provider", OpenIDConnectProviderArn=provider["Arn"])
+        rows.append({**details, **provider, "Url": trust_policy.to_issuer_url(provider["Arn"])})
+    common.show_table(rows, {"issuer": "Url", "audiences": "ClientIDList"}, as_json=as_json)
 
 
 @issuer_app.command()
@@ -197,8 +197,8 @@ def show(ctx: typer.Context, url: UrlArgument, as_json: output.JsonOption = Fals
 
     Example:  sixfold issuer show https://login.example.com
     """
-    found = common.iam(ctx, "get_open_id_connect_provider", OpenIDConnectProviderArn=issuer_arn(url))
-    common.show(found, None, as_json=as_json)
+    details = common.iam(ctx, "get_open_id_connect_provider", OpenIDConnectProviderArn=issuer_arn(url))
+    common.show(details, None, as_json=as_json)
 
 
 @issuer_app.command()
@@ -242,5 +242,5 @@ def remove_audience(
     """
     arn = issuer_arn(url)
     common.iam(ctx, "remove_client_id_from_open_id_connect_provider", OpenIDConnectProviderArn=arn, ClientID=audience)
-    told = {"Url": url, "ClientID": audience}
-    common.show(told, lambda: f"Tokens of {url} for {audience} are no longer accepted.", as_json=as_json)
+    summary = {"Url": url, "ClientID": audience}
+    common.show(summary, lambda: f"Tokens of {url} for {audience} are no longer accepted.", as_json=as_json)

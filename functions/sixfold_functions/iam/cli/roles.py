@@ -25,9 +25,9 @@ NameArgument = Annotated[str, typer.Argument(help="Name of the role.")]
 TrustOption = Annotated[
     Path, typer.Option("--trust", help="File with the trust policy (JSON): who may assume the role.")
 ]
-REVOKING = "AWSRevokeOlderSessions"
+REVOKE_POLICY_NAME = "AWSRevokeOlderSessions"
 """Name of the policy that revokes a role's sessions. AWS's console uses the same name."""
-_OF_INSTANCES = json.dumps(
+_INSTANCE_TRUST_POLICY = json.dumps(
     {
         "Version": "2012-10-17",
         "Statement": {"Effect": "Allow", "Principal": {"Service": "ec2.amazonaws.com"}, "Action": "sts:AssumeRole"},
@@ -38,20 +38,20 @@ _OF_INSTANCES = json.dumps(
 _REPOSITORY = re.compile(r"[A-Za-z0-9_.-]{1,100}")
 
 
-def _permission(path: Path) -> str:
+def _read_permission_policy(path: Path) -> str:
     """Reads and validates a permission policy. Raises UsageError.
 
     Call it before the role is created, so that an invalid file does not leave a role without permissions.
     """
-    text = common.document(path, "the policy")
+    text = common.read_document(path, "the policy")
     try:
-        document.permission(text)
+        document.parse_permission_policy(text)
     except document.MalformedPolicyError as error:
         raise errors.UsageError(f"{path}: {error}") from error
     return text
 
 
-def _of_pipeline(repository: str) -> str:
+def _pipeline_trust_policy(repository: str) -> str:
     statement = {
         "Effect": "Allow",
         "Principal": {"Service": trust_policy.PIPELINES},
@@ -86,7 +86,7 @@ def create(
 ) -> None:
     """Create a role. Specify who may assume it: --trust, --for-instances or --for-pipeline.
 
-    Assign a role for instances with `sixfold deploy give-profile`.
+    Assign a role for instances with `sixfold deploy associate-profile`.
 
     Example:  sixfold role create reader --trust trust.json --policy policy.json
     """
@@ -95,24 +95,24 @@ def create(
     if for_pipeline is not None:
         if not _REPOSITORY.fullmatch(for_pipeline):  # a wildcard would trust other repositories, too
             raise typer.BadParameter(f"--for-pipeline: expected the name of one repository, found {for_pipeline!r}")
-        trusted = _of_pipeline(for_pipeline)
+        trust_text = _pipeline_trust_policy(for_pipeline)
     else:
-        trusted = _OF_INSTANCES if trust is None else common.document(trust, "the trust policy")
-    permitted = None if policy is None else _permission(policy)
-    made = common.iam(
+        trust_text = _INSTANCE_TRUST_POLICY if trust is None else common.read_document(trust, "the trust policy")
+    policy_text = None if policy is None else _read_permission_policy(policy)
+    role = common.iam(
         ctx,
         "create_role",
         RoleName=name,
-        AssumeRolePolicyDocument=trusted,
+        AssumeRolePolicyDocument=trust_text,
         Description=description,
         MaxSessionDuration=session_s_max,
     )["Role"]
-    if permitted is not None:
-        common.iam(ctx, "put_role_policy", RoleName=name, PolicyName="own", PolicyDocument=permitted)
+    if policy_text is not None:
+        common.iam(ctx, "put_role_policy", RoleName=name, PolicyName="own", PolicyDocument=policy_text)
     if for_instances:
         common.iam(ctx, "create_instance_profile", InstanceProfileName=name)
         common.iam(ctx, "add_role_to_instance_profile", InstanceProfileName=name, RoleName=name)
-    common.show(made, lambda: f"Role [bold]{made['Arn']}[/bold] is created.", as_json=as_json)
+    common.show(role, lambda: f"Role [bold]{role['Arn']}[/bold] is created.", as_json=as_json)
 
 
 @app.command("list")
@@ -123,15 +123,17 @@ def list_roles(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
     """
     rows = common.iam(ctx, "list_roles")["Roles"]
     for row in rows:
-        row["Trusts"] = sorted(_trusted(row["AssumeRolePolicyDocument"]))
+        row["Trusts"] = sorted(_trusted_principals(row["AssumeRolePolicyDocument"]))
     columns = {"role": "Arn", "session (s)": "MaxSessionDuration", "trusts": "Trusts"}
-    common.table(rows, columns, as_json=as_json)
+    common.show_table(rows, columns, as_json=as_json)
 
 
-def _trusted(policy: dict[str, Any]) -> set[str]:
+def _trusted_principals(policy: dict[str, Any]) -> set[str]:
     """Returns the principals that a trust policy names. A deleted user or role appears as its unique id."""
-    statements = document.read(json.dumps(policy))
-    return {trust_policy.url_of(each.name) for statement in statements for each in statement.principals}
+    statements = document.parse(json.dumps(policy))
+    return {
+        trust_policy.to_issuer_url(principal.name) for statement in statements for principal in statement.principals
+    }
 
 
 @app.command()
@@ -140,9 +142,9 @@ def show(ctx: typer.Context, name: NameArgument, as_json: output.JsonOption = Fa
 
     Example:  sixfold role show reader
     """
-    found = common.iam(ctx, "get_role", RoleName=name)["Role"]
-    found["Policies"] = common.iam(ctx, "list_role_policies", RoleName=name)["PolicyNames"]
-    common.show(found, None, as_json=as_json)
+    role = common.iam(ctx, "get_role", RoleName=name)["Role"]
+    role["Policies"] = common.iam(ctx, "list_role_policies", RoleName=name)["PolicyNames"]
+    common.show(role, None, as_json=as_json)
 
 
 @app.command()
@@ -151,7 +153,7 @@ def trust(ctx: typer.Context, name: NameArgument, trust: TrustOption, as_json: o
 
     Example:  sixfold role trust reader --trust trust.json
     """
-    text = common.document(trust, "the trust policy")
+    text = common.read_document(trust, "the trust policy")
     common.iam(ctx, "update_assume_role_policy", RoleName=name, PolicyDocument=text)
     common.show({"RoleName": name}, lambda: f"The trust policy of role {name} is replaced.", as_json=as_json)
 
@@ -172,10 +174,10 @@ def delete(
     if force:
         for policy in common.iam(ctx, "list_role_policies", RoleName=name)["PolicyNames"]:
             common.iam(ctx, "delete_role_policy", RoleName=name, PolicyName=policy)
-        for each in common.iam(ctx, "list_attached_role_policies", RoleName=name)["AttachedPolicies"]:
-            common.iam(ctx, "detach_role_policy", RoleName=name, PolicyArn=each["PolicyArn"])
-        for each in common.iam(ctx, "list_instance_profiles_for_role", RoleName=name)["InstanceProfiles"]:
-            profile = each["InstanceProfileName"]
+        for attachment in common.iam(ctx, "list_attached_role_policies", RoleName=name)["AttachedPolicies"]:
+            common.iam(ctx, "detach_role_policy", RoleName=name, PolicyArn=attachment["PolicyArn"])
+        for instance_profile in common.iam(ctx, "list_instance_profiles_for_role", RoleName=name)["InstanceProfiles"]:
+            profile = instance_profile["InstanceProfileName"]
             common.iam(ctx, "remove_role_from_instance_profile", InstanceProfileName=profile, RoleName=name)
             if profile == name:
                 common.iam(ctx, "delete_instance_profile", InstanceProfileName=profile)
@@ -197,11 +199,11 @@ def revoke_sessions(ctx: typer.Context, name: NameArgument, as_json: output.Json
         "Condition": {"DateLessThan": {"aws:TokenIssueTime": f"{now:%Y-%m-%dT%H:%M:%SZ}"}},
     }
     text = json.dumps({"Version": "2012-10-17", "Statement": [statement]})
-    common.iam(ctx, "put_role_policy", RoleName=name, PolicyName=REVOKING, PolicyDocument=text)
-    told = {"RoleName": name, "PolicyName": REVOKING, "before": now.isoformat()}
+    common.iam(ctx, "put_role_policy", RoleName=name, PolicyName=REVOKE_POLICY_NAME, PolicyDocument=text)
+    summary = {"RoleName": name, "PolicyName": REVOKE_POLICY_NAME, "before": now.isoformat()}
     common.show(
-        told, lambda: f"Sessions of {name} that started before {now:%H:%M:%S} UTC are revoked.", as_json=as_json
+        summary, lambda: f"Sessions of {name} that started before {now:%H:%M:%S} UTC are revoked.", as_json=as_json
     )
 
 
-common.add_to(app, "Role")
+common.add_policy_commands(app, "Role")

@@ -26,8 +26,8 @@ def create(ctx: typer.Context, name: NameArgument, as_json: output.JsonOption = 
 
     Example:  sixfold user create alice
     """
-    made = common.iam(ctx, "create_user", UserName=name)["User"]
-    common.show(made, lambda: f"User [bold]{made['Arn']}[/bold] is created.", as_json=as_json)
+    user = common.iam(ctx, "create_user", UserName=name)["User"]
+    common.show(user, lambda: f"User [bold]{user['Arn']}[/bold] is created.", as_json=as_json)
 
 
 @app.command("list")
@@ -37,7 +37,7 @@ def list_users(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
     Example:  sixfold user list
     """
     rows = common.iam(ctx, "list_users")["Users"]
-    common.table(rows, {"user": "UserName", "arn": "Arn", "made": "CreateDate"}, as_json=as_json)
+    common.show_table(rows, {"user": "UserName", "arn": "Arn", "created": "CreateDate"}, as_json=as_json)
 
 
 @app.command()
@@ -46,10 +46,10 @@ def show(ctx: typer.Context, name: NameArgument, as_json: output.JsonOption = Fa
 
     Example:  sixfold user show alice
     """
-    found = common.iam(ctx, "get_user", UserName=name)["User"]
-    found["AccessKeys"] = common.iam(ctx, "list_access_keys", UserName=name)["AccessKeyMetadata"]
-    found["Policies"] = common.iam(ctx, "list_user_policies", UserName=name)["PolicyNames"]
-    common.show(found, None, as_json=as_json)
+    user = common.iam(ctx, "get_user", UserName=name)["User"]
+    user["AccessKeys"] = common.iam(ctx, "list_access_keys", UserName=name)["AccessKeyMetadata"]
+    user["Policies"] = common.iam(ctx, "list_user_policies", UserName=name)["PolicyNames"]
+    common.show(user, None, as_json=as_json)
 
 
 @app.command()
@@ -68,8 +68,8 @@ def delete(
             common.iam(ctx, "delete_access_key", UserName=name, AccessKeyId=key["AccessKeyId"])
         for policy in common.iam(ctx, "list_user_policies", UserName=name)["PolicyNames"]:
             common.iam(ctx, "delete_user_policy", UserName=name, PolicyName=policy)
-        for each in common.iam(ctx, "list_attached_user_policies", UserName=name)["AttachedPolicies"]:
-            common.iam(ctx, "detach_user_policy", UserName=name, PolicyArn=each["PolicyArn"])
+        for attachment in common.iam(ctx, "list_attached_user_policies", UserName=name)["AttachedPolicies"]:
+            common.iam(ctx, "detach_user_policy", UserName=name, PolicyArn=attachment["PolicyArn"])
         for group in common.iam(ctx, "list_groups_for_user", UserName=name)["Groups"]:
             common.iam(ctx, "remove_user_from_group", UserName=name, GroupName=group["GroupName"])
     common.iam(ctx, "delete_user", UserName=name)
@@ -89,10 +89,10 @@ def create_key(
 
     Example:  sixfold user create-key alice --out alice.credentials
     """
-    made = common.iam(ctx, "create_access_key", UserName=name)["AccessKey"]
-    key_id, secret = made["AccessKeyId"], made["SecretAccessKey"]
+    access_key = common.iam(ctx, "create_access_key", UserName=name)["AccessKey"]
+    key_id, secret = access_key["AccessKeyId"], access_key["SecretAccessKey"]
     if out is None:
-        common.show(made, lambda: f"AWS_ACCESS_KEY_ID={key_id}\nAWS_SECRET_ACCESS_KEY={secret}", as_json=as_json)
+        common.show(access_key, lambda: f"AWS_ACCESS_KEY_ID={key_id}\nAWS_SECRET_ACCESS_KEY={secret}", as_json=as_json)
         return
     text = f"[default]\naws_access_key_id = {key_id}\naws_secret_access_key = {secret}\n"
 
@@ -104,8 +104,8 @@ def create_key(
     except BaseException:  # the secret is lost, and the key would count against the user's quota
         common.iam(ctx, "delete_access_key", UserName=name, AccessKeyId=key_id)
         raise
-    told = {"AccessKeyId": key_id, "UserName": name, "file": str(out)}
-    common.show(told, lambda: f"Access key {key_id} is stored in {out}.", as_json=as_json)
+    summary = {"AccessKeyId": key_id, "UserName": name, "file": str(out)}
+    common.show(summary, lambda: f"Access key {key_id} is stored in {out}.", as_json=as_json)
 
 
 @app.command()
@@ -118,8 +118,14 @@ def keys(ctx: typer.Context, name: NameArgument, as_json: output.JsonOption = Fa
     for row in rows:
         used = common.iam(ctx, "get_access_key_last_used", AccessKeyId=row["AccessKeyId"])["AccessKeyLastUsed"]
         row |= {"LastUsed": used.get("LastUsedDate", ""), "LastService": used["ServiceName"]}
-    columns = {"key": "AccessKeyId", "status": "Status", "made": "CreateDate", "used": "LastUsed", "for": "LastService"}
-    common.table(rows, columns, as_json=as_json)
+    columns = {
+        "key": "AccessKeyId",
+        "status": "Status",
+        "created": "CreateDate",
+        "used": "LastUsed",
+        "for": "LastService",
+    }
+    common.show_table(rows, columns, as_json=as_json)
 
 
 @app.command("disable-key")
@@ -152,4 +158,4 @@ def delete_key(ctx: typer.Context, name: NameArgument, key: KeyArgument, as_json
     common.show({"AccessKeyId": key}, lambda: f"Access key {key} is deleted.", as_json=as_json)
 
 
-common.add_to(app, "User")
+common.add_policy_commands(app, "User")

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from sixfold_functions.iam import authorization
-from sixfold_functions.iam.authorization import of_call
+from sixfold_functions.iam.authorization import call_condition_keys
 from sixfold_functions.iam.directory import ACCOUNT, ROOT_ARN, SESSION_S_DEFAULT, Directory, Role, role_arn
 from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.sts import oidc, sessions
@@ -20,7 +20,6 @@ from sixfold_functions.policy import condition_keys, document, trust_policy
 from sixfold_functions.policy.document import Principal, Verdict
 
 # Session policies (parameters `Policy` and `PolicyArns`).
-#
 # Source: AWS STS API reference, AssumeRole: at most 2,048 characters of text and ARNs together, and at most ten managed
 # policies.
 
@@ -35,13 +34,13 @@ class SessionPolicies(NamedTuple):
     arns: tuple[str, ...] = ()
 
 
-def session_policies_of(parameters: Mapping[str, Any]) -> SessionPolicies:
+def parse_session_policies(parameters: Mapping[str, Any]) -> SessionPolicies:
     """Reads the session policies from the parameters `Policy` and `PolicyArns`. Checks only their size.
 
     Raises IamApiError (ValidationError, PackedPolicyTooLarge).
     """
     text = parameters.get("Policy")
-    arns = tuple(each.get("arn", "") for each in parameters.get("PolicyArns", ()))
+    arns = tuple(descriptor.get("arn", "") for descriptor in parameters.get("PolicyArns", ()))
     if text is not None and len(text) > CHARS_MAX:
         raise IamApiError(
             "ValidationError",
@@ -62,14 +61,14 @@ def session_policies_of(parameters: Mapping[str, Any]) -> SessionPolicies:
     return SessionPolicies(() if text is None else (text,), arns)
 
 
-def check(directory: Directory, narrowed: SessionPolicies) -> None:
+def check_session_policies(directory: Directory, session_policies: SessionPolicies) -> None:
     """Raises IamApiError if a session policy is malformed or does not exist."""
-    for text in narrowed.policies:
+    for text in session_policies.policies:
         try:
-            document.permission(text)
+            document.parse_permission_policy(text)
         except document.MalformedPolicyError as error:
             raise IamApiError("MalformedPolicyDocument", str(error)) from error
-    for arn in narrowed.arns:
+    for arn in session_policies.arns:
         if directory.managed_policy(arn) is None:
             raise IamApiError(
                 "ValidationError", f"The policy {arn[:128]} does not exist; expected a managed policy of the account"
@@ -82,7 +81,7 @@ ROLE_ARN_PREFIX = f"arn:aws:iam::{ACCOUNT}:role/"
 _OTHER_ACCOUNT = re.compile(rf"arn:aws:iam::(?!{ACCOUNT})\d{{12}}:role/.+", re.ASCII)
 
 
-class Asked(NamedTuple):
+class WebIdentityRequest(NamedTuple):
     """An AssumeRoleWithWebIdentity call with validated parameters."""
 
     role_arn: str
@@ -90,13 +89,13 @@ class Asked(NamedTuple):
     session_name: str
     web_identity_token: str
     duration_s: int
-    narrowed: SessionPolicies
+    session_policies: SessionPolicies
     source_ip: str
     region: str
     by_tls: bool
 
 
-class Assumed(NamedTuple):
+class AssumedRole(NamedTuple):
     """Result of a successful AssumeRoleWithWebIdentity call: the new session, the token's identity and the role."""
 
     session: sessions.Session
@@ -112,16 +111,18 @@ def role_name(arn: str) -> str:
     return name
 
 
-def parse_web_identity_call(parameters: Mapping[str, Any], source_ip: str, region: str, *, by_tls: bool) -> Asked:
+def parse_web_identity_call(
+    parameters: Mapping[str, Any], source_ip: str, region: str, *, by_tls: bool
+) -> WebIdentityRequest:
     """Reads and validates the parameters of an AssumeRoleWithWebIdentity call. Raises IamApiError."""
     arn = parameters["RoleArn"]
-    return Asked(
+    return WebIdentityRequest(
         arn,
         role_name(arn),
         parameters["RoleSessionName"],
         parameters["WebIdentityToken"],
         parameters.get("DurationSeconds", SESSION_S_DEFAULT),
-        session_policies_of(parameters),
+        parse_session_policies(parameters),
         source_ip,
         region,
         by_tls,
@@ -129,8 +130,8 @@ def parse_web_identity_call(parameters: Mapping[str, Any], source_ip: str, regio
 
 
 def assume_with_web_identity(
-    directory: Directory, issuers: Mapping[str, oidc.Issuer], call: Asked, access_key_id: str, now_s: float
-) -> Assumed:
+    directory: Directory, issuers: Mapping[str, oidc.Issuer], call: WebIdentityRequest, access_key_id: str, now_s: float
+) -> AssumedRole:
     """Returns the session that an AssumeRoleWithWebIdentity call opens, with its identity and role.
 
     Raises IamApiError with AWS's codes. The public keys of the `issuers` must already be fetched. The token is verified
@@ -138,9 +139,9 @@ def assume_with_web_identity(
     """
     identity = oidc.verify(call.web_identity_token, issuers, now_s)
     role = directory.roles.get(call.role_name)
-    if role is None or role.arn != call.role_arn or not trusted(role, identity, call, now_s):
+    if role is None or role.arn != call.role_arn or not is_trusted(role, identity, call, now_s):
         raise IamApiError("AccessDenied", f"Not authorized to perform {trust_policy.WEB_IDENTITY}")
-    check(directory, call.narrowed)
+    check_session_policies(directory, call.session_policies)
     if call.duration_s > role.session_s_max:
         raise IamApiError(
             "ValidationError", "The requested DurationSeconds exceeds the MaxSessionDuration set for this role."
@@ -156,20 +157,20 @@ def assume_with_web_identity(
         tags=identity.claims,
         principal_id=role.unique_id,
         path=role.event.path,
-        policies=call.narrowed.policies,
-        policy_arns=call.narrowed.arns,
+        policies=call.session_policies.policies,
+        policy_arns=call.session_policies.arns,
         issued_at_s=int(now_s),
         expires_at_s=int(now_s) + call.duration_s,
     )
-    return Assumed(session, identity, role)
+    return AssumedRole(session, identity, role)
 
 
-def trusted(role: Role, identity: oidc.Identity, call: Asked, now_s: float) -> bool:
+def is_trusted(role: Role, identity: oidc.Identity, call: WebIdentityRequest, now_s: float) -> bool:
     """Returns whether the role's trust policy accepts the web identity."""
     prefix = trust_policy.issuer_key(identity.issuer)
     context = {f"{prefix}:{claim}": values for claim, values in identity.claims.items()}
     context[f"{prefix}:aud"] = (identity.audience,)
-    context |= of_call(now_s, call.source_ip, call.region, by_tls=call.by_tls)
+    context |= call_condition_keys(now_s, call.source_ip, call.region, by_tls=call.by_tls)
     context["sts:RoleSessionName"] = (call.session_name,)
     context["sts:DurationSeconds"] = (str(call.duration_s),)
     request = document.Request(
@@ -187,7 +188,7 @@ session may last 36 hours, as in AWS."""
 TOKEN_S_DEFAULT = 43_200
 
 
-class Wanted(NamedTuple):
+class AssumeRoleRequest(NamedTuple):
     """An AssumeRole call with validated parameters."""
 
     role_arn: str
@@ -197,47 +198,47 @@ class Wanted(NamedTuple):
     tags: Mapping[str, str] = {}
     transitive: tuple[str, ...] = ()
     source_identity: str = ""
-    narrowed: SessionPolicies = SessionPolicies()
+    session_policies: SessionPolicies = SessionPolicies()
 
 
-class Asker(NamedTuple):
+class AssumeRoleCaller(NamedTuple):
     """The caller of AssumeRole.
 
-    `principals` are the names by which a trust policy can refer to the caller. `own` is a function that evaluates the
+    `principals` are the names by which a trust policy can refer to the caller. `permits` is a function that evaluates the
     caller's own policies.
     """
 
     arn: str
     principals: tuple[Principal, ...]
-    own: Callable[[str, str, Mapping[str, tuple[str, ...]]], Verdict]
+    permits: Callable[[str, str, Mapping[str, tuple[str, ...]]], Verdict]
     context: Mapping[str, tuple[str, ...]]
     session: sessions.Session | None = None
 
 
-def tags_of(parameters: Mapping[str, Any]) -> dict[str, str]:
+def parse_tags(parameters: Mapping[str, Any]) -> dict[str, str]:
     """Returns the parameter `Tags` as a dict. Raises IamApiError for too many tags or duplicate names."""
     pairs: Sequence[Mapping[str, str]] = parameters.get("Tags", ())
-    tags = {each["Key"]: each["Value"] for each in pairs}
+    tags = {pair["Key"]: pair["Value"] for pair in pairs}
     if len(pairs) > TAGS_MAX:
         raise IamApiError("ValidationError", f"Tags has {len(pairs)} members, expected at most {TAGS_MAX}")
-    if len({condition_keys.fold(each["Key"]) for each in pairs}) < len(pairs):
+    if len({condition_keys.fold(pair["Key"]) for pair in pairs}) < len(pairs):
         raise IamApiError(
             "InvalidParameterValue", "Duplicate tag keys found. Please note that Tag keys are case insensitive."
         )
     return tags
 
 
-def wanted(parameters: Mapping[str, Any]) -> Wanted:
+def parse_request(parameters: Mapping[str, Any]) -> AssumeRoleRequest:
     """Reads and validates the parameters of an AssumeRole call. Raises IamApiError."""
-    tags = tags_of(parameters)
+    tags = parse_tags(parameters)
     transitive = tuple(parameters.get("TransitiveTagKeys", ()))
-    spelled = {condition_keys.fold(name): name for name in tags}
-    if any(condition_keys.fold(name) not in spelled for name in transitive):
+    names_by_folded = {condition_keys.fold(name): name for name in tags}
+    if any(condition_keys.fold(name) not in names_by_folded for name in transitive):
         raise IamApiError(
             "InvalidParameterValue", "The specified transitive tag key must be included in the requested tags."
         )
-    transitive = tuple(spelled[condition_keys.fold(name)] for name in transitive)
-    return Wanted(
+    transitive = tuple(names_by_folded[condition_keys.fold(name)] for name in transitive)
+    return AssumeRoleRequest(
         parameters["RoleArn"],
         parameters["RoleSessionName"],
         parameters.get("DurationSeconds", SESSION_S_DEFAULT),
@@ -245,13 +246,13 @@ def wanted(parameters: Mapping[str, Any]) -> Wanted:
         tags,
         transitive,
         parameters.get("SourceIdentity", ""),
-        session_policies_of(parameters),
+        parse_session_policies(parameters),
     )
 
 
-def caller(directory: Directory, session: sessions.Session, now_s: float) -> Asker:
+def session_caller(directory: Directory, session: sessions.Session, now_s: float) -> AssumeRoleCaller:
     """Describes the owner of `session` as the caller of AssumeRole."""
-    return Asker(
+    return AssumeRoleCaller(
         authorization.session_arn(session),
         tuple(Principal("AWS", arn) for arn in authorization.arns(session)),
         lambda action, resource, context: authorization.permits(directory, session, action, resource, context, now_s),
@@ -260,30 +261,36 @@ def caller(directory: Directory, session: sessions.Session, now_s: float) -> Ask
     )
 
 
-def service(name: str, now_s: float, *, by_tls: bool, source_arn: str = "", ref: str = "") -> Asker:
+def service_caller(name: str, now_s: float, *, by_tls: bool, source_arn: str = "", ref: str = "") -> AssumeRoleCaller:
     """Describes a service as the caller of AssumeRole, for example `ec2.amazonaws.com`.
 
     `source_arn` is the ARN of the instance or pipeline for which the service acts. `ref` is the branch, tag or pull
     request for which a pipeline runs.
     """
     source = {"aws:SourceArn": (source_arn,), "aws:SourceAccount": (ACCOUNT,)} if source_arn else {}
-    return Asker(
+    return AssumeRoleCaller(
         name,
         (Principal("Service", name),),
         lambda action, resource, context: Verdict(False, "a service has no policies of its own"),
-        {**authorization.of_call(now_s, by_tls=by_tls), **source, **({"codecommit:References": (ref,)} if ref else {})},
+        {
+            **authorization.call_condition_keys(now_s, by_tls=by_tls),
+            **source,
+            **({"codecommit:References": (ref,)} if ref else {}),
+        },
     )
 
 
-def assume(directory: Directory, asker: Asker, call: Wanted, access_key_id: str, now_s: float) -> sessions.Session:
+def assume(
+    directory: Directory, caller: AssumeRoleCaller, call: AssumeRoleRequest, access_key_id: str, now_s: float
+) -> sessions.Session:
     """Returns the session that an AssumeRole call opens at `now_s`. Raises IamApiError with AWS's codes."""
     if _OTHER_ACCOUNT.match(call.role_arn):
-        raise denied(asker, trust_policy.ASSUME, call.role_arn)
+        raise access_denied_error(caller, trust_policy.ASSUME, call.role_arn)
     role = directory.roles.get(role_name(call.role_arn))
-    federated = asker.session is not None and asker.session.kind == sessions.FEDERATED
-    if federated or role is None or role.arn != call.role_arn or not _allowed(role, asker, call):
-        raise denied(asker, trust_policy.ASSUME, call.role_arn)
-    chained = asker.session is not None and asker.session.kind == sessions.ROLE
+    federated = caller.session is not None and caller.session.kind == sessions.FEDERATED
+    if federated or role is None or role.arn != call.role_arn or not _is_allowed(role, caller, call):
+        raise access_denied_error(caller, trust_policy.ASSUME, call.role_arn)
+    chained = caller.session is not None and caller.session.kind == sessions.ROLE
     if call.duration_s > role.session_s_max:
         raise IamApiError(
             "ValidationError", "The requested DurationSeconds exceeds the MaxSessionDuration set for this role."
@@ -293,8 +300,8 @@ def assume(directory: Directory, asker: Asker, call: Wanted, access_key_id: str,
             "ValidationError",
             "The requested DurationSeconds exceeds the 1 hour session limit for roles assumed by role chaining",
         )
-    check(directory, call.narrowed)
-    inherited = inherited_tags(asker.session)
+    check_session_policies(directory, call.session_policies)
+    inherited = inherited_tags(caller.session)
     return sessions.Session(
         access_key_id=access_key_id,
         kind=sessions.ROLE,
@@ -304,9 +311,9 @@ def assume(directory: Directory, asker: Asker, call: Wanted, access_key_id: str,
         transitive=(*inherited, *call.transitive),
         principal_id=role.unique_id,
         path=role.event.path,
-        policies=call.narrowed.policies,
-        policy_arns=call.narrowed.arns,
-        source_identity=_source_identity(asker.session, call),
+        policies=call.session_policies.policies,
+        policy_arns=call.session_policies.arns,
+        source_identity=_source_identity(caller.session, call),
         issued_at_s=int(now_s),
         expires_at_s=int(now_s) + call.duration_s,
     )
@@ -319,19 +326,19 @@ def inherited_tags(session: sessions.Session | None) -> dict[str, tuple[str, ...
     return {name: tuple(session.tags[name]) for name in session.transitive if name in session.tags}
 
 
-def _source_identity(session: sessions.Session | None, call: Wanted) -> str:
+def _source_identity(session: sessions.Session | None, call: AssumeRoleRequest) -> str:
     """Returns the source identity of the new session.
 
     It cannot be changed within a chain of roles; raises IamApiError if the call tries to.
     """
-    own = session.source_identity if session is not None else ""
-    if own and call.source_identity not in ("", own):
+    current = session.source_identity if session is not None else ""
+    if current and call.source_identity not in ("", current):
         raise IamApiError("ValidationError", "SourceIdentity cannot be changed once it is set on a session")
-    return call.source_identity or own
+    return call.source_identity or current
 
 
-def _allowed(role: Role, asker: Asker, call: Wanted) -> bool:
-    inherited = {condition_keys.fold(name): name for name in inherited_tags(asker.session)}
+def _is_allowed(role: Role, caller: AssumeRoleCaller, call: AssumeRoleRequest) -> bool:
+    inherited = {condition_keys.fold(name): name for name in inherited_tags(caller.session)}
     for name in call.tags:
         if condition_keys.fold(name) in inherited:
             raise IamApiError(
@@ -343,34 +350,36 @@ def _allowed(role: Role, asker: Asker, call: Wanted) -> bool:
     # Inherited tags need the same permission as tags in the call.
     if call.tags or inherited:
         actions.append(trust_policy.TAG)
-    if _source_identity(asker.session, call):
+    if _source_identity(caller.session, call):
         actions.append(trust_policy.SOURCE_IDENTITY)
     context = _context(role, call)
     for action in actions:
-        if not permitted(role, asker, action, context):
+        if not is_permitted(role, caller, action, context):
             if action is trust_policy.ASSUME:
                 return False
-            raise denied(asker, action, role.arn)
+            raise access_denied_error(caller, action, role.arn)
     return True
 
 
-def permitted(role: Role, asker: Asker, action: str, context: Mapping[str, tuple[str, ...]]) -> bool:
+def is_permitted(role: Role, caller: AssumeRoleCaller, action: str, context: Mapping[str, tuple[str, ...]]) -> bool:
     """Returns whether the trust policy and the caller's own policies together allow `action` on the role."""
-    own = asker.own(action, role.arn, context)
-    if own.denied:
+    identity_verdict = caller.permits(action, role.arn, context)
+    if identity_verdict.denied:
         return False
-    seen = {**context, **asker.context}
-    trusted_ids, own_id = role.event.trusted_ids, asker.session.principal_id if asker.session else ""
-    principals = tuple(each for each in asker.principals if trusted_ids.get(each.name, own_id) == own_id)
-    direct = document.evaluate([role.trust], document.Request(action, role.arn, seen, principals))
-    if direct.denied or asker.session is None:
+    full_context = {**context, **caller.context}
+    trusted_ids, own_id = role.event.trusted_ids, caller.session.principal_id if caller.session else ""
+    principals = tuple(
+        principal for principal in caller.principals if trusted_ids.get(principal.name, own_id) == own_id
+    )
+    direct = document.evaluate([role.trust], document.Request(action, role.arn, full_context, principals))
+    if direct.denied or caller.session is None:
         return direct.allowed
-    everyone = (*principals, Principal("AWS", ROOT_ARN))
-    account = document.evaluate([role.trust], document.Request(action, role.arn, seen, everyone))
-    return not account.denied and (direct.allowed or (account.allowed and own.allowed))
+    with_account = (*principals, Principal("AWS", ROOT_ARN))
+    account = document.evaluate([role.trust], document.Request(action, role.arn, full_context, with_account))
+    return not account.denied and (direct.allowed or (account.allowed and identity_verdict.allowed))
 
 
-def _context(role: Role, call: Wanted) -> dict[str, tuple[str, ...]]:
+def _context(role: Role, call: AssumeRoleRequest) -> dict[str, tuple[str, ...]]:
     context: dict[str, tuple[str, ...]] = {
         f"{condition_keys.REQUEST_TAG}{name}": (value,) for name, value in call.tags.items()
     }
@@ -388,27 +397,27 @@ def _context(role: Role, call: Wanted) -> dict[str, tuple[str, ...]]:
     return context
 
 
-def credential_duration_s(session: sessions.Session, operation: str, wanted_s: int | None) -> int:
+def credential_duration_s(session: sessions.Session, operation: str, requested_s: int | None) -> int:
     """Returns the duration of a session that GetSessionToken or GetFederationToken opens.
 
-    Raises IamApiError if `wanted_s` is too long, or if a caller other than the operator uses session credentials.
+    Raises IamApiError if `requested_s` is too long, or if a caller other than the operator uses session credentials.
     """
     if session.kind in (sessions.ROLE, sessions.FEDERATED) or (session.kind == sessions.USER and session.temporary):
         raise IamApiError("AccessDenied", f"Cannot call {operation} with session credentials")
-    longest = ROOT_TOKEN_S_MAX if session.kind == sessions.ROOT else TOKEN_S_DEFAULT * 3
-    lasting = min(TOKEN_S_DEFAULT, longest) if wanted_s is None else wanted_s
-    if lasting > longest:
+    duration_s_max = ROOT_TOKEN_S_MAX if session.kind == sessions.ROOT else TOKEN_S_DEFAULT * 3
+    duration_s = min(TOKEN_S_DEFAULT, duration_s_max) if requested_s is None else requested_s
+    if duration_s > duration_s_max:
         raise IamApiError(
-            "ValidationError", f"DurationSeconds is {lasting}, expected at most {longest} for this caller"
+            "ValidationError", f"DurationSeconds is {duration_s}, expected at most {duration_s_max} for this caller"
         )
-    return lasting
+    return duration_s
 
 
 def session_token(
     session: sessions.Session, duration_s: int | None, access_key_id: str, now_s: float
 ) -> sessions.Session:
     """Returns the session that GetSessionToken opens. Raises IamApiError."""
-    lasting = credential_duration_s(session, "GetSessionToken", duration_s)
+    session_s = credential_duration_s(session, "GetSessionToken", duration_s)
     return sessions.Session(
         access_key_id=access_key_id,
         kind=session.kind,
@@ -417,23 +426,21 @@ def session_token(
         principal_id=session.principal_id,
         path=session.path,
         issued_at_s=int(now_s),
-        expires_at_s=int(now_s) + lasting,
+        expires_at_s=int(now_s) + session_s,
     )
 
 
-def denied(asker: Asker, action: str, resource: str) -> IamApiError:
+def access_denied_error(caller: AssumeRoleCaller, action: str, resource: str) -> IamApiError:
     """Creates the error for a call that is not allowed."""
     return IamApiError(
-        "AccessDenied", f"User: {asker.arn} is not authorized to perform: {action} on resource: {resource}"
+        "AccessDenied", f"User: {caller.arn} is not authorized to perform: {action} on resource: {resource}"
     )
 
 
 # GetFederationToken: a user or the operator opens a session for someone who has no user of their own.
-#
 # The new session may do what both its session policies and the user's own policies allow. Without session policies it
 # may do nothing, whatever key policies say. Policies can refer to it by its own ARN and by the user's ARN, so that a
 # user cannot bypass a Deny with a federated session. Such a session cannot open other sessions.
-#
 # Source: AWS STS API reference, "GetFederationToken"; AWS IAM User Guide, "Compare AWS STS credentials".
 
 FEDERATE = "sts:GetFederationToken"
@@ -444,8 +451,8 @@ def federate(
 ) -> sessions.Session:
     """Returns the session that a GetFederationToken call opens at `now_s`. Raises IamApiError with AWS's codes."""
     duration_s = credential_duration_s(session, "GetFederationToken", parameters.get("DurationSeconds"))
-    narrowed, tags = session_policies_of(parameters), tags_of(parameters)
-    asker = caller(directory, session, now_s)
+    session_policies, tags = parse_session_policies(parameters), parse_tags(parameters)
+    caller = session_caller(directory, session, now_s)
     resource = f"arn:aws:sts::{ACCOUNT}:federated-user/{parameters['Name']}"
     context: dict[str, tuple[str, ...]] = {
         f"{condition_keys.REQUEST_TAG}{name}": (value,) for name, value in tags.items()
@@ -454,9 +461,9 @@ def federate(
     if tags:
         context["aws:TagKeys"] = tuple(tags)
     for action in (FEDERATE, trust_policy.TAG) if tags else (FEDERATE,):
-        if not asker.own(action, resource, context).allowed:
-            raise denied(asker, action, resource)
-    check(directory, narrowed)
+        if not caller.permits(action, resource, context).allowed:
+            raise access_denied_error(caller, action, resource)
+    check_session_policies(directory, session_policies)
     return sessions.Session(
         access_key_id=access_key_id,
         kind=sessions.FEDERATED,
@@ -466,8 +473,8 @@ def federate(
         tags={name: (value,) for name, value in tags.items()},
         principal_id=session.principal_id,
         path=session.path,
-        policies=narrowed.policies,
-        policy_arns=narrowed.arns,
+        policies=session_policies.policies,
+        policy_arns=session_policies.arns,
         issued_at_s=int(now_s),
         expires_at_s=int(now_s) + duration_s,
     )

@@ -32,9 +32,9 @@ if TYPE_CHECKING:
 FRESH_S_MIN, FRESH_S_DEFAULT, FRESH_S_MAX = 300.0, 600.0, 900.0
 """Minimum, default and maximum of the time after which an issuer's keys are fetched again (`max-age` of its
 response)."""
-AGAIN_S = 60.0
+REFETCH_DELAY_S = 60.0
 """Minimum time between two requests to the same issuer, even if tokens have unknown key ids."""
-KEPT_S = 3600.0
+STALE_S_MAX = 3600.0
 """How long the last keys are used while the issuer does not respond. After that, a revoked key is no longer accepted."""
 TIMEOUT_S = 10.0
 """Timeout for both requests together."""
@@ -49,12 +49,12 @@ class FetchError(Exception):
 
 
 @dataclass
-class _Kept:
+class _CachedKeys:
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     keys: oidc.KeySet = field(default_factory=lambda: oidc.KeySet(()))
     fetched_s: float = float("-inf")
     fresh_s: float = 0.0
-    asked_s: float = float("-inf")
+    requested_s: float = float("-inf")
 
 
 class JwksClient:
@@ -63,10 +63,10 @@ class JwksClient:
     def __init__(self, clock: clocks.Clock, verify: ssl.SSLContext | None = None) -> None:
         self._clock = clock
         self._verify = verify
-        self._kept: dict[str, _Kept] = {}
+        self._cache: dict[str, _CachedKeys] = {}
 
     async def with_keys(
-        self, issuers: Mapping[str, oidc.Issuer], unverified: oidc.Unverified
+        self, issuers: Mapping[str, oidc.Issuer], unverified: oidc.UnverifiedToken
     ) -> Mapping[str, oidc.Issuer]:
         """Returns `issuers` with the public keys that are needed to verify the token `unverified`.
 
@@ -75,49 +75,51 @@ class JwksClient:
         issuer = issuers.get(unverified.issuer)
         if issuer is None or not issuer.fetched:
             return issuers
-        return {issuer.url: issuer._replace(keys=await self._keys_of(issuer.url, unverified))}
+        return {issuer.url: issuer._replace(keys=await self._get_keys(issuer.url, unverified))}
 
-    async def _keys_of(self, url: str, unverified: oidc.Unverified) -> oidc.KeySet:
-        if url not in self._kept and len(self._kept) >= ISSUERS_MAX:
-            self._kept.pop(next(iter(self._kept)))
-        kept = self._kept.setdefault(url, _Kept())
-        async with kept.lock:
+    async def _get_keys(self, url: str, unverified: oidc.UnverifiedToken) -> oidc.KeySet:
+        if url not in self._cache and len(self._cache) >= ISSUERS_MAX:
+            self._cache.pop(next(iter(self._cache)))
+        cached = self._cache.setdefault(url, _CachedKeys())
+        async with cached.lock:
             now_s = self._clock.monotonic()
-            known = kept.keys.find(unverified.signed.key_id, unverified.signed.algorithm) is not None
-            if (now_s - kept.fetched_s >= kept.fresh_s or not known) and now_s - kept.asked_s >= AGAIN_S:
-                kept.asked_s = now_s
+            has_key = cached.keys.find(unverified.signed.key_id, unverified.signed.algorithm) is not None
+            if (
+                now_s - cached.fetched_s >= cached.fresh_s or not has_key
+            ) and now_s - cached.requested_s >= REFETCH_DELAY_S:
+                cached.requested_s = now_s
                 try:
-                    kept.keys, kept.fresh_s = await self._fetch(url)
-                    kept.fetched_s = now_s
+                    cached.keys, cached.fresh_s = await self._fetch(url)
+                    cached.fetched_s = now_s
                 except FetchError as error:
                     structlog.get_logger().warning(
-                        "cannot fetch the keys of an issuer", action="identity.keys", issuer=url, reason=str(error)
+                        "cannot fetch the keys of an issuer", action="iam.jwks.failed", issuer=url, reason=str(error)
                     )
-            if now_s - kept.fetched_s >= KEPT_S:
+            if now_s - cached.fetched_s >= STALE_S_MAX:
                 raise IamApiError(
                     "IDPCommunicationError", "Couldn't retrieve verification key from your identity provider"
                 )
-            return kept.keys
+            return cached.keys
 
     async def _fetch(self, url: str) -> tuple[oidc.KeySet, float]:
         import httpx  # most systems have no such issuer, and need not load it
 
-        if wrong := directory.unreachable(url):
-            raise FetchError(wrong)
+        if problem := directory.issuer_url_problem(url):
+            raise FetchError(problem)
         verify: ssl.SSLContext | bool = self._verify or True
         try:
             async with (
                 asyncio.timeout(TIMEOUT_S),
                 httpx.AsyncClient(follow_redirects=False, trust_env=False, verify=verify, timeout=TIMEOUT_S) as http,
             ):
-                found, _ = await _get(http, url.rstrip("/") + "/.well-known/openid-configuration")
-                text, fresh_s = await _get(http, keys_url(url, found))
+                discovery, _ = await _get(http, url.rstrip("/") + "/.well-known/openid-configuration")
+                text, fresh_s = await _get(http, keys_url(url, discovery))
         except TimeoutError as error:
             raise FetchError(f"no response within {TIMEOUT_S:g} s") from error
         except (httpx.HTTPError, httpx.InvalidURL) as error:
             raise FetchError(f"{type(error).__name__}: {error}") from error
         try:
-            return oidc.parse(text, lenient=True), fresh_s
+            return oidc.parse_jwks(text, lenient=True), fresh_s
         except oidc.MalformedKeySetError as error:
             raise FetchError(str(error)) from error
 
@@ -133,12 +135,12 @@ def keys_url(issuer: str, text: str) -> str:
         raise FetchError("the discovery document is not JSON") from error
     if not isinstance(document, dict) or document.get("issuer") != issuer:
         raise FetchError(f"the discovery document does not belong to {issuer}")
-    found = document.get("jwks_uri")
-    if not isinstance(found, str) or _origin(found) != _origin(issuer) or "#" in found:
+    jwks_uri = document.get("jwks_uri")
+    if not isinstance(jwks_uri, str) or _origin(jwks_uri) != _origin(issuer) or "#" in jwks_uri:
         raise FetchError(
-            f"jwks_uri is {str(found)[:256]!r}, expected a URL on the issuer's own host; register the issuer with its keys"
+            f"jwks_uri is {str(jwks_uri)[:256]!r}, expected a URL on the issuer's own host; register the issuer with its keys"
         )
-    return found
+    return jwks_uri
 
 
 def _origin(url: str) -> tuple[str, str | None, int | None] | None:
@@ -155,16 +157,18 @@ async def _get(http: httpx.AsyncClient, url: str) -> tuple[str, float]:
     body = b""
     # Request no compression, so that a small response cannot expand to a large one.
     headers = {"Accept": "application/json", "Accept-Encoding": "identity"}
-    async with http.stream("GET", url, headers=headers) as answer:
-        if answer.status_code != 200:
-            raise FetchError(f"{url} responded with {answer.status_code}, expected 200 (redirects are not followed)")
-        async for part in answer.aiter_raw():
+    async with http.stream("GET", url, headers=headers) as response:
+        if response.status_code != 200:
+            raise FetchError(f"{url} responded with {response.status_code}, expected 200 (redirects are not followed)")
+        async for part in response.aiter_raw():
             body += part
             if len(body) > BYTES_MAX:
                 raise FetchError(f"{url} is larger than {BYTES_MAX:,} bytes")
-        told = _MAX_AGE.search(answer.headers.get("cache-control", ""))
+        max_age = _MAX_AGE.search(response.headers.get("cache-control", ""))
     try:
-        return body.decode(), min(max(float(told.group(1)) if told else FRESH_S_DEFAULT, FRESH_S_MIN), FRESH_S_MAX)
+        return body.decode(), min(
+            max(float(max_age.group(1)) if max_age else FRESH_S_DEFAULT, FRESH_S_MIN), FRESH_S_MAX
+        )
     except UnicodeDecodeError as error:
         raise FetchError(f"{url} is not valid UTF-8") from error
 

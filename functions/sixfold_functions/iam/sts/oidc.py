@@ -21,7 +21,6 @@ if TYPE_CHECKING:  # joserfc needs 3 MB, and a system without issuers never uses
     from joserfc.jwk import ECKey, OKPKey, RSAKey
 
 # JSON Web Key Sets of issuers. Only public signature keys are accepted, each for one algorithm.
-#
 # The algorithm depends on the key, not on the token, so that a token cannot choose how it is verified. Source: RFC
 # 7517, RFC 7518, RFC 8037.
 
@@ -63,7 +62,7 @@ class KeySet(NamedTuple):
         return next((key for key in candidates if key.algorithm == algorithm), None)
 
 
-def parse(text: str, *, lenient: bool = False) -> KeySet:
+def parse_jwks(text: str, *, lenient: bool = False) -> KeySet:
     """Parses a JWKS. With `lenient`, ignores keys of unsupported types. Raises MalformedKeySetError."""
     if len(text) > JWKS_CHARS_MAX:
         raise MalformedKeySetError(f"the JWKS has {len(text)} characters, expected at most {JWKS_CHARS_MAX}")
@@ -74,8 +73,8 @@ def parse(text: str, *, lenient: bool = False) -> KeySet:
     raw = document.get("keys") if isinstance(document, dict) else None
     if not isinstance(raw, list) or not 0 < len(raw) <= KEYS_MAX:
         raise MalformedKeySetError(f'expected {{"keys": […]}} with 1 to {KEYS_MAX} keys')
-    used = [(index, each) for index, each in enumerate(raw) if not (lenient and _is_other(each))]
-    keys = tuple(key for index, each in used if (key := _key(index, each)) is not None)
+    usable = [(index, jwk) for index, jwk in enumerate(raw) if not (lenient and _is_unsupported(jwk))]
+    keys = tuple(key for index, jwk in usable if (key := _parse_key(index, jwk)) is not None)
     if not keys:
         raise MalformedKeySetError("the JWKS has no signature key; expected RS256, ES256 or Ed25519 keys")
     identifiers = [key.key_id for key in keys]
@@ -84,7 +83,7 @@ def parse(text: str, *, lenient: bool = False) -> KeySet:
     return KeySet(keys)
 
 
-def _is_other(raw: Any) -> bool:
+def _is_unsupported(raw: Any) -> bool:
     """Returns whether the JSON Web Key `raw` is a public key of an unsupported type or algorithm."""
     if not isinstance(raw, dict) or _PRIVATE & set(raw):
         return False
@@ -92,7 +91,7 @@ def _is_other(raw: Any) -> bool:
     return name is None or raw.get("alg", name) not in (name, "Ed25519" if name == "EdDSA" else name)
 
 
-def _key(index: int, raw: Any) -> PublicKey | None:
+def _parse_key(index: int, raw: Any) -> PublicKey | None:
     """Parses one JSON Web Key. Returns None if the key is not for verifying signatures. Raises MalformedKeySetError."""
     from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
     from joserfc.errors import JoseError, SecurityWarning
@@ -177,7 +176,7 @@ class Identity(NamedTuple):
     """If the token can be used for one session only, its `jti`, or an empty string if it has none. Otherwise None."""
 
 
-class Signed(NamedTuple):
+class Jws(NamedTuple):
     """A JSON Web Signature (JWS) whose header is parsed. Its signature is not verified yet."""
 
     text: str
@@ -186,137 +185,149 @@ class Signed(NamedTuple):
     payload: bytes
 
 
-class Unverified(NamedTuple):
+class UnverifiedToken(NamedTuple):
     """A parsed web identity token (JWT). Its signature and claims are not verified yet."""
 
-    signed: Signed
+    signed: Jws
     issuer: str
     payload: Mapping[str, Any]
 
 
-def _invalid(message: str) -> IamApiError:
+def _invalid_token_error(message: str) -> IamApiError:
     return IamApiError("InvalidIdentityToken", message)
 
 
-def read(token: str) -> Unverified:
+def parse_token(token: str) -> UnverifiedToken:
     """Parses a token without verifying it. Raises IamApiError (InvalidIdentityToken)."""
-    signed = read_signed(token)
-    body = _object(signed.payload, "payload")
+    signed = parse_jws(token)
+    body = _parse_object(signed.payload, "payload")
     issuer = body.get("iss")
     if not isinstance(issuer, str) or not issuer:
-        raise _invalid("The token has no iss")
-    return Unverified(signed, issuer, body)
+        raise _invalid_token_error("The token has no iss")
+    return UnverifiedToken(signed, issuer, body)
 
 
-def read_signed(token: str) -> Signed:
+def parse_jws(token: str) -> Jws:
     """Parses a JWS in compact serialization without verifying it.
 
     Raises IamApiError (InvalidIdentityToken).
     """
     if len(token) > TOKEN_CHARS_MAX:
-        raise _invalid(f"The token has {len(token)} characters, expected at most {TOKEN_CHARS_MAX}")
+        raise _invalid_token_error(f"The token has {len(token)} characters, expected at most {TOKEN_CHARS_MAX}")
     segments = token.split(".")
     if len(segments) != 3:
-        raise _invalid(f"The token has {len(segments)} segments, expected 3")
+        raise _invalid_token_error(f"The token has {len(segments)} segments, expected 3")
     header, payload, _ = _decode(segments[0]), _decode(segments[1]), _decode(segments[2])
-    head = _object(header, "header")
+    head = _parse_object(header, "header")
     unknown = sorted(set(head) - _HEADER_KEYS)
     if unknown:
-        raise _invalid(f"The token's header has {unknown[0]!r}, expected alg, kid and typ only")
+        raise _invalid_token_error(f"The token's header has {unknown[0]!r}, expected alg, kid and typ only")
     algorithm, key_id = head.get("alg"), head.get("kid")
     if not isinstance(algorithm, str) or not isinstance(head.get("typ", "JWT"), str):
-        raise _invalid("The token's header has no alg, or typ is not a string")
+        raise _invalid_token_error("The token's header has no alg, or typ is not a string")
     if key_id is not None and not isinstance(key_id, str):
-        raise _invalid("The token's kid is not a string")
-    return Signed(token, algorithm, key_id, payload)
+        raise _invalid_token_error("The token's kid is not a string")
+    return Jws(token, algorithm, key_id, payload)
 
 
 def _decode(segment: str) -> bytes:
     if not _SEGMENT.match(segment) or len(segment) % 4 == 1:
-        raise _invalid("The token is not base64url without padding")
+        raise _invalid_token_error("The token is not base64url without padding")
     data = base64.urlsafe_b64decode(segment + "=" * (-len(segment) % 4))
     if base64.urlsafe_b64encode(data).rstrip(b"=").decode() != segment:
-        raise _invalid("The token is not canonical base64url")
+        raise _invalid_token_error("The token is not canonical base64url")
     return data
 
 
-def _object(data: bytes, part: str) -> dict[str, Any]:
+def _parse_object(data: bytes, part: str) -> dict[str, Any]:
     def unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-        found = dict(pairs)
-        if len(found) != len(pairs):
+        members = dict(pairs)
+        if len(members) != len(pairs):
             raise ValueError("duplicate name")
-        return found
+        return members
 
-    def refuse(constant: str) -> Any:
+    def reject(constant: str) -> Any:
         raise ValueError(f"{constant} is not valid JSON")
 
-    def number(text: str) -> int | float:
+    def parse_number(text: str) -> int | float:
         if len(text) <= NUMBER_CHARS_MAX:
-            found = int(text) if text.lstrip("-").isdecimal() else float(text)
-            if abs(found) < float("inf"):
-                return found
-        raise _invalid(f"The token's {part} has the number {text[:NUMBER_CHARS_MAX]}, which is too large or too long")
+            number = int(text) if text.lstrip("-").isdecimal() else float(text)
+            if abs(number) < float("inf"):
+                return number
+        raise _invalid_token_error(
+            f"The token's {part} has the number {text[:NUMBER_CHARS_MAX]}, which is too large or too long"
+        )
 
     try:
         value = json.loads(
-            data.decode(), object_pairs_hook=unique, parse_constant=refuse, parse_int=number, parse_float=number
+            data.decode(),
+            object_pairs_hook=unique,
+            parse_constant=reject,
+            parse_int=parse_number,
+            parse_float=parse_number,
         )
         json.dumps(value, ensure_ascii=False).encode()  # a lone surrogate is not valid text and could not be recorded
     except (ValueError, RecursionError) as error:
-        raise _invalid(f"The token's {part} is not a JSON object") from error
+        raise _invalid_token_error(f"The token's {part} is not a JSON object") from error
     if not isinstance(value, dict):
-        raise _invalid(f"The token's {part} is not a JSON object")
+        raise _invalid_token_error(f"The token's {part} is not a JSON object")
     return value
 
 
 def verify(token: str, issuers: Mapping[str, Issuer], now_s: float) -> Identity:
     """Verifies a token at `now_s` and returns its identity. Raises IamApiError with AWS's codes."""
-    unverified = read(token)
+    unverified = parse_token(token)
     issuer = issuers.get(unverified.issuer)
     if issuer is None:
-        raise _invalid("No OpenIDConnect provider found in your account for " + unverified.issuer[:TEXT_CHARS_MAX])
-    check(unverified.signed, issuer.keys)
-    return _identity(issuer, unverified.payload, now_s)
+        raise _invalid_token_error(
+            "No OpenIDConnect provider found in your account for " + unverified.issuer[:TEXT_CHARS_MAX]
+        )
+    verify_signature(unverified.signed, issuer.keys)
+    return _verify_claims(issuer, unverified.payload, now_s)
 
 
-def check(signed: Signed, pinned: KeySet) -> None:
-    """Verifies the signature of a token with the key in `pinned` that its header names.
+def verify_signature(signed: Jws, key_set: KeySet) -> None:
+    """Verifies the signature of a token with the key in `key_set` that its header names.
 
     Raises IamApiError (InvalidIdentityToken).
     """
     from joserfc import jws
     from joserfc.errors import JoseError, SecurityWarning
 
-    key = pinned.find(signed.key_id, signed.algorithm)
+    key = key_set.find(signed.key_id, signed.algorithm)
     if key is None:
-        raise _invalid("Couldn't retrieve verification key from your identity provider")
+        raise _invalid_token_error("Couldn't retrieve verification key from your identity provider")
     try:
         with warnings.catch_warnings():
             # RFC 9864 renames EdDSA to Ed25519. Issuers still write EdDSA, and the key determines the curve.
             warnings.simplefilter("ignore", SecurityWarning)
             jws.deserialize_compact(signed.text, key.public, algorithms=[key.algorithm])
     except (JoseError, ValueError) as error:
-        raise _invalid("The token's signature does not match the issuer's key") from error
+        raise _invalid_token_error("The token's signature does not match the issuer's key") from error
 
 
-def _identity(issuer: Issuer, payload: Mapping[str, Any], now_s: float) -> Identity:
+def _verify_claims(issuer: Issuer, payload: Mapping[str, Any], now_s: float) -> Identity:
     expires, issued, earliest = _date(payload, "exp"), _date(payload, "iat"), _date(payload, "nbf", required=False)
     if now_s >= expires + LEEWAY_S:
         raise IamApiError(
             "ExpiredTokenException", f"Token expired: current date/time {int(now_s)} is after {int(expires)}"
         )
     if issued > now_s + LEEWAY_S or (earliest is not None and earliest > now_s + LEEWAY_S):
-        raise _invalid("The token is not valid yet: iat or nbf is in the future")
+        raise _invalid_token_error("The token is not valid yet: iat or nbf is in the future")
     if expires - issued > LIFETIME_MAX_S:
-        raise _invalid(f"The token is valid for {int(expires - issued)} s, expected at most {LIFETIME_MAX_S} s")
-    twins = condition_keys.twins(payload)
-    if twins:
-        shown = " and ".join(repr(name[:TEXT_CHARS_MAX]) for name in twins)
-        raise _invalid(f"The token has the claims {shown}, which differ only in case; policies cannot distinguish them")
+        raise _invalid_token_error(
+            f"The token is valid for {int(expires - issued)} s, expected at most {LIFETIME_MAX_S} s"
+        )
+    duplicates = condition_keys.find_case_duplicates(payload)
+    if duplicates:
+        names_text = " and ".join(repr(name[:TEXT_CHARS_MAX]) for name in duplicates)
+        raise _invalid_token_error(
+            f"The token has the claims {names_text}, which differ only in case; policies cannot distinguish them"
+        )
     audience = _audience(issuer.audiences, payload.get("aud"))
     subject = payload.get("sub")
     if not isinstance(subject, str) or not 0 < len(subject) <= TEXT_CHARS_MAX:
-        raise _invalid(f"The token has no sub with 1 to {TEXT_CHARS_MAX} characters")
+        raise _invalid_token_error(f"The token has no sub with 1 to {TEXT_CHARS_MAX} characters")
     jti = payload.get("jti")
     once = (jti if isinstance(jti, str) else "") if issuer.once else None
     return Identity(issuer.url, subject, audience, _claims(payload), once)
@@ -327,23 +338,23 @@ def _date(payload: Mapping[str, Any], name: str, *, required: bool = True) -> fl
     if value is None and not required:
         return 0.0
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value < DATE_S_MAX:
-        raise _invalid(f"The token's {name} is missing or not a valid time")
+        raise _invalid_token_error(f"The token's {name} is missing or not a valid time")
     return value
 
 
-def _audience(allowed: Sequence[str], found: Any) -> str:
-    audiences = found if isinstance(found, list) else [found]
+def _audience(allowed: Sequence[str], claim: Any) -> str:
+    audiences = claim if isinstance(claim, list) else [claim]
     for audience in audiences:
         if isinstance(audience, str) and audience in allowed:
             return audience
-    raise _invalid("Incorrect token audience")
+    raise _invalid_token_error("Incorrect token audience")
 
 
 def _claims(payload: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
     claims: dict[str, tuple[str, ...]] = {}
     for name, value in payload.items():
         values = value if isinstance(value, list) else [value]
-        texts = tuple(_text(each) for each in values if isinstance(each, str | int | float))
+        texts = tuple(_text(element) for element in values if isinstance(element, str | int | float))
         if name in _REGISTERED or not texts or len(texts) != len(values):
             continue
         if len(name) > TEXT_CHARS_MAX or any(len(text) > TEXT_CHARS_MAX for text in texts) or len(texts) > TAGS_MAX:

@@ -23,18 +23,17 @@ from sixfold.publisher import Publisher
 from sixfold_events import Event
 from sixfold_events.types.iam import IamCallRecorded, TokenUsed
 from sixfold_functions.iam import authorization
-from sixfold_functions.iam.api_call import OPERATOR_SESSION_S, Recorder, RejectedCallLog, caller_of
-from sixfold_functions.iam.authentication import session_keys
+from sixfold_functions.iam.api_call import OPERATOR_SESSION_S, CallRecorder, RejectedCallLog, get_caller_session
+from sixfold_functions.iam.authentication import get_session_keys
 from sixfold_functions.iam.directory import ACCOUNT, FRESH_S, Directory, open_directory
 from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.sts import assume_role, oidc, sessions
-from sixfold_functions.iam.sts.assume_role import Assumed, assume_with_web_identity, parse_web_identity_call
+from sixfold_functions.iam.sts.assume_role import AssumedRole, assume_with_web_identity, parse_web_identity_call
 from sixfold_functions.iam.sts.jwks_fetcher import open_fetcher
-from sixfold_functions.iam.topics import TOKENS_KEPT_MS
+from sixfold_functions.iam.topics import TOKEN_RETENTION_MS
 from sixfold_functions.root_key.vault import open_vault
 
 # Single-use web identity tokens, for issuers that are registered with this option (`jti`, RFC 7519).
-#
 # The gateways use the topic `identity.tokens` to agree which call may use a token. Each call writes the token's id,
 # then reads the topic up to its end. The first record of an id wins. If a call fails after that, its token can no
 # longer be used.
@@ -46,8 +45,8 @@ class TokenReplayCache:
     def __init__(self, process: Process) -> None:
         self._clock = process.clock
         self._publisher = Publisher(process.require_bus(), source="/identity/once", clock=process.clock)
-        self._follower = process.follower(TokenUsed.__event__.topic, self._apply)
-        self._first: dict[str, TokenUsed] = {}
+        self._follower = process.topic_view(TokenUsed.__event__.topic, self._apply)
+        self._first_uses: dict[str, TokenUsed] = {}
 
     async def use(self, issuer: str, token_id: str, call_id: str) -> None:
         """Marks a token as used by the call `call_id`.
@@ -65,15 +64,15 @@ class TokenReplayCache:
             raise IamApiError(
                 "ServiceUnavailable", "Cannot check whether the token was already used; try again"
             ) from error
-        if self._first[token].call_id != call_id:
+        if self._first_uses[token].call_id != call_id:
             raise IamApiError("InvalidIdentityToken", "The token was already used; request a new one from its issuer")
 
     def _apply(self, event: Event) -> None:
         assert isinstance(event, TokenUsed)
-        self._first.setdefault(event.token, event)
-        old_ms = event.used_at_ms - TOKENS_KEPT_MS
-        while (oldest := next(iter(self._first.values()))).used_at_ms < old_ms:
-            del self._first[oldest.token]
+        self._first_uses.setdefault(event.token, event)
+        old_ms = event.used_at_ms - TOKEN_RETENTION_MS
+        while (oldest := next(iter(self._first_uses.values()))).used_at_ms < old_ms:
+            del self._first_uses[oldest.token]
 
     async def close(self) -> None:
         """Stops reading the topic that lists the used tokens."""
@@ -81,19 +80,19 @@ class TokenReplayCache:
 
 
 ACTION = "AssumeRoleWithWebIdentity"
-FAILED = IamApiError("InternalFailure", "Internal error; see the gateway's log")
+INTERNAL_FAILURE = IamApiError("InternalFailure", "Internal error; see the gateway's log")
 """Error in the record of a call that failed because of an internal error."""
 
 
-class Sts:
+class StsService:
     """Serves the API of AWS's Security Token Service (STS) at the gateway. One instance per gateway process."""
 
     def __init__(self, process: Process, entropy: sessions.Entropy = os.urandom) -> None:
         self._process = process
         self._entropy = entropy
-        self._recorder = Recorder(process, "/identity/sts")
-        self._refusals = RejectedCallLog(self._recorder.record, process.clock)
-        self._once = TokenReplayCache(process)
+        self._recorder = CallRecorder(process, "/identity/sts")
+        self._rejections = RejectedCallLog(self._recorder.record, process.clock)
+        self._replay_cache = TokenReplayCache(process)
 
     async def open(self) -> None:
         """Opens the root key. If that fails, the error is logged, and requests to STS are rejected."""
@@ -104,14 +103,16 @@ class Sts:
         handlers = {
             ACTION: self.assume_role_with_web_identity,
             "AssumeRole": self.assume_role,
-            "GetAccessKeyInfo": self.key_info,
-            "GetCallerIdentity": self.who,
-            "GetFederationToken": self.federation_token,
-            "GetSessionToken": self.session_token,
+            "GetAccessKeyInfo": self.get_access_key_info,
+            "GetCallerIdentity": self.get_caller_identity,
+            "GetFederationToken": self.get_federation_token,
+            "GetSessionToken": self.get_session_token,
         }
-        return Service("sts", handlers, proving=frozenset({ACTION}), presigned=frozenset({"GetCallerIdentity"}))
+        return Service(
+            "sts", handlers, unsigned_operations=frozenset({ACTION}), presigned=frozenset({"GetCallerIdentity"})
+        )
 
-    async def who(self, call: Call) -> Mapping[str, Any]:
+    async def get_caller_identity(self, call: Call) -> Mapping[str, Any]:
         """Handles GetCallerIdentity, which every caller may use. Raises AwsError."""
         session = self._caller(call)
         await self._record_result(call, session)
@@ -121,7 +122,7 @@ class Sts:
             "Arn": authorization.session_arn(session),
         }
 
-    async def key_info(self, call: Call) -> Mapping[str, Any]:
+    async def get_access_key_info(self, call: Call) -> Mapping[str, Any]:
         """Handles GetAccessKeyInfo, which every caller may use. Raises AwsError."""
         await self._record_result(call, self._caller(call), parameters={"AccessKeyId": call.parameters["AccessKeyId"]})
         return {"Account": ACCOUNT}
@@ -131,49 +132,54 @@ class Sts:
         session = self._caller(call)
         now_s = self._process.clock.now()
 
-        def decide(directory: Directory, wanted: assume_role.Wanted, new_id: str) -> sessions.Session:
-            asker = assume_role.caller(directory, session, now_s)
-            return assume_role.assume(directory, asker, wanted, new_id, now_s)
+        def decide(directory: Directory, request: assume_role.AssumeRoleRequest, new_id: str) -> sessions.Session:
+            caller = assume_role.session_caller(directory, session, now_s)
+            return assume_role.assume(directory, caller, request, new_id, now_s)
 
-        made, credentials = await self._issued(
-            call, session, lambda directory, new_id: decide(directory, assume_role.wanted(call.parameters), new_id)
+        new_session, credentials = await self._issue(
+            call,
+            session,
+            lambda directory, new_id: decide(directory, assume_role.parse_request(call.parameters), new_id),
         )
-        answer: dict[str, Any] = {
-            "AssumedRoleUser": {"Arn": authorization.session_arn(made), "AssumedRoleId": authorization.user_id(made)},
-            "Credentials": _told(credentials),
+        response: dict[str, Any] = {
+            "AssumedRoleUser": {
+                "Arn": authorization.session_arn(new_session),
+                "AssumedRoleId": authorization.user_id(new_session),
+            },
+            "Credentials": _format_credentials(credentials),
         }
-        if made.tags or made.policies or made.policy_arns:
-            answer["PackedPolicySize"] = _packed_size(credentials)
-        return answer | ({"SourceIdentity": made.source_identity} if made.source_identity else {})
+        if new_session.tags or new_session.policies or new_session.policy_arns:
+            response["PackedPolicySize"] = _packed_size(credentials)
+        return response | ({"SourceIdentity": new_session.source_identity} if new_session.source_identity else {})
 
-    async def session_token(self, call: Call) -> Mapping[str, Any]:
+    async def get_session_token(self, call: Call) -> Mapping[str, Any]:
         """Handles GetSessionToken. Raises AwsError."""
         session, now_s = self._caller(call), self._process.clock.now()
-        lasting = call.parameters.get("DurationSeconds")
+        duration_s = call.parameters.get("DurationSeconds")
         if call.parameters.get("SerialNumber") or call.parameters.get("TokenCode"):
-            refusal = IamApiError("AccessDenied", "MFA devices are not supported; remove SerialNumber and TokenCode")
-            await self._record_result(call, session, refusal)
-        _, credentials = await self._issued(
-            call, session, lambda _, new_id: assume_role.session_token(session, lasting, new_id, now_s)
+            rejection = IamApiError("AccessDenied", "MFA devices are not supported; remove SerialNumber and TokenCode")
+            await self._record_result(call, session, rejection)
+        _, credentials = await self._issue(
+            call, session, lambda _, new_id: assume_role.session_token(session, duration_s, new_id, now_s)
         )
-        return {"Credentials": _told(credentials)}
+        return {"Credentials": _format_credentials(credentials)}
 
-    async def federation_token(self, call: Call) -> Mapping[str, Any]:
+    async def get_federation_token(self, call: Call) -> Mapping[str, Any]:
         """Handles GetFederationToken. Raises AwsError."""
         session, now_s = self._caller(call), self._process.clock.now()
-        made, credentials = await self._issued(
+        new_session, credentials = await self._issue(
             call,
             session,
             lambda directory, new_id: assume_role.federate(directory, session, call.parameters, new_id, now_s),
         )
-        user = {"FederatedUserId": authorization.user_id(made), "Arn": authorization.session_arn(made)}
+        user = {"FederatedUserId": authorization.user_id(new_session), "Arn": authorization.session_arn(new_session)}
         return {
-            "Credentials": _told(credentials),
+            "Credentials": _format_credentials(credentials),
             "FederatedUser": user,
             "PackedPolicySize": _packed_size(credentials),
         }
 
-    async def _issued(
+    async def _issue(
         self, call: Call, session: sessions.Session, decide: Callable[[Directory, str], sessions.Session]
     ) -> tuple[sessions.Session, sessions.Credentials]:
         """Creates a new session and its credentials, and writes the call to the audit trail. Raises AwsError.
@@ -182,65 +188,65 @@ class Sts:
         """
         resource = str(call.parameters.get("RoleArn", authorization.session_arn(session)))
         try:
-            opened = await self._process.resources.get(open_directory)
+            directory_view = await self._process.resources.get(open_directory)
             keys, new_id = await self._keys(), sessions.access_key_id(self._entropy)
             try:
-                made = decide(await opened.current(age_s_max=FRESH_S), new_id)
+                new_session = decide(await directory_view.current(age_s_max=FRESH_S), new_id)
             except IamApiError:
-                made = decide(await opened.current(), new_id)
-            credentials = sessions.mint(keys, made, self._entropy)
-        except IamApiError as refusal:
-            await self._record_result(call, session, refusal, resource=resource)
-            raise AwsError(refusal.code, refusal.message) from refusal
+                new_session = decide(await directory_view.current(), new_id)
+            credentials = sessions.mint(keys, new_session, self._entropy)
+        except IamApiError as rejection:
+            await self._record_result(call, session, rejection, resource=resource)
+            raise AwsError(rejection.code, rejection.message) from rejection
         except Exception:
-            await self._record_result(call, session, FAILED, resource=resource, raises=False)
+            await self._record_result(call, session, INTERNAL_FAILURE, resource=resource, raises=False)
             raise
-        await self._record_result(call, session, resource=resource, issued=made)
-        return made, credentials
+        await self._record_result(call, session, resource=resource, issued=new_session)
+        return new_session, credentials
 
     async def _record_result(
         self,
         call: Call,
         session: sessions.Session,
-        refusal: IamApiError | None = None,
+        rejection: IamApiError | None = None,
         *,
         raises: bool = True,
-        **about: Any,
+        **audit_fields: Any,
     ) -> None:
         """Writes an STS call and its result to the audit trail. Raises AwsError if that fails.
 
-        If `refusal` is set and `raises` is true, raises `refusal` as AwsError afterwards.
+        If `rejection` is set and `raises` is true, raises `rejection` as AwsError afterwards.
         """
         try:
-            await self._recorder.of_session(call, session, refusal=refusal, **about)
-        except IamApiError as unwritten:
-            raise AwsError(unwritten.code, unwritten.message) from unwritten
-        if refusal is not None and raises:
-            raise AwsError(refusal.code, refusal.message)
+            await self._recorder.record_call(call, session, rejection=rejection, **audit_fields)
+        except IamApiError as failure:
+            raise AwsError(failure.code, failure.message) from failure
+        if rejection is not None and raises:
+            raise AwsError(rejection.code, rejection.message)
 
     def _caller(self, call: Call) -> sessions.Session:
-        return caller_of(call, int(self._process.clock.now()))
+        return get_caller_session(call, int(self._process.clock.now()))
 
     async def close(self) -> None:
         """Writes the pending audit records of rejected calls, and stops reading topics."""
-        await self._refusals.close()
-        await self._once.close()
+        await self._rejections.close()
+        await self._replay_cache.close()
 
     async def assume_role_with_web_identity(self, call: Call) -> Mapping[str, Any]:
         """Handles AssumeRoleWithWebIdentity. Raises AwsError."""
         try:
             assumed = await self._assume(call)
             if assumed.identity.once is not None:
-                await self._once.use(assumed.identity.issuer, assumed.identity.once, call.request_id)
+                await self._replay_cache.use(assumed.identity.issuer, assumed.identity.once, call.request_id)
             credentials = sessions.mint(await self._keys(), assumed.session, self._entropy)
-        except IamApiError as refusal:
-            await self._record_call(call, refusal)
-            raise AwsError(refusal.code, refusal.message) from refusal
+        except IamApiError as rejection:
+            await self._record_call(call, rejection)
+            raise AwsError(rejection.code, rejection.message) from rejection
         except Exception:
-            await self._record_call(call, FAILED)
+            await self._record_call(call, INTERNAL_FAILURE)
             raise
         await self._record_call(call, assumed)
-        return _answer(assumed, credentials)
+        return _build_response(assumed, credentials)
 
     async def operator_session(self, name: str) -> sessions.Credentials:
         """Creates credentials for the operator, whom the gateway has authenticated. Raises IamApiError."""
@@ -253,7 +259,7 @@ class Sts:
             issued_at_s=now_s,
             expires_at_s=now_s + OPERATOR_SESSION_S,
         )
-        called = IamCallRecorded(
+        record = IamCallRecorded(
             call_id=str(uuid.uuid4()),
             action="GetSessionToken",
             principal="operator",
@@ -263,67 +269,71 @@ class Sts:
         )
         try:
             credentials = sessions.mint(await self._keys(), session, self._entropy)
-        except IamApiError as refusal:
-            await self._recorder.record(replace(called, error_code=refusal.code, error_message=refusal.message))
+        except IamApiError as rejection:
+            await self._recorder.record(replace(record, error_code=rejection.code, error_message=rejection.message))
             raise
-        await self._recorder.record(replace(called, access_key_id=session.access_key_id))
+        await self._recorder.record(replace(record, access_key_id=session.access_key_id))
         return credentials
 
-    async def refused(self, call: UnknownOperation, fault: AwsError) -> None:
+    async def record_unknown_operation(self, call: UnknownOperation, error: AwsError) -> None:
         """Writes a call of an unknown STS operation to the audit trail. Raises AwsError if the write fails."""
-        who = call.principal
-        called = IamCallRecorded(
+        principal = call.principal
+        record = IamCallRecorded(
             call_id=call.request_id,
             action=call.operation or "Unknown",
-            principal="" if who is None else who.kind if who.kind == "operator" else f"{who.kind}:{who.name}",
+            principal=""
+            if principal is None
+            else principal.kind
+            if principal.kind == "operator"
+            else f"{principal.kind}:{principal.name}",
             resource="",
-            error_code=fault.code,
-            error_message=fault.message,
+            error_code=error.code,
+            error_message=error.message,
             called_at_ms=self._now_ms(),
         )
         try:
-            await self._refusals.record(called)
-        except IamApiError as refusal:
-            raise AwsError(refusal.code, refusal.message) from refusal
+            await self._rejections.record(record)
+        except IamApiError as rejection:
+            raise AwsError(rejection.code, rejection.message) from rejection
 
-    async def _record_call(self, call: Call, result: Assumed | IamApiError) -> None:
+    async def _record_call(self, call: Call, result: AssumedRole | IamApiError) -> None:
         # Anyone with an account at a public issuer can get a valid token, so a rejected caller does not count as
         # authenticated.
-        record = self._recorder.record if isinstance(result, Assumed) else self._refusals.record
+        record = self._recorder.record if isinstance(result, AssumedRole) else self._rejections.record
         try:
-            await record(_called(call, result, self._now_ms()))
-        except IamApiError as refusal:
-            raise AwsError(refusal.code, refusal.message) from refusal
+            await record(_build_call_record(call, result, self._now_ms()))
+        except IamApiError as rejection:
+            raise AwsError(rejection.code, rejection.message) from rejection
 
-    async def _assume(self, call: Call) -> Assumed:
-        asked = parse_web_identity_call(call.parameters, call.source_ip, call.region, by_tls=call.by_tls)
-        opened = await self._process.resources.get(open_directory)
+    async def _assume(self, call: Call) -> AssumedRole:
+        request = parse_web_identity_call(call.parameters, call.source_ip, call.region, by_tls=call.is_tls)
+        directory_view = await self._process.resources.get(open_directory)
         fetcher = await self._process.resources.get(open_fetcher)
         await self._keys()
         new_id = sessions.access_key_id(self._entropy)
 
-        async def decide(directory: Directory) -> Assumed:
-            issuers = await fetcher.with_keys(directory.issuers, oidc.read(asked.web_identity_token))
-            return assume_with_web_identity(directory, issuers, asked, new_id, self._process.clock.now())
+        async def decide(directory: Directory) -> AssumedRole:
+            issuers = await fetcher.with_keys(directory.issuers, oidc.parse_token(request.web_identity_token))
+            return assume_with_web_identity(directory, issuers, request, new_id, self._process.clock.now())
 
         try:
-            return await decide(await opened.current(age_s_max=FRESH_S))
+            return await decide(await directory_view.current(age_s_max=FRESH_S))
         except IamApiError:
             # Retry with the latest data: the issuer or the role may be new.
-            return await decide(await opened.current())
+            return await decide(await directory_view.current())
 
     async def _keys(self) -> sessions.SessionKeys:
-        return await session_keys(self._process)
+        return await get_session_keys(self._process)
 
     def _now_ms(self) -> int:
         return clocks.now_ms(self._process.clock)
 
 
-def _called(call: Call, result: Assumed | IamApiError, now_ms: int) -> IamCallRecorded:
+def _build_call_record(call: Call, result: AssumedRole | IamApiError, now_ms: int) -> IamCallRecorded:
     def text(name: str) -> str:
         return str(call.parameters.get(name, ""))[:256]
 
-    if isinstance(result, Assumed):
+    if isinstance(result, AssumedRole):
         return IamCallRecorded(
             call_id=call.request_id,
             action=call.operation,
@@ -351,12 +361,12 @@ def _called(call: Call, result: Assumed | IamApiError, now_ms: int) -> IamCallRe
 
 def _claimed_issuer(text: str) -> str:
     try:
-        return oidc.read(text).issuer[:256]
+        return oidc.parse_token(text).issuer[:256]
     except IamApiError:
         return ""
 
 
-def _answer(assumed: Assumed, credentials: sessions.Credentials) -> Mapping[str, Any]:
+def _build_response(assumed: AssumedRole, credentials: sessions.Credentials) -> Mapping[str, Any]:
     session, identity = assumed.session, assumed.identity
     return {
         "SubjectFromWebIdentityToken": identity.subject,
@@ -366,7 +376,7 @@ def _answer(assumed: Assumed, credentials: sessions.Credentials) -> Mapping[str,
             "Arn": authorization.session_arn(session),
             "AssumedRoleId": authorization.user_id(session),
         },
-        "Credentials": _told(credentials),
+        "Credentials": _format_credentials(credentials),
     }
 
 
@@ -375,7 +385,7 @@ def _packed_size(credentials: sessions.Credentials) -> int:
     return 100 * len(credentials.session_token) // sessions.TOKEN_CHARS_MAX
 
 
-def _told(credentials: sessions.Credentials) -> Mapping[str, Any]:
+def _format_credentials(credentials: sessions.Credentials) -> Mapping[str, Any]:
     return {
         "AccessKeyId": credentials.access_key_id,
         "SecretAccessKey": credentials.secret_access_key,

@@ -29,7 +29,7 @@ TOKEN_CHARS_MAX = 8192
 ROLE, ROOT, USER, FEDERATED = "role", "root", "user", "federated"
 """Kinds of sessions: of an assumed role; of the operator (with the bootstrap credential); of a user; and of a federated
 user, for whom the operator or a user called GetFederationToken."""
-TEMPORARY, LASTING = "ASIA", "AKIA"
+SESSION_KEY_PREFIX, USER_KEY_PREFIX = "ASIA", "AKIA"
 """Prefixes of the access key ids of sessions and of users."""
 
 _VERSION = 1
@@ -98,7 +98,7 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
     issued_at_s: int
     expires_at_s: int
 
-    def calling(self, source_ip: str, region: str, *, by_tls: bool) -> Session:
+    def with_call_context(self, source_ip: str, region: str, *, by_tls: bool) -> Session:
         """Returns a copy of the session with the address, region and use of TLS of the current request.
 
         Policy conditions can test these values.
@@ -108,10 +108,10 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
 
 def mint(keys: SessionKeys, session: Session, entropy: Entropy) -> Credentials:
     """Creates the credentials of `session`. The caller must give each session a new access key id."""
-    plain = msgspec.json.encode(session)
-    number, iv = entropy(16), entropy(12)
-    header = bytes([_VERSION]) + number + iv
-    sealed = header + AESGCM(_token_key(keys, number)).encrypt(iv, plain, _LABEL + header)
+    plaintext = msgspec.json.encode(session)
+    salt, iv = entropy(16), entropy(12)
+    header = bytes([_VERSION]) + salt + iv
+    sealed = header + AESGCM(_token_key(keys, salt)).encrypt(iv, plaintext, _LABEL + header)
     token = base64.urlsafe_b64encode(sealed).rstrip(b"=").decode()
     if len(token) > TOKEN_CHARS_MAX:
         raise IamApiError(
@@ -121,18 +121,18 @@ def mint(keys: SessionKeys, session: Session, entropy: Entropy) -> Credentials:
         )
     return Credentials(
         access_key_id=session.access_key_id,
-        secret_access_key=secret(keys, session.access_key_id),
+        secret_access_key=derive_secret(keys, session.access_key_id),
         session_token=token,
         expires_at_s=session.expires_at_s,
     )
 
 
-def access_key_id(entropy: Entropy, kind: str = TEMPORARY) -> str:
+def access_key_id(entropy: Entropy, kind: str = SESSION_KEY_PREFIX) -> str:
     """Creates a random access key id as AWS does: the prefix `kind` (ASIA or AKIA) and sixteen base32 characters."""
     return kind + base64.b32encode(entropy(10)).decode()
 
 
-def secret(keys: SessionKeys, access_key: str) -> str:
+def derive_secret(keys: SessionKeys, access_key: str) -> str:
     """Returns the secret key for an access key id."""
     return base64.b64encode(hmac.digest(keys.sts, b"sixfold secret v1\0" + access_key.encode(), "sha256"))[:40].decode()
 
@@ -154,9 +154,9 @@ def check_time(session: Session, now_s: float) -> None:
         raise IamApiError("ExpiredTokenException", "The security token included in the request is expired")
 
 
-def _token_key(keys: SessionKeys, number: bytes) -> bytes:
+def _token_key(keys: SessionKeys, salt: bytes) -> bytes:
     # Use a separate key per token: with one key, random 96-bit nonces would be limited to about 2^32 tokens (AES-GCM).
-    return hmac.digest(keys.session, _LABEL + b"\0" + number, hashlib.sha256)
+    return hmac.digest(keys.session, _LABEL + b"\0" + salt, hashlib.sha256)
 
 
 def _unseal(keys: SessionKeys, token: str) -> Session | None:
@@ -164,14 +164,14 @@ def _unseal(keys: SessionKeys, token: str) -> Session | None:
         return None
     try:
         sealed = base64.b64decode(token + "=" * (-len(token) % 4), altchars=b"-_", validate=True)
-        header, number, iv, body = sealed[:29], sealed[1:17], sealed[17:29], sealed[29:]
+        header, salt, iv, body = sealed[:29], sealed[1:17], sealed[17:29], sealed[29:]
         if (
             len(header) != 29
             or header[0] != _VERSION
             or base64.urlsafe_b64encode(sealed).rstrip(b"=") != token.encode()
         ):
             return None
-        plain = AESGCM(_token_key(keys, number)).decrypt(iv, body, _LABEL + header)
-        return msgspec.json.decode(plain, type=Session)
+        plaintext = AESGCM(_token_key(keys, salt)).decrypt(iv, body, _LABEL + header)
+        return msgspec.json.decode(plaintext, type=Session)
     except (binascii.Error, InvalidTag, ValueError, msgspec.MsgspecError):
         return None

@@ -25,13 +25,10 @@ from sixfold_functions.kms.audit.entries import Problem, is_consistent
 
 # Format of signed notes: a text, an empty line and signatures. The text of a checkpoint has three lines: origin, size,
 # root.
-#
 #     sixfold.audit/1f0c…/kms.requests-0
 #     1000
 #     <root, base64>
-#
 #     — sixfold.audit/1f0c… <key hash and signature, base64>
-#
 # Sources: C2SP signed-note (Ed25519 is algorithm 1) and C2SP tlog-checkpoint.
 
 ED25519 = b"\1"
@@ -63,7 +60,7 @@ class Verifier(NamedTuple):
 
     def __str__(self) -> str:
         """Returns the public key as `NAME+HASH+KEY`, the format in the C2SP specification of signed notes."""
-        return f"{self.name}+{self.key_hash.hex()}+{_text(ED25519 + self.public)}"
+        return f"{self.name}+{self.key_hash.hex()}+{_encode_base64(ED25519 + self.public)}"
 
 
 class Signer:
@@ -82,20 +79,20 @@ class Signer:
         if not text.endswith("\n"):
             raise NoteError("the text of a note must end with a newline")
         signature = self.verifier.key_hash + self._key.sign(text.encode())
-        return f"{text}\n{PREFIX}{self.verifier.name} {_text(signature)}\n"
+        return f"{text}\n{PREFIX}{self.verifier.name} {_encode_base64(signature)}\n"
 
 
-def verifier_of(text: str) -> Verifier:
+def parse_verifier(text: str) -> Verifier:
     """Parses a signer's name and public key from the format `NAME+HASH+KEY`. Raises NoteError."""
     name, _, rest = text.strip().partition("+")
     digest, _, key = rest.partition("+")
-    data = _bytes(key)
+    data = _decode_base64(key)
     if not _NAME.fullmatch(name) or data[:1] != ED25519 or len(data) != 33:
         raise NoteError(f"{text[:80]!r} is not a verifier key; expected NAME+HASH+KEY of an Ed25519 key")
-    found = Verifier(name, data[1:])
-    if found.key_hash.hex() != digest:
-        raise NoteError(f"the verifier key of {name} has the hash {digest[:16]}, expected {found.key_hash.hex()}")
-    return found
+    verifier = Verifier(name, data[1:])
+    if verifier.key_hash.hex() != digest:
+        raise NoteError(f"the verifier key of {name} has the hash {digest[:16]}, expected {verifier.key_hash.hex()}")
+    return verifier
 
 
 def open_note(note: str, verifiers: Sequence[Verifier]) -> tuple[str, Verifier]:
@@ -108,24 +105,24 @@ def open_note(note: str, verifiers: Sequence[Verifier]) -> tuple[str, Verifier]:
         raise NoteError("not a signed note; expected a text, an empty line and signature lines")
     names = []
     for line in lines[:-1].split("\n"):
-        name, signature = _signature(line)
+        name, signature = _parse_signature(line)
         names.append(f"{name} ({signature[:KEY_HASH_BYTES].hex()})")
-        for each in verifiers:
-            if each.name == name and each.key_hash == signature[:KEY_HASH_BYTES]:
+        for verifier in verifiers:
+            if verifier.name == name and verifier.key_hash == signature[:KEY_HASH_BYTES]:
                 try:
-                    Ed25519PublicKey.from_public_bytes(each.public).verify(
+                    Ed25519PublicKey.from_public_bytes(verifier.public).verify(
                         signature[KEY_HASH_BYTES:], f"{text}\n".encode()
                     )
                 except InvalidSignature as error:
                     raise NoteError(f"the signature of {names[-1]} does not match the text") from error
-                return f"{text}\n", each
-    known = ", ".join(f"{each.name} ({each.key_hash.hex()})" for each in verifiers)
-    raise NoteError(f"signed by {', '.join(names)}, expected {known}")
+                return f"{text}\n", verifier
+    trusted = ", ".join(f"{verifier.name} ({verifier.key_hash.hex()})" for verifier in verifiers)
+    raise NoteError(f"signed by {', '.join(names)}, expected {trusted}")
 
 
-def _signature(line: str) -> tuple[str, bytes]:
+def _parse_signature(line: str) -> tuple[str, bytes]:
     name, _, encoded = line.removeprefix(PREFIX).partition(" ")
-    data = _bytes(encoded)
+    data = _decode_base64(encoded)
     if not line.startswith(PREFIX) or not _NAME.fullmatch(name) or len(data) != KEY_HASH_BYTES + SIGNATURE_BYTES:
         raise NoteError(f"{line[:80]!r} is not a signature line")
     return name, data
@@ -139,36 +136,36 @@ class Checkpoint(NamedTuple):
     root: bytes
 
     def __str__(self) -> str:
-        return f"{self.origin}\n{self.size}\n{_text(self.root)}\n"
+        return f"{self.origin}\n{self.size}\n{_encode_base64(self.root)}\n"
 
 
-def checkpoint_of(text: str) -> Checkpoint:
+def parse_checkpoint(text: str) -> Checkpoint:
     """Parses a checkpoint from its three lines: tree name, size and root hash. Raises NoteError."""
     lines = text.split("\n")
-    root = _bytes(lines[2]) if len(lines) > 2 else b""
+    root = _decode_base64(lines[2]) if len(lines) > 2 else b""
     if len(lines) != 4 or lines[3] or not lines[0] or not _SIZE.fullmatch(lines[1]) or len(root) != merkle.HASH_BYTES:
         raise NoteError("not a checkpoint; expected the lines origin, size and root")
     return Checkpoint(lines[0], int(lines[1]), root)
 
 
-def several(text: str) -> list[str]:
+def split_checkpoints(text: str) -> list[str]:
     """Splits a text that contains several signed checkpoints into one string for each. Raises NoteError."""
     if _NOTE.sub("", text).strip():
         raise NoteError("expected only signed notes, found other text between them")
     return _NOTE.findall(text)
 
 
-def _text(data: bytes) -> str:
+def _encode_base64(data: bytes) -> str:
     return base64.b64encode(data).decode()
 
 
-def _bytes(text: str) -> bytes:
+def _decode_base64(text: str) -> bytes:
     """Decodes base64. Returns an empty result for invalid or non-canonical input."""
     try:
         data = base64.b64decode(text, validate=True)
     except (binascii.Error, ValueError):
         return b""
-    return data if _text(data) == text else b""
+    return data if _encode_base64(data) == text else b""
 
 
 PURPOSE = "audit checkpoints 1"
@@ -185,26 +182,26 @@ class RootKey(Protocol):
         """Derives the 32-byte key for a purpose."""
 
 
-class Saved(NamedTuple):
+class VerifiedCheckpoint(NamedTuple):
     """A checkpoint whose signature was verified."""
 
     chain: str
     checkpoint: Checkpoint
 
 
-class Checked(NamedTuple):
+class VerificationReport(NamedTuple):
     """Result of verifying the audit trail: the problems, and how many entries match signed checkpoints."""
 
     problems: tuple[Problem, ...]
     covered: dict[str, int]
 
 
-def signer(root: RootKey) -> Signer:
+def derive_signer(root: RootKey) -> Signer:
     """Returns the signer of checkpoints. Its key is derived from the root key for this purpose only."""
     return Signer(f"sixfold.audit/{root.id}", root.derive(PURPOSE))
 
 
-def origin(name: str, chain: str) -> str:
+def format_origin(name: str, chain: str) -> str:
     """Returns the name of a Merkle tree, which is the first line of its checkpoints.
 
     `name` is the signer's name. `chain` names the topic partition whose audit entries are in the tree.
@@ -212,87 +209,89 @@ def origin(name: str, chain: str) -> str:
     return f"{name}/{chain}"
 
 
-def signed(by: Signer, chain: str, tree: merkle.Frontier) -> str:
+def sign(signer: Signer, chain: str, tree: merkle.Frontier) -> str:
     """Returns a signed checkpoint with the size and root hash of `tree`.
 
     `chain` names the topic partition whose audit entries are in the tree.
     """
-    return by.sign(str(Checkpoint(origin(by.verifier.name, chain), tree.size, tree.root)))
+    return signer.sign(str(Checkpoint(format_origin(signer.verifier.name, chain), tree.size, tree.root)))
 
 
-def open_checkpoint(note: str, verifiers: Sequence[Verifier]) -> Saved:
+def open_checkpoint(note: str, verifiers: Sequence[Verifier]) -> VerifiedCheckpoint:
     """Verifies and parses a checkpoint. Raises NoteError if none of `verifiers` signed it."""
-    text, by = open_note(note, verifiers)
-    found = checkpoint_of(text)
-    prefix = origin(by.name, "")
-    if not found.origin.startswith(prefix):
-        raise NoteError(f"{by.name} signed a checkpoint for {found.origin}, expected one for {prefix}…")
-    return Saved(found.origin.removeprefix(prefix), found)
+    text, verifier = open_note(note, verifiers)
+    checkpoint = parse_checkpoint(text)
+    prefix = format_origin(verifier.name, "")
+    if not checkpoint.origin.startswith(prefix):
+        raise NoteError(f"{verifier.name} signed a checkpoint for {checkpoint.origin}, expected one for {prefix}…")
+    return VerifiedCheckpoint(checkpoint.origin.removeprefix(prefix), checkpoint)
 
 
-def chains(entries: Iterable[AuditRecordAppended]) -> dict[str, list[AuditRecordAppended]]:
+def group_by_chain(entries: Iterable[AuditRecordAppended]) -> dict[str, list[AuditRecordAppended]]:
     """Groups audit entries by chain, which is the topic partition that they come from.
 
     Each chain has a Merkle tree. The index of an entry in its list is the index of its leaf.
     """
-    found: dict[str, list[AuditRecordAppended]] = {}
-    for each in entries:
-        found.setdefault(each.chain, []).append(each)
-    return found
+    by_chain: dict[str, list[AuditRecordAppended]] = {}
+    for entry in entries:
+        by_chain.setdefault(entry.chain, []).append(entry)
+    return by_chain
 
 
-def leaf(entry: AuditRecordAppended) -> bytes:
+def hash_leaf(entry: AuditRecordAppended) -> bytes:
     """Returns the hash of an audit entry as a leaf of the Merkle tree."""
     return merkle.leaf_hash(entry.record.encode())
 
 
 def check(
     entries: Iterable[AuditRecordAppended],
-    found: Iterable[AuditCheckpointed] | None,
+    events: Iterable[AuditCheckpointed] | None,
     verifiers: Sequence[Verifier],
-    saved: Sequence[Saved] = (),
-) -> Checked:
+    saved: Sequence[VerifiedCheckpoint] = (),
+) -> VerificationReport:
     """Verifies that audit entries match their signed checkpoints.
 
-    `found` has the checkpoints from the system's topic, or is None if they are not available. `saved` has checkpoints
+    `events` has the checkpoints from the system's topic, or is None if they are not available. `saved` has checkpoints
     that were stored outside of the system. The result lists the problems, each with its chain and an entry number.
     """
     problems: list[Problem] = []
     logged: dict[str, list[Checkpoint]] = {}
-    for each in found or ():
+    for event in events or ():
         try:
-            inside = open_checkpoint(each.note, verifiers)
-            if (inside.chain, inside.checkpoint.size) != (each.chain, each.size):
-                raise NoteError(f"it was signed for {inside.checkpoint.size} entries of {inside.chain}")
-            logged.setdefault(each.chain, []).append(inside.checkpoint)
+            verified = open_checkpoint(event.note, verifiers)
+            if (verified.chain, verified.checkpoint.size) != (event.chain, event.size):
+                raise NoteError(f"it was signed for {verified.checkpoint.size} entries of {verified.chain}")
+            logged.setdefault(event.chain, []).append(verified.checkpoint)
         except NoteError as error:
-            problems.append(Problem(each.chain, each.size, f"checkpoint of {each.size} entries: {error}"))
+            problems.append(Problem(event.chain, event.size, f"checkpoint of {event.size} entries: {error}"))
     covered: dict[str, int] = {}
-    held = chains(entries)
-    kept: dict[str, list[Checkpoint]] = {}
+    entries_by_chain = group_by_chain(entries)
+    saved_by_chain: dict[str, list[Checkpoint]] = {}
     for chain, checkpoint in saved:
-        kept.setdefault(chain, []).append(checkpoint)
-    for chain in sorted({*held, *logged, *kept}):
-        of_chain = held.get(chain, [])
+        saved_by_chain.setdefault(chain, []).append(checkpoint)
+    for chain in sorted({*entries_by_chain, *logged, *saved_by_chain}):
+        chain_entries = entries_by_chain.get(chain, [])
         problems += [
             Problem(chain, number, "changed: its fields differ from its record")
-            for number, each in enumerate(of_chain, 1)
-            if not is_consistent(each)
+            for number, entry in enumerate(chain_entries, 1)
+            if not is_consistent(entry)
         ]
-        newest = max((each.size for each in logged.get(chain, ())), default=0)
-        promised = max((each.size for each in kept.get(chain, ())), default=0)
-        if found is not None and newest < promised:
+        newest = max((checkpoint.size for checkpoint in logged.get(chain, ())), default=0)
+        saved_size = max((checkpoint.size for checkpoint in saved_by_chain.get(chain, ())), default=0)
+        if events is not None and newest < saved_size:
             problems.append(
                 Problem(
                     chain,
-                    promised,
-                    f"older: the newest checkpoint in the topic has {newest} entries, but the saved one has {promised}",
+                    saved_size,
+                    f"older: the newest checkpoint in the topic has {newest} entries, but the saved one has {saved_size}",
                 )
             )
-        good, wrong = _compare(chain, of_chain, [*logged.get(chain, ()), *kept.get(chain, ())])
-        covered[chain] = good
-        problems += [wrong] if wrong else []
-    return Checked(tuple(problems), covered)
+        matched_count, problem = _compare(
+            chain, chain_entries, [*logged.get(chain, ()), *saved_by_chain.get(chain, ())]
+        )
+        covered[chain] = matched_count
+        problems += [problem] if problem else []
+    return VerificationReport(tuple(problems), covered)
 
 
 def _compare(
@@ -302,22 +301,22 @@ def _compare(
 
     Returns how many entries match, and the first problem or None.
     """
-    tree, good = merkle.Frontier(), 0
-    for each in sorted(checkpoints, key=lambda checkpoint: checkpoint.size):
-        if each.size > len(entries):
-            return good, Problem(
+    tree, matched_count = merkle.Frontier(), 0
+    for checkpoint in sorted(checkpoints, key=lambda checkpoint: checkpoint.size):
+        if checkpoint.size > len(entries):
+            return matched_count, Problem(
                 chain,
                 len(entries) + 1,
-                f"missing: a checkpoint was signed for {each.size} entries, but the trail has {len(entries)}",
+                f"missing: a checkpoint was signed for {checkpoint.size} entries, but the trail has {len(entries)}",
             )
-        for entry in entries[tree.size : each.size]:
-            tree = tree.add(leaf(entry))
-        if tree.root != each.root:
-            first = min(good + 1, each.size)
-            return good, Problem(
+        for entry in entries[tree.size : checkpoint.size]:
+            tree = tree.add(hash_leaf(entry))
+        if tree.root != checkpoint.root:
+            first = min(matched_count + 1, checkpoint.size)
+            return matched_count, Problem(
                 chain,
                 first,
-                f"rewritten: entries {first} to {each.size} do not match a signed checkpoint",
+                f"rewritten: entries {first} to {checkpoint.size} do not match a signed checkpoint",
             )
-        good = each.size
-    return good, None
+        matched_count = checkpoint.size
+    return matched_count, None

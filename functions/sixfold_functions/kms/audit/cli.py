@@ -21,18 +21,18 @@ from sixfold_events import Event
 from sixfold_events.types.kms import AuditCheckpointed, AuditRecordAppended
 from sixfold_functions.kms.audit import entries, proofs
 from sixfold_functions.kms.audit.checkpoints import (
-    Checked,
     NoteError,
-    Saved,
+    VerificationReport,
+    VerifiedCheckpoint,
     Verifier,
     check,
-    checkpoint_of,
+    derive_signer,
     open_checkpoint,
-    several,
-    signer,
-    verifier_of,
+    parse_checkpoint,
+    parse_verifier,
+    split_checkpoints,
 )
-from sixfold_functions.kms.audit.entries import links_of
+from sixfold_functions.kms.audit.entries import unpack_entries
 from sixfold_functions.kms.topics import topics
 from sixfold_functions.root_key import root_key
 
@@ -42,11 +42,11 @@ KeyOption = Annotated[
     Path | None,
     typer.Option("--key", help="File with verifier keys (`sixfold audit key`). Default: this system's key."),
 ]
-LinksOption = Annotated[
+EntriesOption = Annotated[
     Path | None,
     typer.Option("--file", help="Read the entries from this file (`sixfold audit tail -n 1000000 --json`)."),
 ]
-NotesOption = Annotated[
+CheckpointsOption = Annotated[
     Path | None,
     typer.Option("--checkpoints", help="With --file: file with the checkpoints (`sixfold audit checkpoints --all`)."),
 ]
@@ -57,7 +57,7 @@ SavedOption = Annotated[
 WAIT_S = 90.0
 """Timeout of `--wait`. A checkpoint is signed a minute after the first call that it includes; the rest is a reserve for
 a busy machine."""
-LOOK_S = 5.0
+POLL_INTERVAL_S = 5.0
 
 
 def key(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
@@ -69,16 +69,16 @@ def key(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
     """
 
     async def run() -> Verifier:
-        return signer(root_key.open_root(base.settings(ctx).data_dir)).verifier
+        return derive_signer(root_key.open_root(base.settings(ctx).data_dir)).verifier
 
-    found = base.run(run())
-    data = {"name": found.name, "key_hash": found.key_hash.hex(), "key": str(found)}
-    _print(str(found) + "\n") if not as_json else output.line(data)
+    verifier = base.run(run())
+    data = {"name": verifier.name, "key_hash": verifier.key_hash.hex(), "key": str(verifier)}
+    _print(str(verifier) + "\n") if not as_json else output.print_json(data)
 
 
 def checkpoints(
     ctx: typer.Context,
-    every: Annotated[
+    show_all: Annotated[
         bool, typer.Option("--all", help="Print all checkpoints, not only the newest of each chain.")
     ] = False,
     wait: Annotated[
@@ -92,42 +92,42 @@ def checkpoints(
 
     Example:  sixfold audit checkpoints --wait > saved.txt
     """
-    found = base.run(_wait_for_checkpoints(ctx) if wait else from_log(ctx)).checkpoints
+    events = base.run(_wait_for_checkpoints(ctx) if wait else read_trail(ctx)).checkpoints
     newest: dict[str, AuditCheckpointed] = {}
-    for each in found:
-        newest[each.chain] = max(newest.get(each.chain, each), each, key=lambda one: one.size)
-    chosen = found if every else list(newest.values())
+    for event in events:
+        newest[event.chain] = max(newest.get(event.chain, event), event, key=lambda candidate: candidate.size)
+    selected = events if show_all else list(newest.values())
     if as_json:
-        output.line(chosen)
+        output.print_json(selected)
         return
-    if not chosen:
+    if not selected:
         output.errors.print("There is no checkpoint yet. One is signed a minute after a call.", markup=False)
-    _print("\n".join(each.note for each in chosen))
+    _print("\n".join(event.note for event in selected))
 
 
 async def _wait_for_checkpoints(ctx: typer.Context) -> Trail:
     """Waits until signed checkpoints include all current entries. Returns the audit trail. Raises SixfoldError."""
-    wanted = _sizes(await from_log(ctx))
+    target_sizes = _count_entries(await read_trail(ctx))
     clock = clocks.SystemClock()
     deadline = clock.monotonic() + WAIT_S
     async with base.process(ctx):  # it fails if no function can sign a checkpoint
         with Wait("waiting up to a minute for the next checkpoint", needs="functions"):
             while True:
-                trail = await from_log(ctx)
-                signed = dict.fromkeys(wanted, 0)
-                for each in trail.checkpoints:
-                    signed[each.chain] = max(signed.get(each.chain, 0), each.size)
-                if all(signed[chain] >= size for chain, size in wanted.items()):
+                trail = await read_trail(ctx)
+                signed = dict.fromkeys(target_sizes, 0)
+                for event in trail.checkpoints:
+                    signed[event.chain] = max(signed.get(event.chain, 0), event.size)
+                if all(signed[chain] >= size for chain, size in target_sizes.items()):
                     return trail
                 if clock.monotonic() > deadline:
                     raise errors.SixfoldError(
                         f"no checkpoint includes the calls of {WAIT_S:g} s ago; check that `sixfold status` shows no errors, and "
                         "that the root key is unsealed (`sixfold kms status`)"
                     )
-                await clock.sleep(LOOK_S)
+                await clock.sleep(POLL_INTERVAL_S)
 
 
-def _sizes(trail: Trail) -> dict[str, int]:
+def _count_entries(trail: Trail) -> dict[str, int]:
     """Returns the number of audit entries for each topic partition that they come from."""
     return dict(collections.Counter(entry.chain for entry in trail.entries))
 
@@ -141,8 +141,8 @@ def prove(
         ),
     ] = "",
     key: KeyOption = None,
-    file: LinksOption = None,
-    checkpoints: NotesOption = None,
+    file: EntriesOption = None,
+    checkpoints: CheckpointsOption = None,
     from_checkpoint: SavedOption = None,
 ) -> None:
     """Print a proof (JSON) that a call is in the audit trail.
@@ -154,33 +154,35 @@ def prove(
     """
 
     async def run() -> proofs.Proof:
-        verifiers = needed_keys(ctx, key)
-        saved = saved_checkpoints(from_checkpoint, verifiers)
+        verifiers = load_verifiers(ctx, key)
+        saved = load_saved_checkpoints(from_checkpoint, verifiers)
         if file:
-            entries, signed = from_files(file), saved_checkpoints(checkpoints, verifiers)
+            entries, signed = read_entries(file), load_saved_checkpoints(checkpoints, verifiers)
             if not signed:
                 raise errors.UsageError("--file needs --checkpoints, because a proof contains a signed checkpoint")
         else:
-            trail = await from_log(ctx)
-            entries, signed = trail.entries, _with_valid_signature(trail.checkpoints, verifiers)
+            trail = await read_trail(ctx)
+            entries, signed = trail.entries, _filter_verified(trail.checkpoints, verifiers)
         try:
-            wanted = event_id or proofs.newest(entries, signed)
-            return proofs.make(entries, wanted, signed, [each for _, each in saved])
+            target_id = event_id or proofs.find_newest_event_id(entries, signed)
+            return proofs.create(entries, target_id, signed, [checkpoint for _, checkpoint in saved])
         except proofs.ProofError as error:
             raise errors.SixfoldError(str(error)) from error
 
-    output.line(base.run(run()))
+    output.print_json(base.run(run()))
 
 
-def _with_valid_signature(found: list[AuditCheckpointed], verifiers: tuple[Verifier, ...]) -> list[tuple[str, Saved]]:
+def _filter_verified(
+    events: list[AuditCheckpointed], verifiers: tuple[Verifier, ...]
+) -> list[tuple[str, VerifiedCheckpoint]]:
     """Returns the checkpoints that have a valid signature. Skips the others, which the command `verify` reports."""
-    good = []
-    for each in found:
+    verified = []
+    for event in events:
         try:
-            good.append((each.note, open_checkpoint(each.note, verifiers)))
+            verified.append((event.note, open_checkpoint(event.note, verifiers)))
         except NoteError:
             continue
-    return good
+    return verified
 
 
 def _print(text: str) -> None:
@@ -213,7 +215,7 @@ def tail(
         entries = collections.deque[AuditRecordAppended](maxlen=limit)
         async with base.process(ctx) as process:
             await process.require_bus().create_topics(topics)
-            follower = process.follower(LINKS, lambda event: entries.extend(links_of(event)))
+            follower = process.topic_view(AUDIT_TOPIC, lambda event: entries.extend(unpack_entries(event)))
             try:
                 await follower.catch_up()
                 entries = collections.deque(entries)  # the limit does not apply to new records
@@ -237,8 +239,8 @@ def tail(
 @app.command()
 def verify(
     ctx: typer.Context,
-    file: LinksOption = None,
-    checkpoints: NotesOption = None,
+    file: EntriesOption = None,
+    checkpoints: CheckpointsOption = None,
     key: KeyOption = None,
     from_checkpoint: SavedOption = None,
     proof: Annotated[Path | None, typer.Option(help="Check only this proof (`sixfold audit prove`).")] = None,
@@ -254,7 +256,7 @@ def verify(
         _verify_proof(ctx, proof, key, from_checkpoint, as_json=as_json)
         return
 
-    async def run() -> tuple[int, Checked]:
+    async def run() -> tuple[int, VerificationReport]:
         if checkpoints and not file:
             raise errors.UsageError(
                 "--checkpoints can only be used with --file; otherwise the checkpoints are read from the system"
@@ -263,35 +265,37 @@ def verify(
             raise errors.UsageError(
                 "--file needs --checkpoints or --from-checkpoint, because changes are detected with checkpoints"
             )
-        verifiers = needed_keys(ctx, key)
-        saved = [each for _, each in saved_checkpoints(from_checkpoint, verifiers)]
+        verifiers = load_verifiers(ctx, key)
+        saved = [checkpoint for _, checkpoint in load_saved_checkpoints(from_checkpoint, verifiers)]
         logged: list[AuditCheckpointed] | None = None
         if file is None:
-            entries, logged = await from_log(ctx)
+            entries, logged = await read_trail(ctx)
         else:
-            entries, logged = from_files(file), checkpoints_from(checkpoints) if checkpoints else None
-        shown = with_progress(entries, "checking the entries")
-        return len(entries), check(shown, logged, verifiers, saved)
+            entries, logged = read_entries(file), read_checkpoints(checkpoints) if checkpoints else None
+        tracked_entries = with_progress(entries, "checking the entries")
+        return len(entries), check(tracked_entries, logged, verifiers, saved)
 
-    count, found = base.run(run())
+    count, report = base.run(run())
     data = {
         "entries": count,
-        "covered": found.covered,
-        "problems": [{"chain": each.chain, "seq": each.seq, "message": each.message} for each in found.problems],
+        "covered": report.covered,
+        "problems": [
+            {"chain": problem.chain, "seq": problem.seq, "message": problem.message} for problem in report.problems
+        ],
     }
-    output.show(data, as_json=as_json, render=lambda: _lines(count, found))
-    if found.problems:
+    output.show(data, as_json=as_json, render=lambda: _format_report(count, report))
+    if report.problems:
         raise typer.Exit(1)
 
 
 def _verify_proof(
     ctx: typer.Context, path: Path, key: Path | None, from_checkpoint: Path | None, *, as_json: bool
 ) -> None:
-    async def run() -> tuple[dict[str, Any], Saved]:
-        verifiers = needed_keys(ctx, key)
-        saved = [each for _, each in saved_checkpoints(from_checkpoint, verifiers)]
+    async def run() -> tuple[dict[str, Any], VerifiedCheckpoint]:
+        verifiers = load_verifiers(ctx, key)
+        saved = [checkpoint for _, checkpoint in load_saved_checkpoints(from_checkpoint, verifiers)]
         try:
-            return proofs.check(proofs.read(_read(path)), verifiers, saved)
+            return proofs.check(proofs.parse(_read(path)), verifiers, saved)
         except proofs.ProofError as error:
             raise errors.SixfoldError(f"{path} is not a valid proof: {error}") from error
 
@@ -301,28 +305,30 @@ def _verify_proof(
         f"Proved: {record.get('eventName')} at {record.get('eventTime')}, event {record.get('eventID')}, is included in "
         f"a signed checkpoint with {signed.checkpoint.size} entries of {signed.chain}."
     )
-    output.show(data, as_json=as_json, render=lambda: output.literal(text))
+    output.show(data, as_json=as_json, render=lambda: output.escape_markup(text))
 
 
-def _lines(count: int, found: Checked) -> str:
-    lines = [escape(f"{each.chain}, entry {each.seq}: {each.message}") for each in found.problems]
+def _format_report(count: int, report: VerificationReport) -> str:
+    lines = [escape(f"{problem.chain}, entry {problem.seq}: {problem.message}") for problem in report.problems]
     if lines:
         lines.insert(0, f"{len(lines)} problems in {count} entries:")
-    lines.append(f"{sum(found.covered.values())} of {count} entries match signed checkpoints.")
+    lines.append(f"{sum(report.covered.values())} of {count} entries match signed checkpoints.")
     return "\n".join(lines)
 
 
 def _print_entry(entry: AuditRecordAppended, *, as_json: bool) -> None:
     if as_json:
-        output.line(entry)
+        output.print_json(entry)
         return
     record: dict[str, Any] = json.loads(entry.record)
     identity = record.get("userIdentity", {})
-    who = identity.get("arn") or identity.get("principalId") or identity.get("accessKeyId") or identity.get("type", "")
-    keys = ", ".join(str(each.get("ARN", "")) for each in record.get("resources", ()))
-    outcome = f"refused: {entry.error_code}" if entry.error_code else "allowed"
+    caller = (
+        identity.get("arn") or identity.get("principalId") or identity.get("accessKeyId") or identity.get("type", "")
+    )
+    keys = ", ".join(str(resource.get("ARN", "")) for resource in record.get("resources", ()))
+    outcome = f"rejected: {entry.error_code}" if entry.error_code else "allowed"
     output.console.print(
-        output.plain(f"{record.get('eventTime', '')}  {entry.event_name}  {outcome}  {who}  {keys}"),
+        output.escape_control(f"{record.get('eventTime', '')}  {entry.event_name}  {outcome}  {caller}  {keys}"),
         markup=False,
         highlight=False,
         soft_wrap=True,
@@ -336,8 +342,8 @@ app.command()(prove)
 
 # Reading entries, checkpoints and verifier keys, from topics or files.
 
-LINKS, CHECKPOINTS = "kms.audit", "kms.audit.checkpoints"
-LONG = 20_000
+AUDIT_TOPIC, CHECKPOINTS_TOPIC = "kms.audit", "kms.audit.checkpoints"
+PROGRESS_ENTRIES_MIN = 20_000
 """Number of entries from which a progress bar is shown; verifying them takes about a second."""
 
 
@@ -348,26 +354,26 @@ class Trail(NamedTuple):
     checkpoints: list[AuditCheckpointed]
 
 
-def with_progress(entries: Sequence[AuditRecordAppended], what: str) -> Iterable[AuditRecordAppended]:
+def with_progress(entries: Sequence[AuditRecordAppended], description: str) -> Iterable[AuditRecordAppended]:
     """Yields the entries and shows a progress bar on a terminal if there are many."""
-    disabled = len(entries) < LONG or not output.errors.is_terminal
-    return progress.track(entries, what, console=output.errors, transient=True, disable=disabled)
+    disabled = len(entries) < PROGRESS_ENTRIES_MIN or not output.errors.is_terminal
+    return progress.track(entries, description, console=output.errors, transient=True, disable=disabled)
 
 
-async def from_log(ctx: typer.Context) -> Trail:
+async def read_trail(ctx: typer.Context) -> Trail:
     """Reads the audit entries and checkpoints from their topics, up to the current end."""
     trail = Trail([], [])
 
-    def take(event: Event) -> None:
-        trail.entries.extend(entries.links_of(event))
+    def on_event(event: Event) -> None:
+        trail.entries.extend(entries.unpack_entries(event))
         if isinstance(event, AuditCheckpointed):
             trail.checkpoints.append(event)
 
     async with base.process(ctx) as process:
         await process.require_bus().create_topics(topics)
         # Read the checkpoints first: the entries that they include are then certainly in the other topic.
-        for topic in (CHECKPOINTS, LINKS):
-            follower = process.follower(topic, take)
+        for topic in (CHECKPOINTS_TOPIC, AUDIT_TOPIC):
+            follower = process.topic_view(topic, on_event)
             try:
                 await follower.catch_up()
             finally:
@@ -375,63 +381,63 @@ async def from_log(ctx: typer.Context) -> Trail:
     return trail
 
 
-def from_files(path: Path) -> list[AuditRecordAppended]:
+def read_entries(path: Path) -> list[AuditRecordAppended]:
     """Reads a file with the output of `sixfold audit tail --json`. Raises UsageError."""
-    found = []
+    audit_entries = []
     for number, line in enumerate(_read(path).splitlines(), 1):
         try:
-            found.append(entries.parse(line))
-        except entries.NoLinkError as error:
+            audit_entries.append(entries.parse(line))
+        except entries.InvalidAuditEntryError as error:
             raise errors.UsageError(f"{path}, line {number}: {error}") from error
-    return found
+    return audit_entries
 
 
-def checkpoints_from(path: Path) -> list[AuditCheckpointed]:
+def read_checkpoints(path: Path) -> list[AuditCheckpointed]:
     """Reads a file with the output of `sixfold audit checkpoints`. Raises UsageError.
 
     Does not verify the signatures.
     """
-    found = []
+    events = []
     try:
-        for note in several(_read_text(path)):
-            said = checkpoint_of(note.rpartition("\n\n")[0] + "\n")
-            chain = said.origin.rpartition("/")[2]
-            found.append(AuditCheckpointed(chain=chain, size=said.size, note=note, signed_at_ms=0))
+        for note in split_checkpoints(_read_text(path)):
+            checkpoint = parse_checkpoint(note.rpartition("\n\n")[0] + "\n")
+            chain = checkpoint.origin.rpartition("/")[2]
+            events.append(AuditCheckpointed(chain=chain, size=checkpoint.size, note=note, signed_at_ms=0))
     except NoteError as error:
         raise errors.UsageError(f"{path}: {error}") from error
-    return found
+    return events
 
 
-def needed_keys(ctx: typer.Context, path: Path | None) -> tuple[Verifier, ...]:
+def load_verifiers(ctx: typer.Context, path: Path | None) -> tuple[Verifier, ...]:
     """Reads verifier keys from a file, one per line. Raises UsageError.
 
     Without a file, returns the key of this system.
     """
     if path is None:
         try:
-            return (signer(root_key.open_root(base.settings(ctx).data_dir)).verifier,)
+            return (derive_signer(root_key.open_root(base.settings(ctx).data_dir)).verifier,)
         except root_key.RootKeyError as error:
             raise errors.UsageError(f"there is no verifier key: {error}; specify a file with --key") from error
     try:
-        found = tuple(verifier_of(line) for line in _read_text(path).splitlines() if line.strip())
+        verifiers = tuple(parse_verifier(line) for line in _read_text(path).splitlines() if line.strip())
     except NoteError as error:
         raise errors.UsageError(f"{path}: {error}") from error
-    if not found:
+    if not verifiers:
         raise errors.UsageError(f"{path} contains no verifier key; create it with `sixfold audit key`")
-    return found
+    return verifiers
 
 
-def saved_checkpoints(path: Path | None, verifiers: tuple[Verifier, ...]) -> list[tuple[str, Saved]]:
+def load_saved_checkpoints(path: Path | None, verifiers: tuple[Verifier, ...]) -> list[tuple[str, VerifiedCheckpoint]]:
     """Reads and verifies the checkpoints in a file. Returns (signed text, content) for each. Raises UsageError."""
     if path is None:
         return []
     try:
-        found = [(note, open_checkpoint(note, verifiers)) for note in several(_read_text(path))]
+        verified = [(note, open_checkpoint(note, verifiers)) for note in split_checkpoints(_read_text(path))]
     except NoteError as error:
         raise errors.UsageError(f"{path}: {error}") from error
-    if not found:
+    if not verified:
         raise errors.UsageError(f"{path} contains no checkpoint; create it with `sixfold audit checkpoints`")
-    return found
+    return verified
 
 
 def _read(path: Path) -> bytes:

@@ -53,7 +53,7 @@ class Frontier(NamedTuple):
         return root
 
 
-def root(leaves: Sequence[bytes]) -> bytes:
+def compute_root(leaves: Sequence[bytes]) -> bytes:
     """Returns the root of the tree with these leaf hashes."""
     frontier = Frontier()
     for leaf in leaves:
@@ -61,7 +61,7 @@ def root(leaves: Sequence[bytes]) -> bytes:
     return frontier.root
 
 
-def inclusion(leaves: Sequence[bytes], index: int) -> list[bytes]:
+def prove_inclusion(leaves: Sequence[bytes], index: int) -> list[bytes]:
     """Returns the proof that leaf `index` is in the tree, starting with its sibling. Raises IndexError."""
     if not 0 <= index < len(leaves):
         raise IndexError(f"leaf {index} does not exist; the tree has leaves 0 to {len(leaves) - 1}")
@@ -69,33 +69,33 @@ def inclusion(leaves: Sequence[bytes], index: int) -> list[bytes]:
     while len(leaves) > 1:
         split = _split(len(leaves))
         if index < split:
-            proof.append(root(leaves[split:]))
+            proof.append(compute_root(leaves[split:]))
             leaves = leaves[:split]
         else:
-            proof.append(root(leaves[:split]))
+            proof.append(compute_root(leaves[:split]))
             leaves, index = leaves[split:], index - split
     return proof[::-1]
 
 
-def included(leaf: bytes, index: int, size: int, proof: Sequence[bytes], expected: bytes) -> bool:
+def verify_inclusion(leaf: bytes, index: int, size: int, proof: Sequence[bytes], expected: bytes) -> bool:
     """Returns whether `proof` shows that `leaf` is at `index` in the tree with `size` leaves and root `expected`."""
     if not 0 <= index < size:
         return False
-    at, last, found = index, size - 1, leaf
+    position, last, computed = index, size - 1, leaf
     for sibling in proof:
         if last == 0:
             return False
-        if at & 1 or at == last:
-            found = node_hash(sibling, found)
-            while not at & 1 and at:
-                at, last = at >> 1, last >> 1
+        if position & 1 or position == last:
+            computed = node_hash(sibling, computed)
+            while not position & 1 and position:
+                position, last = position >> 1, last >> 1
         else:
-            found = node_hash(found, sibling)
-        at, last = at >> 1, last >> 1
-    return last == 0 and found == expected
+            computed = node_hash(computed, sibling)
+        position, last = position >> 1, last >> 1
+    return last == 0 and computed == expected
 
 
-def consistency(leaves: Sequence[bytes], first: int) -> list[bytes]:
+def prove_consistency(leaves: Sequence[bytes], first: int) -> list[bytes]:
     """Returns the consistency proof (RFC 6962) that this tree only added leaves to an older tree.
 
     `first` is the number of leaves of the older tree. Raises IndexError.
@@ -103,23 +103,23 @@ def consistency(leaves: Sequence[bytes], first: int) -> list[bytes]:
     if not 0 < first <= len(leaves):
         raise IndexError(f"expected a smaller tree with 1 to {len(leaves)} leaves, found {first}")
     proof: list[bytes] = []
-    whole = True
+    is_complete_subtree = True
     """Flag `b` of SUBPROOF in RFC 6962: whether the remaining subtree is the whole smaller tree. The verifier already
     knows the root of that tree."""
     while first < len(leaves):
         split = _split(len(leaves))
         if first <= split:
-            proof.append(root(leaves[split:]))
+            proof.append(compute_root(leaves[split:]))
             leaves = leaves[:split]
         else:
-            proof.append(root(leaves[:split]))
-            leaves, first, whole = leaves[split:], first - split, False
-    if not whole:
-        proof.append(root(leaves))
+            proof.append(compute_root(leaves[:split]))
+            leaves, first, is_complete_subtree = leaves[split:], first - split, False
+    if not is_complete_subtree:
+        proof.append(compute_root(leaves))
     return proof[::-1]
 
 
-def consistent(first: int, first_root: bytes, second: int, second_root: bytes, proof: Sequence[bytes]) -> bool:
+def verify_consistency(first: int, first_root: bytes, second: int, second_root: bytes, proof: Sequence[bytes]) -> bool:
     """Verifies that the tree with `first` leaves is a prefix of the tree with `second` leaves."""
     if not 0 < first <= second:
         return False
@@ -130,20 +130,20 @@ def consistent(first: int, first_root: bytes, second: int, second_root: bytes, p
         path.insert(0, first_root)
     if not path:
         return False
-    at, last = first - 1, second - 1
-    while at & 1:
-        at, last = at >> 1, last >> 1
+    position, last = first - 1, second - 1
+    while position & 1:
+        position, last = position >> 1, last >> 1
     old = new = path[0]
-    for each in path[1:]:
+    for sibling in path[1:]:
         if last == 0:
             return False
-        if at & 1 or at == last:
-            old, new = node_hash(each, old), node_hash(each, new)
-            while not at & 1 and at:
-                at, last = at >> 1, last >> 1
+        if position & 1 or position == last:
+            old, new = node_hash(sibling, old), node_hash(sibling, new)
+            while not position & 1 and position:
+                position, last = position >> 1, last >> 1
         else:
-            new = node_hash(new, each)
-        at, last = at >> 1, last >> 1
+            new = node_hash(new, sibling)
+        position, last = position >> 1, last >> 1
     return last == 0 and old == first_root and new == second_root
 
 

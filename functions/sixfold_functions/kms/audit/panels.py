@@ -15,10 +15,10 @@ from sixfold_functions.kms.audit import entries
 
 ENTRIES_MAX = 200
 _TOPIC = "kms.audit"
-_TABS = {"": "All calls", "refused": "Refused calls"}
+_TABS = {"": "All calls", "rejected": "Rejected calls"}
 
 
-def _row(record: str) -> Sequence[Cell]:
+def _build_row(record: str) -> Sequence[Cell]:
     call = json.loads(record)
     caller, error = call.get("userIdentity", {}), call.get("errorCode")
     return (
@@ -31,14 +31,14 @@ def _row(record: str) -> Sequence[Cell]:
 
 
 async def _show(view: View) -> Page:
-    process, only_refused = view.process, view.query.get("tab") == "refused"
-    partitions = records.partitions_of(await process.require_bus().topics(), [_TOPIC])
+    process, only_rejected = view.process, view.query.get("tab") == "rejected"
+    partitions = records.list_partitions(await process.require_bus().topics(), [_TOPIC])
     rows: list[Sequence[Cell]] = []
-    for record in await records.newest(process, partitions):
+    for record in await records.read_newest(process, partitions):
         with contextlib.suppress(DecodeError, ValueError, KeyError):  # `sixfold audit verify` reports damaged entries
-            found = entries.links_of(process.registry.decode(record.value, record.headers))[::-1]
-            wanted = [each for each in found if each.error_code or not only_refused]
-            rows += [_row(each.record) for each in wanted[: ENTRIES_MAX - len(rows)]]
+            audit_entries = entries.unpack_entries(process.registry.decode(record.value, record.headers))[::-1]
+            matching = [entry for entry in audit_entries if entry.error_code or not only_rejected]
+            rows += [_build_row(entry.record) for entry in matching[: ENTRIES_MAX - len(rows)]]
     table = Table("", ("Time", "Call", "Caller", "Result", "Record"), rows, "None among the newest calls.")
     note = Note(
         ["These are the newest calls. Check the whole trail and its signatures with", Code("sixfold audit verify")]

@@ -25,7 +25,7 @@ class ProofError(ValueError):
     """A proof cannot be created, or it is invalid."""
 
 
-class Since(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class ConsistencyProof(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Proof that a Merkle tree only added leaves to an older tree, which had `size` leaves."""
 
     size: int
@@ -45,62 +45,76 @@ class Proof(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     """Inclusion proof of RFC 6962, base64."""
     checkpoint: str
     """The signed note of the tree's root."""
-    since: Since | None = None
+    since: ConsistencyProof | None = None
     """Refers to the newest saved checkpoint."""
-    earlier: list[Since] | msgspec.UnsetType = msgspec.UNSET
+    earlier: list[ConsistencyProof] | msgspec.UnsetType = msgspec.UNSET
     """Refers to the other saved checkpoints of the chain, if there are any."""
 
 
-def make(
+def create(
     entries: Sequence[AuditRecordAppended],
     event_id: str,
-    signed: Sequence[tuple[str, checkpoints.Saved]],
-    since: Sequence[checkpoints.Saved] = (),
+    signed: Sequence[tuple[str, checkpoints.VerifiedCheckpoint]],
+    since: Sequence[checkpoints.VerifiedCheckpoint] = (),
 ) -> Proof:
     """Creates the proof that the entry with `event_id` is in the audit trail. Raises ProofError.
 
     `signed` has the available checkpoints, each as (signed text, parsed content). If `since` has older checkpoints, the
     proof also shows that entries were only added since each of them.
     """
-    found = next(
-        (each for each in entries if event_id in each.record and _record(each.record)["eventID"] == event_id), None
+    target = next(
+        (entry for entry in entries if event_id in entry.record and _parse_record(entry.record)["eventID"] == event_id),
+        None,
     )
-    if found is None:
+    if target is None:
         raise ProofError(f"no entry has the eventID {event_id[:80]!r}; find it with `sixfold audit tail --json`")
-    chain = checkpoints.chains(entries)[found.chain]
-    index = chain.index(found)
-    fitting = [
-        each for each in signed if each[1].chain == found.chain and index < each[1].checkpoint.size <= len(chain)
+    chain = checkpoints.group_by_chain(entries)[target.chain]
+    index = chain.index(target)
+    candidates = [
+        candidate
+        for candidate in signed
+        if candidate[1].chain == target.chain and index < candidate[1].checkpoint.size <= len(chain)
     ]
-    if not fitting:
-        raise ProofError(f"no checkpoint includes entry {index + 1} of {found.chain} yet; try again in a minute")
-    note, newest = max(fitting, key=lambda each: each[1].checkpoint.size)
+    if not candidates:
+        raise ProofError(f"no checkpoint includes entry {index + 1} of {target.chain} yet; try again in a minute")
+    note, newest = max(candidates, key=lambda candidate: candidate[1].checkpoint.size)
     size = newest.checkpoint.size
-    leaves = [checkpoints.leaf(each) for each in chain[:size]]
-    if merkle.root(leaves) != newest.checkpoint.root:
-        raise ProofError(f"the entries of {found.chain} do not match the signed checkpoint; see `sixfold audit verify`")
-    older = {each.checkpoint.size for each in since if each.chain == found.chain and 0 < each.checkpoint.size <= size}
+    leaves = [checkpoints.hash_leaf(entry) for entry in chain[:size]]
+    if merkle.compute_root(leaves) != newest.checkpoint.root:
+        raise ProofError(
+            f"the entries of {target.chain} do not match the signed checkpoint; see `sixfold audit verify`"
+        )
+    older = {
+        verified.checkpoint.size
+        for verified in since
+        if verified.chain == target.chain and 0 < verified.checkpoint.size <= size
+    }
     if since and not older:
-        raise ProofError(f"there is no saved checkpoint of {found.chain} with at most {size} entries")
-    paths = [Since(size=each, path=_texts(merkle.consistency(leaves, each))) for each in sorted(older)]
+        raise ProofError(f"there is no saved checkpoint of {target.chain} with at most {size} entries")
+    paths = [
+        ConsistencyProof(size=older_size, path=_encode_hashes(merkle.prove_consistency(leaves, older_size)))
+        for older_size in sorted(older)
+    ]
     return Proof(
-        record=found.record,
+        record=target.record,
         index=index,
-        path=_texts(merkle.inclusion(leaves, index)),
+        path=_encode_hashes(merkle.prove_inclusion(leaves, index)),
         checkpoint=note,
         since=paths[-1] if paths else None,
         earlier=paths[:-1] or msgspec.UNSET,
     )
 
 
-def newest(entries: Sequence[AuditRecordAppended], signed: Sequence[tuple[str, checkpoints.Saved]]) -> str:
+def find_newest_event_id(
+    entries: Sequence[AuditRecordAppended], signed: Sequence[tuple[str, checkpoints.VerifiedCheckpoint]]
+) -> str:
     """Returns the eventID of the newest audit entry that a signed checkpoint includes. Raises ProofError."""
     covered: dict[str, int] = {}
-    for _, each in signed:
-        covered[each.chain] = max(covered.get(each.chain, 0), each.checkpoint.size)
-    chains = checkpoints.chains(entries)
+    for _, verified in signed:
+        covered[verified.chain] = max(covered.get(verified.chain, 0), verified.checkpoint.size)
+    chains = checkpoints.group_by_chain(entries)
     last = [
-        _record(chains[name][size - 1].record)
+        _parse_record(chains[name][size - 1].record)
         for name, size in covered.items()
         if 0 < size <= len(chains.get(name, ()))
     ]
@@ -109,7 +123,7 @@ def newest(entries: Sequence[AuditRecordAppended], signed: Sequence[tuple[str, c
     return str(max(last, key=lambda record: str(record["eventTime"]))["eventID"])
 
 
-def read(data: bytes) -> Proof:
+def parse(data: bytes) -> Proof:
     """Parses a proof in JSON. Raises ProofError."""
     try:
         return msgspec.json.decode(data, type=Proof)
@@ -118,8 +132,8 @@ def read(data: bytes) -> Proof:
 
 
 def check(
-    proof: Proof, verifiers: Sequence[checkpoints.Verifier], saved: Sequence[checkpoints.Saved] = ()
-) -> tuple[dict[str, Any], checkpoints.Saved]:
+    proof: Proof, verifiers: Sequence[checkpoints.Verifier], saved: Sequence[checkpoints.VerifiedCheckpoint] = ()
+) -> tuple[dict[str, Any], checkpoints.VerifiedCheckpoint]:
     """Verifies a proof that a record is in the audit trail. Raises ProofError if the proof is invalid.
 
     Returns the record, and the checkpoint that includes the record. `saved` may have checkpoints that were saved
@@ -129,45 +143,51 @@ def check(
         signed = checkpoints.open_checkpoint(proof.checkpoint, verifiers)
     except checkpoints.NoteError as error:
         raise ProofError(f"its checkpoint: {error}") from error
-    record, tree = _record(proof.record), signed.checkpoint
+    record, tree = _parse_record(proof.record), signed.checkpoint
     leaf = merkle.leaf_hash(proof.record.encode("utf-8", "surrogatepass"))
-    if not merkle.included(leaf, proof.index, tree.size, _hashes(proof.path), tree.root):
+    if not merkle.verify_inclusion(leaf, proof.index, tree.size, _decode_hashes(proof.path), tree.root):
         raise ProofError(f"its path does not match the record and the checkpoint with {tree.size} entries")
-    older = [each.checkpoint for each in saved if each.chain == signed.chain]
+    older = [verified.checkpoint for verified in saved if verified.chain == signed.chain]
     if saved and not older:
         raise ProofError(f"there is no saved checkpoint of {signed.chain}")
-    paths = {each.size: each.path for each in (*(proof.earlier or ()), proof.since) if each is not None}
-    for each in older:
-        if each.size not in paths:
+    paths = {
+        consistency.size: consistency.path
+        for consistency in (*(proof.earlier or ()), proof.since)
+        if consistency is not None
+    }
+    for checkpoint in older:
+        if checkpoint.size not in paths:
             raise ProofError(
-                f"it does not refer to the saved checkpoint with {each.size} entries; create it with --from-checkpoint"
+                f"it does not refer to the saved checkpoint with {checkpoint.size} entries; create it with --from-checkpoint"
             )
-        if not merkle.consistent(each.size, each.root, tree.size, tree.root, _hashes(paths[each.size])):
+        if not merkle.verify_consistency(
+            checkpoint.size, checkpoint.root, tree.size, tree.root, _decode_hashes(paths[checkpoint.size])
+        ):
             raise ProofError(
-                f"its checkpoint is not a continuation of the saved one with {each.size} entries: the audit trail was replaced"
+                f"its checkpoint is not a continuation of the saved one with {checkpoint.size} entries: the audit trail was replaced"
             )
     return record, signed
 
 
-def _record(text: str) -> dict[str, Any]:
+def _parse_record(text: str) -> dict[str, Any]:
     try:
-        found = json.loads(text)
+        record = json.loads(text)
     except (ValueError, RecursionError) as error:
         raise ProofError("its record is not JSON") from error
-    if not isinstance(found, dict):
+    if not isinstance(record, dict):
         raise ProofError("its record is not a JSON object")
-    return {"eventID": "", **found}
+    return {"eventID": "", **record}
 
 
-def _texts(hashes: Sequence[bytes]) -> list[str]:
-    return [base64.b64encode(each).decode() for each in hashes]
+def _encode_hashes(hashes: Sequence[bytes]) -> list[str]:
+    return [base64.b64encode(digest).decode() for digest in hashes]
 
 
-def _hashes(texts: Sequence[str]) -> list[bytes]:
+def _decode_hashes(texts: Sequence[str]) -> list[bytes]:
     try:
-        found = [base64.b64decode(each, validate=True) for each in texts]
+        hashes = [base64.b64decode(text, validate=True) for text in texts]
     except ValueError as error:
         raise ProofError("its path is not base64") from error
-    if len(found) > PATH_MAX or any(len(each) != merkle.HASH_BYTES for each in found):
+    if len(hashes) > PATH_MAX or any(len(digest) != merkle.HASH_BYTES for digest in hashes):
         raise ProofError(f"its path is invalid; expected at most {PATH_MAX} hashes of {merkle.HASH_BYTES} bytes")
-    return found
+    return hashes

@@ -35,7 +35,7 @@ class Origin(NamedTuple):
     user_agent: str = ""
 
 
-def of_request(
+def from_request(
     request: KeyRequested,
     parameters: Mapping[str, Any],
     caller: Caller | None,
@@ -51,13 +51,13 @@ def of_request(
     `caller` is None if the session is invalid. `error` is (code, message).
     """
     origin = Origin(event_id, request.request_id[:TEXT_CHARS_MAX], time_ms, request.region[:TEXT_CHARS_MAX], source_ip)
-    record = of_call(request.operation, parameters, caller, origin, key_arn=key_arn, error=error)
+    record = from_call(request.operation, parameters, caller, origin, key_arn=key_arn, error=error)
     if caller is None:
         record["userIdentity"] = {"type": "Unknown", "accessKeyId": request.access_key_id[:TEXT_CHARS_MAX]}
     return record
 
 
-def of_call(
+def from_call(
     operation: str,
     parameters: Mapping[str, Any],
     caller: Caller | None,
@@ -68,12 +68,12 @@ def of_call(
     error: tuple[str, str] | None = None,
 ) -> dict[str, Any]:
     """Creates the CloudTrail record of a KMS operation. For ReEncrypt, `source_arn` is the key that decrypts."""
-    return _record("kms.amazonaws.com", operation, origin.event_id, origin.time_ms, error) | {
-        "userIdentity": {"type": "Unknown"} if caller is None else _identity(caller),
+    return _build_record("kms.amazonaws.com", operation, origin.event_id, origin.time_ms, error) | {
+        "userIdentity": {"type": "Unknown"} if caller is None else _build_identity(caller),
         "awsRegion": origin.region,
         "sourceIPAddress": origin.source_ip,
         "userAgent": origin.user_agent,
-        "requestParameters": _parameters(parameters),
+        "requestParameters": _filter_parameters(parameters),
         "requestID": origin.request_id,
         "readOnly": not (operation in OPERATIONS and OPERATIONS[operation].changes),
         "resources": [
@@ -84,13 +84,13 @@ def of_call(
     }
 
 
-def of_identity_call(call: IamCallRecorded, *, event_id: str) -> dict[str, Any]:
+def from_identity_call(call: IamCallRecorded, *, event_id: str) -> dict[str, Any]:
     """Creates the CloudTrail record of an IAM or STS call."""
     error = (call.error_code, call.error_message) if call.error_code else None
-    record = _record(f"{call.service}.amazonaws.com", call.action, event_id, call.called_at_ms, error)
+    record = _build_record(f"{call.service}.amazonaws.com", call.action, event_id, call.called_at_ms, error)
     record |= {
         "userIdentity": {
-            "type": _kind(call),
+            "type": _get_identity_type(call),
             "principalId": call.principal[:TEXT_CHARS_MAX],
             "identityProvider": call.issuer[:TEXT_CHARS_MAX],
             "userName": call.subject[:TEXT_CHARS_MAX],
@@ -112,7 +112,7 @@ def of_identity_call(call: IamCallRecorded, *, event_id: str) -> dict[str, Any]:
     return record
 
 
-def _kind(call: IamCallRecorded) -> str:
+def _get_identity_type(call: IamCallRecorded) -> str:
     if call.issuer:
         return "WebIdentityUser"
     if ":assumed-role/" in call.principal:
@@ -126,20 +126,20 @@ def _kind(call: IamCallRecorded) -> str:
     return "Root" if call.principal in ("operator", f"arn:aws:iam::{key_store.ACCOUNT}:root") else "Unknown"
 
 
-def time(time_ms: int) -> str:
+def format_time(time_ms: int) -> str:
     """Formats Unix milliseconds as CloudTrail does: UTC, with seconds."""
-    return _second(time_ms // 1000)
+    return _format_second(time_ms // 1000)
 
 
 @functools.lru_cache(maxsize=1024)
-def _second(at_s: int) -> str:
+def _format_second(at_s: int) -> str:
     return f"{datetime.datetime.fromtimestamp(at_s, datetime.UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
-def _record(source: str, name: str, event_id: str, time_ms: int, error: tuple[str, str] | None) -> dict[str, Any]:
+def _build_record(source: str, name: str, event_id: str, time_ms: int, error: tuple[str, str] | None) -> dict[str, Any]:
     record: dict[str, Any] = {
         "eventVersion": "1.11",
-        "eventTime": time(time_ms),
+        "eventTime": format_time(time_ms),
         "eventSource": source,
         "eventName": name[:TEXT_CHARS_MAX],
         "eventID": event_id,
@@ -156,7 +156,7 @@ def _record(source: str, name: str, event_id: str, time_ms: int, error: tuple[st
 
 
 @functools.lru_cache(maxsize=CALLERS_MAX)
-def _identity(caller: Caller) -> Mapping[str, Any]:
+def _build_identity(caller: Caller) -> Mapping[str, Any]:
     identity: dict[str, Any] = {
         "type": caller.kind,
         "arn": caller.arn,
@@ -167,12 +167,12 @@ def _identity(caller: Caller) -> Mapping[str, Any]:
         identity["sessionContext"] = {
             "sessionIssuer": {"type": "Role", "userName": caller.role, "accountId": key_store.ACCOUNT},
             "webIdFederationData": {"federatedProvider": caller.issuer, "attributes": {"sub": caller.subject}},
-            "attributes": {"creationDate": time(caller.issued_at_s * 1000), "mfaAuthenticated": "false"},
+            "attributes": {"creationDate": format_time(caller.issued_at_s * 1000), "mfaAuthenticated": "false"},
         }
     return identity
 
 
-RECORDED = frozenset(
+RECORDED_PARAMETERS = frozenset(
     [
         "AliasName",
         "BypassPolicyLockoutSafetyCheck",
@@ -218,25 +218,25 @@ RECORDED = frozenset(
     ]
 )
 """Parameters that are included in records. They contain no plaintext, ciphertext, message or policy."""
-CONTEXTS = ("EncryptionContext", "SourceEncryptionContext", "DestinationEncryptionContext")
+CONTEXT_PARAMETERS = ("EncryptionContext", "SourceEncryptionContext", "DestinationEncryptionContext")
 
 
-def _parameters(given: Mapping[str, Any]) -> Mapping[str, Any]:
-    found = {
+def _filter_parameters(parameters: Mapping[str, Any]) -> Mapping[str, Any]:
+    recorded = {
         name[:1].lower() + name[1:]: value[:TEXT_CHARS_MAX] if isinstance(value, str) else value
-        for name, value in given.items()
-        if name in RECORDED
+        for name, value in parameters.items()
+        if name in RECORDED_PARAMETERS
     }
-    for name in CONTEXTS:
-        if name in given:
-            found[name[:1].lower() + name[1:]] = _context(given[name])
-    found.setdefault("encryptionAlgorithm", "SYMMETRIC_DEFAULT")
-    return found
+    for name in CONTEXT_PARAMETERS:
+        if name in parameters:
+            recorded[name[:1].lower() + name[1:]] = _validate_context(parameters[name])
+    recorded.setdefault("encryptionAlgorithm", "SYMMETRIC_DEFAULT")
+    return recorded
 
 
-def _context(pairs: Mapping[str, str]) -> Mapping[str, str] | None:
+def _validate_context(pairs: Mapping[str, str]) -> Mapping[str, str] | None:
     try:
-        encryption_context.context(pairs)
+        encryption_context.encode(pairs)
     except encryption_context.InvalidContextError:
         return None
     return dict(pairs)

@@ -20,7 +20,7 @@ from sixfold_events.types.kms import AliasChanged, GrantChanged, KeyChanged, Key
 from sixfold_functions.kms import epochs, key_store
 from sixfold_functions.kms.cli import root_key
 from sixfold_functions.kms.topics import topics
-from sixfold_functions.root_key.root_key import tried
+from sixfold_functions.root_key.root_key import get_status
 
 if TYPE_CHECKING:
     from sixfold_functions.kms import client
@@ -44,8 +44,8 @@ OutOption = Annotated[Path | None, typer.Option("--out", help="Write the plainte
 ShowOption = Annotated[bool, typer.Option("--show", help="Print the plaintext key in base64.")]
 
 
-for _each in (root_key.init, root_key.unseal, root_key.seal):
-    app.command()(_each)
+for _command in (root_key.init, root_key.unseal, root_key.seal):
+    app.command()(_command)
 app.command("rotate-root")(root_key.rotate_root)
 
 
@@ -57,34 +57,39 @@ def status(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
 
     Example:  sixfold kms status
     """
-    found = tried(base.settings(ctx).data_dir)
-    ring = base.run(_ring(ctx))
-    counted = [(len(region.keys), len(region.aliases)) for region in ring.regions()]
-    keys_, aliases_ = sum(each[0] for each in counted), sum(each[1] for each in counted)
-    data = {"root": found, "irrecoverable_after_h": epochs.BOUND_HOURS, "keys": keys_, "aliases": aliases_}
+    root_status = get_status(base.settings(ctx).data_dir)
+    store = base.run(_load_key_store(ctx))
+    counts = [(len(region.keys), len(region.aliases)) for region in store.regions()]
+    key_count, alias_count = sum(count[0] for count in counts), sum(count[1] for count in counts)
+    data = {"root": root_status, "irrecoverable_after_h": epochs.BOUND_HOURS, "keys": key_count, "aliases": alias_count}
 
-    def draw() -> str:
-        if found.problem:
-            return f"[red]not usable[/red]: {found.problem}"
-        if not found.exists:
-            return f"there is no root key yet; the first start creates {found.path}"
-        waits = f" ({found.given} of {found.needed} shares entered)" if found.needed and found.sealed else ""
+    def render() -> str:
+        if root_status.problem:
+            return f"[red]not usable[/red]: {root_status.problem}"
+        if not root_status.exists:
+            return f"there is no root key yet; the first start creates {root_status.path}"
+        share_progress = (
+            f" ({root_status.shares_entered} of {root_status.needed} shares entered)"
+            if root_status.needed and root_status.sealed
+            else ""
+        )
         lines = [
-            f"root key: {found.path}, seal: {found.seal}, {'[yellow]sealed[/yellow]' if found.sealed else 'open'}{waits}",
-            f"epoch: {found.epoch}" + (f", since {_moment(found.epoch_since_ms)}" if found.epoch_since_ms else ""),
-            f"last destruction of an old domain key: {_moment(found.shredded_ms)}",
+            f"root key: {root_status.path}, seal: {root_status.seal}, {'[yellow]sealed[/yellow]' if root_status.sealed else 'open'}{share_progress}",
+            f"epoch: {root_status.epoch}"
+            + (f", since {_format_time(root_status.epoch_since_ms)}" if root_status.epoch_since_ms else ""),
+            f"last destruction of an old domain key: {_format_time(root_status.shredded_ms)}",
             f"a deleted key cannot be recovered {epochs.BOUND_HOURS} h after its DeletionDate, if this system is running",
-            f"keys: {keys_}, aliases: {aliases_}",
+            f"keys: {key_count}, aliases: {alias_count}",
         ]
         return "\n".join(lines)
 
-    output.show(data, as_json=as_json, render=draw)
-    if found.problem:
+    output.show(data, as_json=as_json, render=render)
+    if root_status.problem:
         raise typer.Exit(1)
 
 
-def _moment(ms: int) -> str:
-    return clocks.text(ms // 1000 * 1000)
+def _format_time(ms: int) -> str:
+    return clocks.format_ms(ms // 1000 * 1000)
 
 
 @app.command("create-key")
@@ -108,8 +113,10 @@ def create_key(
             return await kms.create_key(alias=alias, description=description)
 
     arn = base.run(run())
-    named = f" ({alias})" if alias else ""
-    output.show({"arn": arn, "alias": alias}, as_json=as_json, render=lambda: f"Created key [bold]{arn}[/bold]{named}.")
+    alias_suffix = f" ({alias})" if alias else ""
+    output.show(
+        {"arn": arn, "alias": alias}, as_json=as_json, render=lambda: f"Created key [bold]{arn}[/bold]{alias_suffix}."
+    )
 
 
 @app.command()
@@ -118,28 +125,28 @@ def keys(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
 
     Example:  sixfold kms keys
     """
-    ring = base.run(_ring(ctx))
+    store = base.run(_load_key_store(ctx))
     rows: list[dict[str, Any]] = [
         {
             "arn": key_store.key_arn(key),
-            "aliases": list(region.aliases_of(key.key_id)),
+            "aliases": list(region.list_aliases(key.key_id)),
             "spec": key.spec,
             "usage": key.usage,
             "state": key.state,
             "description": key.description,
-            "created": _moment(key.created_at_ms),
+            "created": _format_time(key.created_at_ms),
         }
-        for region in ring.regions()
+        for region in store.regions()
         for key in region.keys.values()
     ]
 
-    def table() -> Table:
-        drawn = Table("key", "aliases", "spec", "state", "created")
+    def render_table() -> Table:
+        table = Table("key", "aliases", "spec", "state", "created")
         for row in rows:
-            drawn.add_row(row["arn"], ", ".join(row["aliases"]), row["spec"], row["state"], row["created"])
-        return drawn
+            table.add_row(row["arn"], ", ".join(row["aliases"]), row["spec"], row["state"], row["created"])
+        return table
 
-    output.show(rows, as_json=as_json, render=table)
+    output.show(rows, as_json=as_json, render=render_table)
 
 
 @app.command("data-key")
@@ -165,18 +172,18 @@ def data_key(
 
     async def run() -> client.DataKey:
         async with _kms(ctx, role, token_file, region) as kms:
-            made = await kms.generate_data_key(key, _context(context), number_of_bytes=number_of_bytes)
+            generated_key = await kms.generate_data_key(key, _parse_context(context), number_of_bytes=number_of_bytes)
         if blob:
-            _write(blob, made.ciphertext_blob)
+            _write(blob, generated_key.ciphertext_blob)
         if out:
-            private_files.replace(out, made.plaintext)
-        return made
+            private_files.replace(out, generated_key.plaintext)
+        return generated_key
 
-    made = base.run(run())
-    text = base64.b64encode(made.ciphertext_blob).decode()
-    data = {"key_id": made.key_id, "ciphertext_blob": text}
+    generated_key = base.run(run())
+    text = base64.b64encode(generated_key.ciphertext_blob).decode()
+    data = {"key_id": generated_key.key_id, "ciphertext_blob": text}
     if show:
-        data["plaintext"] = base64.b64encode(made.plaintext).decode()
+        data["plaintext"] = base64.b64encode(generated_key.plaintext).decode()
     output.show(data, as_json=as_json, render=lambda: "\n".join(f"{name}: {value}" for name, value in data.items()))
 
 
@@ -201,7 +208,7 @@ def decrypt(
     """
 
     async def run() -> bytes:
-        sealed, pairs = _blob(blob), _context(context)
+        sealed, pairs = _read_blob(blob), _parse_context(context)
         async with _kms(ctx, role, token_file, region) as kms:
             plaintext = await kms.decrypt(sealed, pairs, key_id=key)
         if out:
@@ -232,7 +239,7 @@ async def _kms(
 
     async with await base.gateway_client(ctx) as gateway:
         if role and token_file:
-            token = _token(token_file)
+            token = _read_token(token_file)
             # Do not send the operator's credential: the token must be sufficient.
             async with httpx.AsyncClient(base_url=gateway.base_url, trust_env=False, timeout=30) as http:
                 credentials = await assume_role(http, role=role, token=token, duration_s=900)
@@ -242,26 +249,26 @@ async def _kms(
         yield kms
 
 
-def _token(path: Path) -> str:
+def _read_token(path: Path) -> str:
     try:
         return path.read_text().strip()
     except (OSError, UnicodeDecodeError) as error:
         raise errors.UsageError(f"cannot read the token {path}: {error}") from error
 
 
-async def _ring(ctx: typer.Context) -> key_store.KeyStore:
-    ring = key_store.KeyStore()
+async def _load_key_store(ctx: typer.Context) -> key_store.KeyStore:
+    store = key_store.KeyStore()
     async with base.process(ctx, events=[KeyChanged, AliasChanged, GrantChanged, KeyUsed]) as process:
         await process.require_bus().create_topics(topics)
-        follower = process.follower("kms.keys", ring.apply)
+        follower = process.topic_view("kms.keys", store.apply)
         try:
             await follower.catch_up()
         finally:
             await follower.close()
-    return ring
+    return store
 
 
-def _context(pairs: list[str] | None) -> dict[str, str]:
+def _parse_context(pairs: list[str] | None) -> dict[str, str]:
     context: dict[str, str] = {}
     for pair in pairs or ():
         name, separator, value = pair.partition("=")
@@ -271,7 +278,7 @@ def _context(pairs: list[str] | None) -> dict[str, str]:
     return context
 
 
-def _blob(text: str) -> bytes:
+def _read_blob(text: str) -> bytes:
     if os.path.isfile(text):  # never raises: base64 may be too long for a path
         try:
             return Path(text).read_bytes()

@@ -16,29 +16,29 @@ from sixfold import errors
 from sixfold.cli import base, output
 from sixfold_functions.iam import client as identity
 from sixfold_functions.kms import authorization, key_store
-from sixfold_functions.kms.authorization import Call, Caller, KmsApiError, Service
+from sixfold_functions.kms.authorization import Call, Caller, KmsApiError, OperationContext
 from sixfold_functions.kms.crypto import asymmetric
 from sixfold_functions.kms.topics import topics
 from sixfold_functions.policy import condition_keys
 from sixfold_functions.policy import explain as policy_explain
-from sixfold_functions.policy.document import MalformedPolicyError, Principal, Request, permission
+from sixfold_functions.policy.document import MalformedPolicyError, Principal, Request, parse_permission_policy
 from sixfold_functions.policy.explain import Finding
 from sixfold_functions.root_key.file_format import DomainKeys
 
 # Explanation of a decision, with all statements of the caller's policies, the key policy and the grants. The decision
 # itself is made by `authorization.py`.
 
-SHUT = DomainKeys(b"", "")
+EMPTY_DOMAIN_KEYS = DomainKeys(b"", "")
 """Empty domain keys. An explanation does not decrypt key material."""
-OF_NAMES = frozenset({"CreateAlias", "DeleteAlias", "UpdateAlias"})
+ALIAS_OPERATIONS = frozenset({"CreateAlias", "DeleteAlias", "UpdateAlias"})
 """Operations on aliases. They are explained for the alias if the resource is an alias, otherwise for the key."""
 
 
-class Answer(NamedTuple):
+class Explanation(NamedTuple):
     """Whether a caller may perform an action on a resource, with the reason and the policy statements."""
 
     allowed: bool
-    because: str
+    reason: str
     principal: str
     action: str
     resource: str
@@ -49,7 +49,7 @@ class Answer(NamedTuple):
 
 def explain_call(
     directory: identity.Directory,
-    ring: key_store.KeyStore,
+    store: key_store.KeyStore,
     session: identity.Session,
     action: str,
     resource: str,
@@ -58,75 +58,116 @@ def explain_call(
     *,
     region: str,
     now_s: float,
-) -> Answer:
+) -> Explanation:
     """Explains why `session` may or may not do `action` on `resource`.
 
     `pairs` is the encryption context. `context` sets the values of policy condition keys, and overrides the values that
     a real request would have. Raises InvalidEntryError, or KmsApiError if the resource is invalid.
     """
-    session = session.calling("", region, by_tls=False)
-    who = identity.session_arn(session)
+    session = session.with_call_context("", region, by_tls=False)
+    caller_arn = identity.session_arn(session)
     service, _, operation = action.partition(":")
-    of_name = operation in OF_NAMES and "alias/" in resource
-    if of_name and not resource.startswith("arn:"):
+    is_alias_operation = operation in ALIAS_OPERATIONS and "alias/" in resource
+    if is_alias_operation and not resource.startswith("arn:"):
         resource = key_store.arn_prefix(region) + resource
-    if service != "kms" or resource == "*" or of_name:
-        own = identity.explain(directory, session, action, resource, context, now_s)
-        return Answer(own.allowed, own.because, who, action, resource, own.findings, own.missing)
+    if service != "kms" or resource == "*" or is_alias_operation:
+        identity_explanation = identity.explain(directory, session, action, resource, context, now_s)
+        return Explanation(
+            identity_explanation.allowed,
+            identity_explanation.reason,
+            caller_arn,
+            action,
+            resource,
+            identity_explanation.findings,
+            identity_explanation.missing,
+        )
     caller = Caller(
-        arn=who,
+        arn=caller_arn,
         kind="",
         role=session.role,
         issuer="",
         subject="",
         issued_at_s=session.issued_at_s,
         secret="",
-        permits=lambda action, resource, seen: identity.permits(
-            directory, session, action, resource, {**seen, **context}, now_s, supposing=True
+        permits=lambda action, resource, request_context: identity.permits(
+            directory, session, action, resource, {**request_context, **context}, now_s, is_simulation=True
         ),
         context={**identity.principal_context(directory, session, now_s), **context},
         names=identity.arns(session),
         unique_id=session.principal_id,
     )
     parameters = {"EncryptionContext": dict(pairs), "KeyId": resource}
-    call = Call(operation, parameters, ring.of(region), caller, Service(ring, SHUT, bytes, 0, asymmetric.Loader()))
-    found = authorization.find(call, resource)
-    seen = {**authorization.conditions(call, found), **context}
-    own = identity.explain(directory, session, action, found.arn, seen, now_s)
-    if found.key is None:
-        return Answer(False, "there is no such key", who, action, found.arn, own.findings, own.missing)
-    policy = authorization.policy_of_key(found.key)
+    call = Call(
+        operation,
+        parameters,
+        store.region(region),
+        caller,
+        OperationContext(store, EMPTY_DOMAIN_KEYS, bytes, 0, asymmetric.PrivateKeyCache()),
+    )
+    lookup = authorization.find(call, resource)
+    request_context = {**authorization.build_conditions(call, lookup), **context}
+    identity_explanation = identity.explain(directory, session, action, lookup.arn, request_context, now_s)
+    if lookup.key is None:
+        return Explanation(
+            False,
+            "there is no such key",
+            caller_arn,
+            action,
+            lookup.arn,
+            identity_explanation.findings,
+            identity_explanation.missing,
+        )
+    policy = authorization.get_key_policy(lookup.key)
     root = Principal("AWS", authorization.ROOT_ARN)
-    names = (*(Principal("AWS", arn) for arn in caller.known_as(found.key.principal_ids)), root)
-    request = Request(action, found.arn, {**seen, **caller.context}, names)
-    of_key = policy_explain.findings([("key policy", policy)], request)
-    grants = authorization.grants_for(call, found.key.key_id, operation)
-    findings = [*own.findings, *of_key, *(Finding("grant", each.grant_id, "Allow", True) for each in grants)]
-    missing = sorted({*own.missing, *policy_explain.missing([("key policy", policy)], request)})
-    by_policy = authorization.by_policy(call, found, operation)
-    denied = caller.permits(action, found.arn, seen).denied or any(
-        each.applies and each.effect == "Deny" for each in of_key
+    names = (*(Principal("AWS", arn) for arn in caller.get_matching_arns(lookup.key.principal_ids)), root)
+    request = Request(action, lookup.arn, {**request_context, **caller.context}, names)
+    key_findings = policy_explain.evaluate_statements([("key policy", policy)], request)
+    grants = authorization.find_grants(call, lookup.key.key_id, operation)
+    findings = [
+        *identity_explanation.findings,
+        *key_findings,
+        *(Finding("grant", grant.grant_id, "Allow", True) for grant in grants),
+    ]
+    missing = sorted({*identity_explanation.missing, *policy_explain.missing_keys([("key policy", policy)], request)})
+    by_policy = authorization.is_allowed_by_policy(call, lookup, operation)
+    denied = caller.permits(action, lookup.arn, request_context).denied or any(
+        finding.applies and finding.effect == "Deny" for finding in key_findings
     )
     allowed = by_policy or (bool(grants) and not denied)
-    return Answer(allowed, _because(allowed, own, of_key, findings), who, action, found.arn, findings, missing)
+    return Explanation(
+        allowed,
+        _format_reason(allowed, identity_explanation, key_findings, findings),
+        caller_arn,
+        action,
+        lookup.arn,
+        findings,
+        missing,
+    )
 
 
-def _because(allowed: bool, own: identity.Explained, of_key: Sequence[Finding], findings: Sequence[Finding]) -> str:
-    for each in findings:
-        if each.applies and each.effect == "Deny":
-            return f"{each.statement} of {each.source} denies it"
-    key = next((each for each in of_key if each.applies), None)
-    grant = next((each for each in findings if each.source == "grant"), None)
-    if allowed and own.allowed and key is not None:
-        return f"{own.because}, and {key.statement} of the key policy delegates to the account's policies"
+def _format_reason(
+    allowed: bool,
+    identity_explanation: identity.Explanation,
+    key_findings: Sequence[Finding],
+    findings: Sequence[Finding],
+) -> str:
+    for finding in findings:
+        if finding.applies and finding.effect == "Deny":
+            return f"{finding.statement} of {finding.source} denies it"
+    key = next((finding for finding in key_findings if finding.applies), None)
+    grant = next((finding for finding in findings if finding.source == "grant"), None)
+    if allowed and identity_explanation.allowed and key is not None:
+        return (
+            f"{identity_explanation.reason}, and {key.statement} of the key policy delegates to the account's policies"
+        )
     if allowed and key is not None and grant is None:
         return f"{key.statement} of the key policy allows it"
     if allowed and grant is not None:
         return f"the grant {grant.statement} allows it"
-    if own.allowed and key is None:
-        return f"{own.because}, but the key policy neither allows it nor delegates to the account's policies"
+    if identity_explanation.allowed and key is None:
+        return f"{identity_explanation.reason}, but the key policy neither allows it nor delegates to the account's policies"
     if key is not None:
-        return f"{key.statement} of the key policy delegates to the account's policies, and there {own.because}"
+        return f"{key.statement} of the key policy delegates to the account's policies, and there {identity_explanation.reason}"
     return "neither a policy of the caller, nor the key policy, nor a grant allows it"
 
 
@@ -166,48 +207,48 @@ def explain(
     Example:  sixfold policy explain role/reader kms:Decrypt alias/payments --tag team=risk --context topic=payments
     """
 
-    async def run() -> Answer:
-        narrowing = () if session_policy is None else (_read(session_policy),)
+    async def run() -> Explanation:
+        session_policies = () if session_policy is None else (_read_policy(session_policy),)
         async with base.process(ctx) as process:
             await process.require_bus().create_topics(topics)
-            ring = key_store.KeyStore()
-            follower = process.follower("kms.keys", ring.apply)
-            opened = await process.resources.get(identity.open_directory)
-            directory = await opened.current()
+            store = key_store.KeyStore()
+            follower = process.topic_view("kms.keys", store.apply)
+            directory_view = await process.resources.get(identity.open_directory)
+            directory = await directory_view.current()
             try:
                 await follower.catch_up()
             finally:
                 await follower.close()
             now_s = process.clock.now()
             try:
-                session = identity.session_of(
-                    directory, principal, now_s, tags=_pairs("--tag", tag), policies=narrowing
+                session = identity.build_session(
+                    directory, principal, now_s, tags=_parse_pairs("--tag", tag), policies=session_policies
                 )
                 return explain_call(
                     directory,
-                    ring,
+                    store,
                     session,
                     action,
                     resource,
                     {
-                        condition_keys.spelled(name): (value,)
-                        for name, value in _pairs("--condition", condition).items()
+                        condition_keys.canonical_name(name): (value,)
+                        for name, value in _parse_pairs("--condition", condition).items()
                     },
-                    _pairs("--context", pairs),
+                    _parse_pairs("--context", pairs),
                     region=resource.split(":")[3] if resource.startswith("arn:aws:kms:") else region,
                     now_s=now_s,
                 )
             except (identity.InvalidEntryError, KmsApiError) as error:
                 raise errors.UsageError(str(error)) from error
 
-    answer = base.run(run())
-    output.show(_told(answer), as_json=as_json, render=lambda: _drawn(answer))
+    explanation = base.run(run())
+    output.show(_to_json(explanation), as_json=as_json, render=lambda: _render(explanation))
 
 
-def _read(path: Path) -> str:
+def _read_policy(path: Path) -> str:
     try:
         text = path.read_text()
-        permission(text)
+        parse_permission_policy(text)
     except (OSError, UnicodeDecodeError) as error:
         raise errors.UsageError(f"cannot read the session policy {path}: {error}") from error
     except MalformedPolicyError as error:
@@ -215,46 +256,57 @@ def _read(path: Path) -> str:
     return text
 
 
-def _pairs(option: str, given: list[str] | None) -> dict[str, str]:
-    found: dict[str, str] = {}
-    for pair in given or ():
+def _parse_pairs(option: str, arguments: list[str] | None) -> dict[str, str]:
+    pairs: dict[str, str] = {}
+    for pair in arguments or ():
         name, separator, value = pair.partition("=")
-        if not separator or not name or name in found:
+        if not separator or not name or name in pairs:
             raise errors.UsageError(f"{option} is {pair!r}; expected NAME=VALUE, and each name only once")
-        found[name] = value
-    return found
+        pairs[name] = value
+    return pairs
 
 
-def _told(answer: Answer) -> dict[str, Any]:
+def _to_json(explanation: Explanation) -> dict[str, Any]:
     return {
-        "decision": "allowed" if answer.allowed else "denied",
-        "because": answer.because,
-        "principal": answer.principal,
-        "action": answer.action,
-        "resource": answer.resource,
+        "decision": "allowed" if explanation.allowed else "denied",
+        "because": explanation.reason,
+        "principal": explanation.principal,
+        "action": explanation.action,
+        "resource": explanation.resource,
         "statements": [
             {
-                "source": each.source,
-                "statement": each.statement,
-                "effect": each.effect,
-                "applies": each.applies,
-                "misses": list(each.misses),
+                "source": finding.source,
+                "statement": finding.statement,
+                "effect": finding.effect,
+                "applies": finding.applies,
+                "misses": list(finding.misses),
             }
-            for each in answer.findings
+            for finding in explanation.findings
         ],
-        "missing_context": list(answer.missing),
+        "missing_context": list(explanation.missing),
     }
 
 
-def _drawn(answer: Answer) -> Group:
-    drawn = Table("policy", "statement", "effect", "applies", "why not")
-    for each in answer.findings:
-        cells = (each.source, each.statement, each.effect, "yes" if each.applies else "no", "; ".join(each.misses))
-        drawn.add_row(*map(escape, cells))
-    word = Text("allowed", style="bold green") if answer.allowed else Text("denied", style="bold red")
-    lines = [Text.assemble(word, f": {answer.because}."), Text(f"{answer.principal} {answer.action} {answer.resource}")]
-    if answer.missing:
-        lines.append(
-            Text(f"Policies use these condition keys, which the request does not have: {', '.join(answer.missing)}.")
+def _render(explanation: Explanation) -> Group:
+    table = Table("policy", "statement", "effect", "applies", "why not")
+    for finding in explanation.findings:
+        cells = (
+            finding.source,
+            finding.statement,
+            finding.effect,
+            "yes" if finding.applies else "no",
+            "; ".join(finding.misses),
         )
-    return Group(*lines, drawn)
+        table.add_row(*map(escape, cells))
+    decision = Text("allowed", style="bold green") if explanation.allowed else Text("denied", style="bold red")
+    lines = [
+        Text.assemble(decision, f": {explanation.reason}."),
+        Text(f"{explanation.principal} {explanation.action} {explanation.resource}"),
+    ]
+    if explanation.missing:
+        lines.append(
+            Text(
+                f"Policies use these condition keys, which the request does not have: {', '.join(explanation.missing)}."
+            )
+        )
+    return Group(*lines, table)

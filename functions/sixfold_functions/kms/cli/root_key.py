@@ -27,7 +27,7 @@ from sixfold_functions.root_key.seals.seal import Seal, SealedError, UnsealSecre
 from sixfold_functions.root_key.seals.shamir import SharesSeal
 
 KINDS = (PassphraseSeal.kind, SharesSeal.kind, CredentialSeal.kind, TokenSeal.kind, KeyFileSeal.kind)
-ASKED = frozenset({PassphraseSeal.kind, SharesSeal.kind, TokenSeal.kind})
+INTERACTIVE_KINDS = frozenset({PassphraseSeal.kind, SharesSeal.kind, TokenSeal.kind})
 """Seals that need a secret from a person. After `unseal`, the secret is kept in memory for the other processes."""
 
 KindOption = Annotated[str, typer.Option("--seal", help=f"Protection of the root key: {', '.join(KINDS)}.")]
@@ -43,7 +43,7 @@ ShareOption = Annotated[
 ]
 SharesDirOption = Annotated[
     Path | None,
-    typer.Option("--shares-dir", help="Folder for the new shares (files with mode 0600). Default: print them."),
+    typer.Option("--shares-dir", help="Directory for the new shares (files with mode 0600). Default: print them."),
 ]
 NEEDED, TOTAL = 3, 5
 ModuleOption = Annotated[str, typer.Option("--module", help="Path of the token's PKCS#11 library.")]
@@ -75,10 +75,10 @@ def init(
 
     async def run() -> Path:
         data_dir = base.settings(ctx).data_dir
-        with root_key.locked(data_dir):
-            root_key.refuse_existing(data_dir)
-            seal = _new(kind, passphrase_file, (needed, total), (module, token, pin_file), credential)
-            _hand_out(seal, shares_dir, as_json=as_json)
+        with root_key.lock_file(data_dir):
+            root_key.reject_existing(data_dir)
+            seal = _create_seal(kind, passphrase_file, (needed, total), (module, token, pin_file), credential)
+            _distribute_shares(seal, shares_dir, as_json=as_json)
             return root_key.create(data_dir, seal=seal)
 
     path = base.run(run())
@@ -87,7 +87,7 @@ def init(
         as_json=as_json,
         render=lambda: (
             f"The root key is in {path} (seal: {kind}). Back it up: without it, no data can be decrypted."
-            + (" After each start, unseal the system with `sixfold kms unseal`." if kind in ASKED else "")
+            + (" After each start, unseal the system with `sixfold kms unseal`." if kind in INTERACTIVE_KINDS else "")
         ),
     )
 
@@ -110,34 +110,34 @@ def unseal(
     async def run() -> tuple[bool, int, int]:
         document = root_key.load(data_dir)
         kind = document.seal.kind
-        opening = root_key.given(data_dir, held=False)
-        if kind == PassphraseSeal.kind and (passphrase_file or not opening.passphrase):
-            opening = UnsealSecret(passphrase=_secret(passphrase_file, "Passphrase", "passphrase"))
-        elif kind == TokenSeal.kind and (pin_file or not opening.pin):
-            opening = UnsealSecret(pin=_secret(pin_file, "PIN", "PIN"))
+        secret = root_key.unseal_secret(data_dir, include_stored=False)
+        if kind == PassphraseSeal.kind and (passphrase_file or not secret.passphrase):
+            secret = UnsealSecret(passphrase=_read_secret(passphrase_file, "Passphrase", "passphrase"))
+        elif kind == TokenSeal.kind and (pin_file or not secret.pin):
+            secret = UnsealSecret(pin=_read_secret(pin_file, "PIN", "PIN"))
         elif kind == SharesSeal.kind:
-            opening = UnsealSecret(shares=_shares(data_dir, share_file))
+            secret = UnsealSecret(shares=_read_shares(data_dir, share_file))
         try:
             # A systemd credential is only available to processes that systemd has started.
-            if kind != CredentialSeal.kind or opening.credentials is not None:
-                document.opened(opening)
+            if kind != CredentialSeal.kind or secret.credentials is not None:
+                document.decrypt(secret)
         except SealedError:
             if kind != SharesSeal.kind:
                 raise
-            unseal_secrets.put(data_dir, "\n".join(dict.fromkeys(opening.shares)).encode(), unseal_secrets.SHARES)
-            found = document.seal.status()
-            return False, found.given, found.needed
-        if kind in ASKED:
-            unseal_secrets.put(data_dir, document.seal.held())
+            unseal_secrets.put(data_dir, "\n".join(dict.fromkeys(secret.shares)).encode(), unseal_secrets.SHARES)
+            seal_status = document.seal.status()
+            return False, seal_status.shares_entered, seal_status.needed
+        if kind in INTERACTIVE_KINDS:
+            unseal_secrets.put(data_dir, document.seal.shared_secret())
         unseal_secrets.drop(data_dir, unseal_secrets.SHARES)
-        unseal_secrets.marker_of(data_dir).unlink(missing_ok=True)
+        unseal_secrets.marker_path(data_dir).unlink(missing_ok=True)
         return True, 0, document.seal.status().needed
 
-    opened, given, needed = base.run(run())
+    is_unsealed, entered, needed = base.run(run())
     output.show(
-        {"sealed": not opened, "given": given, "needed": needed},
+        {"sealed": not is_unsealed, "given": entered, "needed": needed},
         as_json=as_json,
-        render=lambda: "The system is unsealed." if opened else f"{given} of {needed} shares entered.",
+        render=lambda: "The system is unsealed." if is_unsealed else f"{entered} of {needed} shares entered.",
     )
 
 
@@ -152,13 +152,13 @@ def seal(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
 
     async def run() -> None:
         data_dir = base.settings(ctx).data_dir
-        marker = unseal_secrets.marker_of(data_dir)
-        private_files.make_folder(marker.parent)
+        marker = unseal_secrets.marker_path(data_dir)
+        private_files.make_directory(marker.parent)
         private_files.write_new(marker, b"")
         unseal_secrets.drop(data_dir)
         unseal_secrets.drop(data_dir, unseal_secrets.SHARES)
         with Wait("waiting until all processes have deleted their keys"):
-            await clocks.SystemClock().sleep(vault.LOOK_S)
+            await clocks.SystemClock().sleep(vault.POLL_INTERVAL_S)
 
     base.run(run())
     output.show(
@@ -189,51 +189,58 @@ def rotate_root(
     Example:  sixfold kms rotate-root --seal shares --shares-dir shares
     """
 
-    async def run() -> file_format.Clear:
+    async def run() -> file_format.PlaintextHeader:
         data_dir = base.settings(ctx).data_dir
-        with root_key.locked(data_dir):
+        with root_key.lock_file(data_dir):
             document = root_key.load(data_dir)
-            opened = root_key.opened(data_dir, document, root_key.given(data_dir))
+            root = root_key.decrypt_file(data_dir, document, root_key.unseal_secret(data_dir))
             old = document.seal
-            wanted = kind or old.kind
-            if wanted in ASKED:
-                unseal_secrets.make_folder(data_dir)  # a failure after the file is replaced would seal the system
-            kept = old.facts() if wanted == old.kind else {}
-            named = {"module": module, "token": token, "name": credential, "needed": needed, "total": total}
-            facts = {**kept, **{name: str(value) for name, value in named.items() if value not in ("", None)}}
-            if wanted == old.kind and wanted != PassphraseSeal.kind and facts == kept:
-                made = old.rotate(root_key.given(data_dir))
+            new_kind = kind or old.kind
+            if new_kind in INTERACTIVE_KINDS:
+                unseal_secrets.make_directory(data_dir)  # a failure after the file is replaced would seal the system
+            old_parameters = old.parameters() if new_kind == old.kind else {}
+            options = {"module": module, "token": token, "name": credential, "needed": needed, "total": total}
+            parameters = {
+                **old_parameters,
+                **{name: str(value) for name, value in options.items() if value not in ("", None)},
+            }
+            if new_kind == old.kind and new_kind != PassphraseSeal.kind and parameters == old_parameters:
+                new_seal = old.rotate(root_key.unseal_secret(data_dir))
             else:
-                numbers = int(facts.get("needed", NEEDED)), int(facts.get("total", TOTAL))
-                in_token = facts.get("module", ""), facts.get("token", ""), pin_file
-                made = _new(wanted, passphrase_file, numbers, in_token, facts.get("name", NAME))
-            if isinstance(old, CredentialSeal) and made.held() == old.held():
+                share_counts = int(parameters.get("needed", NEEDED)), int(parameters.get("total", TOTAL))
+                token_options = parameters.get("module", ""), parameters.get("token", ""), pin_file
+                new_seal = _create_seal(
+                    new_kind, passphrase_file, share_counts, token_options, parameters.get("name", NAME)
+                )
+            if isinstance(old, CredentialSeal) and new_seal.shared_secret() == old.shared_secret():
                 raise errors.UsageError("that credential has the current root key; a rotation needs a new key")
-            _hand_out(made, shares_dir, as_json=as_json)
+            _distribute_shares(new_seal, shares_dir, as_json=as_json)
             now_ms = clocks.now_ms(clocks.SystemClock())
-            after, clear = epochs.rotated(data_dir, opened, document.clear, now_ms, os.urandom)
-            root_key.reseal(data_dir, after, clear, made)
-            unseal_secrets.put(data_dir, made.held()) if made.kind in ASKED else unseal_secrets.drop(data_dir)
+            new_root, clear = epochs.rotate_root(data_dir, root, document.clear, now_ms, os.urandom)
+            root_key.reseal(data_dir, new_root, clear, new_seal)
+            unseal_secrets.put(
+                data_dir, new_seal.shared_secret()
+            ) if new_seal.kind in INTERACTIVE_KINDS else unseal_secrets.drop(data_dir)
             if isinstance(old, TokenSeal):
-                old.forget()
+                old.destroy_key()
             return clear
 
     clear = base.run(run())
-    found = root_key.status(base.settings(ctx).data_dir)
+    root_status = root_key.read_status(base.settings(ctx).data_dir)
     output.show(
-        {"seal": found.seal, "epoch": clear.epoch, "rotated_ms": clear.rotated_ms},
+        {"seal": root_status.seal, "epoch": clear.epoch, "rotated_ms": clear.rotated_ms},
         as_json=as_json,
         render=lambda: (
-            f"The root key was replaced (seal: {found.seal}), epoch {clear.epoch}. Back up {found.path} again, "
+            f"The root key was replaced (seal: {root_status.seal}), epoch {clear.epoch}. Back up {root_status.path} again, "
             "and delete its older backups within a day."
         ),
     )
 
 
-def _new(
+def _create_seal(
     kind: str,
     passphrase_file: Path | None,
-    numbers: tuple[int, int],
+    share_counts: tuple[int, int],
     token: tuple[str, str, Path | None],
     credential: str,
 ) -> Seal:
@@ -243,63 +250,63 @@ def _new(
     """
     match kind:
         case KeyFileSeal.kind:
-            made: Seal = KeyFileSeal.new()
+            new_seal: Seal = KeyFileSeal.new()
         case PassphraseSeal.kind:
-            made = PassphraseSeal.new(_secret(passphrase_file, "New passphrase", "passphrase", again=True))
+            new_seal = PassphraseSeal.new(_read_secret(passphrase_file, "New passphrase", "passphrase", confirm=True))
         case SharesSeal.kind:
-            made = SharesSeal.new(*numbers)
+            new_seal = SharesSeal.new(*share_counts)
         case CredentialSeal.kind:
-            made = CredentialSeal(credential)
+            new_seal = CredentialSeal(credential)
         case TokenSeal.kind:
             module, label, pin_file = token
             if not (module and label):
                 raise errors.UsageError("a token needs --module (its PKCS#11 library) and --token (its label)")
-            made = TokenSeal.new(module, label, _secret(pin_file, "PIN", "PIN"))
+            new_seal = TokenSeal.new(module, label, _read_secret(pin_file, "PIN", "PIN"))
         case _:
             raise errors.UsageError(f"--seal is {kind!r}; expected one of {', '.join(KINDS)}")
-    made.open(UnsealSecret(credentials=_credentials()))
-    return made
+    new_seal.open(UnsealSecret(credentials=_get_credentials_dir()))
+    return new_seal
 
 
-def _credentials() -> Path | None:
-    named = os.environ.get(root_key.CREDENTIALS)
-    return Path(named) if named else None
+def _get_credentials_dir() -> Path | None:
+    path = os.environ.get(root_key.CREDENTIALS)
+    return Path(path) if path else None
 
 
-def _secret(path: Path | None, prompt: str, what: str, *, again: bool = False) -> str:
+def _read_secret(path: Path | None, prompt: str, description: str, *, confirm: bool = False) -> str:
     if path is not None:
-        return root_key.read_line(path, what)
+        return root_key.read_line(path, description)
     with Wait(""):
-        return str(typer.prompt(prompt, hide_input=True, confirmation_prompt=again))
+        return str(typer.prompt(prompt, hide_input=True, confirmation_prompt=confirm))
 
 
-def _shares(data_dir: Path, files: list[Path] | None) -> tuple[str, ...]:
+def _read_shares(data_dir: Path, files: list[Path] | None) -> tuple[str, ...]:
     """Returns the Shamir shares of the root key that were entered earlier, and the new ones in `files`.
 
     Without files, prompts for one new share.
     """
-    before = unseal_secrets.held(data_dir, unseal_secrets.SHARES).decode().split()
-    now = [root_key.read_line(path, "share") for path in files or ()]
+    earlier_shares = unseal_secrets.read_secret(data_dir, unseal_secrets.SHARES).decode().split()
+    new_shares = [root_key.read_line(path, "share") for path in files or ()]
     with Wait(""):
-        return (*before, *(now or [str(typer.prompt("Share", hide_input=True))]))
+        return (*earlier_shares, *(new_shares or [str(typer.prompt("Share", hide_input=True))]))
 
 
-def _hand_out(seal: Seal, folder: Path | None, *, as_json: bool) -> None:
-    """Writes the Shamir shares of a new root key to `folder`, or prints them. Raises RootKeyError or UsageError.
+def _distribute_shares(seal: Seal, directory: Path | None, *, as_json: bool) -> None:
+    """Writes the Shamir shares of a new root key to `directory`, or prints them. Raises RootKeyError or UsageError.
 
-    Call this before the root key file is written, so that the file never depends on shares that nobody has.
+    Call this before the root key file is written, so that the file never depends on shares that were never saved.
     """
-    lines = seal.handed_out()
+    lines = seal.new_shares()
     if not lines:
         return
-    if folder is None and as_json:
+    if directory is None and as_json:
         raise errors.UsageError("--json needs --shares-dir, so that shares do not get into logs")
-    if folder is not None:
-        private_files.make_folder(folder)
+    if directory is not None:
+        private_files.make_directory(directory)
     for number, line in enumerate(lines, 1):
-        if folder is None:
+        if directory is None:
             typer.echo(line)
         else:
-            private_files.replace(folder / f"share-{seal.facts()['set']}-{number}.txt", line.encode() + b"\n")
-    where = "shown above" if folder is None else f"in {folder}"
+            private_files.replace(directory / f"share-{seal.parameters()['set']}-{number}.txt", line.encode() + b"\n")
+    where = "shown above" if directory is None else f"in {directory}"
     typer.echo(f"{len(lines)} shares are {where}. Give each to a different person. They are not shown again.", err=True)

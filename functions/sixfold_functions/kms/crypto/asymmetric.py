@@ -2,7 +2,7 @@
 
 Private keys are PKCS#8 (DER), public keys SubjectPublicKeyInfo. Loading an RSA key with full validation takes 40 ms or
 more. Keys that were generated here and are stored with authenticated encryption are therefore loaded without
-validation, and cached (`Loader`). Imported keys are validated once, when they are imported.
+validation, and cached (`PrivateKeyCache`). Imported keys are validated once, when they are imported.
 
 Sources: AWS KMS Developer Guide, "Key spec reference"; PKCS #1 2.2; FIPS 186-5, 203 and 204.
 """
@@ -30,7 +30,7 @@ _CURVES: Mapping[str, type[ec.EllipticCurve]] = {
     "ECC_NIST_P521": ec.SECP521R1,
     "ECC_SECG_P256K1": ec.SECP256K1,
 }
-_PLAIN: Mapping[str, Any] = {
+_KEY_CLASSES: Mapping[str, Any] = {
     "ECC_NIST_EDWARDS25519": ed25519.Ed25519PrivateKey,
     "ML_DSA_44": mldsa.MLDSA44PrivateKey,
     "ML_DSA_65": mldsa.MLDSA65PrivateKey,
@@ -46,11 +46,11 @@ _HASHES: Mapping[str, hashes.HashAlgorithm] = {
 }
 
 
-class WrongInputError(ValueError):
+class InvalidInputError(ValueError):
     """The input is not valid for the key or the algorithm, for example a digest of the wrong length."""
 
 
-class OpenError(ValueError):
+class DecryptionError(ValueError):
     """Decryption failed. No reason is given, so that an attacker learns nothing."""
 
 
@@ -61,7 +61,7 @@ def generate(spec: str) -> bytes:
     elif spec in _CURVES:
         key = ec.generate_private_key(_CURVES[spec]())
     else:
-        key = _PLAIN[spec].generate()
+        key = _KEY_CLASSES[spec].generate()
     return private_bytes(key)
 
 
@@ -73,27 +73,27 @@ def private_bytes(key: Any) -> bytes:
     return encoded
 
 
-def checked(private: bytes) -> tuple[str, bytes]:
-    """Validates an imported private key. Returns (key spec, PKCS#8 bytes). Raises WrongInputError.
+def validate_private_key(private: bytes) -> tuple[str, bytes]:
+    """Validates an imported private key. Returns (key spec, PKCS#8 bytes). Raises InvalidInputError.
 
     For RSA keys, this takes up to a second, so do not call it in an event loop.
     """
     try:
         key: Any = serialization.load_der_private_key(private, None)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
-        raise WrongInputError("expected an unencrypted private key in PKCS #8 (DER)") from error
+        raise InvalidInputError("expected an unencrypted private key in PKCS #8 (DER)") from error
     if isinstance(key, rsa.RSAPrivateKey):
         return f"RSA_{key.key_size}", private_bytes(key)
     if isinstance(key, ec.EllipticCurvePrivateKey):
-        fitting = [spec for spec, curve in _CURVES.items() if isinstance(key.curve, curve)]
+        specs = [spec for spec, curve in _CURVES.items() if isinstance(key.curve, curve)]
     else:
-        fitting = [spec for spec, kind in _PLAIN.items() if isinstance(key, kind)]
-    if not fitting:
-        raise WrongInputError("the type of the private key is not supported")
-    return fitting[0], private_bytes(key)
+        specs = [spec for spec, kind in _KEY_CLASSES.items() if isinstance(key, kind)]
+    if not specs:
+        raise InvalidInputError("the type of the private key is not supported")
+    return specs[0], private_bytes(key)
 
 
-def public_of(private: bytes) -> bytes:
+def derive_public_key(private: bytes) -> bytes:
     """Returns the public key of a private key as SubjectPublicKeyInfo."""
     key: Any = serialization.load_der_private_key(private, None, unsafe_skip_rsa_key_validation=True)
     encoded: bytes = key.public_key().public_bytes(
@@ -102,7 +102,7 @@ def public_of(private: bytes) -> bytes:
     return encoded
 
 
-class Loader:
+class PrivateKeyCache:
     """Cache of loaded private keys. The least recently used are removed first."""
 
     def __init__(self, loaded_max: int = LOADED_MAX, loaded: OrderedDict[bytes, Any] | None = None) -> None:
@@ -126,26 +126,26 @@ class Loader:
 
 
 def sign(key: Any, algorithm: str, message: bytes, kind: str) -> bytes:
-    """Signs `message` with the private key `key`. Raises WrongInputError.
+    """Signs `message` with the private key `key`. Raises InvalidInputError.
 
     `kind` says what `message` holds: the message itself ("RAW"), its hash ("DIGEST"), or the hash that ML-DSA calls the
     message representative ("EXTERNAL_MU").
     """
     if algorithm == "ML_DSA_SHAKE_256":
         _check_kind(algorithm, kind, ("RAW", "EXTERNAL_MU"))
-        return bytes(key.sign(message) if kind == "RAW" else key.sign_mu(_sized(algorithm, message, MU_BYTES)))
+        return bytes(key.sign(message) if kind == "RAW" else key.sign_mu(_check_size(algorithm, message, MU_BYTES)))
     if algorithm == "ED25519_SHA_512":
         _check_kind(algorithm, kind, ("RAW",))
         return bytes(key.sign(message))
     _check_kind(algorithm, kind, ("RAW", "DIGEST"))
-    scheme, hashed = _prepared(algorithm, message, kind)
+    scheme, hashed = _select_scheme(algorithm, message, kind)
     if scheme is None:
         return bytes(key.sign(message, ec.ECDSA(hashed)))
     return bytes(key.sign(message, scheme, hashed))
 
 
 def verify(public: bytes, algorithm: str, message: bytes, kind: str, signature: bytes) -> bool:
-    """Returns whether a signature is valid. Raises WrongInputError."""
+    """Returns whether a signature is valid. Raises InvalidInputError."""
     key: Any = serialization.load_der_public_key(public)
     try:
         if algorithm == "ML_DSA_SHAKE_256":
@@ -153,13 +153,13 @@ def verify(public: bytes, algorithm: str, message: bytes, kind: str, signature: 
             if kind == "RAW":
                 key.verify(signature, message)
             else:
-                key.verify_mu(signature, _sized(algorithm, message, MU_BYTES))
+                key.verify_mu(signature, _check_size(algorithm, message, MU_BYTES))
         elif algorithm == "ED25519_SHA_512":
             _check_kind(algorithm, kind, ("RAW",))
             key.verify(signature, message)
         else:
             _check_kind(algorithm, kind, ("RAW", "DIGEST"))
-            scheme, hashed = _prepared(algorithm, message, kind)
+            scheme, hashed = _select_scheme(algorithm, message, kind)
             if scheme is None:
                 key.verify(signature, message, ec.ECDSA(hashed))
             else:
@@ -171,16 +171,16 @@ def verify(public: bytes, algorithm: str, message: bytes, kind: str, signature: 
 
 def _check_kind(algorithm: str, kind: str, kinds: tuple[str, ...]) -> None:
     if kind not in kinds:
-        raise WrongInputError(f"Message type {kind} is incompatible with algorithm {algorithm}.")
+        raise InvalidInputError(f"Message type {kind} is incompatible with algorithm {algorithm}.")
 
 
-def _sized(algorithm: str, message: bytes, size: int) -> bytes:
+def _check_size(algorithm: str, message: bytes, size: int) -> bytes:
     if len(message) != size:
-        raise WrongInputError(f"Digest is invalid length for algorithm {algorithm}.")
+        raise InvalidInputError(f"Digest is invalid length for algorithm {algorithm}.")
     return message
 
 
-def _prepared(
+def _select_scheme(
     algorithm: str, message: bytes, kind: str
 ) -> tuple[padding.AsymmetricPadding | None, hashes.HashAlgorithm | utils.Prehashed]:
     scheme, _, digest = algorithm.partition("_SHA_")
@@ -192,28 +192,28 @@ def _prepared(
     }
     if kind == "RAW":
         return paddings[scheme], hashed
-    _sized(algorithm, message, hashed.digest_size)
+    _check_size(algorithm, message, hashed.digest_size)
     return paddings[scheme], utils.Prehashed(hashed)
 
 
 def encrypt(public: bytes, spec: str, algorithm: str, plaintext: bytes) -> bytes:
-    """Encrypts with RSAES-OAEP. Raises WrongInputError if `plaintext` is too long for the key."""
+    """Encrypts with RSAES-OAEP. Raises InvalidInputError if `plaintext` is too long for the key."""
     key: Any = serialization.load_der_public_key(public)
     scheme = _oaep(algorithm)
-    most = key.key_size // 8 - 2 * scheme.algorithm.digest_size - 2
-    if len(plaintext) > most:
-        raise WrongInputError(
-            f"Algorithm {algorithm} and key spec {spec} cannot encrypt data larger than {most} bytes."
+    size_max = key.key_size // 8 - 2 * scheme.algorithm.digest_size - 2
+    if len(plaintext) > size_max:
+        raise InvalidInputError(
+            f"Algorithm {algorithm} and key spec {spec} cannot encrypt data larger than {size_max} bytes."
         )
     return bytes(key.encrypt(plaintext, scheme))
 
 
 def decrypt(key: Any, algorithm: str, ciphertext: bytes) -> bytes:
-    """Decrypts an RSA-OAEP ciphertext with the private key `key`. Raises OpenError if the decryption fails."""
+    """Decrypts an RSA-OAEP ciphertext with the private key `key`. Raises DecryptionError if the decryption fails."""
     try:
         return bytes(key.decrypt(ciphertext, _oaep(algorithm)))
     except ValueError:
-        raise OpenError from None
+        raise DecryptionError from None
 
 
 def _oaep(algorithm: str) -> padding.OAEP:
@@ -221,14 +221,14 @@ def _oaep(algorithm: str) -> padding.OAEP:
     return padding.OAEP(padding.MGF1(hashed), hashed, None)
 
 
-def agree(key: ec.EllipticCurvePrivateKey, public: bytes) -> bytes:
-    """Returns the ECDH shared secret of a private and a public key. Raises WrongInputError if the curves differ."""
+def derive_shared_secret(key: ec.EllipticCurvePrivateKey, public: bytes) -> bytes:
+    """Returns the ECDH shared secret of a private and a public key. Raises InvalidInputError if the curves differ."""
     try:
         other = serialization.load_der_public_key(public)
     except (ValueError, UnsupportedAlgorithm):
         other = None
     if not isinstance(other, ec.EllipticCurvePublicKey) or other.curve.name != key.curve.name:
-        raise WrongInputError(f"PublicKey: expected a DER public key on the key's own curve, {key.curve.name}.")
+        raise InvalidInputError(f"PublicKey: expected a DER public key on the key's own curve, {key.curve.name}.")
     return key.exchange(ec.ECDH(), other)
 
 
@@ -240,14 +240,14 @@ def encapsulate(public: bytes) -> tuple[bytes, bytes]:
 
 
 def decapsulate(key: Any, ciphertext: bytes) -> bytes:
-    """Returns the ML-KEM shared secret in `ciphertext`. Raises OpenError if the ciphertext has the wrong length.
+    """Returns the ML-KEM shared secret in `ciphertext`. Raises DecryptionError if the ciphertext has the wrong length.
 
     Any other invalid ciphertext results in a random-looking secret (implicit rejection).
     """
     try:
         return bytes(key.decapsulate(ciphertext))
     except ValueError:
-        raise OpenError from None
+        raise DecryptionError from None
 
 
 # HMAC keys. Source: AWS KMS Developer Guide, "HMAC keys in AWS KMS".
@@ -258,6 +258,6 @@ def key_bytes(spec: str) -> int:
     return int(spec.removeprefix("HMAC_")) // 8
 
 
-def code(key: bytes, algorithm: str, message: bytes) -> bytes:
+def compute_mac(key: bytes, algorithm: str, message: bytes) -> bytes:
     """Returns the HMAC of `message`. `algorithm` is a name from the KMS API, such as `HMAC_SHA_256`."""
     return hmac.digest(key, message, f"sha{algorithm.removeprefix('HMAC_SHA_')}")

@@ -37,7 +37,7 @@ PLAINTEXT_BYTES_MAX = 4096
 """The same limit as AWS's for a plaintext."""
 
 LABEL = b"sixfold kms blob v1"
-_BEGINNING = bytes((VERSION, SUITE_AES_256_GCM))
+_HEADER_PREFIX = bytes((VERSION, SUITE_AES_256_GCM))
 _DERIVED_BYTES = 48
 _DERIVED_BITS = (8 * _DERIVED_BYTES).to_bytes(4, "big")
 _BLOCK_BYTES = 64
@@ -59,7 +59,7 @@ class Header(NamedTuple):
     """The unencrypted start of a ciphertext blob: key version, random values, and a hash that binds it to one key."""
 
     version_id: bytes
-    number: bytes
+    salt: bytes
     commitment: bytes
     iv: bytes
 
@@ -101,12 +101,12 @@ def _kbkdf(mac: Mac, fixed: bytes, length: int) -> bytes:
     return b"".join([mac.digest(counter.to_bytes(4, "big") + fixed) for counter in blocks])[:length]
 
 
-def encrypted(key: bytes, iv: bytes, plaintext: bytes, aad: bytes) -> bytes:
+def encrypt_gcm(key: bytes, iv: bytes, plaintext: bytes, aad: bytes) -> bytes:
     """Encrypts with AES-GCM: 96-bit nonce, 128-bit tag. Returns ciphertext and tag."""
     return AESGCM(key).encrypt(iv, plaintext, aad)
 
 
-def decrypted(key: bytes, iv: bytes, sealed: bytes, aad: bytes) -> bytes:
+def decrypt_gcm(key: bytes, iv: bytes, sealed: bytes, aad: bytes) -> bytes:
     """Decrypts the ciphertext `sealed` with AES-GCM. Raises InvalidBlobError if its authentication fails."""
     try:
         return AESGCM(key).decrypt(iv, sealed, aad)
@@ -124,12 +124,12 @@ class Key:
             raise ValueError(f"expected a key of {KEY_BYTES} bytes, found {len(key)}")
         self._mac = Mac(key)
 
-    def _derived(self, number: bytes) -> tuple[bytes, bytes]:
-        """Derives (AES key, key commitment) for one blob from the blob's random `number`.
+    def _derive(self, salt: bytes) -> tuple[bytes, bytes]:
+        """Derives (AES key, key commitment) for one blob from the blob's random `salt`.
 
         The commitment is stored in the blob, so that no other key can decrypt it.
         """
-        output = _kbkdf(self._mac, b"%b\0%b%b" % (LABEL, number, _DERIVED_BITS), _DERIVED_BYTES)
+        output = _kbkdf(self._mac, b"%b\0%b%b" % (LABEL, salt, _DERIVED_BITS), _DERIVED_BYTES)
         return output[:KEY_BYTES], output[KEY_BYTES:]
 
     def seal(self, version_id: bytes, plaintext: bytes, context: Mapping[str, str], entropy: Entropy) -> bytes:
@@ -138,23 +138,23 @@ class Key:
             raise ValueError(f"expected an id of 16 bytes, found {len(version_id)}")
         if not 0 < len(plaintext) <= PLAINTEXT_BYTES_MAX:
             raise ValueError(f"expected 1 to {PLAINTEXT_BYTES_MAX} bytes of plaintext, found {len(plaintext)}")
-        fresh = entropy(28)
-        number, iv = fresh[:16], fresh[16:]
-        message_key, commitment = self._derived(number)
-        header = b"%b%b%b%b%b" % (_BEGINNING, version_id, number, commitment, iv)
-        return header + encrypted(message_key, iv, plaintext, header + encryption_context.context(context))
+        random_bytes = entropy(28)
+        salt, iv = random_bytes[:16], random_bytes[16:]
+        message_key, commitment = self._derive(salt)
+        header = b"%b%b%b%b%b" % (_HEADER_PREFIX, version_id, salt, commitment, iv)
+        return header + encrypt_gcm(message_key, iv, plaintext, header + encryption_context.encode(context))
 
     def unseal(self, blob: bytes, context: Mapping[str, str]) -> bytes:
         """Decrypts a blob. Raises InvalidBlobError if the key, the context or the blob is wrong."""
         header, sealed = parse(blob)
-        message_key, commitment = self._derived(header.number)
+        message_key, commitment = self._derive(header.salt)
         if not hmac.compare_digest(commitment, header.commitment):
             raise InvalidBlobError
         try:
-            aad = blob[:HEADER_BYTES] + encryption_context.context(context)
+            aad = blob[:HEADER_BYTES] + encryption_context.encode(context)
         except encryption_context.InvalidContextError:
             raise InvalidBlobError from None
-        return decrypted(message_key, header.iv, sealed, aad)
+        return decrypt_gcm(message_key, header.iv, sealed, aad)
 
 
 def seal(key: bytes, version_id: bytes, plaintext: bytes, context: Mapping[str, str], entropy: Entropy) -> bytes:

@@ -23,18 +23,18 @@ class InvalidContextError(ValueError):
     """An encryption context is invalid. The message says what was expected and what was found."""
 
 
-def context(pairs: Mapping[str, str]) -> bytes:
+def encode(pairs: Mapping[str, str]) -> bytes:
     """Encodes an encryption context as bytes, in the format of the AWS Encryption SDK.
 
     Raises InvalidContextError if it is too large or has an empty key.
     """
     if len(pairs) > PAIRS_MAX:
         raise InvalidContextError(f"the encryption context has {len(pairs)} pairs, expected at most {PAIRS_MAX}")
-    return _context(tuple(pairs.items()))
+    return _encode_pairs(tuple(pairs.items()))
 
 
 @functools.lru_cache(maxsize=CONTEXTS_MAX)
-def _context(pairs: tuple[tuple[str, str], ...]) -> bytes:
+def _encode_pairs(pairs: tuple[tuple[str, str], ...]) -> bytes:
     try:
         encoded = sorted([(key.encode(), value.encode()) for key, value in pairs])
     except UnicodeEncodeError as error:
@@ -50,16 +50,16 @@ def _context(pairs: tuple[tuple[str, str], ...]) -> bytes:
     return b"".join(parts)
 
 
-def record(label: bytes, fields: Iterable[bytes | str | int]) -> bytes:
+def encode_record(label: bytes, fields: Iterable[bytes | str | int]) -> bytes:
     """Encodes a label and fields as bytes for signing. Each is preceded by its length in 4 bytes."""
     parts = [struct.pack(">I", len(label)), label]
     for field in fields:
-        data = _bytes(field)
+        data = _to_bytes(field)
         parts += (struct.pack(">I", len(data)), data)
     return b"".join(parts)
 
 
-def _bytes(field: bytes | str | int) -> bytes:
+def _to_bytes(field: bytes | str | int) -> bytes:
     if isinstance(field, bytes):
         return field
     return field.encode() if isinstance(field, str) else b"%d" % field

@@ -35,72 +35,72 @@ RSA_SIGNATURE = (
 )
 
 
-def aes_gcm() -> bool:
+def check_aes_gcm() -> bool:
     """Tests encryption and decryption with AES-256-GCM."""
     sealed = bytes.fromhex("cea7403d4d606b6e074ec5d3baf39d18d0d1c8a799996bf0265b98b5d48ab919")
     cipher = AESGCM(bytes(32))
     return cipher.encrypt(bytes(12), bytes(16), None) == sealed and cipher.decrypt(bytes(12), sealed, None) == bytes(16)
 
 
-def hmac_sha256() -> bool:
+def check_hmac_sha256() -> bool:
     """Tests HMAC-SHA256."""
     expected = "b0344c61d8db38535ca8afceaf0bf12b881dc200c9833da726e9376c2e32cff7"
     return hmac.digest(b"\x0b" * 20, b"Hi There", "sha256").hex() == expected
 
 
-def kbkdf() -> bool:
+def check_kbkdf() -> bool:
     """Tests that our key derivation (NIST SP 800-108) gives the same bytes as the library `cryptography`."""
     length, label, context = 48, b"label", bytes(range(16))
-    theirs = KBKDFHMAC(
+    expected = KBKDFHMAC(
         hashes.SHA256(), Mode.CounterMode, length, 4, 4, CounterLocation.BeforeFixed, label, context, None
     ).derive(bytes(32))
-    ours = ciphertext.kbkdf(bytes(32), label + b"\0" + context + (8 * length).to_bytes(4, "big"), length)
-    return hmac.compare_digest(ours, theirs)
+    actual = ciphertext.kbkdf(bytes(32), label + b"\0" + context + (8 * length).to_bytes(4, "big"), length)
+    return hmac.compare_digest(actual, expected)
 
 
-def ecdsa() -> bool:
+def check_ecdsa() -> bool:
     """Tests ECDSA on P-256 with SHA-256: verifies a known signature and a new one."""
     private = ec.derive_private_key(0xC9AFA9D845BA75166B5C215767B1D6934E50C3DB36E89B127B8A622B120F6721, ec.SECP256R1())
-    known = utils.encode_dss_signature(
+    known_signature = utils.encode_dss_signature(
         0xEFD48B2AACB6A8FD1140DD9CD45E81D69D2C877B56AAF991C34D0EA84EAF3716,
         0xF7CB1C942D657C41D436C7A1B6E29F65F3E900DBB9AFF4064DC4AB2F843ACDA8,
     )
-    how = ec.ECDSA(hashes.SHA256())
-    private.public_key().verify(known, b"sample", how)
-    private.public_key().verify(private.sign(MESSAGE, how), MESSAGE, how)
+    scheme = ec.ECDSA(hashes.SHA256())
+    private.public_key().verify(known_signature, b"sample", scheme)
+    private.public_key().verify(private.sign(MESSAGE, scheme), MESSAGE, scheme)
     return True
 
 
-def ed25519_() -> bool:
+def check_ed25519() -> bool:
     """Tests Ed25519, whose signatures are deterministic."""
     private = ed25519.Ed25519PrivateKey.from_private_bytes(
         bytes.fromhex("9d61b19deffd5a60ba844af492ec2cc44449c5697b326919703bac031cae7f60")
     )
-    known = (
+    known_signature = (
         "e5564300c360ac729086e2cc806e828a84877f1eb8e5d974d873e065224901555fb8821590a33bacc61e39701cf9b46bd25bf5f0595bbe24"
         "655141438e7a100b"
     )
-    private.public_key().verify(bytes.fromhex(known), b"")
-    return private.sign(b"").hex() == known
+    private.public_key().verify(bytes.fromhex(known_signature), b"")
+    return private.sign(b"").hex() == known_signature
 
 
-def rsa_pss() -> bool:
+def check_rsa_pss() -> bool:
     """Tests RSA-PSS with SHA-256 and a 32-byte salt: verifies a signature by OpenSSL."""
     public = serialization.load_der_public_key(base64.b64decode(RSA_PUBLIC))
     if not isinstance(public, rsa.RSAPublicKey):
         return False
-    how = padding.PSS(padding.MGF1(hashes.SHA256()), 32)
-    public.verify(base64.b64decode(RSA_SIGNATURE), MESSAGE, how, hashes.SHA256())
+    scheme = padding.PSS(padding.MGF1(hashes.SHA256()), 32)
+    public.verify(base64.b64decode(RSA_SIGNATURE), MESSAGE, scheme, hashes.SHA256())
     return True
 
 
 TESTS: Mapping[str, Callable[[], bool]] = {
-    "AES-GCM": aes_gcm,
-    "HMAC": hmac_sha256,
-    "KBKDF": kbkdf,
-    "ECDSA": ecdsa,
-    "Ed25519": ed25519_,
-    "RSA-PSS": rsa_pss,
+    "AES-GCM": check_aes_gcm,
+    "HMAC": check_hmac_sha256,
+    "KBKDF": check_kbkdf,
+    "ECDSA": check_ecdsa,
+    "Ed25519": check_ed25519,
+    "RSA-PSS": check_rsa_pss,
 }
 
 
@@ -108,10 +108,10 @@ def run(tests: Mapping[str, Callable[[], bool]] = TESTS) -> None:
     """Runs the tests. Raises RootKeyError with the name of the first algorithm that fails."""
     for name, test in tests.items():
         try:
-            right = test()
+            passed = test()
         except (InvalidSignature, ValueError):
-            right = False
-        if not right:
+            passed = False
+        if not passed:
             raise RootKeyError(
                 f"the self-test of {name} failed; the machine's processor or its OpenSSL library is defective"
             )

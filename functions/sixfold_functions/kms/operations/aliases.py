@@ -17,7 +17,7 @@ ALIASES_MAX = 50
 """AWS's limit per key."""
 
 
-def checked(alias: str) -> str:
+def validate_alias(alias: str) -> str:
     """Returns `alias` if it is a valid alias name that AWS has not reserved. Raises KmsApiError otherwise."""
     if alias.startswith("alias/aws/"):
         raise KmsApiError(
@@ -41,30 +41,32 @@ def create_alias(call: Call) -> Outcome:
     target = call.get("TargetKeyId", "")
     if "alias/" in target:
         raise KmsApiError("ValidationException", "Aliases must refer to keys. Not aliases")
-    key = authorization.use(call, named=target)
-    return Outcome({}, key_store.key_arn(key), (made(call, checked(call.get("AliasName", "")), key.key_id),))
+    key = authorization.get_usable_key(call, key_ref=target)
+    return Outcome(
+        {}, key_store.key_arn(key), (build_alias_event(call, validate_alias(call.get("AliasName", "")), key.key_id),)
+    )
 
 
-def made(call: Call, alias: str, key_id: str) -> AliasChanged:
+def build_alias_event(call: Call, alias: str, key_id: str) -> AliasChanged:
     """Returns the event that creates `alias` for a key.
 
     Raises KmsApiError if the caller lacks permission, the alias exists, or the key has too many aliases.
     """
-    _check(call, alias)
+    _authorize(call, alias)
     region = call.region
     if alias in region.aliases:
         arn = key_store.arn_prefix(region.name) + alias
         raise KmsApiError("AlreadyExistsException", f"An alias with the name {arn} already exists")
     _check_limit(call, key_id)
     now_ms = call.service.now_ms
-    entry = key_store.entry(region.name, alias)
+    entry = key_store.record_key(region.name, alias)
     return AliasChanged(
         entry=entry, alias=alias, key_id=key_id, changed_at_ms=now_ms, created_at_ms=now_ms, region=region.name
     )
 
 
 def _check_limit(call: Call, key_id: str) -> None:
-    if len(call.region.aliases_of(key_id)) >= ALIASES_MAX:
+    if len(call.region.list_aliases(key_id)) >= ALIASES_MAX:
         raise KmsApiError("LimitExceededException", f"A key can have at most {ALIASES_MAX} aliases")
 
 
@@ -73,20 +75,20 @@ def update_alias(call: Call) -> Outcome:
 
     Needs permission for both keys.
     """
-    alias = checked(call.get("AliasName", ""))
-    known = _known(call, alias)
-    before = authorization.allowed(call, call.region.find(known.key_id), call.operation)
-    key = authorization.use(call, named=call.get("TargetKeyId", ""))
-    if (before.usage, before.spec == "SYMMETRIC_DEFAULT") != (key.usage, key.spec == "SYMMETRIC_DEFAULT"):
+    alias = validate_alias(call.get("AliasName", ""))
+    existing = _get_alias(call, alias)
+    old_key = authorization.authorize(call, call.region.find(existing.key_id), call.operation)
+    key = authorization.get_usable_key(call, key_ref=call.get("TargetKeyId", ""))
+    if (old_key.usage, old_key.spec == "SYMMETRIC_DEFAULT") != (key.usage, key.spec == "SYMMETRIC_DEFAULT"):
         raise KmsApiError("ValidationException", "An alias can only be moved to a key of the same type and usage")
-    if key.key_id != known.key_id:
+    if key.key_id != existing.key_id:
         _check_limit(call, key.key_id)
     changed = AliasChanged(
-        entry=known.entry,
+        entry=existing.entry,
         alias=alias,
         key_id=key.key_id,
         changed_at_ms=call.service.now_ms,
-        created_at_ms=known.created_at_ms,
+        created_at_ms=existing.created_at_ms,
         region=call.region.name,
     )
     return Outcome({}, key_store.key_arn(key), (changed,))
@@ -94,50 +96,50 @@ def update_alias(call: Call) -> Outcome:
 
 def delete_alias(call: Call) -> Outcome:
     """Handles DeleteAlias. The key is not deleted."""
-    known = _known(call, checked(call.get("AliasName", "")))
-    key = authorization.use(call, named=known.key_id)
-    gone = AliasChanged(
-        entry=known.entry,
-        alias=known.alias,
+    existing = _get_alias(call, validate_alias(call.get("AliasName", "")))
+    key = authorization.get_usable_key(call, key_ref=existing.key_id)
+    deletion = AliasChanged(
+        entry=existing.entry,
+        alias=existing.alias,
         key_id="",
         changed_at_ms=call.service.now_ms,
-        created_at_ms=known.created_at_ms,
+        created_at_ms=existing.created_at_ms,
         region=call.region.name,
     )
-    return Outcome({}, key_store.key_arn(key), (gone,))
+    return Outcome({}, key_store.key_arn(key), (deletion,))
 
 
-def _check(call: Call, alias: str) -> None:
-    authorization.allowed_anywhere(call, key_store.arn_prefix(call.region.name) + alias)
+def _authorize(call: Call, alias: str) -> None:
+    authorization.authorize_without_key(call, key_store.arn_prefix(call.region.name) + alias)
 
 
-def _known(call: Call, alias: str) -> AliasChanged:
-    _check(call, alias)
-    found = call.region.aliases.get(alias)
-    if found is None:
+def _get_alias(call: Call, alias: str) -> AliasChanged:
+    _authorize(call, alias)
+    existing = call.region.aliases.get(alias)
+    if existing is None:
         raise KmsApiError("NotFoundException", f"Alias {key_store.arn_prefix(call.region.name)}{alias} is not found.")
-    return found
+    return existing
 
 
 def list_aliases(call: Call) -> Outcome:
     """Handles ListAliases, for one key or all keys, sorted by name."""
-    arn, of = "", ""
+    arn, key_id = "", ""
     if call.get("KeyId"):
-        key = authorization.use(call)
-        arn, of = key_store.key_arn(key), key.key_id
+        key = authorization.get_usable_key(call)
+        arn, key_id = key_store.key_arn(key), key.key_id
     else:
-        authorization.allowed_anywhere(call)
-    found = [
+        authorization.authorize_without_key(call)
+    aliases = [
         {
-            "AliasName": each.alias,
-            "AliasArn": key_store.arn_prefix(call.region.name) + each.alias,
-            "TargetKeyId": each.key_id,
-            "CreationDate": keys.moment(each.created_at_ms),
-            "LastUpdatedDate": keys.moment(each.changed_at_ms),
+            "AliasName": alias.alias,
+            "AliasArn": key_store.arn_prefix(call.region.name) + alias.alias,
+            "TargetKeyId": alias.key_id,
+            "CreationDate": keys.to_datetime(alias.created_at_ms),
+            "LastUpdatedDate": keys.to_datetime(alias.changed_at_ms),
         }
-        for each in sorted(
-            [*call.region.aliases.values(), *key_store.aws_aliases(call.region.name)], key=lambda each: each.alias
+        for alias in sorted(
+            [*call.region.aliases.values(), *key_store.aws_aliases(call.region.name)], key=lambda alias: alias.alias
         )
-        if not of or each.key_id == of
+        if not key_id or alias.key_id == key_id
     ]
-    return Outcome(keys.page(call, found, "Aliases", default=50), arn)
+    return Outcome(keys.paginate(call, aliases, "Aliases", default=50), arn)

@@ -27,7 +27,7 @@ GRANTS_MAX = 50_000
 _PRINCIPAL = re.compile(
     r"arn:aws:(iam|sts)::\d{12}:(root|(user|role|assumed-role|federated-user)/[\w+=,.@/-]{1,512})\Z", re.ASCII
 )
-_OF_USAGE: Mapping[str, frozenset[str]] = {
+_OPERATIONS_BY_USAGE: Mapping[str, frozenset[str]] = {
     key_types.ENCRYPT: frozenset({"Encrypt", "Decrypt", "ReEncryptFrom", "ReEncryptTo", "GetPublicKey"})
     | {f"GenerateDataKey{name}" for name in ("", "WithoutPlaintext", "Pair", "PairWithoutPlaintext")},
     key_types.SIGN: frozenset({"Sign", "Verify", "GetPublicKey"}),
@@ -35,33 +35,37 @@ _OF_USAGE: Mapping[str, frozenset[str]] = {
     key_types.AGREE: frozenset({"DeriveSharedSecret", "GetPublicKey"}),
     key_types.ENCAPSULATE: frozenset({"Encapsulate", "Decapsulate", "GetPublicKey"}),
 }
-_ALWAYS = frozenset({"CreateGrant", "RetireGrant", "DescribeKey"})
+_COMMON_OPERATIONS = frozenset({"CreateGrant", "RetireGrant", "DescribeKey"})
 _SERVICES = ("GranteeServicePrincipal", "RetiringServicePrincipal", "SourceArn")
 """Parameters of grants for AWS services."""
 
 
 def create_grant(call: Call) -> Outcome:
     """Handles CreateGrant. If a grant with the same name and parameters exists, returns it."""
-    found = authorization.find(call, authorization.by_id(call, call.get("KeyId", "")))
-    key = authorization.allowed(call, found, call.operation)
+    lookup = authorization.find(call, authorization.reject_alias(call, call.get("KeyId", "")))
+    key = authorization.authorize(call, lookup, call.operation)
     authorization.check_state(call.operation, key)
-    grant = _asked(call, key)
-    _check_delegated(call, found, grant)
-    known = call.region.grants.get(key.key_id, {})
-    for each in known.values():
-        if grant.name and _same(each, grant):
-            return Outcome({"GrantId": each.grant_id, "GrantToken": each.token}, key_store.key_arn(key))
-    if len(known) >= GRANTS_MAX:
+    grant = _build_grant(call, key)
+    _check_delegated(call, lookup, grant)
+    existing_grants = call.region.grants.get(key.key_id, {})
+    for existing in existing_grants.values():
+        if grant.name and _is_same(existing, grant):
+            return Outcome({"GrantId": existing.grant_id, "GrantToken": existing.token}, key_store.key_arn(key))
+    if len(existing_grants) >= GRANTS_MAX:
         raise KmsApiError("LimitExceededException", f"A key can have at most {GRANTS_MAX} grants")
-    authorization.dry_run(call)
+    authorization.check_dry_run(call)
     return Outcome({"GrantId": grant.grant_id, "GrantToken": grant.token}, key_store.key_arn(key), (grant,))
 
 
-def _asked(call: Call, key: KeyChanged) -> GrantChanged:
+def _build_grant(call: Call, key: KeyChanged) -> GrantChanged:
     operations = list(dict.fromkeys(call.get("Operations", ())))
-    unfit = [each for each in operations if each not in _OF_USAGE[key.usage] | _ALWAYS]
-    if unfit:
-        raise authorization.invalid(f"Grant operation {unfit[0]} is not valid for a key with usage {key.usage}")
+    invalid_operations = [
+        operation for operation in operations if operation not in _OPERATIONS_BY_USAGE[key.usage] | _COMMON_OPERATIONS
+    ]
+    if invalid_operations:
+        raise authorization.validation_error(
+            f"Grant operation {invalid_operations[0]} is not valid for a key with usage {key.usage}"
+        )
     constraints: Mapping[str, Any] = call.get("Constraints") or {}
     for_services = [name for name in _SERVICES if call.get(name) or constraints.get(name)]
     if for_services:
@@ -71,10 +75,12 @@ def _asked(call: Call, key: KeyChanged) -> GrantChanged:
             f"{for_services[0]} is only for AWS services, which do not exist here; remove it.",
         )
     if not call.get("GranteePrincipal"):
-        raise authorization.invalid("GranteePrincipal is required.")
+        raise authorization.validation_error("GranteePrincipal is required.")
     equals, subset = (constraints.get(f"EncryptionContext{name}") or {} for name in ("Equals", "Subset"))
     if (equals or subset) and key.spec != key_types.SYMMETRIC:
-        raise authorization.invalid("Encryption context constraints are only supported for symmetric encryption keys")
+        raise authorization.validation_error(
+            "Encryption context constraints are only supported for symmetric encryption keys"
+        )
     principal_ids = {}
     for arn in filter(None, (call.get("GranteePrincipal"), call.get("RetiringPrincipal"))):
         unique_id = call.service.identify(arn) if _PRINCIPAL.match(arn) else None
@@ -84,12 +90,17 @@ def _asked(call: Call, key: KeyChanged) -> GrantChanged:
             principal_ids[arn] = unique_id
     token = call.service.entropy(32)
     if call.get("Name"):  # the same call then has the same id, also after the grant was revoked
-        wanted = [key.key_id, call.get("Name"), call.get("GranteePrincipal"), call.get("RetiringPrincipal") or ""]
-        wanted += [sorted(operations), sorted(equals.items()), sorted(subset.items())]
-        token = hashlib.sha256(msgspec.json.encode(wanted)).digest()
+        identity_fields = [
+            key.key_id,
+            call.get("Name"),
+            call.get("GranteePrincipal"),
+            call.get("RetiringPrincipal") or "",
+        ]
+        identity_fields += [sorted(operations), sorted(equals.items()), sorted(subset.items())]
+        token = hashlib.sha256(msgspec.json.encode(identity_fields)).digest()
     grant_id = token.hex()
     return GrantChanged(
-        entry=key_store.entry(call.region.name, f"grant/{key.key_id}/{grant_id}"),
+        entry=key_store.record_key(call.region.name, f"grant/{key.key_id}/{grant_id}"),
         grant_id=grant_id,
         key_id=key.key_id,
         grantee=call.get("GranteePrincipal"),
@@ -106,69 +117,71 @@ def _asked(call: Call, key: KeyChanged) -> GrantChanged:
     )
 
 
-def _check_delegated(call: Call, found: key_store.KeyLookup, grant: GrantChanged) -> None:
+def _check_delegated(call: Call, lookup: key_store.KeyLookup, grant: GrantChanged) -> None:
     """Raises KmsApiError if the new `grant` allows more than the grant that lets the caller create grants."""
-    if authorization.by_policy(call, found, call.operation):
+    if authorization.is_allowed_by_policy(call, lookup, call.operation):
         return
-    for each in authorization.grants_for(call, grant.key_id, call.operation):
-        fits = not each.context_equals or grant.context_equals == each.context_equals
-        fits = fits and grant.context_subset.items() | grant.context_equals.items() >= each.context_subset.items()
-        if fits and set(grant.operations) <= set(each.operations):
+    for parent in authorization.find_grants(call, grant.key_id, call.operation):
+        is_within = not parent.context_equals or grant.context_equals == parent.context_equals
+        is_within = (
+            is_within and grant.context_subset.items() | grant.context_equals.items() >= parent.context_subset.items()
+        )
+        if is_within and set(grant.operations) <= set(parent.operations):
             return
     raise KmsApiError(
         "AccessDeniedException", "The grant would allow more than the grant that allows you to create grants"
     )
 
 
-def _same(known: GrantChanged, grant: GrantChanged) -> bool:
-    fresh = {"entry": known.entry, "grant_id": known.grant_id, "token": known.token}
-    return replace(grant, created_at_ms=known.created_at_ms, issuer=known.issuer, **fresh) == known
+def _is_same(existing: GrantChanged, grant: GrantChanged) -> bool:
+    ids = {"entry": existing.entry, "grant_id": existing.grant_id, "token": existing.token}
+    return replace(grant, created_at_ms=existing.created_at_ms, issuer=existing.issuer, **ids) == existing
 
 
 def list_grants(call: Call) -> Outcome:
     """Handles ListGrants."""
-    key = authorization.use(call)
-    wanted = [("GrantId", "grant_id"), ("GranteePrincipal", "grantee")]
-    found = [
-        _described(call, each)
-        for each in call.region.grants.get(key.key_id, {}).values()
-        if all(not call.get(name) or getattr(each, field) == call.get(name) for name, field in wanted)
+    key = authorization.get_usable_key(call)
+    filters = [("GrantId", "grant_id"), ("GranteePrincipal", "grantee")]
+    descriptions = [
+        _describe(call, candidate)
+        for candidate in call.region.grants.get(key.key_id, {}).values()
+        if all(not call.get(name) or getattr(candidate, field) == call.get(name) for name, field in filters)
         and not call.get("GranteeServicePrincipal")
     ]
-    return Outcome(keys.page(call, found, "Grants", default=50), key_store.key_arn(key))
+    return Outcome(keys.paginate(call, descriptions, "Grants", default=50), key_store.key_arn(key))
 
 
 def list_retirable_grants(call: Call) -> Outcome:
     """Handles ListRetirableGrants: grants of all keys in the region that a principal may retire."""
-    authorization.allowed_anywhere(call)
+    authorization.authorize_without_key(call)
     if not _PRINCIPAL.match(call.get("RetiringPrincipal", "")):
         raise KmsApiError("InvalidArnException", f"ARN is not valid: {call.get('RetiringPrincipal')}")
-    found = [
-        _described(call, each)
+    descriptions = [
+        _describe(call, candidate)
         for grants in call.region.grants.values()
-        for each in grants.values()
-        if each.retiring == call.get("RetiringPrincipal")
+        for candidate in grants.values()
+        if candidate.retiring == call.get("RetiringPrincipal")
     ]
-    return Outcome(keys.page(call, found, "Grants", default=50))
+    return Outcome(keys.paginate(call, descriptions, "Grants", default=50))
 
 
-def _described(call: Call, grant: GrantChanged) -> dict[str, Any]:
-    def shown(arn: str) -> str:
+def _describe(call: Call, grant: GrantChanged) -> dict[str, Any]:
+    def format_principal(arn: str) -> str:
         """Returns the name to show for a grant's principal: its ARN, or its unique id if the principal was deleted."""
         unique_id = grant.principal_ids.get(arn)
         return arn if unique_id in (None, call.service.identify(arn)) else unique_id
 
-    found: dict[str, Any] = {
+    description: dict[str, Any] = {
         "KeyId": f"{key_store.arn_prefix(grant.region)}key/{grant.key_id}",
         "GrantId": grant.grant_id,
         "Name": grant.name,
-        "CreationDate": keys.moment(grant.created_at_ms),
-        "GranteePrincipal": shown(grant.grantee),
+        "CreationDate": keys.to_datetime(grant.created_at_ms),
+        "GranteePrincipal": format_principal(grant.grantee),
         "IssuingAccount": authorization.ROOT_ARN,
         "Operations": list(grant.operations),
     }
     if grant.retiring:
-        found["RetiringPrincipal"] = shown(grant.retiring)
+        description["RetiringPrincipal"] = format_principal(grant.retiring)
     constraints = {
         name: pairs
         for name, pairs in (
@@ -178,8 +191,8 @@ def _described(call: Call, grant: GrantChanged) -> dict[str, Any]:
         if pairs
     }
     if constraints:
-        found["Constraints"] = constraints
-    return found
+        description["Constraints"] = constraints
+    return description
 
 
 def retire_grant(call: Call) -> Outcome:
@@ -187,36 +200,36 @@ def retire_grant(call: Call) -> Outcome:
 
     Allowed for the retiring principal, for the grantee if the grant includes RetireGrant, and by policies.
     """
-    grant = _named(call)
+    grant = _find_grant(call)
     key = call.region.keys[grant.key_id]
-    names = call.caller.known_as(grant.principal_ids)
-    own = grant.grantee in names and "RetireGrant" in grant.operations
-    if grant.retiring not in names and not own:
-        authorization.allowed(call, call.region.find(grant.key_id), call.operation)
+    names = call.caller.get_matching_arns(grant.principal_ids)
+    is_grantee = grant.grantee in names and "RetireGrant" in grant.operations
+    if grant.retiring not in names and not is_grantee:
+        authorization.authorize(call, call.region.find(grant.key_id), call.operation)
     authorization.check_state(call.operation, key)
-    authorization.dry_run(call)
+    authorization.check_dry_run(call)
     return Outcome({}, key_store.key_arn(key), (replace(grant, retired=True),))
 
 
-def _named(call: Call) -> GrantChanged:
+def _find_grant(call: Call) -> GrantChanged:
     if call.get("GrantToken"):
         for grants in call.region.grants.values():
-            for each in grants.values():
-                if each.token == call.get("GrantToken"):
-                    return each
+            for candidate in grants.values():
+                if candidate.token == call.get("GrantToken"):
+                    return candidate
         raise KmsApiError("InvalidGrantTokenException", "Invalid grant token")
     if not call.get("KeyId") or not call.get("GrantId"):
-        raise authorization.invalid("Expected a grant token, or the key's ARN and the grant's id")
+        raise authorization.validation_error("Expected a grant token, or the key's ARN and the grant's id")
     if not call.get("KeyId").startswith("arn:"):
         raise KmsApiError("NotFoundException", f"Invalid arn {call.get('KeyId')}")
-    found = authorization.find(call, call.get("KeyId")).key
-    grant = call.region.grants.get(found.key_id if found else "", {}).get(call.get("GrantId"))
+    key = authorization.find(call, call.get("KeyId")).key
+    grant = call.region.grants.get(key.key_id if key else "", {}).get(call.get("GrantId"))
     if grant is None:
-        raise authorization.elsewhere(call)
+        raise authorization.cross_account_error(call)
     return grant
 
 
-def _of(call: Call, key_id: str) -> GrantChanged:
+def _get_grant(call: Call, key_id: str) -> GrantChanged:
     grant = call.region.grants.get(key_id, {}).get(call.get("GrantId"))
     if grant is None:
         raise KmsApiError("NotFoundException", f"Grant ID {call.get('GrantId')} not found")
@@ -225,7 +238,7 @@ def _of(call: Call, key_id: str) -> GrantChanged:
 
 def revoke_grant(call: Call) -> Outcome:
     """Handles RevokeGrant. Only a policy can allow this operation; a grant cannot."""
-    key = authorization.use(call)
-    grant = _of(call, key.key_id)
-    authorization.dry_run(call)
+    key = authorization.get_usable_key(call)
+    grant = _get_grant(call, key.key_id)
+    authorization.check_dry_run(call)
     return Outcome({}, key_store.key_arn(key), (replace(grant, retired=True),))

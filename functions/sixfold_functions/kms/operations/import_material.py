@@ -14,18 +14,16 @@ from msgspec.structs import replace
 
 from sixfold_events.types.kms import KeyChanged
 from sixfold_functions.kms import authorization, key_store, key_types, multi_region
-from sixfold_functions.kms.authorization import Call, KmsApiError, Outcome, invalid
+from sixfold_functions.kms.authorization import Call, KmsApiError, Outcome, validation_error
 from sixfold_functions.kms.crypto import asymmetric, ciphertext
 from sixfold_functions.kms.key_store import MaterialInfo
 from sixfold_functions.kms.operations import keys
 from sixfold_functions.root_key.file_format import DomainKeys
 
 # The owner encrypts the material with an RSA key that is created for this import.
-#
 # Nothing is stored between the two calls: the import token contains the private key, encrypted with the current domain
 # key. When the domain key is destroyed after a deletion, a recorded import can no longer be decrypted. A token is valid
 # for 24 hours. If a key is deleted during this time, the token may expire earlier, but not within an hour.
-#
 # Sources: AWS KMS Developer Guide, "Importing key material"; PKCS #11 3.0, CKM_RSA_AES_KEY_WRAP; RFC 5649.
 
 ALGORITHMS = frozenset({"RSAES_OAEP_SHA_1", "RSAES_OAEP_SHA_256", "RSA_AES_KEY_WRAP_SHA_1", "RSA_AES_KEY_WRAP_SHA_256"})
@@ -45,7 +43,7 @@ class TokenError(ValueError):
         self.expired = expired
 
 
-class Parameters(msgspec.Struct, frozen=True, array_like=True):
+class ImportParameters(msgspec.Struct, frozen=True, array_like=True):
     """Content of an import token: the algorithm and private key that decrypt imported material, and the expiry."""
 
     algorithm: str
@@ -53,27 +51,27 @@ class Parameters(msgspec.Struct, frozen=True, array_like=True):
     private: bytes
 
     def __repr__(self) -> str:
-        return f"Parameters({self.algorithm})"
+        return f"ImportParameters({self.algorithm})"
 
 
-def token(domain: DomainKeys, arn: str, parameters: Parameters, entropy: Callable[[int], bytes]) -> bytes:
+def create_token(domain: DomainKeys, arn: str, parameters: ImportParameters, entropy: Callable[[int], bytes]) -> bytes:
     """Creates the import token for the KMS key `arn`. It contains `parameters` in encrypted form."""
-    return key_store.sealed(domain, msgspec.msgpack.encode(parameters), _context(arn), entropy)
+    return key_store.wrap_bytes(domain, msgspec.msgpack.encode(parameters), _context(arn), entropy)
 
 
-def read(domain: DomainKeys, arn: str, given: bytes, now_ms: int) -> Parameters:
+def decrypt_token(domain: DomainKeys, arn: str, token: bytes, now_ms: int) -> ImportParameters:
     """Decrypts an import token for the KMS key `arn`. Raises TokenError if it is invalid or has expired."""
     try:
-        found = msgspec.msgpack.decode(key_store.opened(domain, given, _context(arn)), type=Parameters)
+        parameters = msgspec.msgpack.decode(key_store.unwrap_bytes(domain, token, _context(arn)), type=ImportParameters)
     except ciphertext.InvalidBlobError:
-        raise TokenError(expired=0 < key_store.epoch_of(given) < min([domain.epoch, *domain.older])) from None
-    if found.until_ms <= now_ms:
+        raise TokenError(expired=0 < key_store.parse_epoch(token) < min([domain.epoch, *domain.older])) from None
+    if parameters.until_ms <= now_ms:
         raise TokenError(expired=True)
-    return found
+    return parameters
 
 
-def unwrapped(parameters: Parameters, loader: asymmetric.Loader, encrypted: bytes) -> bytes:
-    """Decrypts imported key material with the private key in `parameters`. Raises asymmetric.OpenError on failure."""
+def unwrap_material(parameters: ImportParameters, loader: asymmetric.PrivateKeyCache, encrypted: bytes) -> bytes:
+    """Decrypts imported key material with the private key in `parameters`. Raises asymmetric.DecryptionError on failure."""
     private = loader.load(parameters.private)
     scheme, _, digest = parameters.algorithm.rpartition("_SHA_")
     if scheme == "RSAES_OAEP":
@@ -81,25 +79,25 @@ def unwrapped(parameters: Parameters, loader: asymmetric.Loader, encrypted: byte
     size = private.key_size // 8
     key = asymmetric.decrypt(private, f"RSAES_OAEP_SHA_{digest}", encrypted[:size])
     if len(key) != AES_KEY_BYTES:
-        raise asymmetric.OpenError
+        raise asymmetric.DecryptionError
     try:
         return keywrap.aes_key_unwrap_with_padding(key, encrypted[size:])
     except (keywrap.InvalidUnwrap, ValueError):
-        raise asymmetric.OpenError from None
+        raise asymmetric.DecryptionError from None
 
 
 def _context(arn: str) -> dict[str, str]:
     return {"sixfold:import": arn}
 
 
-EXPIRES, STAYS = "KEY_MATERIAL_EXPIRES", "KEY_MATERIAL_DOES_NOT_EXPIRE"
+EXPIRES, DOES_NOT_EXPIRE = "KEY_MATERIAL_EXPIRES", "KEY_MATERIAL_DOES_NOT_EXPIRE"
 NEW, EXISTING = "NEW_KEY_MATERIAL", "EXISTING_KEY_MATERIAL"
 VALID_DAYS_MAX = 365
 
 
-def _external(call: Call) -> KeyChanged:
+def _get_external_key(call: Call) -> KeyChanged:
     """Returns the KMS key that the request names. Raises KmsApiError if the key's origin is not EXTERNAL."""
-    key = authorization.use(call)
+    key = authorization.get_usable_key(call)
     if key.origin != key_store.EXTERNAL:
         raise KmsApiError(
             "UnsupportedOperationException",
@@ -113,7 +111,7 @@ def get_parameters(call: Call) -> Outcome:
 
     Returns a new public key to encrypt the material with, and the import token.
     """
-    key = _external(call)
+    key = _get_external_key(call)
     algorithm, spec = call.get("WrappingAlgorithm", ""), call.get("WrappingKeySpec", "")
     if algorithm not in ALGORITHMS or not spec.startswith("RSA_"):
         raise KmsApiError(
@@ -124,80 +122,86 @@ def get_parameters(call: Call) -> Outcome:
     service, arn = call.service, key_store.key_arn(key)
     private = service.generate(spec)
     until_ms = service.now_ms + TOKEN_MS
-    parameters = Parameters(algorithm, until_ms, private)
-    found = {
+    parameters = ImportParameters(algorithm, until_ms, private)
+    response = {
         "KeyId": arn,
-        "ImportToken": token(service.domain, arn, parameters, service.entropy),
-        "PublicKey": asymmetric.public_of(private),
-        "ParametersValidTo": keys.moment(until_ms),
+        "ImportToken": create_token(service.domain, arn, parameters, service.entropy),
+        "PublicKey": asymmetric.derive_public_key(private),
+        "ParametersValidTo": keys.to_datetime(until_ms),
     }
-    return Outcome(found, arn)
+    return Outcome(response, arn)
 
 
 def import_material(call: Call) -> Outcome:
     """Handles ImportKeyMaterial."""
-    key = _external(call)
-    ends_ms = _ends_ms(call)
-    material = _material(call, key)
-    version = key_store.id_of(call.service.domain.ids, key.key_id, material)
-    known = None if _is_new(call, key, version) else key_store.facts_of(key, version)
-    facts = known or MaterialInfo(call.service.now_ms, waits=bool(key.current_version))
-    facts = replace(facts, ends_ms=ends_ms, description=call.get("KeyMaterialDescription") or facts.description)
+    key = _get_external_key(call)
+    ends_ms = _parse_expiry_ms(call)
+    material = _decrypt_material(call, key)
+    version = key_store.compute_material_id(call.service.domain.ids, key.key_id, material)
+    existing = None if _is_new(call, key, version) else key_store.version_metadata(key, version)
+    metadata = existing or MaterialInfo(call.service.now_ms, waits=bool(key.current_version))
+    metadata = replace(
+        metadata, ends_ms=ends_ms, description=call.get("KeyMaterialDescription") or metadata.description
+    )
     wrapped = key_store.wrap(call.service.domain, key.key_id, version, material, call.service.entropy)
     changed = replace(
-        key_store.told(key, version, facts),
+        key_store.with_version_metadata(key, version, metadata),
         versions={**key.versions, version: wrapped},
         current_version=key.current_version or version,
         root_id=call.service.domain.root_id,
-        public_key=asymmetric.public_of(material) if key_types.SPECS[key.spec].asymmetric else b"",
+        public_key=asymmetric.derive_public_key(material) if key_types.SPECS[key.spec].asymmetric else b"",
     )
-    if key.state == key_store.PENDING_IMPORT and key_store.is_whole(changed):
+    if key.state == key_store.PENDING_IMPORT and key_store.has_all_versions(changed):
         # As AWS documents, this also enables a key that was disabled before it lost its material.
         changed = replace(changed, state="Enabled")
-    return _done(key, version, changed)
+    return _build_outcome(key, version, changed)
 
 
-def _ends_ms(call: Call) -> int:
+def _parse_expiry_ms(call: Call) -> int:
     """Returns when the material of an ImportKeyMaterial request expires; 0 for never. Raises KmsApiError."""
     valid_to: datetime.datetime | None = call.get("ValidTo")
-    if (call.get("ExpirationModel") or EXPIRES) == STAYS:
+    if (call.get("ExpirationModel") or EXPIRES) == DOES_NOT_EXPIRE:
         if valid_to is not None:
-            raise invalid(f"A ValidTo date is not valid if the ExpirationModel is {STAYS}.")
+            raise validation_error(f"A ValidTo date is not valid if the ExpirationModel is {DOES_NOT_EXPIRE}.")
         return 0
     if valid_to is None:
-        raise invalid(f"A ValidTo date must be set if the ExpirationModel is {EXPIRES}.")
+        raise validation_error(f"A ValidTo date must be set if the ExpirationModel is {EXPIRES}.")
     ends_ms, now_ms = int(valid_to.timestamp() * 1000), call.service.now_ms
     if not now_ms < ends_ms <= now_ms + VALID_DAYS_MAX * keys.DAY_MS:
-        raise invalid(f"ValidTo: expected a time within the next {VALID_DAYS_MAX} days, found {valid_to.isoformat()}")
+        raise validation_error(
+            f"ValidTo: expected a time within the next {VALID_DAYS_MAX} days, found {valid_to.isoformat()}"
+        )
     return ends_ms
 
 
-def _material(call: Call, key: KeyChanged) -> bytes:
+def _decrypt_material(call: Call, key: KeyChanged) -> bytes:
     """Decrypts and validates the key material of an ImportKeyMaterial request. Raises KmsApiError."""
     service, arn = call.service, key_store.key_arn(key)
     try:
-        parameters = read(service.domain, arn, call.get("ImportToken", b""), service.now_ms)
-        given = unwrapped(parameters, service.loader, call.get("EncryptedKeyMaterial", b""))
+        parameters = decrypt_token(service.domain, arn, call.get("ImportToken", b""), service.now_ms)
+        material = unwrap_material(parameters, service.loader, call.get("EncryptedKeyMaterial", b""))
     except TokenError as error:
         code = "ExpiredImportTokenException" if error.expired else "InvalidImportTokenException"
         raise KmsApiError(code, f"{error}; call GetParametersForImport again") from error
-    except asymmetric.OpenError:
+    except asymmetric.DecryptionError:
         raise KmsApiError("InvalidCiphertextException") from None
     if not key_types.SPECS[key.spec].asymmetric:
         size = ciphertext.KEY_BYTES if key.spec == key_types.SYMMETRIC else asymmetric.key_bytes(key.spec)
-        if len(given) != size:
-            raise _unfit(f"expected {size} bytes for a key of spec {key.spec}, found {len(given)}")
-        return given
+        if len(material) != size:
+            raise _incorrect_material_error(
+                f"expected {size} bytes for a key of spec {key.spec}, found {len(material)}"
+            )
+        return material
     try:
-        spec, private = service.checked(given)
-    except asymmetric.WrongInputError as error:
-        raise _unfit(str(error)) from error
+        spec, private = service.validate_private_key(material)
+    except asymmetric.InvalidInputError as error:
+        raise _incorrect_material_error(str(error)) from error
     if spec != key.spec:
-        raise _unfit(f"expected a private key of spec {key.spec}, found {spec}")
+        raise _incorrect_material_error(f"expected a private key of spec {key.spec}, found {spec}")
     return private
 
 
-def _unfit(message: str) -> KmsApiError:
+def _incorrect_material_error(message: str) -> KmsApiError:
     return KmsApiError("IncorrectKeyMaterialException", f"The key material cannot be imported: {message}")
 
 
@@ -206,35 +210,35 @@ def _is_new(call: Call, key: KeyChanged, version: str) -> bool:
 
     Raises KmsApiError if the import is not allowed.
     """
-    asked, named = call.get("ImportType"), call.get("KeyMaterialId")
-    if key.spec != key_types.SYMMETRIC and (asked or named or call.get("KeyMaterialDescription")):
-        raise invalid(
+    import_type, material_id = call.get("ImportType"), call.get("KeyMaterialId")
+    if key.spec != key_types.SYMMETRIC and (import_type or material_id or call.get("KeyMaterialDescription")):
+        raise validation_error(
             "ImportType, KeyMaterialId and KeyMaterialDescription are only supported for symmetric encryption keys"
         )
-    new = (asked or (EXISTING if key.version_facts else NEW)) == NEW
-    if new and named:
-        raise invalid(f"KeyMaterialId cannot be specified if ImportType is {NEW}")
-    if named and named != keys.material_id(version):
-        raise _unfit("it does not match KeyMaterialId")
-    if new == (version in key.version_facts):
+    is_new = (import_type or (EXISTING if key.version_metadata else NEW)) == NEW
+    if is_new and material_id:
+        raise validation_error(f"KeyMaterialId cannot be specified if ImportType is {NEW}")
+    if material_id and material_id != keys.material_id(version):
+        raise _incorrect_material_error("it does not match KeyMaterialId")
+    if is_new == (version in key.version_metadata):
         raise KmsApiError(
             "IncorrectKeyMaterialException",
             f"Key material (id: {keys.material_id(version)}) being imported as {NEW} is already associated with KMS key "
             f"{key_store.key_arn(key)}."
-            if new
+            if is_new
             else f"Imported key material does not have the expected identifier ({keys.material_id(key.current_version)}).",
         )
-    if new and key.multi_region == multi_region.REPLICA:
+    if is_new and key.multi_region == multi_region.REPLICA:
         raise KmsApiError(
             "UnsupportedOperationException",
             f"{key_store.key_arn(key)} is a replica; import new key material into its primary key first.",
         )
-    if new and key_store.waiting(key):
+    if is_new and key_store.pending_version(key):
         raise KmsApiError(
             "KMSInvalidStateException",
             f"{key_store.key_arn(key)} has key material that is pending rotation; rotate the key or delete that material first.",
         )
-    return new
+    return is_new
 
 
 def delete_material(call: Call) -> Outcome:
@@ -242,20 +246,20 @@ def delete_material(call: Call) -> Outcome:
 
     No error if it is already deleted.
     """
-    key = _external(call)
-    named = call.get("KeyMaterialId")
-    ids = {keys.material_id(version): version for version in key.version_facts}
-    if named and named not in ids:
-        raise KmsApiError("NotFoundException", f"{key_store.key_arn(key)} has no key material {named}")
-    version = ids[named] if named else key.current_version
+    key = _get_external_key(call)
+    material_id = call.get("KeyMaterialId")
+    ids = {keys.material_id(version): version for version in key.version_metadata}
+    if material_id and material_id not in ids:
+        raise KmsApiError("NotFoundException", f"{key_store.key_arn(key)} has no key material {material_id}")
+    version = ids[material_id] if material_id else key.current_version
     if version not in key.versions:
-        return _done(key, version, None)
-    return _done(key, version, key_store.without(key, version))
+        return _build_outcome(key, version, None)
+    return _build_outcome(key, version, key_store.without_version(key, version))
 
 
-def _done(key: KeyChanged, version: str, changed: KeyChanged | None) -> Outcome:
+def _build_outcome(key: KeyChanged, version: str, changed: KeyChanged | None) -> Outcome:
     arn = key_store.key_arn(key)
-    found = {"KeyId": arn}
+    response = {"KeyId": arn}
     if key.spec == key_types.SYMMETRIC and version:
-        found["KeyMaterialId"] = keys.material_id(version)
-    return Outcome(found, arn, () if changed is None else (changed,))
+        response["KeyMaterialId"] = keys.material_id(version)
+    return Outcome(response, arn, () if changed is None else (changed,))

@@ -22,12 +22,12 @@ ON_DEMAND_MAX = 25
 AUTOMATIC, ON_DEMAND = "AUTOMATIC", "ON_DEMAND"
 
 
-def _rotatable(call: Call, *origins: str) -> KeyChanged:
+def _get_rotatable_key(call: Call, *origins: str) -> KeyChanged:
     """Returns the KMS key that the request names. Raises KmsApiError if its material cannot be rotated.
 
     `origins` are the key origins that are accepted in addition to AWS_KMS.
     """
-    key = authorization.use(call)
+    key = authorization.get_usable_key(call)
     if key.spec != key_types.SYMMETRIC or key.origin not in (*origins, "AWS_KMS"):
         raise KmsApiError(
             "UnsupportedOperationException",
@@ -43,7 +43,7 @@ def _rotatable(call: Call, *origins: str) -> KeyChanged:
 
 def enable_rotation(call: Call) -> Outcome:
     """Handles EnableKeyRotation. If rotation is already enabled, starts a new period now."""
-    key = _rotatable(call)
+    key = _get_rotatable_key(call)
     days = call.get("RotationPeriodInDays") or authorization.ROTATION_DAYS
     changed = replace(key, rotation_days=days, rotates_at_ms=call.service.now_ms + days * DAY_MS)
     return Outcome({}, key_store.key_arn(key), (changed,))
@@ -51,24 +51,24 @@ def enable_rotation(call: Call) -> Outcome:
 
 def disable_rotation(call: Call) -> Outcome:
     """Handles DisableKeyRotation."""
-    key = _rotatable(call)
+    key = _get_rotatable_key(call)
     return Outcome({}, key_store.key_arn(key), (replace(key, rotation_days=0, rotates_at_ms=0),))
 
 
-def rotation_status(call: Call) -> Outcome:
+def get_rotation_status(call: Call) -> Outcome:
     """Handles GetKeyRotationStatus. Rotation is reported as disabled while a key is pending deletion.
 
     Terraform calls this for every key whose material is not imported.
     """
-    key = authorization.use(call)
+    key = authorization.get_usable_key(call)
     if key.spec == key_types.SYMMETRIC:
-        _rotatable(call)
+        _get_rotatable_key(call)
     rotates = key.rotation_days > 0 and key.state != "PendingDeletion"
-    found: dict[str, Any] = {"KeyId": key_store.key_arn(key), "KeyRotationEnabled": rotates}
+    response: dict[str, Any] = {"KeyId": key_store.key_arn(key), "KeyRotationEnabled": rotates}
     if rotates:
-        found["RotationPeriodInDays"] = key.rotation_days
-        found["NextRotationDate"] = keys.moment(key.rotates_at_ms)
-    return Outcome(found, key_store.key_arn(key))
+        response["RotationPeriodInDays"] = key.rotation_days
+        response["NextRotationDate"] = keys.to_datetime(key.rotates_at_ms)
+    return Outcome(response, key_store.key_arn(key))
 
 
 def rotate(call: Call) -> Outcome:
@@ -76,8 +76,8 @@ def rotate(call: Call) -> Outcome:
 
     For imported keys, the new material must already be imported.
     """
-    key = _rotatable(call, key_store.EXTERNAL)
-    kinds = [key_store.facts_of(key, version).kind for version in key.version_facts]
+    key = _get_rotatable_key(call, key_store.EXTERNAL)
+    kinds = [key_store.version_metadata(key, version).kind for version in key.version_metadata]
     if kinds.count(ON_DEMAND) >= ON_DEMAND_MAX:
         raise KmsApiError(
             "LimitExceededException",
@@ -85,51 +85,57 @@ def rotate(call: Call) -> Outcome:
             "No more on-demand rotations can be performed for this key.",
         )
     if key.origin == key_store.EXTERNAL:
-        changed = _rotated_to_imported(call, key)
+        changed = _rotate_to_imported(call, key)
     else:
         changed = keys.with_material(call, key, call.service.entropy(ciphertext.KEY_BYTES), ON_DEMAND)
     return Outcome({"KeyId": key_store.key_arn(key)}, key_store.key_arn(key), (changed,))
 
 
-def _rotated_to_imported(call: Call, key: KeyChanged) -> KeyChanged:
+def _rotate_to_imported(call: Call, key: KeyChanged) -> KeyChanged:
     """Rotates a key to the material that was imported for its next rotation. Raises KmsApiError."""
-    version = key_store.waiting(key)
+    version = key_store.pending_version(key)
     if not version:
         raise KmsApiError(
             "KMSInvalidStateException",
             f"No available key material pending rotation for the key: {key_store.key_arn(key)}.",
         )
-    lacking = multi_region.lacking(call.service.ring, key, version)
-    if lacking:
+    missing_regions = multi_region.regions_missing_version(call.service.key_store, key, version)
+    if missing_regions:
         raise KmsApiError(
             "KMSInvalidStateException",
-            f"{key_store.key_arn(key)} cannot be rotated: import the new key material in {', '.join(lacking)} first.",
+            f"{key_store.key_arn(key)} cannot be rotated: import the new key material in {', '.join(missing_regions)} first.",
         )
-    facts = replace(key_store.facts_of(key, version), at_ms=call.service.now_ms, kind=ON_DEMAND, waits=False)
-    return replace(key_store.told(key, version, facts), current_version=version)
+    metadata = replace(key_store.version_metadata(key, version), at_ms=call.service.now_ms, kind=ON_DEMAND, waits=False)
+    return replace(key_store.with_version_metadata(key, version, metadata), current_version=version)
 
 
-def rotations(call: Call) -> Outcome:
+def list_rotations(call: Call) -> Outcome:
     """Handles ListKeyRotations. The list is empty for keys that cannot be rotated.
 
     With `ALL_KEY_MATERIAL`, includes the first and the pending material.
     """
-    key = authorization.use(call)
-    everything = call.get("IncludeKeyMaterial") == "ALL_KEY_MATERIAL"
-    found = [
-        keys.material(key, version, lacking=bool(multi_region.lacking(call.service.ring, key, version)))
-        for version in (key.version_facts if key.spec == key_types.SYMMETRIC else ())
-        if everything or key_store.facts_of(key, version).kind
+    key = authorization.get_usable_key(call)
+    include_all = call.get("IncludeKeyMaterial") == "ALL_KEY_MATERIAL"
+    rotations = [
+        keys.format_material(
+            key,
+            version,
+            is_missing_in_replica=bool(multi_region.regions_missing_version(call.service.key_store, key, version)),
+        )
+        for version in (key.version_metadata if key.spec == key_types.SYMMETRIC else ())
+        if include_all or key_store.version_metadata(key, version).kind
     ]
-    return Outcome(keys.page(call, found, "Rotations"), key_store.key_arn(key))
+    return Outcome(keys.paginate(call, rotations, "Rotations"), key_store.key_arn(key))
 
 
 def schedule_deletion(call: Call) -> Outcome:
     """Handles ScheduleKeyDeletion."""
-    key = authorization.use(call)
+    key = authorization.get_usable_key(call)
     days = call.get("PendingWindowInDays") or authorization.WINDOW_DAYS
     if not WINDOW_DAYS_MIN <= days <= WINDOW_DAYS_MAX:
-        raise authorization.invalid(f"PendingWindowInDays must be between {WINDOW_DAYS_MIN} and {WINDOW_DAYS_MAX}")
+        raise authorization.validation_error(
+            f"PendingWindowInDays must be between {WINDOW_DAYS_MIN} and {WINDOW_DAYS_MAX}"
+        )
     arn = key_store.key_arn(key)
     result = {"KeyId": arn, "PendingWindowInDays": days}
     if key.multi_region == multi_region.PRIMARY and key.replica_regions:
@@ -137,38 +143,38 @@ def schedule_deletion(call: Call) -> Outcome:
     else:
         deletion_at_ms = call.service.now_ms + days * DAY_MS
         changed = replace(key, state="PendingDeletion", deletion_at_ms=deletion_at_ms, deletion_days=days)
-        result["DeletionDate"] = keys.moment(deletion_at_ms)
+        result["DeletionDate"] = keys.to_datetime(deletion_at_ms)
     result["KeyState"] = changed.state
     return Outcome(result, arn, (changed,))
 
 
 def cancel_deletion(call: Call) -> Outcome:
     """Handles CancelKeyDeletion. The key is disabled afterwards."""
-    key = authorization.use(call)
+    key = authorization.get_usable_key(call)
     arn = key_store.key_arn(key)
-    state = "Disabled" if key_store.is_whole(key) else key_store.PENDING_IMPORT
+    state = "Disabled" if key_store.has_all_versions(key) else key_store.PENDING_IMPORT
     return Outcome({"KeyId": arn}, arn, (replace(key, state=state, deletion_at_ms=0, deletion_days=0),))
 
 
-def due(call: Call) -> list[Change]:
+def find_due_changes(call: Call) -> list[Change]:
     """Returns the changes that are due: automatic rotations, expired imported material, and deletions."""
     now_ms = call.service.now_ms
     changes: list[Change] = []
-    for known in call.region.keys.values():
-        key = key_store.lapsed(known, now_ms)
+    for stored in call.region.keys.values():
+        key = key_store.without_expired_material(stored, now_ms)
         if key.state == "PendingDeletion" and key.deletion_at_ms <= now_ms:
-            changes += [*_dependents_removed(call, key), destroyed(key, now_ms)]
+            changes += [*_remove_dependents(call, key), build_tombstone(key, now_ms)]
         elif key.multi_region == multi_region.REPLICA:
-            changes += [key] if key is not known else []
+            changes += [key] if key is not stored else []
         elif key.state == "Enabled" and key.rotation_days and key.rotates_at_ms <= now_ms:
             rotated = keys.with_material(call, key, call.service.entropy(ciphertext.KEY_BYTES), AUTOMATIC)
             changes.append(replace(rotated, rotates_at_ms=now_ms + key.rotation_days * DAY_MS))
-        elif key is not known:
+        elif key is not stored:
             changes.append(key)
     return changes
 
 
-def _dependents_removed(call: Call, key: KeyChanged) -> list[Change]:
+def _remove_dependents(call: Call, key: KeyChanged) -> list[Change]:
     """Returns the changes that remove the grants and aliases of a replica that is being deleted.
 
     For other keys, the record of the deletion is enough. That of a replica is lost in compaction if the primary key is
@@ -177,14 +183,14 @@ def _dependents_removed(call: Call, key: KeyChanged) -> list[Change]:
     if key.multi_region != multi_region.REPLICA:
         return []
     grants = call.region.grants.get(key.key_id, {}).values()
-    aliases = (call.region.aliases[name] for name in call.region.aliases_of(key.key_id))
+    aliases = (call.region.aliases[name] for name in call.region.list_aliases(key.key_id))
     return [
         *(replace(grant, retired=True) for grant in grants),
         *(replace(alias, key_id="", changed_at_ms=call.service.now_ms) for alias in aliases),
     ]
 
 
-def destroyed(key: KeyChanged, now_ms: int) -> KeyChanged:
+def build_tombstone(key: KeyChanged, now_ms: int) -> KeyChanged:
     """Returns what remains of a deleted key: its id and the time of the deletion."""
     return KeyChanged(
         entry=key.entry,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hmac
 
 from sixfold_functions.kms import authorization, key_store, key_types
-from sixfold_functions.kms.authorization import Call, KmsApiError, Outcome, invalid
+from sixfold_functions.kms.authorization import Call, KmsApiError, Outcome, validation_error
 from sixfold_functions.kms.crypto import asymmetric
 
 # Shared secrets: key agreement (ECDH) and key encapsulation (ML-KEM, FIPS 203).
@@ -13,33 +13,33 @@ from sixfold_functions.kms.crypto import asymmetric
 
 def derive_shared_secret(call: Call) -> Outcome:
     """Handles DeriveSharedSecret."""
-    key = authorization.use(call, key_types.AGREE)
-    algorithm = authorization.algorithm(key, call.get("KeyAgreementAlgorithm") or "")
-    private = call.service.loader.load(authorization.material(call, key))
+    key = authorization.get_usable_key(call, key_types.AGREE)
+    algorithm = authorization.check_algorithm(key, call.get("KeyAgreementAlgorithm") or "")
+    private = call.service.loader.load(authorization.unwrap_material(call, key))
     try:
-        secret = asymmetric.agree(private, call.get("PublicKey", b""))
-    except asymmetric.WrongInputError as error:
-        raise invalid(str(error)) from error
-    authorization.dry_run(call)
+        secret = asymmetric.derive_shared_secret(private, call.get("PublicKey", b""))
+    except asymmetric.InvalidInputError as error:
+        raise validation_error(str(error)) from error
+    authorization.check_dry_run(call)
     arn = key_store.key_arn(key)
-    found = {"KeyId": arn, "SharedSecret": secret, "KeyAgreementAlgorithm": algorithm, "KeyOrigin": key.origin}
-    return Outcome(found, arn)
+    response = {"KeyId": arn, "SharedSecret": secret, "KeyAgreementAlgorithm": algorithm, "KeyOrigin": key.origin}
+    return Outcome(response, arn)
 
 
 def encapsulate(call: Call) -> Outcome:
     """Handles Encapsulate. Returns a new secret, and its ciphertext for the owner of the key."""
-    key = authorization.use(call, key_types.ENCAPSULATE)
-    algorithm = authorization.algorithm(key, call.get("EncapsulationAlgorithm") or "")
-    authorization.dry_run(call)
+    key = authorization.get_usable_key(call, key_types.ENCAPSULATE)
+    algorithm = authorization.check_algorithm(key, call.get("EncapsulationAlgorithm") or "")
+    authorization.check_dry_run(call)
     secret, sealed = asymmetric.encapsulate(key.public_key)
     arn = key_store.key_arn(key)
-    found = {
+    response = {
         "KeyId": arn,
         "SharedSecret": secret,
         "SharedSecretCiphertextBlob": sealed,
         "EncapsulationAlgorithm": algorithm,
     }
-    return Outcome(found, arn)
+    return Outcome(response, arn)
 
 
 def decapsulate(call: Call) -> Outcome:
@@ -47,85 +47,85 @@ def decapsulate(call: Call) -> Outcome:
 
     An invalid ciphertext results in another secret, not in an error (implicit rejection).
     """
-    key = authorization.use(call, key_types.ENCAPSULATE)
-    algorithm = authorization.algorithm(key, call.get("EncapsulationAlgorithm") or "")
-    private = call.service.loader.load(authorization.material(call, key))
+    key = authorization.get_usable_key(call, key_types.ENCAPSULATE)
+    algorithm = authorization.check_algorithm(key, call.get("EncapsulationAlgorithm") or "")
+    private = call.service.loader.load(authorization.unwrap_material(call, key))
     try:
         secret = asymmetric.decapsulate(private, call.get("SharedSecretCiphertextBlob", b""))
-    except asymmetric.OpenError:
+    except asymmetric.DecryptionError:
         raise KmsApiError("InvalidCiphertextException") from None
-    authorization.dry_run(call)
+    authorization.check_dry_run(call)
     arn = key_store.key_arn(key)
     return Outcome({"KeyId": arn, "SharedSecret": secret, "EncapsulationAlgorithm": algorithm}, arn)
 
 
 def sign(call: Call) -> Outcome:
     """Handles Sign."""
-    key = authorization.use(call, key_types.SIGN)
-    algorithm = authorization.algorithm(key, call.get("SigningAlgorithm") or "")
-    private = call.service.loader.load(authorization.material(call, key))
+    key = authorization.get_usable_key(call, key_types.SIGN)
+    algorithm = authorization.check_algorithm(key, call.get("SigningAlgorithm") or "")
+    private = call.service.loader.load(authorization.unwrap_material(call, key))
     try:
         signature = asymmetric.sign(private, algorithm, call.get("Message", b""), call.get("MessageType") or "RAW")
-    except asymmetric.WrongInputError as error:
-        raise invalid(str(error)) from error
-    authorization.dry_run(call)
+    except asymmetric.InvalidInputError as error:
+        raise validation_error(str(error)) from error
+    authorization.check_dry_run(call)
     arn = key_store.key_arn(key)
     return Outcome({"KeyId": arn, "Signature": signature, "SigningAlgorithm": algorithm}, arn)
 
 
 def verify(call: Call) -> Outcome:
     """Handles Verify."""
-    key = authorization.use(call, key_types.SIGN)
-    algorithm = authorization.algorithm(key, call.get("SigningAlgorithm") or "")
+    key = authorization.get_usable_key(call, key_types.SIGN)
+    algorithm = authorization.check_algorithm(key, call.get("SigningAlgorithm") or "")
     message, kind = call.get("Message", b""), call.get("MessageType") or "RAW"
     try:
         valid = asymmetric.verify(key.public_key, algorithm, message, kind, call.get("Signature", b""))
-    except asymmetric.WrongInputError as error:
-        raise invalid(str(error)) from error
+    except asymmetric.InvalidInputError as error:
+        raise validation_error(str(error)) from error
     if not valid:
         raise KmsApiError("KMSInvalidSignatureException")
-    authorization.dry_run(call)
+    authorization.check_dry_run(call)
     arn = key_store.key_arn(key)
     return Outcome({"KeyId": arn, "SignatureValid": True, "SigningAlgorithm": algorithm}, arn)
 
 
 def generate_mac(call: Call) -> Outcome:
     """Handles GenerateMac."""
-    key = authorization.use(call, key_types.MAC)
-    algorithm = authorization.algorithm(key, call.get("MacAlgorithm") or "")
-    code = asymmetric.code(authorization.material(call, key), algorithm, call.get("Message", b""))
-    authorization.dry_run(call)
+    key = authorization.get_usable_key(call, key_types.MAC)
+    algorithm = authorization.check_algorithm(key, call.get("MacAlgorithm") or "")
+    code = asymmetric.compute_mac(authorization.unwrap_material(call, key), algorithm, call.get("Message", b""))
+    authorization.check_dry_run(call)
     arn = key_store.key_arn(key)
     return Outcome({"KeyId": arn, "Mac": code, "MacAlgorithm": algorithm}, arn)
 
 
 def verify_mac(call: Call) -> Outcome:
     """Handles VerifyMac. Compares in constant time."""
-    key = authorization.use(call, key_types.MAC)
-    algorithm = authorization.algorithm(key, call.get("MacAlgorithm") or "")
-    code = asymmetric.code(authorization.material(call, key), algorithm, call.get("Message", b""))
+    key = authorization.get_usable_key(call, key_types.MAC)
+    algorithm = authorization.check_algorithm(key, call.get("MacAlgorithm") or "")
+    code = asymmetric.compute_mac(authorization.unwrap_material(call, key), algorithm, call.get("Message", b""))
     if not hmac.compare_digest(code, call.get("Mac", b"")):
         raise KmsApiError("KMSInvalidMacException")
-    authorization.dry_run(call)
+    authorization.check_dry_run(call)
     arn = key_store.key_arn(key)
     return Outcome({"KeyId": arn, "MacValid": True, "MacAlgorithm": algorithm}, arn)
 
 
 def get_public_key(call: Call) -> Outcome:
     """Handles GetPublicKey."""
-    key = authorization.use(call)
+    key = authorization.get_usable_key(call)
     if not key.public_key:
         raise KmsApiError(
             "UnsupportedOperationException",
             f"{key_store.key_arn(key)} is not an asymmetric key, so it has no public key.",
         )
     arn = key_store.key_arn(key)
-    found = {
+    response = {
         "KeyId": arn,
         "PublicKey": key.public_key,
         "CustomerMasterKeySpec": key.spec,
         "KeySpec": key.spec,
         "KeyUsage": key.usage,
     }
-    found[key_types.MEMBERS[key.usage]] = list(key_types.SPECS[key.spec].usages[key.usage])
-    return Outcome(found, arn)
+    response[key_types.MEMBERS[key.usage]] = list(key_types.SPECS[key.spec].usages[key.usage])
+    return Outcome(response, arn)

@@ -14,14 +14,13 @@ from sixfold_functions.kms.authorization import Call, KmsApiError, Outcome
 from sixfold_functions.kms.operations import aliases, encrypt, grants, import_material, keys, lifecycle, sign
 
 # Custom key stores (AWS CloudHSM clusters, external key managers) are not supported.
-#
 # Calls result in `UnsupportedOperationException`, as in AWS regions without a feature, so that clients continue without
 # it. Callers without permission only get an access error.
 
 
-def unsupported(call: Call) -> Outcome:
+def reject_unsupported(call: Call) -> Outcome:
     """Handles all operations on custom key stores. Raises KmsApiError (UnsupportedOperationException)."""
-    authorization.allowed_anywhere(call)
+    authorization.authorize_without_key(call)
     raise KmsApiError(
         "UnsupportedOperationException",
         f"{call.operation} is not supported, because there are no custom key stores. "
@@ -38,22 +37,22 @@ class Operation(NamedTuple):
 
 OPERATIONS: Mapping[str, Operation] = {
     "CancelKeyDeletion": Operation(lifecycle.cancel_deletion, changes=True),
-    "ConnectCustomKeyStore": Operation(unsupported),
+    "ConnectCustomKeyStore": Operation(reject_unsupported),
     "CreateAlias": Operation(aliases.create_alias, changes=True),
-    "CreateCustomKeyStore": Operation(unsupported),
+    "CreateCustomKeyStore": Operation(reject_unsupported),
     "CreateGrant": Operation(grants.create_grant, changes=True),
     "CreateKey": Operation(keys.create_key, changes=True),
     "Decapsulate": Operation(sign.decapsulate),
     "Decrypt": Operation(encrypt.decrypt),
     "DeleteAlias": Operation(aliases.delete_alias, changes=True),
-    "DeleteCustomKeyStore": Operation(unsupported),
+    "DeleteCustomKeyStore": Operation(reject_unsupported),
     "DeleteImportedKeyMaterial": Operation(import_material.delete_material, changes=True),
     "DeriveSharedSecret": Operation(sign.derive_shared_secret),
-    "DescribeCustomKeyStores": Operation(unsupported),
+    "DescribeCustomKeyStores": Operation(reject_unsupported),
     "DescribeKey": Operation(keys.describe_key),
     "DisableKey": Operation(keys.disable_key, changes=True),
     "DisableKeyRotation": Operation(lifecycle.disable_rotation, changes=True),
-    "DisconnectCustomKeyStore": Operation(unsupported),
+    "DisconnectCustomKeyStore": Operation(reject_unsupported),
     "EnableKey": Operation(keys.enable_key, changes=True),
     "EnableKeyRotation": Operation(lifecycle.enable_rotation, changes=True),
     "Encapsulate": Operation(sign.encapsulate),
@@ -64,16 +63,16 @@ OPERATIONS: Mapping[str, Operation] = {
     "GenerateDataKeyWithoutPlaintext": Operation(encrypt.generate_data_key),
     "GenerateMac": Operation(sign.generate_mac),
     "GenerateRandom": Operation(encrypt.generate_random),
-    "GetKeyLastUsage": Operation(keys.last_usage),
+    "GetKeyLastUsage": Operation(keys.get_last_usage),
     "GetKeyPolicy": Operation(keys.get_policy),
-    "GetKeyRotationStatus": Operation(lifecycle.rotation_status),
+    "GetKeyRotationStatus": Operation(lifecycle.get_rotation_status),
     "GetParametersForImport": Operation(import_material.get_parameters),
     "GetPublicKey": Operation(sign.get_public_key),
     "ImportKeyMaterial": Operation(import_material.import_material, changes=True),
     "ListAliases": Operation(aliases.list_aliases),
     "ListGrants": Operation(grants.list_grants),
     "ListKeyPolicies": Operation(keys.list_policies),
-    "ListKeyRotations": Operation(lifecycle.rotations),
+    "ListKeyRotations": Operation(lifecycle.list_rotations),
     "ListKeys": Operation(keys.list_keys),
     "ListResourceTags": Operation(keys.list_tags),
     "ListRetirableGrants": Operation(grants.list_retirable_grants),
@@ -88,7 +87,7 @@ OPERATIONS: Mapping[str, Operation] = {
     "TagResource": Operation(keys.tag_resource, changes=True),
     "UntagResource": Operation(keys.untag_resource, changes=True),
     "UpdateAlias": Operation(aliases.update_alias, changes=True),
-    "UpdateCustomKeyStore": Operation(unsupported),
+    "UpdateCustomKeyStore": Operation(reject_unsupported),
     "UpdateKeyDescription": Operation(keys.update_description, changes=True),
     "UpdatePrimaryRegion": Operation(keys.update_primary, changes=True),
     "Verify": Operation(sign.verify),

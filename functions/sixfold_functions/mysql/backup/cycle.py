@@ -22,7 +22,7 @@ from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseBackupChecked, DatabaseDefined
 from sixfold_functions.mysql import engine, topics
 from sixfold_functions.mysql.backup import retention, snapshots
-from sixfold_functions.mysql.backup.snapshots import Position
+from sixfold_functions.mysql.backup.snapshots import LogPosition
 from sixfold_functions.mysql.errors import DatabaseError
 from sixfold_functions.mysql.keys import Keys
 from sixfold_functions.mysql.replication import binlog
@@ -50,37 +50,37 @@ async def run(
     """
     logger, clock = structlog.get_logger().bind(database=database.name), process.clock
     progress("waiting for a check that runs")
-    async with _scratch_folder(process, database) as folder:
-        began_s, gtid, message = clock.monotonic(), "", ""
+    async with _scratch_directory(process, database) as directory:
+        started_at_s, gtid, message = clock.monotonic(), "", ""
         try:
             async with asyncio.timeout(CYCLE_S_MAX):
-                scratch = engine.Engine(await asyncio.to_thread(engine.programs), folder, keys, clock)
+                scratch = engine.Engine(await asyncio.to_thread(engine.find_programs), directory, keys, clock)
                 gtid = str(await _Cycle(process, database, keys, scratch, progress).run())
         except (SixfoldError, OSError) as error:
             message = str(error) or f"the check took more than {CYCLE_S_MAX / 3600:g} hours"
-        took_ms = int((clock.monotonic() - began_s) * 1000)
+        duration_ms = int((clock.monotonic() - started_at_s) * 1000)
         result = DatabaseBackupChecked(
-            volume=database.volume, at_ms=clocks.now_ms(clock), took_ms=took_ms, gtid=gtid, error=message
+            volume=database.volume, at_ms=clocks.now_ms(clock), duration_ms=duration_ms, gtid=gtid, error=message
         )
         if message:
             logger.error("the check of the backup failed", action="mysql.backup.failed", error=message)
         else:
-            logger.info("the backup was restored and checked", action="mysql.backup.checked", gtid=gtid, ms=took_ms)
+            logger.info("the backup was restored and checked", action="mysql.backup.checked", gtid=gtid, ms=duration_ms)
         await topics.report_check(process, result)
     return result
 
 
 @contextlib.asynccontextmanager
-async def _scratch_folder(process: Process, database: DatabaseDefined) -> AsyncIterator[Path]:
-    """Yields a locked folder for a test restore. Afterwards, deletes the restored files but not MariaDB's log."""
-    folder = topics.folder_of(process.data_dir, database.name) / "check"
+async def _scratch_directory(process: Process, database: DatabaseDefined) -> AsyncIterator[Path]:
+    """Yields a locked directory for a test restore. Afterwards, deletes the restored files but not MariaDB's log."""
+    directory = topics.database_directory(process.data_dir, database.name) / "check"
 
     def clear() -> None:
-        for each in list(folder.glob("*/")):
-            shutil.rmtree(each, ignore_errors=True)
+        for subdirectory in list(directory.glob("*/")):
+            shutil.rmtree(subdirectory, ignore_errors=True)
 
-    private_files.make_folder(folder)
-    with (folder / "lock").open("wb") as lock:
+    private_files.make_directory(directory)
+    with (directory / "lock").open("wb") as lock:
         while True:
             with contextlib.suppress(BlockingIOError):
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -88,7 +88,7 @@ async def _scratch_folder(process: Process, database: DatabaseDefined) -> AsyncI
             await process.clock.sleep(LOCK_RETRY_S)
         await asyncio.to_thread(clear)
         try:
-            yield folder
+            yield directory
         finally:
             await asyncio.to_thread(clear)
 
@@ -111,14 +111,14 @@ class _Cycle:
         Stores no snapshot if there are no new transactions. Returns the GTID of the last restored transaction.
         """
         process, database, keys, scratch = self._process, self._database, self._keys, self._engine
-        found = await self._backup.all()
-        if (end := await snapshots.end_of(self._backup)) is None:
+        stored_snapshots = await self._backup.all()
+        if (end := await snapshots.read_end_position(self._backup)) is None:
             raise DatabaseError(f"the backup has no transactions yet; see: sixfold mysql status {database.name}")
-        self._check_room(found[-1].size_bytes if found else 0)
+        self._check_free_space(stored_snapshots[-1].size_bytes if stored_snapshots else 0)
         self._progress("restoring the newest snapshot")
-        with scratch.replacing() as data:
-            base = await self._unpack([each for each in found if each.lsn <= end.lsn], data)
-        start = Position(base.lsn, binlog.parse_gtid(base.label)) if base else Position(0, binlog.START)
+        with scratch.replace_data_dir() as data:
+            base = await self._unpack([snapshot for snapshot in stored_snapshots if snapshot.lsn <= end.lsn], data)
+        start = LogPosition(base.lsn, binlog.parse_gtid(base.label)) if base else LogPosition(0, binlog.START)
         try:
             await scratch.start(
                 options=[f"--innodb-buffer-pool-size={database.buffer_pool_mb}M", "--log-slave-updates=0"]
@@ -130,46 +130,48 @@ class _Cycle:
             await scratch.stop()
         finally:
             await scratch.kill()
-        for each in self._damaged:  # the restore has just worked without them
+        for snapshot in self._damaged:  # the restore has just worked without them
             with contextlib.suppress(volumes.SnapshotError):
-                await self._backup.delete(each.lsn)
+                await self._backup.delete(snapshot.lsn)
         if end.gtid != start.gtid:
             self._progress("storing the snapshot")
-            self._check_room(sum(each.size_bytes for each in snapshots.entries(scratch.data)) // 2)
+            self._check_free_space(sum(entry.size_bytes for entry in snapshots.list_entries(scratch.data)) // 2)
             base = await snapshots.save(process, database, keys, scratch, end)
         if base is not None:
-            await asyncio.to_thread(snapshots.keep, topics.folder_of(process.data_dir, database.name), base, scratch)
-        await retention.thin(process, database)
+            await asyncio.to_thread(
+                snapshots.save_local_copy, topics.database_directory(process.data_dir, database.name), base, scratch
+            )
+        await retention.prune(process, database)
         return end.gtid
 
-    def _check_room(self, size_bytes: int) -> None:
+    def _check_free_space(self, size_bytes: int) -> None:
         """Raises DatabaseError unless the disk has room for `SPARE_BYTES` plus twice `size_bytes` (files, snapshot)."""
-        needed, free = 2 * size_bytes + SPARE_BYTES, shutil.disk_usage(self._engine.folder).free
+        needed, free = 2 * size_bytes + SPARE_BYTES, shutil.disk_usage(self._engine.directory).free
         if free < needed:
             raise DatabaseError(
-                f"expected {needed >> 20:,} MiB of free space in {self._engine.folder}, found {free >> 20:,}; make room"
+                f"expected {needed >> 20:,} MiB of free space in {self._engine.directory}, found {free >> 20:,}; make room"
             )
 
-    async def _unpack(self, found: list[volumes.Snapshot], data: Path) -> volumes.Snapshot | None:
-        """Unpacks the newest undamaged snapshot in `found` into the folder `data`, and returns that snapshot.
+    async def _unpack(self, stored_snapshots: list[volumes.Snapshot], data: Path) -> volumes.Snapshot | None:
+        """Unpacks the newest undamaged snapshot in `stored_snapshots` into the directory `data`, and returns that snapshot.
 
         If there is none, installs an empty server and returns None. Raises DatabaseError if the log alone cannot
         restore the database.
         """
-        why = "it has no snapshot yet"
-        for snapshot in reversed(found):
+        reason = "it has no snapshot yet"
+        for snapshot in reversed(stored_snapshots):
             try:
                 await snapshots.unpack(self._backup.read(snapshot), self._keys, snapshot.label, data)
                 return snapshot
             except (snapshots.DamagedSnapshotError, volumes.ObjectDamagedError) as error:
-                why = str(error)
+                reason = str(error)
                 structlog.get_logger().error(
-                    "a snapshot is damaged", action="mysql.backup.damaged", database=self._database.name, error=why
+                    "a snapshot is damaged", action="mysql.backup.damaged", database=self._database.name, error=reason
                 )
                 self._damaged.append(snapshot)
-                await asyncio.to_thread(snapshots.empty, data)
-        if not await snapshots.begins_empty(self._backup, self._database):
-            raise DatabaseError(f"cannot restore {self._database.name}: {why}")
+                await asyncio.to_thread(snapshots.clear_directory, data)
+        if not await snapshots.starts_empty(self._backup, self._database):
+            raise DatabaseError(f"cannot restore {self._database.name}: {reason}")
         await self._engine.install(data)
         return None
 
@@ -183,4 +185,4 @@ class _Cycle:
             name = ".".join("`" + part.replace("`", "``") + "`" for part in table.values())
             damaged += any(row["Msg_type"].lower() == "error" for row in await admin.query(f"CHECK TABLE {name}"))
         if damaged:
-            raise DatabaseError(f"{damaged} restored tables are damaged; see {self._engine.folder / 'mariadb.log'}")
+            raise DatabaseError(f"{damaged} restored tables are damaged; see {self._engine.directory / 'mariadb.log'}")

@@ -14,44 +14,47 @@ HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS
 HOURLY_MS = 6 * HOUR_MS
 """One snapshot per hour is kept up to this age. Of older snapshots, one per day is kept."""
-NEWEST = 2
+NEWEST_RETAINED = 2
 """This number of newest snapshots is always kept, because the last one may be damaged."""
 
 
-def obsolete(times_ms: Sequence[int], now_ms: int, retention_ms: int) -> list[int]:
+def find_obsolete(times_ms: Sequence[int], now_ms: int, retention_ms: int) -> list[int]:
     """Returns the indexes of the snapshots to delete. `times_ms` has the time of each, the oldest first.
 
     The last snapshot before the retention period is kept, because a restore to the oldest time begins with it.
     """
     base = max((index for index, at_ms in enumerate(times_ms) if at_ms <= now_ms - retention_ms), default=0)
-    found = []
-    for index, at_ms in enumerate(times_ms[:-NEWEST]):
+    indexes = []
+    for index, at_ms in enumerate(times_ms[:-NEWEST_RETAINED]):
         period_ms = HOUR_MS if at_ms > now_ms - HOURLY_MS else DAY_MS
         if index < base or (index > base and at_ms // period_ms == times_ms[index - 1] // period_ms):
-            found.append(index)
-    return found
+            indexes.append(index)
+    return indexes
 
 
 async def _is_needed(process: Process, volume: str, live: Collection[str], since_ms: int) -> bool:
-    """Returns whether somebody may still read or restore `volume` (a cloned volume), or any volume cloned from it."""
+    """Returns whether a user may still read or restore `volume` (a cloned volume), or any volume cloned from it."""
     backup = volumes.Backup(process, volume)
     if volume in live or not topics.is_volume(volume) or not 0 < (await backup.window()).latest_ms < since_ms:
         return True
-    return any([await _is_needed(process, each, live, since_ms) for each in await backup.clones()])
+    return any([await _is_needed(process, clone, live, since_ms) for clone in await backup.clones()])
 
 
-async def thin(process: Process, database: DatabaseDefined) -> None:
+async def prune(process: Process, database: DatabaseDefined) -> None:
     """Deletes a database's snapshots that are no longer needed.
 
     The database's volume then deletes the log records that come before the oldest remaining snapshot.
     """
     backup, retention_ms = volumes.Backup(process, database.volume), database.retention_days * DAY_MS
     now_ms = (await backup.window()).latest_ms
-    live = {each.volume for each in (await topics.definitions(process.require_bus(), process.registry)).values()}
+    live = {
+        definition.volume
+        for definition in (await topics.load_definitions(process.require_bus(), process.registry)).values()
+    }
     for clone in await backup.clones():
         if not await _is_needed(process, clone, live, now_ms - retention_ms):
             await backup.release(clone)
-    found = await backup.all()
-    for index in obsolete([each.committed_ms for each in found], now_ms, retention_ms):
+    snapshots = await backup.all()
+    for index in find_obsolete([snapshot.committed_ms for snapshot in snapshots], now_ms, retention_ms):
         with contextlib.suppress(volumes.SnapshotError):  # a clone begins with it
-            await backup.delete(found[index].lsn)
+            await backup.delete(snapshots[index].lsn)

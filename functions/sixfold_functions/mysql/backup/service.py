@@ -22,31 +22,31 @@ IDLE_MS = 24 * 3_600_000
 
 async def run(process: Process) -> None:
     """Runs the backup of one database: `sixfold run mysql.backup --database shop`."""
-    database = await topics.definition(process, process.options.get("database", ""))
+    database = await topics.load_definition(process, process.options.get("database", ""))
     process.options = {**process.options, "volume": database.volume, "retention-days": str(database.retention_days)}
-    checking = asyncio.create_task(_check_regularly(process, database))
-    checking.add_done_callback(lambda _: process.stopping.set())
+    check_task = asyncio.create_task(_check_regularly(process, database))
+    check_task.add_done_callback(lambda _: process.stopping.set())
     try:
         await volumes.run_backup(process)
     finally:
-        checking.cancel()
-        await asyncio.wait([checking])
-    if not checking.cancelled():
-        checking.result()
+        check_task.cancel()
+        await asyncio.wait([check_task])
+    if not check_task.cancelled():
+        check_task.result()
 
 
 async def _check_regularly(process: Process, database: DatabaseDefined) -> None:
-    clock, every_s = process.clock, database.snapshot_every_s
+    clock, interval_s = process.clock, database.snapshot_every_s
     while True:
-        wait_s: float = min(every_s, RETRY_S)
+        wait_s: float = min(interval_s, RETRY_S)
         try:
-            last = await topics.last_check(process, database.volume)
-            due_ms = last.at_ms if last else _first_start_ms(process, database)
-            due_ms += 1000 * (min(every_s, RETRY_S) if last and last.error else every_s)
-            if (left_ms := due_ms - clocks.now_ms(clock)) > 0:
-                wait_s = min(left_ms / 1000, every_s)
+            last_check = await topics.load_last_check(process, database.volume)
+            due_ms = last_check.at_ms if last_check else _first_start_ms(process, database)
+            due_ms += 1000 * (min(interval_s, RETRY_S) if last_check and last_check.error else interval_s)
+            if (remaining_ms := due_ms - clocks.now_ms(clock)) > 0:
+                wait_s = min(remaining_ms / 1000, interval_s)
             else:
-                await _check(process, database, last)
+                await _check(process, database, last_check)
         except (SixfoldError, OSError) as error:
             structlog.get_logger().warning(
                 "cannot check the backup; retrying", action="mysql.backup.postponed", error=str(error)
@@ -59,14 +59,14 @@ def _first_start_ms(process: Process, database: DatabaseDefined) -> int:
 
     The time is kept in a file, so that a restart does not delay the first snapshot.
     """
-    folder = topics.folder_of(process.data_dir, database.name)
-    private_files.make_folder(folder)
-    private_files.write_new(folder / "backup-began", b"%d" % clocks.now_ms(process.clock))
-    return int((folder / "backup-began").read_bytes())
+    directory = topics.database_directory(process.data_dir, database.name)
+    private_files.make_directory(directory)
+    private_files.write_new(directory / "backup-started", b"%d" % clocks.now_ms(process.clock))
+    return int((directory / "backup-started").read_bytes())
 
 
-async def _check(process: Process, database: DatabaseDefined, last: DatabaseBackupChecked | None) -> None:
-    """Checks the database's backup by restoring it. `last` is the result of the previous check.
+async def _check(process: Process, database: DatabaseDefined, last_check: DatabaseBackupChecked | None) -> None:
+    """Checks the database's backup by restoring it. `last_check` is the result of the previous check.
 
     Does nothing if the previous check was recent and successful, and the database has not changed since. Also skips an
     external server that has no snapshot yet, because `sixfold mysql protect` makes the first snapshot.
@@ -77,8 +77,8 @@ async def _check(process: Process, database: DatabaseDefined, last: DatabaseBack
     backup = volumes.Backup(process, database.volume)
     if database.external and not await backup.all():
         return
-    if last and not last.error and clocks.now_ms(process.clock) - last.at_ms < IDLE_MS:
-        end = await snapshots.end_of(backup)
-        if end and str(end.gtid) == last.gtid:
+    if last_check and not last_check.error and clocks.now_ms(process.clock) - last_check.at_ms < IDLE_MS:
+        end = await snapshots.read_end_position(backup)
+        if end and str(end.gtid) == last_check.gtid:
             return
     await cycle.run(process, database, await keys.unlock(process, database))

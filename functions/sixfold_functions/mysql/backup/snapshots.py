@@ -27,72 +27,72 @@ from sixfold_functions.mysql import topics
 from sixfold_functions.mysql.engine import Engine
 from sixfold_functions.mysql.errors import DatabaseError, EngineError
 from sixfold_functions.mysql.keys import Keys
-from sixfold_functions.mysql.member import Feed, first
+from sixfold_functions.mysql.member import BinlogFeed, race
 from sixfold_functions.mysql.replication.binlog import Gtid
-from sixfold_functions.mysql.replication.log import RETRY_S, Decoder, Deliver, Log, header_of
+from sixfold_functions.mysql.replication.log import RETRY_S, Decoder, Deliver, TransactionLog, parse_header
 from sixfold_functions.volume import client as volumes
 
-_KEPT = "snapshot-"
+_LOCAL_COPY_PREFIX = "snapshot-"
 
 
-class Position(NamedTuple):
+class LogPosition(NamedTuple):
     """A position between two transactions in a database's log, as an LSN and as a GTID."""
 
     lsn: int
     gtid: Gtid
 
 
-def _kept_name(snapshot: volumes.Snapshot) -> str:
-    """Returns the name of the folder for the local copy of `snapshot`.
+def _local_copy_name(snapshot: volumes.Snapshot) -> str:
+    """Returns the name of the directory for the local copy of `snapshot`.
 
     The name contains the random part of the snapshot's upload id, which stays the same in clones and restored volumes.
     """
-    return f"{_KEPT}{snapshot.lsn}-{snapshot.upload.partition('-')[2]}"
+    return f"{_LOCAL_COPY_PREFIX}{snapshot.lsn}-{snapshot.upload.partition('-')[2]}"
 
 
-def empty(folder: Path) -> None:
-    """Deletes everything in `folder`. Blocks."""
-    shutil.rmtree(folder)
-    folder.mkdir(mode=0o700)
+def clear_directory(directory: Path) -> None:
+    """Deletes everything in `directory`. Blocks."""
+    shutil.rmtree(directory)
+    directory.mkdir(mode=0o700)
 
 
-def _copy_kept(data_dir: Path, snapshot: volumes.Snapshot, data: Path) -> bool:
-    """Copies the files of `snapshot` into the folder `data`, if a database on this machine has kept a copy of them.
+def _restore_local_copy(data_dir: Path, snapshot: volumes.Snapshot, data: Path) -> bool:
+    """Copies the files of `snapshot` into the directory `data`, if a database on this machine has kept a copy of them.
 
     Returns whether the files were copied.
     """
-    for folder in topics.folder_of(data_dir, "").glob("*/"):
-        if (kept := folder / _kept_name(snapshot)).is_dir():
+    for directory in topics.database_directory(data_dir, "").glob("*/"):
+        if (local_copy := directory / _local_copy_name(snapshot)).is_dir():
             with contextlib.suppress(OSError):
-                copy_files(kept, data)
-                if kept.is_dir():  # `keep` renames it before it deletes a file
+                copy_files(local_copy, data)
+                if local_copy.is_dir():  # `save_local_copy` renames it before it deletes a file
                     return True
-            empty(data)
+            clear_directory(data)
     return False
 
 
-def keep(folder: Path, snapshot: volumes.Snapshot, engine: Engine) -> None:
-    """Moves the data directory of the MariaDB server `engine` into `folder`, to keep it as a local copy of `snapshot`.
+def save_local_copy(directory: Path, snapshot: volumes.Snapshot, engine: Engine) -> None:
+    """Moves the data directory of the MariaDB server `engine` into `directory`, to keep it as a local copy of `snapshot`.
 
-    `folder` is the database's folder. Deletes the local copies of earlier snapshots. This call blocks.
+    `directory` is the database's directory. Deletes the local copies of earlier snapshots. This call blocks.
     """
-    for former in list(folder.glob(f"{_KEPT}*")):
-        shutil.rmtree(former.rename(engine.folder / former.name))
-    engine.data.rename(folder / _kept_name(snapshot))
+    for former in list(directory.glob(f"{_LOCAL_COPY_PREFIX}*")):
+        shutil.rmtree(former.rename(engine.directory / former.name))
+    engine.data.rename(directory / _local_copy_name(snapshot))
 
 
 async def unpack_newest(process: Process, database: DatabaseDefined, keys: Keys, data: Path) -> bool:
-    """Fills the empty folder `data` with the newest snapshot. Returns False if there is none."""
+    """Fills the empty directory `data` with the newest snapshot. Returns False if there is none."""
     backup = volumes.Backup(process, database.volume)
     for snapshot in (await backup.all())[-1:]:
-        if not await asyncio.to_thread(_copy_kept, process.data_dir, snapshot, data):
+        if not await asyncio.to_thread(_restore_local_copy, process.data_dir, snapshot, data):
             await unpack(backup.read(snapshot), keys, snapshot.label, data)
         return True
     return False
 
 
 async def save(
-    process: Process, database: DatabaseDefined, keys: Keys, engine: Engine, position: Position
+    process: Process, database: DatabaseDefined, keys: Keys, engine: Engine, position: LogPosition
 ) -> volumes.Snapshot:
     """Stores the data files of the MariaDB server `engine` in the backup, as the snapshot at `position`.
 
@@ -100,34 +100,34 @@ async def save(
     Raises SixfoldError or OSError.
     """
     if not engine.is_shut_down:
-        raise EngineError(f"MariaDB did not shut down in an orderly way; see {engine.folder / 'mariadb.log'}")
+        raise EngineError(f"MariaDB did not shut down in an orderly way; see {engine.directory / 'mariadb.log'}")
     label = str(position.gtid)
     chunks = pack(engine.data, keys, label)
     return await volumes.Backup(process, database.volume).save(position.lsn, chunks, label=label)
 
 
-async def begins_empty(backup: volumes.Backup, database: DatabaseDefined) -> bool:
+async def starts_empty(backup: volumes.Backup, database: DatabaseDefined) -> bool:
     """Whether the database can be restored without a snapshot, from an empty server and the log in `backup`."""
     if database.external or (window := await backup.window()).first_lsn > 1:
         return False
     # The log of a protected server begins with a run without transactions, also in a database restored from it.
-    firsts = [header_of(record) async for _, record in backup.records(1, min(window.last_lsn, 1))]
-    return not any(each.last and each.before == each.after for each in firsts)
+    first_headers = [parse_header(record) async for _, record in backup.records(1, min(window.last_lsn, 1))]
+    return not any(header.last and header.before == header.after for header in first_headers)
 
 
-async def end_of(backup: volumes.Backup) -> Position | None:
+async def read_end_position(backup: volumes.Backup) -> LogPosition | None:
     """Returns the position after the last complete transaction in `backup`; None if the backup has no records."""
     window = await backup.window()
     if window.last_lsn < window.first_lsn:
         return None
-    [header] = [header_of(record) async for _, record in backup.records(window.last_lsn, window.last_lsn)]
-    return Position(window.last_lsn - (0 if header.last else header.place + 1), header.after)
+    [header] = [parse_header(record) async for _, record in backup.records(window.last_lsn, window.last_lsn)]
+    return LogPosition(window.last_lsn - (0 if header.last else header.run_index + 1), header.after)
 
 
-class _StoredLog(Log):
+class _StoredLog(TransactionLog):
     """The database's transactions between two log positions, read from the backup instead of the storage nodes."""
 
-    def __init__(self, process: Process, volume: str, keys: Keys, start: Position, end: Position) -> None:
+    def __init__(self, process: Process, volume: str, keys: Keys, start: LogPosition, end: LogPosition) -> None:
         super().__init__(process, volume, keys)
         self._start, self._end = start, end
         self._failures: asyncio.Queue[Exception] = asyncio.Queue()
@@ -138,14 +138,14 @@ class _StoredLog(Log):
             with tempfile.TemporaryFile(dir=self._process.data_dir) as spool:
                 decoder = Decoder(self._keys, start.gtid, after, spool)
                 async for lsn, record in backup.records(start.lsn + 1, self._end.lsn):
-                    for batch in decoder.batches(record, lsn):
+                    for batch in decoder.decode(record, lsn):
                         if decoder.is_verified:
                             await deliver(batch)
         except (SixfoldError, OSError) as error:
             self._failures.put_nowait(error)
         await asyncio.Event().wait()
 
-    async def failed(self) -> None:
+    async def wait_for_failure(self) -> None:
         """Waits until reading the backup fails, and raises that error.
 
         This is needed because MariaDB would not report the failure; it would only reconnect.
@@ -153,20 +153,22 @@ class _StoredLog(Log):
         raise await self._failures.get()
 
 
-async def replay(process: Process, volume: str, keys: Keys, engine: Engine, start: Position, end: Position) -> None:
+async def replay(
+    process: Process, volume: str, keys: Keys, engine: Engine, start: LogPosition, end: LogPosition
+) -> None:
     """Makes the running MariaDB server `engine` apply the backed-up log up to the position `end`.
 
     The server must already be at the position `start` or later.
     """
     log = _StoredLog(process, volume, keys, start, end)
-    feed = Feed(log, keys, "127.0.0.1")
+    feed = BinlogFeed(log, keys, "127.0.0.1")
 
     async def apply() -> None:
         await feed.attach(engine)
-        await engine.reach(end.gtid)
+        await engine.wait_for_gtid(end.gtid)
 
     with feed.listener:
-        await first(log.failed(), engine.ended(), apply(), feed.run())
+        await race(log.wait_for_failure(), engine.wait(), apply(), feed.run())
 
 
 async def catch_up_and_save(
@@ -180,17 +182,16 @@ async def catch_up_and_save(
     backup, gtid = volumes.Backup(process, database.volume), await engine.gtid()
     while True:
         await backup.update()
-        if (end := await end_of(backup)) and end.lsn and end.gtid.sequence >= gtid.sequence:
+        if (end := await read_end_position(backup)) and end.lsn and end.gtid.sequence >= gtid.sequence:
             break
         await process.clock.sleep(RETRY_S)
-    start = Position(*await Log(process, database.volume, keys).find(gtid))
+    start = LogPosition(*await TransactionLog(process, database.volume, keys).find(gtid))
     await replay(process, database.volume, keys, engine, start, end)
     await engine.stop()
     return await save(process, database, keys, engine, end)
 
 
 # The bytes of a snapshot: the files of a stopped MariaDB as one encrypted stream.
-#
 # The stream is a random id, then frames with their lengths. The first frame lists the files, and the others have their
 # contents. The key of a frame derives from the id, the snapshot's GTID and the frame's number. So a frame that was
 # changed, moved, left out or taken from another snapshot is noticed.
@@ -199,9 +200,9 @@ CHUNK_BYTES = 1 << 20
 FRAME_BYTES_MAX = 64 << 20
 """Enough for the list of half a million tables."""
 _ID_BYTES = 16
-_FOLDER = -1
+_DIRECTORY = -1
 _ZEROS = bytes(CHUNK_BYTES)
-_OF_ONE_SERVER = re.compile(r"(binlog|relay)\..*|.*\.(info|sock|pid)|ibtmp1")
+_SERVER_LOCAL_FILES = re.compile(r"(binlog|relay)\..*|.*\.(info|sock|pid)|ibtmp1")
 """Files that only the server that wrote them needs. They are at the top of the data directory."""
 
 
@@ -209,21 +210,21 @@ class DamagedSnapshotError(DatabaseError):
     """A snapshot was changed or truncated after it was stored."""
 
 
-class Entry(NamedTuple):
-    """A file or folder of a data directory."""
+class FileEntry(NamedTuple):
+    """A file or directory of a data directory."""
 
     name: str
     size_bytes: int
-    """-1 for a folder."""
+    """-1 for a directory."""
 
 
-def entries(data: Path) -> list[Entry]:
-    """Returns the files and folders of `data` that go into a snapshot. Each folder comes before its files."""
+def list_entries(data: Path) -> list[FileEntry]:
+    """Returns the files and directories of `data` that go into a snapshot. Each directory comes before its files."""
     return [
-        Entry(name, _FOLDER if path.is_dir() else path.stat().st_size)
+        FileEntry(name, _DIRECTORY if path.is_dir() else path.stat().st_size)
         for path in sorted(data.rglob("*"))
         if (name := str(path.relative_to(data)))
-        and (path.is_dir() or "/" in name or not _OF_ONE_SERVER.fullmatch(name))
+        and (path.is_dir() or "/" in name or not _SERVER_LOCAL_FILES.fullmatch(name))
     ]
 
 
@@ -232,13 +233,13 @@ def _purposes(identity: bytes, gtid: str) -> Iterator[str]:
 
 
 def _plaintexts(data: Path) -> Iterator[bytes]:
-    listed = entries(data)
-    yield msgspec.json.encode(listed)
-    for name, size_bytes in listed:
+    entries = list_entries(data)
+    yield msgspec.json.encode(entries)
+    for name, size_bytes in entries:
         if size_bytes > 0:
             with (data / name).open("rb") as file:
-                for at in range(0, size_bytes, CHUNK_BYTES):
-                    if len(chunk := file.read(CHUNK_BYTES)) != min(CHUNK_BYTES, size_bytes - at):
+                for offset in range(0, size_bytes, CHUNK_BYTES):
+                    if len(chunk := file.read(CHUNK_BYTES)) != min(CHUNK_BYTES, size_bytes - offset):
                         raise DatabaseError(f"{data / name} changed while it was stored; stop the server first")
                     yield b"" if chunk == _ZEROS else chunk  # a new redo log is mostly zeros
 
@@ -264,51 +265,51 @@ class _Reader:
             self._buffer += part
         return len(self._buffer) >= count
 
-    async def take(self, count: int) -> bytes:
+    async def read(self, count: int) -> bytes:
         if count > FRAME_BYTES_MAX or not await self.has(count):
             raise DamagedSnapshotError("the snapshot ends too early")
-        taken = bytes(memoryview(self._buffer)[:count])
+        chunk = bytes(memoryview(self._buffer)[:count])
         del self._buffer[:count]
-        return taken
+        return chunk
 
 
 async def unpack(parts: AsyncIterator[bytes], keys: Keys, gtid: str, data: Path) -> None:
-    """Decrypts the `parts` of a snapshot, and writes its files into the empty folder `data`.
+    """Decrypts the `parts` of a snapshot, and writes its files into the empty directory `data`.
 
     Raises DamagedSnapshotError or OSError.
     """
     reader = _Reader(parts)
-    purposes = _purposes(await reader.take(_ID_BYTES), gtid)
+    purposes = _purposes(await reader.read(_ID_BYTES), gtid)
 
-    async def frame() -> bytes:
-        sealed = await reader.take(int.from_bytes(await reader.take(4)))
+    async def read_frame() -> bytes:
+        sealed = await reader.read(int.from_bytes(await reader.read(4)))
         try:
             return keys.unseal(next(purposes), sealed)
         except DatabaseError as error:
             raise DamagedSnapshotError(str(error)) from None
 
-    for name, size_bytes in msgspec.json.decode(await frame(), type=list[Entry]):
+    for name, size_bytes in msgspec.json.decode(await read_frame(), type=list[FileEntry]):
         if {"", ".", ".."} & set(name.split("/")):
             raise DamagedSnapshotError(f"expected names inside the data directory, found {name[:200]!r}")
-        if size_bytes == _FOLDER:
+        if size_bytes == _DIRECTORY:
             (data / name).mkdir(mode=0o700)
             continue
         with (data / name).open("xb") as file:
-            for at in range(0, size_bytes, CHUNK_BYTES):
-                file.seek(at)
-                await asyncio.to_thread(file.write, await frame())
+            for offset in range(0, size_bytes, CHUNK_BYTES):
+                file.seek(offset)
+                await asyncio.to_thread(file.write, await read_frame())
             file.truncate(size_bytes)
     if await reader.has(1):
         raise DamagedSnapshotError("the snapshot has bytes after its last file")
 
 
 def copy_files(source: Path, data: Path) -> None:
-    """Copies the files of `source` that go into a snapshot to the empty folder `data`. Blocks. Raises OSError.
+    """Copies the files of `source` that go into a snapshot to the empty directory `data`. Blocks. Raises OSError.
 
     On a file system with reflinks, such as XFS and Btrfs, no bytes are copied.
     """
-    for name, size_bytes in entries(source):
-        if size_bytes == _FOLDER:
+    for name, size_bytes in list_entries(source):
+        if size_bytes == _DIRECTORY:
             (data / name).mkdir(mode=0o700)
             continue
         with (source / name).open("rb") as old, (data / name).open("wb") as new:

@@ -39,7 +39,7 @@ for _command in (backups.backups, backups.snapshot, backups.retain, backups.rest
     app.command()(_command)
 app.add_typer(rows.app, name="rows")
 
-_COLOURS = {election.PRIMARY: "green", election.REPLICA: "green", election.STOPPED: "red", client.SILENT: "red"}
+_COLORS = {election.PRIMARY: "green", election.REPLICA: "green", election.STOPPED: "red", client.SILENT: "red"}
 
 
 @app.command()
@@ -73,63 +73,63 @@ def up(
         output.fail(error)
     creation.prepare(ctx)
     servers = None if replicas is None else creation.server_names(replicas + 1)
-    given = {
+    options = {
         "servers": servers,
         "port": port,
         "host": host,
         "buffer_pool_mb": buffer_pool_mb,
         "failover_ms": failover_ms,
     }
-    changes = {field: value for field, value in given.items() if value is not None}
-    creation.show_access(base.run(_up(ctx, name, changes, kms_key)), as_json=as_json)
+    changes = {field: value for field, value in options.items() if value is not None}
+    creation.show_connection_info(base.run(_up(ctx, name, changes, kms_key)), as_json=as_json)
 
 
-async def _up(ctx: typer.Context, name: str, changes: dict[str, Any], kms_key: str) -> creation.Access:
+async def _up(ctx: typer.Context, name: str, changes: dict[str, Any], kms_key: str) -> creation.ConnectionInfo:
     async with base.process(ctx) as process:
-        existing = await topics.definitions(process.require_bus(), process.registry, deleted=True)
-        former = existing.get(name)
-        if former is None or former.deleted:
-            changes["port"] = creation.free_port(
+        existing = await topics.load_definitions(process.require_bus(), process.registry, deleted=True)
+        previous = existing.get(name)
+        if previous is None or previous.deleted:
+            changes["port"] = creation.find_free_port(
                 changes.get("host", "127.0.0.1"), existing.values(), changes.get("port")
             )
-            volume = creation.new_volume(name, existing.values())
-            arn, data_key, secrets = await creation.new_key(ctx, process, name, kms_key)
+            volume = creation.choose_volume_name(name, existing.values())
+            arn, data_key, secrets = await creation.create_data_key(ctx, process, name, kms_key)
             fields = {"name": name, "origin": name, "servers": creation.server_names(2), **changes}
             database = DatabaseDefined(volume=volume, kms_key=arn, data_key=data_key, **fields)
-        elif former.external:
+        elif previous.external:
             raise errors.UsageError(f"{name} protects a server of your own; change it with: sixfold mysql protect")
         else:
-            database = msgspec.structs.replace(former, **changes)
+            database = msgspec.structs.replace(previous, **changes)
             secrets = await keys.unlock(process, database, wait=False)
-            await _change(process, former, database, [each for each in existing.values() if each is not former])
+            await _change(process, previous, database, [other for other in existing.values() if other is not previous])
         await creation.start(process, database)
-        return creation.write_access(process, database, secrets)
+        return creation.write_connection_files(process, database, secrets)
 
 
 async def _change(
-    process: Process, former: DatabaseDefined, database: DatabaseDefined, others: list[DatabaseDefined]
+    process: Process, previous: DatabaseDefined, database: DatabaseDefined, others: list[DatabaseDefined]
 ) -> None:
     """Stores a database's new settings, and stops or restarts the processes that the change affects."""
     name = database.name
-    if (former.host, former.port) != (database.host, database.port):
+    if (previous.host, previous.port) != (database.host, database.port):
         await creation.remove_processes(process, [f"mysql.endpoint.{name}"])
         try:
-            creation.free_port(database.host, others, database.port)
+            creation.find_free_port(database.host, others, database.port)
         except errors.UsageError:
-            await creation.start(process, former)
+            await creation.start(process, previous)
             raise
     await topics.define(process, database)
-    for server in set(former.servers) - set(database.servers):
+    for server in set(previous.servers) - set(database.servers):
         await creation.remove_processes(process, [f"mysql.server.{name}.{server}"])
-        shutil.rmtree(topics.folder_of(process.data_dir, name) / "servers" / server, ignore_errors=True)
-    if msgspec.structs.replace(former, servers=database.servers, port=database.port) != database:
-        running = await creation.processes(process, name)
-        primary = client.primary_of(await client.servers_of(process, former))
+        shutil.rmtree(topics.database_directory(process.data_dir, name) / "servers" / server, ignore_errors=True)
+    if msgspec.structs.replace(previous, servers=database.servers, port=database.port) != database:
+        running = await creation.list_processes(process, name)
+        primary = client.find_primary(await client.load_server_reports(process, previous))
         for server in sorted(database.servers, key=lambda server: bool(primary and primary.server == server)):
-            if (each := f"mysql.server.{name}.{server}") in running:
+            if (process_name := f"mysql.server.{name}.{server}") in running:
                 with Wait(f"restarting server {server}"):
-                    await control.ask(process.data_dir, "stop", [each])
-                    await creation.start_processes(process, database, [each])
+                    await control.send_request(process.data_dir, "stop", [process_name])
+                    await creation.start_processes(process, database, [process_name])
 
 
 @app.command()
@@ -139,43 +139,50 @@ def status(ctx: typer.Context, name: Name = "", as_json: output.JsonOption = Fal
     Example:  sixfold mysql status shop
     """
 
-    async def ask() -> client.DatabaseStatus:
+    async def load_status() -> client.DatabaseStatus:
         async with base.process(ctx) as process:
-            return await client.status(process, await topics.definition(process, name))
+            return await client.status(process, await topics.load_definition(process, name))
 
-    found = base.run(ask())
-    output.show(found, as_json=as_json, render=lambda: _drawn(found))
+    database_status = base.run(load_status())
+    output.show(database_status, as_json=as_json, render=lambda: _render_status(database_status))
 
 
-def _drawn(found: client.DatabaseStatus) -> RenderableType:
-    if found.external:
-        backup = Text("backup: ") + backups.check_line(found.backup_check)
-        return Group(protect.drawn_status(found), _quorum(found), backup)
+def _render_status(database_status: client.DatabaseStatus) -> RenderableType:
+    if database_status.external:
+        backup = Text("backup: ") + backups.format_check(database_status.backup_check)
+        return Group(protect.render_status(database_status), _render_quorum(database_status), backup)
     table = Table("server", "role", "address", "GTID", "behind", "", box=None)
-    durable = binlog.parse_gtid(found.gtid).sequence
-    for each in found.servers:
-        behind = max(durable - binlog.parse_gtid(each.gtid).sequence, 0)
-        lag = f"{behind:,} commits, {each.lag_ms:,} ms" if each.role == election.REPLICA and each.gtid else ""
-        role = Text(each.role, style=_COLOURS.get(each.role, "yellow"))
-        address = f"{each.host}:{each.port}" if each.port else ""
-        table.add_row(each.server, role, *map(output.literal, (address, each.gtid, lag, each.message)))
-    title = Text(f"database {found.name} at {found.host}:{found.port}", style="bold")
-    return Group(title, table, _quorum(found), Text("backup: ") + backups.check_line(found.backup_check))
+    durable = binlog.parse_gtid(database_status.gtid).sequence
+    for server in database_status.servers:
+        behind = max(durable - binlog.parse_gtid(server.gtid).sequence, 0)
+        lag = f"{behind:,} commits, {server.lag_ms:,} ms" if server.role == election.REPLICA and server.gtid else ""
+        role = Text(server.role, style=_COLORS.get(server.role, "yellow"))
+        address = f"{server.host}:{server.port}" if server.port else ""
+        table.add_row(server.server, role, *map(output.escape_markup, (address, server.gtid, lag, server.message)))
+    title = Text(f"database {database_status.name} at {database_status.host}:{database_status.port}", style="bold")
+    return Group(
+        title,
+        table,
+        _render_quorum(database_status),
+        Text("backup: ") + backups.format_check(database_status.backup_check),
+    )
 
 
-def _quorum(found: client.DatabaseStatus) -> Text:
+def _render_quorum(database_status: client.DatabaseStatus) -> Text:
     line = Text()
-    for zone in sorted({copy.zone for copy in found.volume.copies}):
+    for zone in sorted({node.zone for node in database_status.volume.nodes}):
         line.append(f"zone {zone} ")
-        for copy in (copy for copy in found.volume.copies if copy.zone == zone):
-            line.append(*{"up": ("●", "green"), "down": ("○", "red")}.get(copy.state, ("◐", "yellow")))
+        for node in (node for node in database_status.volume.nodes if node.zone == zone):
+            line.append(*{"up": ("●", "green"), "down": ("○", "red")}.get(node.state, ("◐", "yellow")))
         line.append("  ")
-    count = f"{found.volume.answering} of {len(found.volume.copies)} copies answer, and a commit needs 4"
-    if not found.volume.writable:
-        return line.append(f"{count}: commits wait. See: sixfold volume status --volume {found.volume.volume}", "red")
-    if not found.primary:
-        return line.append(f"{count}, but there is no {'recorder' if found.external else 'primary'}", "red")
-    return line.append(f"{count}; durable to {found.gtid}")
+    count = f"{database_status.volume.responding_nodes} of {len(database_status.volume.nodes)} nodes respond, and a commit needs 4"
+    if not database_status.volume.writable:
+        return line.append(
+            f"{count}: commits wait. See: sixfold volume status --volume {database_status.volume.volume}", "red"
+        )
+    if not database_status.primary:
+        return line.append(f"{count}, but there is no {'recorder' if database_status.external else 'primary'}", "red")
+    return line.append(f"{count}; durable to {database_status.gtid}")
 
 
 @app.command("list")
@@ -185,17 +192,28 @@ def list_all(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
     Example:  sixfold mysql list
     """
 
-    async def ask() -> list[client.DatabaseStatus]:
+    async def load_statuses() -> list[client.DatabaseStatus]:
         async with base.process(ctx) as process:
             return await client.statuses(process)
 
-    found = base.run(ask())
+    statuses = base.run(load_statuses())
     table = Table("database", "address", "primary", "replicas", "quorum", box=None)
-    for each in found:
-        replicas = sum(server.role == election.REPLICA for server in each.servers)
-        roles = (protect.verdict(each), "") if each.external else (each.primary or "none", str(replicas))
-        table.add_row(each.name, output.literal(f"{each.host}:{each.port}"), *roles, _quorum(each))
-    output.show(found, as_json=as_json, render=lambda: table if found else "no databases; make one: sixfold mysql up")
+    for database_status in statuses:
+        replicas = sum(server.role == election.REPLICA for server in database_status.servers)
+        roles = (
+            (protect.render_protection(database_status), "")
+            if database_status.external
+            else (database_status.primary or "none", str(replicas))
+        )
+        table.add_row(
+            database_status.name,
+            output.escape_markup(f"{database_status.host}:{database_status.port}"),
+            *roles,
+            _render_quorum(database_status),
+        )
+    output.show(
+        statuses, as_json=as_json, render=lambda: table if statuses else "no databases; make one: sixfold mysql up"
+    )
 
 
 @app.command()
@@ -210,12 +228,12 @@ def promote(
     Example:  sixfold mysql promote shop --server b
     """
 
-    async def ask() -> str:
+    async def run() -> str:
         async with base.process(ctx) as process:
             with Wait("handing over"):
-                return await client.promote(process, await topics.definition(process, name), server)
+                return await client.promote(process, await topics.load_definition(process, name), server)
 
-    primary = base.run(ask())
+    primary = base.run(run())
     output.show({"primary": primary}, as_json=as_json, render=lambda: f"server {primary} is the primary")
 
 
@@ -233,35 +251,35 @@ def shell(
     Example:  sixfold mysql shell shop -e "SHOW TABLES"
     """
 
-    async def options() -> bytes:
+    async def build_options() -> bytes:
         async with base.process(ctx) as process:
-            database = await topics.definition(process, name)
+            database = await topics.load_definition(process, name)
             if database.external:
                 raise errors.UsageError(f"{database.name} is a server of your own; use your own client and user")
             secrets = await keys.unlock(process, database, wait=False)
             if not operator:
-                with open(creation.write_access(process, database, secrets).options_file, "rb") as file:  # noqa: ASYNC230
+                with open(creation.write_connection_files(process, database, secrets).options_file, "rb") as file:  # noqa: ASYNC230
                     return file.read()
             primary = await client.wait_for_primary(process, database, timeout_s=10.0)
-            data = topics.folder_of(process.data_dir, database.name) / "servers" / primary.server / "data"
+            data = topics.database_directory(process.data_dir, database.name) / "servers" / primary.server / "data"
             if not data.is_dir():
                 raise DatabaseError(f"the primary runs at {primary.host}; use --operator there")
-            folder = platform.open_path(data)  # the whole path may be too long for a socket's address
-            os.set_inheritable(folder, True)
+            directory = platform.open_path(data)  # the whole path may be too long for a socket's address
+            os.set_inheritable(directory, True)
             login = f"user={engine.OPERATOR}\npassword={secrets.password(engine.OPERATOR)}"
-            return f"[client]\nsocket={platform.descriptor_path(folder) / engine.SOCKET}\n{login}\n".encode()
+            return f"[client]\nsocket={platform.descriptor_path(directory) / engine.SOCKET}\n{login}\n".encode()
 
-    content = base.run(options())
+    content = base.run(build_options())
     try:
         with reporting():
-            programs = engine.programs()
+            programs = engine.find_programs()
     except errors.SixfoldError as error:
         output.fail(error)
     with keys.memory_file(content) as descriptor:
         os.set_inheritable(descriptor, True)
-        words = [programs.path("mariadb"), f"--defaults-file={platform.descriptor_path(descriptor)}"]
-        words += [f"--execute={execute}"] if execute else []
-        os.execve(words[0], words, {**os.environ, **programs.environment})  # noqa: S606 (no shell is wanted)
+        argv = [programs.path("mariadb"), f"--defaults-file={platform.descriptor_path(descriptor)}"]
+        argv += [f"--execute={execute}"] if execute else []
+        os.execve(argv[0], argv, {**os.environ, **programs.environment})  # noqa: S606 (no shell is wanted)
 
 
 @app.command()
@@ -282,27 +300,32 @@ def delete(
     async def run() -> None:
         topics.check_name(name)  # an empty name would select the only database
         async with base.process(ctx) as process:
-            bus, database = process.require_bus(), await topics.definition(process, name)
+            bus, database = process.require_bus(), await topics.load_definition(process, name)
             with Wait(""):
                 if not yes and not typer.confirm(f"Delete the database {database.name} with all its data?", err=True):
                     raise errors.UsageError("nothing was deleted")
             await protect.release(process, database, force=force)
             await topics.define(process, msgspec.structs.replace(database, deleted=True))
             with Wait("stopping its processes"), contextlib.suppress(control.NoSystemError):
-                names = await creation.processes(process, database.name)
+                names = await creation.list_processes(process, database.name)
                 await creation.remove_processes(process, {f"mysql.endpoint.{database.name}"} & set(names))
                 with contextlib.suppress(errors.SixfoldError):  # the last seconds stay restorable too
-                    await volumes.Backup(process, database.volume).complete(backups.DELETE_S)
+                    await volumes.Backup(process, database.volume).complete(backups.DELETE_TIMEOUT_S)
                 for storage in (False, True):  # the primary needs its volume until it has stopped
                     await creation.remove_processes(
-                        process, [n for n in names if n.startswith("mysql.storage.") == storage]
+                        process,
+                        [
+                            process_name
+                            for process_name in names
+                            if process_name.startswith("mysql.storage.") == storage
+                        ],
                     )
             await volumes.delete_volume(bus, process.data_dir, database.volume)
-            own = {topics.servers_topic(database.name).name, progress.topic_of(database.name).name}
-            for topic in own.intersection(await bus.topics()):
+            own_topics = {topics.servers_topic(database.name).name, progress.checkpoint_topic(database.name).name}
+            for topic in own_topics.intersection(await bus.topics()):
                 await bus.delete_topic(topic)
             await asyncio.to_thread(
-                shutil.rmtree, topics.folder_of(process.data_dir, database.name), ignore_errors=True
+                shutil.rmtree, topics.database_directory(process.data_dir, database.name), ignore_errors=True
             )
 
     base.run(run())

@@ -23,9 +23,9 @@ from sixfold_functions.mysql.cli.creation import Name
 from sixfold_functions.mysql.errors import DatabaseError
 from sixfold_functions.volume import client as volumes
 
-COMPLETE_S = 20.0
+COMPLETE_TIMEOUT_S = 20.0
 """How long a command waits for the last commits to reach the backup."""
-DELETE_S = 5.0
+DELETE_TIMEOUT_S = 5.0
 """How long `delete` waits for the backup. It is short, because `delete` must also remove a stopped database."""
 POLL_S = 0.5
 
@@ -45,7 +45,7 @@ class StoredSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     size_bytes: int
 
 
-class Backups(msgspec.Struct, frozen=True, kw_only=True):
+class BackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The backup of one database."""
 
     name: str
@@ -59,26 +59,26 @@ class Backups(msgspec.Struct, frozen=True, kw_only=True):
     check: DatabaseBackupChecked | None
 
 
-async def _backed_up(process: Process, name: str) -> DatabaseDefined:
+async def _load_definition(process: Process, name: str) -> DatabaseDefined:
     """Returns the definition of the database `name`, even if it was deleted. Raises UsageError.
 
     An empty name selects the only existing database.
     """
     if not name:
-        return await topics.definition(process, name)
-    found = await topics.definitions(process.require_bus(), process.registry, deleted=True)
-    if name not in found:
-        raise capability.unknown("database", name, found, "`sixfold mysql list` shows all")
-    return found[name]
+        return await topics.load_definition(process, name)
+    definitions = await topics.load_definitions(process.require_bus(), process.registry, deleted=True)
+    if name not in definitions:
+        raise capability.unknown_name_error("database", name, definitions, "`sixfold mysql list` shows all")
+    return definitions[name]
 
 
-async def _backups_of(process: Process, database: DatabaseDefined) -> Backups:
+async def _load_backup_status(process: Process, database: DatabaseDefined) -> BackupStatus:
     backup = volumes.Backup(process, database.volume)
     window, stored = await backup.window(), await backup.all()
     earliest_ms = window.earliest_ms
-    if not await snapshots.begins_empty(backup, database):
+    if not await snapshots.starts_empty(backup, database):
         earliest_ms = stored[0].committed_ms if stored else 0
-    return Backups(
+    return BackupStatus(
         name=database.name,
         url=f"{window.url}/{database.volume}",
         earliest_ms=earliest_ms if earliest_ms <= window.latest_ms else 0,
@@ -86,35 +86,45 @@ async def _backups_of(process: Process, database: DatabaseDefined) -> Backups:
         retention_days=database.retention_days,
         snapshot_every_s=database.snapshot_every_s,
         snapshots=[
-            StoredSnapshot(at=clock.text(each.committed_ms), gtid=each.label, lsn=each.lsn, size_bytes=each.size_bytes)
-            for each in stored
+            StoredSnapshot(
+                at=clock.format_ms(stored_snapshot.committed_ms),
+                gtid=stored_snapshot.label,
+                lsn=stored_snapshot.lsn,
+                size_bytes=stored_snapshot.size_bytes,
+            )
+            for stored_snapshot in stored
         ],
-        check=await topics.last_check(process, database.volume),
+        check=await topics.load_last_check(process, database.volume),
     )
 
 
-def check_line(check: DatabaseBackupChecked | None) -> Text:
+def format_check(check: DatabaseBackupChecked | None) -> Text:
     """Says how the last check of a backup ended."""
     if check is None:
         return Text("no restore was tried yet")
-    when = clock.text(check.at_ms // 1000 * 1000)
+    when = clock.format_ms(check.at_ms // 1000 * 1000)
     if check.error:
         return Text(f"the restore at {when} failed: {check.error}", "red")
-    return Text(f"a restore up to {check.gtid or 'the start'} worked at {when}, in {check.took_ms / 1000:.1f} s")
+    return Text(f"a restore up to {check.gtid or 'the start'} worked at {when}, in {check.duration_ms / 1000:.1f} s")
 
 
-def _show(found: Backups, *, as_json: bool) -> None:
+def _show(status: BackupStatus, *, as_json: bool) -> None:
     table = Table.grid(padding=(0, 2))
     table.add_column(style="bold")
     table.add_column(overflow="fold")
-    window = f"from {clock.text(found.earliest_ms)} to {clock.text(found.latest_ms)}"
-    table.add_row("restorable", window if found.earliest_ms else "not yet")
-    table.add_row("last check", check_line(found.check))
-    table.add_row("stored in", output.literal(found.url))
-    table.add_row("kept for", f"{found.retention_days} days, with a snapshot every {found.snapshot_every_s:,} s")
-    for each in found.snapshots:
-        table.add_row("snapshot", output.literal(f"{each.at}  {each.gtid}  {each.size_bytes / 1e6:,.0f} MB"))
-    output.show(found, as_json=as_json, render=lambda: table)
+    window = f"from {clock.format_ms(status.earliest_ms)} to {clock.format_ms(status.latest_ms)}"
+    table.add_row("restorable", window if status.earliest_ms else "not yet")
+    table.add_row("last check", format_check(status.check))
+    table.add_row("stored in", output.escape_markup(status.url))
+    table.add_row("kept for", f"{status.retention_days} days, with a snapshot every {status.snapshot_every_s:,} s")
+    for stored_snapshot in status.snapshots:
+        table.add_row(
+            "snapshot",
+            output.escape_markup(
+                f"{stored_snapshot.at}  {stored_snapshot.gtid}  {stored_snapshot.size_bytes / 1e6:,.0f} MB"
+            ),
+        )
+    output.show(status, as_json=as_json, render=lambda: table)
 
 
 def backups(ctx: typer.Context, name: Name = "", as_json: output.JsonOption = False) -> None:
@@ -123,11 +133,11 @@ def backups(ctx: typer.Context, name: Name = "", as_json: output.JsonOption = Fa
     Example:  sixfold mysql backups shop
     """
 
-    async def ask() -> Backups:
+    async def load_status() -> BackupStatus:
         async with base.process(ctx) as process:
-            return await _backups_of(process, await _backed_up(process, name))
+            return await _load_backup_status(process, await _load_definition(process, name))
 
-    _show(base.run(ask()), as_json=as_json)
+    _show(base.run(load_status()), as_json=as_json)
 
 
 def snapshot(ctx: typer.Context, name: Name = "", as_json: output.JsonOption = False) -> None:
@@ -136,9 +146,9 @@ def snapshot(ctx: typer.Context, name: Name = "", as_json: output.JsonOption = F
     Example:  sixfold mysql snapshot shop
     """
 
-    async def run() -> Backups:
+    async def run() -> BackupStatus:
         async with base.process(ctx) as process:
-            database = await topics.definition(process, name)
+            database = await topics.load_definition(process, name)
             secrets = await keys.unlock(process, database, wait=False)
             with Wait(f"checking the backup of {database.name}", "backing up the last commits") as wait:
                 with contextlib.suppress(volumes.ObjectDamagedError):  # the check reports what it cannot restore
@@ -146,7 +156,7 @@ def snapshot(ctx: typer.Context, name: Name = "", as_json: output.JsonOption = F
                 result = await cycle.run(process, database, secrets, wait.update)
             if result.error:
                 raise DatabaseError(f"the check of {database.name} failed: {result.error}")
-            return await _backups_of(process, database)
+            return await _load_backup_status(process, database)
 
     _show(base.run(run()), as_json=as_json)
 
@@ -167,21 +177,23 @@ def retain(
     Example:  sixfold mysql retain shop --days 14
     """
 
-    async def run() -> Backups:
+    async def run() -> BackupStatus:
         async with base.process(ctx) as process:
-            former = await topics.definition(process, name)
+            previous = await topics.load_definition(process, name)
             database = msgspec.structs.replace(
-                former,
-                retention_days=days or former.retention_days,
-                snapshot_every_s=every_s or former.snapshot_every_s,
+                previous,
+                retention_days=days or previous.retention_days,
+                snapshot_every_s=every_s or previous.snapshot_every_s,
             )
-            if database != former:
+            if database != previous:
                 await topics.define(process, database)
                 with Wait("restarting its backup"), contextlib.suppress(control.NoSystemError):
-                    if (service := f"mysql.backup.{database.name}") in await creation.processes(process, database.name):
-                        await control.ask(process.data_dir, "stop", [service])
-                        await control.ask(process.data_dir, "start", [service])
-            return await _backups_of(process, database)
+                    if (service := f"mysql.backup.{database.name}") in await creation.list_processes(
+                        process, database.name
+                    ):
+                        await control.send_request(process.data_dir, "stop", [service])
+                        await control.send_request(process.data_dir, "start", [service])
+            return await _load_backup_status(process, database)
 
     _show(base.run(run()), as_json=as_json)
 
@@ -203,10 +215,10 @@ def restore(
     Example:  sixfold mysql restore yesterday --from shop --to 2026-12-24T10:15:03Z
     """
     try:
-        at_ms = None if to is None else clock.ms(to)
+        at_ms = None if to is None else clock.parse_ms(to)
     except errors.UsageError as error:
         output.fail(error)
-    _make(ctx, new, source, at_ms, replicas or 0, port, shared=False, as_json=as_json)
+    _create_from_backup(ctx, new, source, at_ms, replicas or 0, port, shared=False, as_json=as_json)
 
 
 def clone(
@@ -221,10 +233,10 @@ def clone(
 
     Example:  sixfold mysql clone experiment --from shop
     """
-    _make(ctx, new, source, None, replicas or 0, port, shared=True, as_json=as_json)
+    _create_from_backup(ctx, new, source, None, replicas or 0, port, shared=True, as_json=as_json)
 
 
-def _make(
+def _create_from_backup(
     ctx: typer.Context,
     new: str,
     source_name: str,
@@ -235,63 +247,63 @@ def _make(
     shared: bool,
     as_json: bool,
 ) -> None:
-    async def run() -> creation.Access:
+    async def run() -> creation.ConnectionInfo:
         async with base.process(ctx) as process:
-            bus, source = process.require_bus(), await _backed_up(process, source_name)
+            bus, source = process.require_bus(), await _load_definition(process, source_name)
             if new == source.name:
                 raise errors.UsageError(f"expected another name than {new}, so that its backup stays restorable")
-            existing = await topics.definitions(bus, process.registry, deleted=True)
+            existing = await topics.load_definitions(bus, process.registry, deleted=True)
             database = DatabaseDefined(
                 name=new,
-                volume=creation.new_volume(new, existing.values()),
-                port=creation.free_port("127.0.0.1", existing.values(), port),
+                volume=creation.choose_volume_name(new, existing.values()),
+                port=creation.find_free_port("127.0.0.1", existing.values(), port),
                 servers=creation.server_names(replicas + 1),
                 **{field: getattr(source, field) for field in _INHERITED},
             )
             secrets = await keys.unlock(process, source, wait=False)
             with Wait(f"backing up the last commits of {source.name}"):
-                await (_complete(process, source) if shared else _cover(process, source, at_ms))
+                await (_complete_backup(process, source) if shared else _update_backup_until(process, source, at_ms))
             await _check_time(process, source, at_ms)
             if new in existing:  # what an interrupted command has left
                 await volumes.delete_volume(bus, process.data_dir, existing[new].volume)
             # After a crash from here on, the next database with this name gets another volume.
             await topics.define(process, msgspec.structs.replace(database, deleted=True))
             with Wait("making its volume"):
-                made = await volumes.Backup(process, source.volume).restore(database.volume, at_ms, shared=shared)
+                restored = await volumes.Backup(process, source.volume).restore(database.volume, at_ms, shared=shared)
             await creation.start(process, database)
             if not as_json:
-                output.console.print(f"{new} has what {source.name} had at {clock.text(made.origin.at_ms)}")
-            return creation.write_access(process, database, secrets)
+                output.console.print(f"{new} has what {source.name} had at {clock.format_ms(restored.origin.at_ms)}")
+            return creation.write_connection_files(process, database, secrets)
 
     try:
         topics.check_name(new)
     except errors.UsageError as error:
         output.fail(error)
     creation.prepare(ctx)
-    creation.show_access(base.run(run()), as_json=as_json)
+    creation.show_connection_info(base.run(run()), as_json=as_json)
 
 
 _INHERITED = ("kms_key", "data_key", "origin", "failover_ms", "buffer_pool_mb", "snapshot_every_s", "retention_days")
 """The fields that a new database takes from its source. The address is not one of them: it starts on loopback."""
 
 
-async def _complete(process: Process, source: DatabaseDefined) -> None:
-    instead = f"For what its backup has: sixfold mysql restore NEW --from {source.name}"
+async def _complete_backup(process: Process, source: DatabaseDefined) -> None:
+    hint = f"For what its backup has: sixfold mysql restore NEW --from {source.name}"
     if source.deleted:
-        raise errors.UsageError(f"expected a running database, but {source.name} is deleted. {instead}")
+        raise errors.UsageError(f"expected a running database, but {source.name} is deleted. {hint}")
     try:
-        await volumes.Backup(process, source.volume).complete(COMPLETE_S)
+        await volumes.Backup(process, source.volume).complete(COMPLETE_TIMEOUT_S)
     except errors.SixfoldError as error:
-        raise DatabaseError(f"{error}. {instead}") from error
+        raise DatabaseError(f"{error}. {hint}") from error
 
 
-async def _cover(process: Process, source: DatabaseDefined, at_ms: int | None) -> None:
+async def _update_backup_until(process: Process, source: DatabaseDefined, at_ms: int | None) -> None:
     """Tries to update the backup of the database `source`, so that it can be restored to the time `at_ms`.
 
-    None means the latest time. Retries for up to `COMPLETE_S` seconds, because an idle volume confirms only every 3 s
+    None means the latest time. Retries for up to `COMPLETE_TIMEOUT_S` seconds, because an idle volume confirms only every 3 s
     that it has no new records.
     """
-    backup, deadline_s = volumes.Backup(process, source.volume), process.clock.monotonic() + COMPLETE_S
+    backup, deadline_s = volumes.Backup(process, source.volume), process.clock.monotonic() + COMPLETE_TIMEOUT_S
     if source.deleted or (at_ms is not None and not (await backup.window()).latest_ms < at_ms):
         return
     while True:
@@ -304,11 +316,11 @@ async def _cover(process: Process, source: DatabaseDefined, at_ms: int | None) -
 
 
 async def _check_time(process: Process, source: DatabaseDefined, at_ms: int | None) -> None:
-    found = await _backups_of(process, source)
-    if not found.earliest_ms:
-        raise DatabaseError(f"expected a backup of {source.name} in {found.url}, found none that can be restored")
-    if at_ms is not None and not found.earliest_ms <= at_ms <= found.latest_ms:
+    status = await _load_backup_status(process, source)
+    if not status.earliest_ms:
+        raise DatabaseError(f"expected a backup of {source.name} in {status.url}, found none that can be restored")
+    if at_ms is not None and not status.earliest_ms <= at_ms <= status.latest_ms:
         raise errors.UsageError(
-            f"expected a time from {clock.text(found.earliest_ms)} to {clock.text(found.latest_ms)}, which the backup "
-            f"of {source.name} covers, found {clock.text(at_ms)}"
+            f"expected a time from {clock.format_ms(status.earliest_ms)} to {clock.format_ms(status.latest_ms)}, which the backup "
+            f"of {source.name} covers, found {clock.format_ms(at_ms)}"
         )

@@ -29,7 +29,7 @@ from sixfold_functions.mysql.keys import Keys
 
 KMS_KEY = "alias/mysql"
 FIRST_PORT = 3306
-START_S = 600.0
+START_TIMEOUT_S = 600.0
 """Time limit for the start of a database. A server may have to apply much of the log."""
 _WATCH_S = 0.25
 
@@ -44,7 +44,7 @@ Port = Annotated[
 KmsKey = Annotated[str, typer.Option("--kms-key", help="KMS key that encrypts it. The default is made if necessary.")]
 
 
-class Access(msgspec.Struct, frozen=True, kw_only=True):
+class ConnectionInfo(msgspec.Struct, frozen=True, kw_only=True):
     """The details that a client needs to connect to a database. It has paths of password files, not the password."""
 
     name: str
@@ -64,14 +64,14 @@ def prepare(ctx: typer.Context) -> None:
     """Makes sure that MariaDB is installed and that Sixfold is running. Exits the command if either step fails."""
     try:
         with progress.reporting():
-            engine.programs()
+            engine.find_programs()
     except errors.SixfoldError as error:
         output.fail(error)
     if base.running_system(ctx) is None:
-        chosen = base.settings(ctx)
-        place = ("--data-dir", str(chosen.data_dir), "--bus", chosen.bus_url)
-        apps = [word for app in chosen.apps for word in ("--app", app)]
-        command = (sys.executable, "-P", "-m", "sixfold", *place, *apps, "up", "--detach", "--json")
+        settings = base.settings(ctx)
+        location_args = ("--data-dir", str(settings.data_dir), "--bus", settings.bus_url)
+        apps = [arg for app in settings.apps for arg in ("--app", app)]
+        command = (sys.executable, "-P", "-m", "sixfold", *location_args, *apps, "up", "--detach", "--json")
         if code := subprocess.run(command, stdout=subprocess.DEVNULL, check=False).returncode:
             raise typer.Exit(code)
         output.errors.print("started the system; stop it with: sixfold down")
@@ -82,30 +82,30 @@ def server_names(count: int) -> list[str]:
     return list(string.ascii_lowercase[:count])
 
 
-def free_port(host: str, others: Collection[DatabaseDefined], wanted: int | None) -> int:
+def find_free_port(host: str, others: Collection[DatabaseDefined], requested_port: int | None) -> int:
     """Finds three consecutive free ports and returns the first. Raises UsageError if there are none.
 
-    The ports must start at `wanted` if it is given. Otherwise the search goes upwards from 3306.
+    The ports must start at `requested_port` if it is given. Otherwise the search goes upwards from 3306.
     """
-    count, why = len(endpoint.KINDS), "another database has them"
-    for port in [wanted] if wanted else range(FIRST_PORT, FIRST_PORT + 1000, count):
-        if all(each.deleted or each.external or abs(each.port - port) >= count for each in others):
+    count, reason = len(endpoint.KINDS), "another database has them"
+    for port in [requested_port] if requested_port else range(FIRST_PORT, FIRST_PORT + 1000, count):
+        if all(database.deleted or database.external or abs(database.port - port) >= count for database in others):
             try:
-                for each_port in range(port, port + count):
-                    engine.listen(host, each_port).close()
+                for candidate_port in range(port, port + count):
+                    engine.listen(host, candidate_port).close()
                 return port
             except EngineError as error:
-                why = str(error)
-    raise errors.UsageError(f"expected three free ports from {wanted or FIRST_PORT} on, but {why}")
+                reason = str(error)
+    raise errors.UsageError(f"expected three free ports from {requested_port or FIRST_PORT} on, but {reason}")
 
 
-def new_volume(name: str, existing: Collection[DatabaseDefined]) -> str:
+def choose_volume_name(name: str, existing: Collection[DatabaseDefined]) -> str:
     """Returns an unused volume name for the new database `name`. Raises UsageError if that database exists.
 
     `existing` must include deleted databases. Their names can be used again, but the names of their volumes cannot.
     """
     topics.check_name(name)
-    former = next((each for each in existing if each.name == name), None)
+    former = next((database for database in existing if database.name == name), None)
     if former is None:
         return f"mysql-{name}"
     if not former.deleted:
@@ -113,7 +113,7 @@ def new_volume(name: str, existing: Collection[DatabaseDefined]) -> str:
     return f"mysql{int(former.volume.partition('-')[0].removeprefix('mysql') or 1) + 1}-{name}"
 
 
-async def new_key(ctx: typer.Context, process: Process, name: str, kms_key: str) -> tuple[str, bytes, Keys]:
+async def create_data_key(ctx: typer.Context, process: Process, name: str, kms_key: str) -> tuple[str, bytes, Keys]:
     """Creates the data key of a new database with KMS.
 
     Returns the ARN of the KMS key, the encrypted data key, and the secrets that are derived from the data key.
@@ -122,28 +122,28 @@ async def new_key(ctx: typer.Context, process: Process, name: str, kms_key: str)
         credentials = await operator_credentials(gateway)
     async with kms.KmsClient(process.require_bus(), credentials, clock=process.clock) as service:
         try:
-            made = await service.generate_data_key(kms_key, {"database": name})
+            response = await service.generate_data_key(kms_key, {"database": name})
         except kms.KmsError as error:
             if (error.code, kms_key) != ("NotFoundException", KMS_KEY):
                 raise
             await service.create_key(alias=KMS_KEY, description="Encrypts MySQL databases")
-            made = await service.generate_data_key(kms_key, {"database": name})
-    return made.key_id, made.ciphertext_blob, Keys(made.plaintext)
+            response = await service.generate_data_key(kms_key, {"database": name})
+    return response.key_id, response.ciphertext_blob, Keys(response.plaintext)
 
 
-async def processes(process: Process, name: str) -> list[str]:
+async def list_processes(process: Process, name: str) -> list[str]:
     """Returns the names of the processes that the running system has for the database `name`."""
-    known = (await control.ask(process.data_dir, "status")).processes
-    return [each.name for each in known if each.name.split(".")[:3:2] == ["mysql", name]]
+    statuses = (await control.send_request(process.data_dir, "status")).processes
+    return [status.name for status in statuses if status.name.split(".")[:3:2] == ["mysql", name]]
 
 
 async def start(process: Process, database: DatabaseDefined) -> None:
     """Stores `database`, starts its processes in the running system, and waits for its primary."""
     await topics.define(process, database)
-    began_ms = clocks.now_ms(process.clock)
-    await control.ask(process.data_dir, "plan")
-    await start_processes(process, database, await processes(process, database.name))
-    await client.wait_for_primary(process, database, timeout_s=START_S, since_ms=began_ms)
+    started_at_ms = clocks.now_ms(process.clock)
+    await control.send_request(process.data_dir, "plan")
+    await start_processes(process, database, await list_processes(process, database.name))
+    await client.wait_for_primary(process, database, timeout_s=START_TIMEOUT_S, since_ms=started_at_ms)
 
 
 async def start_processes(process: Process, database: DatabaseDefined, names: Sequence[str]) -> None:
@@ -156,22 +156,24 @@ async def start_processes(process: Process, database: DatabaseDefined, names: Se
 
     async def watch_servers() -> None:
         while True:
-            servers = [report for report in await client.servers_of(process, database) if report.server in starting]
+            servers = [
+                report for report in await client.load_server_reports(process, database) if report.server in starting
+            ]
             for report in servers:
-                if client.is_failing(report) and report.at_ms >= began_ms:
+                if client.is_failing(report) and report.at_ms >= started_at_ms:
                     raise client.failing_error(database, report)
             wait.update(client.describe(servers))
             await process.clock.sleep(_WATCH_S)
 
     async def start_all() -> None:
-        await control.ask(process.data_dir, "start", names, timeout_s=START_S)
+        await control.send_request(process.data_dir, "start", names, timeout_s=START_TIMEOUT_S)
 
     with Wait(f"starting database {database.name}") as wait:
-        for report in await client.servers_of(process, database):
+        for report in await client.load_server_reports(process, database):
             if report.failures and report.server in starting:  # the cause may be fixed, so try again immediately
-                await control.ask(process.data_dir, "stop", [process_names[report.server]])
-        began_ms = clocks.now_ms(process.clock)
-        await member.first(start_all(), watch_servers())
+                await control.send_request(process.data_dir, "stop", [process_names[report.server]])
+        started_at_ms = clocks.now_ms(process.clock)
+        await member.race(start_all(), watch_servers())
 
 
 async def remove_processes(process: Process, names: Collection[str]) -> None:
@@ -179,47 +181,47 @@ async def remove_processes(process: Process, names: Collection[str]) -> None:
     await asyncio.gather(*(control.remove(process.data_dir, name) for name in names))
 
 
-def write_access(process: Process, database: DatabaseDefined, keys: Keys) -> Access:
+def write_connection_files(process: Process, database: DatabaseDefined, keys: Keys) -> ConnectionInfo:
     """Writes the password, CA certificate and option files that MySQL clients need to connect, with mode 0600."""
-    folder, user = topics.folder_of(process.data_dir, database.name), server.ADMIN
+    directory, user = topics.database_directory(process.data_dir, database.name), server.ADMIN
     host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(database.host, database.host)  # noqa: S104 (nothing listens here)
-    schema, ca_file = topics.schema_of(database), folder / "ca.pem"
+    schema, ca_file = topics.schema_name(database), directory / "ca.pem"
 
-    def options(user: str, port: int) -> str:
+    def format_options(user: str, port: int) -> str:
         lines = f"host={host}", f"port={port}", f"user={user}", f"password={keys.password(user)}", f"ssl-ca={ca_file}"
         return "\n".join(("[client]", *lines, ""))
 
-    private_files.make_folder(folder)
+    private_files.make_directory(directory)
     for name, text in {
         "password": keys.password(user),
         "ca.pem": keys.ca_pem.decode(),
-        "client.cnf": f"{options(user, database.port)}[mysql]\ndatabase={schema}\n",
-        "replica.cnf": options(member.REPLICA_USER, database.port + 2),
+        "client.cnf": f"{format_options(user, database.port)}[mysql]\ndatabase={schema}\n",
+        "replica.cnf": format_options(member.REPLICA_USER, database.port + 2),
     }.items():
-        private_files.replace(folder / name, text.encode())
-    place = f"[{host}]" if ":" in host else host
-    return Access(
+        private_files.replace(directory / name, text.encode())
+    url_host = f"[{host}]" if ":" in host else host
+    return ConnectionInfo(
         name=database.name,
-        dsn=f"mysql://{user}@{place}:{database.port}/{schema}",
-        replicas_dsn=f"mysql://{user}@{place}:{database.port + 1}/{schema}",
+        dsn=f"mysql://{user}@{url_host}:{database.port}/{schema}",
+        replicas_dsn=f"mysql://{user}@{url_host}:{database.port + 1}/{schema}",
         host=host,
         port=database.port,
         user=user,
         schema=schema,
-        password_file=str(folder / "password"),
+        password_file=str(directory / "password"),
         ca_file=str(ca_file),
-        options_file=str(folder / "client.cnf"),
+        options_file=str(directory / "client.cnf"),
     )
 
 
-def show_access(access: Access, *, as_json: bool) -> None:
+def show_connection_info(connection_info: ConnectionInfo, *, as_json: bool) -> None:
     """Prints how to reach a database."""
     table = Table.grid(padding=(0, 2))
     table.add_column(style="bold")
     table.add_column(overflow="fold")
-    table.add_row("primary", output.literal(access.dsn))
-    table.add_row("replicas", output.literal(access.replicas_dsn))
-    table.add_row("password in", output.literal(access.password_file))
-    table.add_row("TLS with", output.literal(access.ca_file))
-    table.add_row("try it", f"sixfold mysql shell {access.name}")
-    output.show(access, as_json=as_json, render=lambda: table)
+    table.add_row("primary", output.escape_markup(connection_info.dsn))
+    table.add_row("replicas", output.escape_markup(connection_info.replicas_dsn))
+    table.add_row("password in", output.escape_markup(connection_info.password_file))
+    table.add_row("TLS with", output.escape_markup(connection_info.ca_file))
+    table.add_row("try it", f"sixfold mysql shell {connection_info.name}")
+    output.show(connection_info, as_json=as_json, render=lambda: table)

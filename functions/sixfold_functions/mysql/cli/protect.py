@@ -37,7 +37,7 @@ from sixfold_functions.mysql.backup import snapshots
 from sixfold_functions.mysql.cli import creation
 from sixfold_functions.mysql.errors import DatabaseError
 from sixfold_functions.mysql.replication import binlog
-from sixfold_functions.mysql.replication.log import Log
+from sixfold_functions.mysql.replication.log import TransactionLog
 from sixfold_functions.volume import client as volumes
 
 PASSWORD_VARIABLE = "MYSQL_PWD"  # noqa: S105 (a name)
@@ -60,7 +60,7 @@ _LOAD = (
 _MARKS = {"ok": ("✓", "green"), "warning": ("!", "yellow"), "failed": ("✗", "red")}
 
 
-class Outcome(msgspec.Struct, frozen=True):
+class ProtectResult(msgspec.Struct, frozen=True):
     """The result of `sixfold mysql protect`: the checks of the server, and the name of the database."""
 
     checks: list[protect.Check]
@@ -91,22 +91,22 @@ def protect_server(
     """
     try:
         topics.check_name(name or DEFAULT_NAME)
-        server = _server_of(address, user, ca_file)
-        password = _password(password_file, user)
+        server = _parse_server(address, user, ca_file)
+        password = _read_password(password_file, user)
         with progress.reporting():
-            version = engine.programs().version("mariadbd")
+            version = engine.find_programs().version("mariadbd")
     except errors.SixfoldError as error:
         output.fail(error)
     checks, state = base.run(_examine(server, password, version))
-    has_failed = any(each.state == "failed" for each in checks)
-    outcome = Outcome(checks)
+    has_failed = any(check.state == "failed" for check in checks)
+    outcome = ProtectResult(checks)
     if state is not None and not has_failed and not only_check:
         creation.prepare(ctx)
-        outcome = Outcome(checks, base.run(_protect(ctx, name, kms_key, server, password, state)))
-    output.show(outcome, as_json=as_json, render=lambda: _drawn(outcome))
+        outcome = ProtectResult(checks, base.run(_protect(ctx, name, kms_key, server, password, state)))
+    output.show(outcome, as_json=as_json, render=lambda: _render_outcome(outcome))
     if has_failed:
         output.fail(
-            DatabaseError("the server does not meet all requirements; mend those that failed, and run this again")
+            DatabaseError("the server does not meet all requirements; fix those that failed, and run this again")
         )
 
 
@@ -118,11 +118,11 @@ def _read(path: Path) -> str:
         raise errors.UsageError(f"expected a text file at {path}, found: {error}") from None
 
 
-def _server_of(address: str, user: str, ca_file: Path | None) -> ExternalPrimary:
-    found = re.fullmatch(r"(?:\[([0-9a-fA-F:.]+)\]|((?:[\w-]{1,63}\.)*[\w-]{1,63}))(?::(\d{1,5}))?", address, re.ASCII)
-    if found is None or not 0 < (port := int(found[3] or creation.FIRST_PORT)) < 1 << 16:
+def _parse_server(address: str, user: str, ca_file: Path | None) -> ExternalPrimary:
+    match = re.fullmatch(r"(?:\[([0-9a-fA-F:.]+)\]|((?:[\w-]{1,63}\.)*[\w-]{1,63}))(?::(\d{1,5}))?", address, re.ASCII)
+    if match is None or not 0 < (port := int(match[3] or creation.FIRST_PORT)) < 1 << 16:
         raise errors.UsageError("expected HOST, HOST:PORT or [IPV6]:PORT, without a user or a password")
-    host, ca_pem = found[1] or found[2], ""
+    host, ca_pem = match[1] or match[2], ""
     if ca_file is not None:
         # Only certificates are stored, also if the file has a private key.
         ca_pem = "\n".join(re.findall(r"-+BEGIN CERTIFICATE-+[^-]+-+END CERTIFICATE-+", _read(ca_file)))
@@ -135,7 +135,7 @@ def _server_of(address: str, user: str, ca_file: Path | None) -> ExternalPrimary
     return ExternalPrimary(host=host, port=port, user=user, sealed_password=b"", ca_pem=ca_pem)
 
 
-def _password(path: Path | None, user: str) -> str:
+def _read_password(path: Path | None, user: str) -> str:
     password = _read(path).rstrip("\r\n") if path else os.environ.get(PASSWORD_VARIABLE, "")
     if not password and not path and sys.stdin.isatty():
         password = typer.prompt(f"Password of {user}", hide_input=True, err=True)
@@ -146,21 +146,21 @@ def _password(path: Path | None, user: str) -> str:
 
 async def _examine(
     server: ExternalPrimary, password: str, version: str
-) -> tuple[list[protect.Check], protect.State | None]:
+) -> tuple[list[protect.Check], protect.ServerState | None]:
     with Wait("checking the server"):
-        async with protect.connected(server, password) as connection:
+        async with protect.connect(server, password) as connection:
             return await protect.examine(connection, version)
 
 
-def _drawn(outcome: Outcome) -> RenderableType:
+def _render_outcome(outcome: ProtectResult) -> RenderableType:
     table = Table("", "requirement", "found", "why it matters", box=None)
     for column in table.columns:
         column.overflow = "fold"
-    for each in outcome.checks:
-        why = Text(each.why, style="dim" if each.state == "ok" else "")
-        if each.mend:
-            why.append(f"\n{output.plain(each.mend)}", style="bold")
-        table.add_row(Text(*_MARKS[each.state]), each.name, output.literal(each.found), why)
+    for check in outcome.checks:
+        reason = Text(check.reason, style="dim" if check.state == "ok" else "")
+        if check.fix:
+            reason.append(f"\n{output.escape_control(check.fix)}", style="bold")
+        table.add_row(Text(*_MARKS[check.state]), check.name, output.escape_markup(check.actual), reason)
     if not outcome.name:
         return table
     return Group(
@@ -173,34 +173,45 @@ def _drawn(outcome: Outcome) -> RenderableType:
     )
 
 
-def verdict(found: client.DatabaseStatus) -> Text:
+def render_protection(status: client.DatabaseStatus) -> Text:
     """Returns a short status text: whether Sixfold protects the commits of the user's own MariaDB server."""
-    return Text("yours, NOT PROTECTED", style="bold red") if found.problem else Text("yours, protected", style="green")
+    return Text("yours, NOT PROTECTED", style="bold red") if status.problem else Text("yours, protected", style="green")
 
 
-def drawn_status(found: client.DatabaseStatus) -> RenderableType:
+def render_status(status: client.DatabaseStatus) -> RenderableType:
     """Formats the status of an external database for the terminal.
 
     An external database is a user's own MariaDB server, whose binlog Sixfold records.
     """
     table = Table("server", "role", "", box=None)
-    for each in found.servers:
-        role = {election.PRIMARY: "recorder", election.REPLICA: "standby"}.get(each.role, each.role)
-        table.add_row(each.server, role, "" if each.server == found.primary else output.literal(each.message))
-    title = Text.assemble((f"database {found.name} at {found.host}:{found.port}: ", "bold"), verdict(found))
-    return Group(title, *([Text(output.plain(found.problem), style="red")] if found.problem else []), table)
+    for server in status.servers:
+        role = {election.PRIMARY: "recorder", election.REPLICA: "standby"}.get(server.role, server.role)
+        table.add_row(
+            server.server, role, "" if server.server == status.primary else output.escape_markup(server.message)
+        )
+    title = Text.assemble(
+        (f"database {status.name} at {status.host}:{status.port}: ", "bold"), render_protection(status)
+    )
+    return Group(title, *([Text(output.escape_control(status.problem), style="red")] if status.problem else []), table)
 
 
 async def _protect(
-    ctx: typer.Context, name: str, kms_key: str, server: ExternalPrimary, password: str, state: protect.State
+    ctx: typer.Context, name: str, kms_key: str, server: ExternalPrimary, password: str, state: protect.ServerState
 ) -> str:
     """Sets up the recording of the external `server`, and returns the name of its database in Sixfold.
 
     Skips the steps that are already done. Only the last step makes the server's commits wait until they are recorded.
     """
     async with base.process(ctx) as process:
-        existing = await topics.definitions(process.require_bus(), process.registry, deleted=True)
-        former = next((each for each in existing.values() if not each.deleted and _protects(each, server)), None)
+        existing = await topics.load_definitions(process.require_bus(), process.registry, deleted=True)
+        former = next(
+            (
+                definition
+                for definition in existing.values()
+                if not definition.deleted and _is_protecting(definition, server)
+            ),
+            None,
+        )
         if former is not None and name in ("", former.name):
             database, secrets = former, await keys.unlock(process, former, wait=False)
         elif former is not None or state.has_recorder:
@@ -210,43 +221,49 @@ async def _protect(
             )
         else:
             name = name or DEFAULT_NAME
-            volume = creation.new_volume(name, existing.values())
-            arn, data_key, secrets = await creation.new_key(ctx, process, name, kms_key)
+            volume = creation.choose_volume_name(name, existing.values())
+            arn, data_key, secrets = await creation.create_data_key(ctx, process, name, kms_key)
             database = DatabaseDefined(
                 name=name, origin=name, volume=volume, kms_key=arn, data_key=data_key, servers=creation.server_names(2)
             )
         sealed = secrets.seal(protect.PASSWORD, password.encode())
         database = msgspec.structs.replace(database, external=msgspec.structs.replace(server, sealed_password=sealed))
-        if former and former.external and _login(former.external, secrets) != (server.user, password, server.ca_pem):
+        if (
+            former
+            and former.external
+            and _decrypt_login(former.external, secrets) != (server.user, password, server.ca_pem)
+        ):
             await topics.define(process, database)
-            await creation.remove_processes(process, [f"mysql.server.{former.name}.{each}" for each in former.servers])
+            await creation.remove_processes(
+                process, [f"mysql.server.{former.name}.{server_name}" for server_name in former.servers]
+            )
         await creation.start(process, database)
         await _wait_for_recorder(process, database, server, password)
         if not await volumes.Snapshots(process, database.volume).all():
-            await _first_snapshot(process, database, secrets, server, password)
+            await _create_first_snapshot(process, database, secrets, server, password)
             await _wait_for_recorder(process, database, server, password)
-        async with protect.connected(server, password) as connection, protect.answering():
+        async with protect.connect(server, password) as connection, protect.response_timeout():
             await connection.execute(f"SET GLOBAL {protect.SEMI_SYNC}=ON")
         output.errors.print("commits of the server now wait for Sixfold")
-        began_ms = clocks.now_ms(process.clock)
-        async for recorder in _reports(process, database):
-            if recorder.at_ms >= began_ms and not recorder.message:
+        started_at_ms = clocks.now_ms(process.clock)
+        async for recorder in _poll_recorder(process, database):
+            if recorder.at_ms >= started_at_ms and not recorder.message:
                 break
         return database.name
 
 
-def _protects(database: DatabaseDefined, server: ExternalPrimary) -> bool:
+def _is_protecting(database: DatabaseDefined, server: ExternalPrimary) -> bool:
     return database.external is not None and (database.external.host, database.external.port) == (
         server.host,
         server.port,
     )
 
 
-def _login(server: ExternalPrimary, secrets: keys.Keys) -> tuple[str, str, str]:
+def _decrypt_login(server: ExternalPrimary, secrets: keys.Keys) -> tuple[str, str, str]:
     return server.user, secrets.unseal(protect.PASSWORD, server.sealed_password).decode(), server.ca_pem
 
 
-async def _reports(process: Process, database: DatabaseDefined) -> AsyncIterator[DatabaseServerReported]:
+async def _poll_recorder(process: Process, database: DatabaseDefined) -> AsyncIterator[DatabaseServerReported]:
     """Polls and yields the status of the process that records the external server's binlog.
 
     Raises DatabaseError after `WAIT_S` without a new transaction.
@@ -267,86 +284,96 @@ async def _wait_for_recorder(
 ) -> None:
     """Waits until the process that records the binlog of `server` is connected and has all transactions up to now."""
     with Wait("waiting for the recorder"):
-        async with protect.connected(server, password) as connection:
-            wanted = binlog.parse_gtid((await protect.read_state(connection)).position)
-            async for recorder in _reports(process, database):
-                has_all = binlog.parse_gtid(recorder.gtid).sequence >= wanted.sequence
+        async with protect.connect(server, password) as connection:
+            target_gtid = binlog.parse_gtid((await protect.read_state(connection)).position)
+            async for recorder in _poll_recorder(process, database):
+                has_all = binlog.parse_gtid(recorder.gtid).sequence >= target_gtid.sequence
                 if has_all and (await protect.read_state(connection)).has_recorder:
                     return
 
 
-async def _first_snapshot(
+async def _create_first_snapshot(
     process: Process, database: DatabaseDefined, secrets: keys.Keys, server: ExternalPrimary, password: str
 ) -> None:
     """Creates a database's first snapshot from a dump of the external server `server`.
 
     Loads the dump into a new MariaDB, and stores that MariaDB's data. The dump itself is never written to disk.
     """
-    home = topics.folder_of(process.data_dir, database.name)
-    private_files.make_folder(home)
-    lock, folder = FileLock(home / "dump.lock"), home / "dump"
+    home = topics.database_directory(process.data_dir, database.name)
+    private_files.make_directory(home)
+    lock, directory = FileLock(home / "dump.lock"), home / "dump"
     try:
         lock.acquire()
     except LockHeldError:
         raise errors.UsageError(f"another command dumps the server of {database.name}; wait for it") from None
-    copy = engine.Engine(engine.programs(), folder, secrets, process.clock)
+    scratch = engine.Engine(engine.find_programs(), directory, secrets, process.clock)
     try:
         with Wait("creating the first snapshot", "starting a MariaDB") as wait:
-            with copy.replacing() as data:
-                await copy.install(data)
-            await copy.start(options=[_LARGE])
-            await _load(copy, secrets, server, password, lambda size: wait.update(f"dumping: {size / 1e6:,.0f} MB"))
+            with scratch.replace_data_dir() as data:
+                await scratch.install(data)
+            await scratch.start(options=[_LARGE])
+            await _load(scratch, secrets, server, password, lambda size: wait.update(f"dumping: {size / 1e6:,.0f} MB"))
             wait.update("storing it")
-            async with protect.connected(server, password) as connection:
+            async with protect.connect(server, password) as connection:
                 last = binlog.parse_gtid((await protect.read_state(connection)).position)
-            if (await protect.read_log(Log(process, database.volume, secrets), await copy.gtid(), last))[1]:
+            if (await protect.read_log(TransactionLog(process, database.volume, secrets), await scratch.gtid(), last))[
+                1
+            ]:
                 raise DatabaseError(
                     "tables or users were changed during the dump, so it may be inconsistent; run this again"
                 )
-            await copy.stop()
-            await copy.start()  # the restart loads the privilege tables from the dump
-            snapshot = await snapshots.catch_up_and_save(process, database, secrets, copy)
-            await asyncio.to_thread(snapshots.keep, home, snapshot, copy)
-        await asyncio.to_thread(shutil.rmtree, folder)
+            await scratch.stop()
+            await scratch.start()  # the restart loads the privilege tables from the dump
+            snapshot = await snapshots.catch_up_and_save(process, database, secrets, scratch)
+            await asyncio.to_thread(snapshots.save_local_copy, home, snapshot, scratch)
+        await asyncio.to_thread(shutil.rmtree, directory)
     finally:
-        await copy.kill()
+        await scratch.kill()
         lock.release()
 
 
-def _option_file(**options: object) -> bytes:
+def _format_option_file(**options: object) -> bytes:
     escaped = {name: str(value).replace("\\", "\\\\").replace('"', '\\"') for name, value in options.items()}
     return "".join(["[client]\n", *(f'{name}="{value}"\n' for name, value in escaped.items())]).encode()
 
 
 async def _load(
-    copy: engine.Engine, secrets: keys.Keys, server: ExternalPrimary, password: str, show: Callable[[int], None]
+    scratch: engine.Engine,
+    secrets: keys.Keys,
+    server: ExternalPrimary,
+    password: str,
+    on_progress: Callable[[int], None],
 ) -> None:
-    """Loads a dump of `server` (`mariadb-dump`) into the database server `copy`, through a pipe.
+    """Loads a dump of `server` (`mariadb-dump`) into the database server `scratch`, through a pipe.
 
-    Calls `show` with the number of bytes copied so far.
+    Calls `on_progress` with the number of bytes copied so far.
     """
     async with contextlib.AsyncExitStack() as stack:
         ca_file = stack.enter_context(keys.memory_file(server.ca_pem.encode()))
 
-        async def spawn(program: str, login: bytes, *words: str, stdin: int, stdout: int) -> asyncio.subprocess.Process:
+        async def spawn(program: str, login: bytes, *args: str, stdin: int, stdout: int) -> asyncio.subprocess.Process:
             options = stack.enter_context(keys.memory_file(login))
             child = await asyncio.create_subprocess_exec(
-                *(copy.programs.path(program), f"--defaults-file={platform.descriptor_path(options)}", *words),
+                *(scratch.programs.path(program), f"--defaults-file={platform.descriptor_path(options)}", *args),
                 stdin=stdin,
                 stdout=stdout,
                 stderr=log,
-                cwd=copy.data,
-                env=copy.programs.environment,
+                cwd=scratch.data,
+                env=scratch.programs.environment,
                 pass_fds=(options, ca_file),
             )
-            stack.push_async_callback(_end, child)
+            stack.push_async_callback(_kill_child, child)
             return child
 
         log = stack.enter_context(keys.memory_file(b""))  # not on disk: an error's text may contain user data
-        source = _option_file(host=server.host, port=server.port, protocol="tcp", user=server.user, password=password)
+        source = _format_option_file(
+            host=server.host, port=server.port, protocol="tcp", user=server.user, password=password
+        )
         ca_path = platform.descriptor_path(ca_file)
         tls = (f"--ssl-ca={ca_path}", "--ssl-verify-server-cert") if server.ca_pem else ("--skip-ssl",)
-        target = _option_file(socket=engine.SOCKET, user=engine.OPERATOR, password=secrets.password(engine.OPERATOR))
+        target = _format_option_file(
+            socket=engine.SOCKET, user=engine.OPERATOR, password=secrets.password(engine.OPERATOR)
+        )
         dump = await spawn("mariadb-dump", source, *tls, *_DUMP, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
         load = await spawn("mariadb", target, *_LOAD, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL)
         assert dump.stdout is not None
@@ -356,14 +383,14 @@ async def _load(
             with contextlib.suppress(ConnectionError, RuntimeError):  # the loader has failed; uvloop: RuntimeError
                 load.stdin.write(chunk)
                 await load.stdin.drain()
-            show(size := size + len(chunk))
+            on_progress(size := size + len(chunk))
         load.stdin.close()
         if await load.wait() or not dump.stdout.at_eof() or await dump.wait():
-            said = output.plain(os.pread(log, 1000, 0).decode(errors="replace").strip())
-            raise DatabaseError(f"the dump failed; mend the cause, and run this again: {said}")
+            message = output.escape_control(os.pread(log, 1000, 0).decode(errors="replace").strip())
+            raise DatabaseError(f"the dump failed; fix the cause, and run this again: {message}")
 
 
-async def _end(child: asyncio.subprocess.Process) -> None:
+async def _kill_child(child: asyncio.subprocess.Process) -> None:
     with contextlib.suppress(ProcessLookupError):
         child.kill()
     await child.communicate()
@@ -378,12 +405,14 @@ async def release(process: Process, database: DatabaseDefined, *, force: bool) -
         return
     try:
         with Wait("turning semi-synchronous commits off"):
-            _, password, _ = _login(server, await keys.unlock(process, database, wait=False))
-            async with protect.connected(server, password) as connection, protect.answering():
+            _, password, _ = _decrypt_login(server, await keys.unlock(process, database, wait=False))
+            async with protect.connect(server, password) as connection, protect.response_timeout():
                 await connection.execute(RELEASE)
-        said = "commits of the server no longer wait"
+        message = "commits of the server no longer wait"
     except errors.SixfoldError as error:
-        said = f"commits of {server.host}:{server.port} may wait for ever ({error}); run there: {RELEASE}"
+        message = f"commits of {server.host}:{server.port} may wait forever ({error}); run there: {RELEASE}"
         if not force:
-            raise DatabaseError(f"nothing was deleted, because {said}. Then, or if it is lost, add --force") from None
-    output.errors.print(output.literal(f"{said}. Remove {protect.SEMI_SYNC} from its option file"))
+            raise DatabaseError(
+                f"nothing was deleted, because {message}. Then, or if it is lost, add --force"
+            ) from None
+    output.errors.print(output.escape_markup(f"{message}. Remove {protect.SEMI_SYNC} from its option file"))

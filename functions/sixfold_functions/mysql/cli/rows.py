@@ -37,7 +37,7 @@ TableName = Annotated[str, typer.Argument(help="TABLE in the database's first sc
 Database = Annotated[str, typer.Option("--database", help="Name of the database; not needed if there is only one.")]
 
 
-class Added(msgspec.Struct, frozen=True, kw_only=True):
+class AddResult(msgspec.Struct, frozen=True, kw_only=True):
     """Result of `sixfold mysql rows add`."""
 
     table: str
@@ -47,7 +47,7 @@ class Added(msgspec.Struct, frozen=True, kw_only=True):
     warnings: list[str]
 
 
-class Listed(msgspec.Struct, frozen=True, kw_only=True):
+class SubscriptionStatus(msgspec.Struct, frozen=True, kw_only=True):
     """One table in the list of tables whose row changes are published, with its state at the last checkpoint."""
 
     table: str
@@ -56,7 +56,7 @@ class Listed(msgspec.Struct, frozen=True, kw_only=True):
     """`snapshot`, `streaming` or `stopped`."""
     gtid: str
     published: int
-    refused: int
+    rejected: int
     error: str
 
 
@@ -82,56 +82,65 @@ def add(
     Example:  sixfold mysql rows add orders --snapshot --output app.py
     """
 
-    async def run() -> Added:
+    async def run() -> AddResult:
         if file is not None and (file.exists() or not file.parent.is_dir()):
-            raise errors.UsageError(f"--output {file}: expected a new file in an existing folder")
+            raise errors.UsageError(f"--output {file}: expected a new file in an existing directory")
         async with base.process(ctx) as process:
-            found = await topics.definition(process, database)
+            definition = await topics.load_definition(process, database)
             with Wait(f"subscribing {table}"):
-                return await _add(process, found, _name(found, table), topic, as_string or [], snapshot=snapshot)
+                return await _add(
+                    process, definition, _parse_table_name(definition, table), topic, as_string or [], snapshot=snapshot
+                )
 
-    added = base.run(run())
-    for warning in added.warnings:
-        output.errors.print(f"[yellow]warning:[/yellow] {output.literal(warning)}", soft_wrap=True)
+    result = base.run(run())
+    for warning in result.warnings:
+        output.errors.print(f"[yellow]warning:[/yellow] {output.escape_markup(warning)}", soft_wrap=True)
     hint = "this module reads them"
     if file is not None:
         try:
-            file.write_text(added.module)
+            file.write_text(result.module)
         except OSError as error:
             output.fail(errors.UsageError(f"cannot write {file}: {error.strerror}; run it again with another file"))
         hint = f"handle them with: sixfold run {file}"
     if as_json:
-        output.line(added)
+        output.print_json(result)
         return
-    output.errors.print(output.literal(f"changes of {added.table} go to {added.topic}, not encrypted; {hint}"))
+    output.errors.print(output.escape_markup(f"changes of {result.table} go to {result.topic}, not encrypted; {hint}"))
     if file is None:
-        typer.echo(added.module, nl=False)
+        typer.echo(result.module, nl=False)
 
 
-def _name(database: DatabaseDefined, text: str) -> tables.Name:
+def _parse_table_name(database: DatabaseDefined, text: str) -> tables.Name:
     schema, _, table = text.rpartition(".")
     if schema in _SYSTEM_SCHEMAS:
         raise errors.UsageError(f"expected a table of your own, found one in MariaDB's schema {schema}")
-    return schema or topics.schema_of(database), table
+    return schema or topics.schema_name(database), table
 
 
-def _find(database: DatabaseDefined, name: tables.Name) -> RowSubscription | None:
-    return next((each for each in database.rows if (each.schema, each.table) == name), None)
+def _find_subscription(database: DatabaseDefined, name: tables.Name) -> RowSubscription | None:
+    return next(
+        (
+            row_subscription
+            for row_subscription in database.rows
+            if (row_subscription.schema, row_subscription.table) == name
+        ),
+        None,
+    )
 
 
 async def _add(
     process: Process, database: DatabaseDefined, name: tables.Name, topic: str, as_string: list[str], *, snapshot: bool
-) -> Added:
+) -> AddResult:
     from sixfold_functions.mysql.rows import envelope, publisher  # they import fastavro
 
-    async with catalog.connection(process, database, await keys.unlock(process, database, wait=False)) as primary:
-        gtid = await catalog.begin(primary)
-        definition = await catalog.define(primary, name)
-        cascades = await catalog.cascades(primary, name)
-    integers = [column for column, kind in definition.table.columns if kind is columns.Kind.INTEGER]
+    async with catalog.open_connection(process, database, await keys.unlock(process, database, wait=False)) as primary:
+        gtid = await catalog.start_snapshot(primary)
+        definition = await catalog.read_definition(primary, name)
+        cascades = await catalog.find_cascades(primary, name)
+    integers = [column for column, kind in definition.table.columns if kind is columns.ColumnKind.INTEGER]
     if unknown := [column for column in as_string if column not in integers]:
         raise errors.UsageError(f"--as-string {unknown[0]}: expected one of the integer columns: {', '.join(integers)}")
-    now_ms, former = clocks.now_ms(process.clock), _find(database, name)
+    now_ms, former = clocks.now_ms(process.clock), _find_subscription(database, name)
     if former is not None and topic not in ("", former.topic):
         raise errors.UsageError(f"the table has the topic {former.topic}; first run: sixfold mysql rows remove")
     start = former or RowSubscription(
@@ -148,34 +157,38 @@ async def _add(
         period=definition.period,
     )
     if former is None:
-        spec = publisher.topic_of(subscription)
-        validation.topic(spec)
+        spec = publisher.table_topic(subscription)
+        validation.check_topic(spec)
         await _check_new(process, database, spec.name)
         if spec.name not in await process.require_bus().topics():
             await process.require_bus().create_topics([spec])
-    await _store(process, database, [*(each for each in database.rows if each is not former), subscription])
+    await _store(
+        process,
+        database,
+        [*(row_subscription for row_subscription in database.rows if row_subscription is not former), subscription],
+    )
     warnings = [
-        f"MariaDB writes no binlog for rows that the foreign key {each} changes or deletes, so they get no events"
-        for each in cascades
+        f"MariaDB writes no binlog for rows that the foreign key {foreign_key} changes or deletes, so they get no events"
+        for foreign_key in cascades
     ]
     warnings += [] if definition.table.key else ["the table has no primary key, so its events have no key"]
-    module = envelope.Envelope(database.name, subscription, definition.table).module()
-    return Added(table=".".join(name), topic=subscription.topic, module=module, warnings=warnings)
+    module = envelope.Envelope(database.name, subscription, definition.table).generate_module()
+    return AddResult(table=".".join(name), topic=subscription.topic, module=module, warnings=warnings)
 
 
 def _default_topic(database: DatabaseDefined, name: tables.Name) -> str:
-    parts = name[1:] if name[0] == topics.schema_of(database) else name
+    parts = name[1:] if name[0] == topics.schema_name(database) else name
     return ".".join((database.name, *(re.sub(r"[^A-Za-z0-9_-]", "_", part) for part in parts)))
 
 
 async def _check_new(process: Process, database: DatabaseDefined, topic: str) -> None:
     if len(database.rows) >= TABLES_MAX:
         raise errors.UsageError(f"{database.name} has {TABLES_MAX} subscribed tables, which is the limit; remove one")
-    own = [cls for cls in process.registry.classes.values() if cls.__module__.startswith("sixfold_events.")]
-    if (prefix := topic.partition(".")[0]) in {cls.__event__.topic.partition(".")[0] for cls in own}:
-        raise errors.UsageError(f"topics that begin with {prefix!r} are Sixfold's own; choose another with --topic")
-    for other in (await topics.definitions(process.require_bus(), process.registry)).values():
-        if any(each.topic == topic for each in other.rows):
+    builtin_classes = [cls for cls in process.registry.classes.values() if cls.__module__.startswith("sixfold_events.")]
+    if (prefix := topic.partition(".")[0]) in {cls.__event__.topic.partition(".")[0] for cls in builtin_classes}:
+        raise errors.UsageError(f"topics that start with {prefix!r} are Sixfold's own; choose another with --topic")
+    for other in (await topics.load_definitions(process.require_bus(), process.registry)).values():
+        if any(row_subscription.topic == topic for row_subscription in other.rows):
             raise errors.UsageError(f"another table of {other.name} has the topic {topic}; choose another with --topic")
 
 
@@ -189,9 +202,9 @@ async def _store(process: Process, database: DatabaseDefined, subscriptions: lis
     await creation.remove_processes(process, [name])
     if subscriptions:
         with contextlib.suppress(control.NoSystemError):
-            await control.ask(process.data_dir, "plan")
-            if name in await creation.processes(process, database.name):  # unless it runs on another machine
-                await control.ask(process.data_dir, "start", [name])
+            await control.send_request(process.data_dir, "plan")
+            if name in await creation.list_processes(process, database.name):  # unless it runs on another machine
+                await control.send_request(process.data_dir, "start", [name])
 
 
 @app.command("list")
@@ -201,30 +214,38 @@ def list_all(ctx: typer.Context, database: Database = "", as_json: output.JsonOp
     Example:  sixfold mysql rows list
     """
 
-    async def ask() -> list[Listed]:
+    async def load_statuses() -> list[SubscriptionStatus]:
         async with base.process(ctx) as process:
-            found = await topics.definition(process, database)
-            return list(map(_listed, found.rows, await progress.load(process, found)))
+            definition = await topics.load_definition(process, database)
+            return list(map(_build_status, definition.rows, await progress.load(process, definition)))
 
-    listed = base.run(ask())
-    table = Table("table", "topic", "state", "up to", "published", "refused", "", box=None)
-    for each in listed:
-        cells = each.table, each.topic, each.state, each.gtid, f"{each.published:,}", f"{each.refused:,}", each.error
-        table.add_row(*map(output.literal, cells), style="red" if each.error else None)
-    nothing = "no table is subscribed; add one: sixfold mysql rows add TABLE"
-    output.show(listed, as_json=as_json, render=lambda: table if listed else nothing)
+    statuses = base.run(load_statuses())
+    table = Table("table", "topic", "state", "up to", "published", "rejected", "", box=None)
+    for status in statuses:
+        cells = (
+            status.table,
+            status.topic,
+            status.state,
+            status.gtid,
+            f"{status.published:,}",
+            f"{status.rejected:,}",
+            status.error,
+        )
+        table.add_row(*map(output.escape_markup, cells), style="red" if status.error else None)
+    empty_message = "no table is subscribed; add one: sixfold mysql rows add TABLE"
+    output.show(statuses, as_json=as_json, render=lambda: table if statuses else empty_message)
 
 
-def _listed(subscription: RowSubscription, reached: TableProgress) -> Listed:
-    running = "streaming" if reached.snapshot_ms == subscription.snapshot_ms else "snapshot"
-    return Listed(
+def _build_status(subscription: RowSubscription, table_progress: TableProgress) -> SubscriptionStatus:
+    running = "streaming" if table_progress.snapshot_ms == subscription.snapshot_ms else "snapshot"
+    return SubscriptionStatus(
         table=f"{subscription.schema}.{subscription.table}",
         topic=subscription.topic,
-        state="stopped" if reached.error else running,
-        gtid=reached.gtid or "",
-        published=reached.published,
-        refused=reached.refused,
-        error=reached.error,
+        state="stopped" if table_progress.error else running,
+        gtid=table_progress.gtid or "",
+        published=table_progress.published,
+        rejected=table_progress.rejected,
+        error=table_progress.error,
     )
 
 
@@ -237,10 +258,14 @@ def remove(ctx: typer.Context, table: TableName, database: Database = "", as_jso
 
     async def run() -> str:
         async with base.process(ctx) as process:
-            found = await topics.definition(process, database)
-            if (former := _find(found, _name(found, table))) is None:
+            definition = await topics.load_definition(process, database)
+            if (former := _find_subscription(definition, _parse_table_name(definition, table))) is None:
                 raise errors.UsageError(f"{table} is not subscribed; see: sixfold mysql rows list")
-            await _store(process, found, [each for each in found.rows if each is not former])
+            await _store(
+                process,
+                definition,
+                [row_subscription for row_subscription in definition.rows if row_subscription is not former],
+            )
             return former.topic
 
     topic = base.run(run())

@@ -45,13 +45,13 @@ def parse_gtid(text: str) -> Gtid:
     """Parses a GTID such as `0-1-25`. Raises DatabaseError if `text` is invalid or has several replication domains."""
     if not text:
         return START
-    found = re.fullmatch(r"(\d{1,10})-(\d{1,10})-(\d{1,20})", text)
-    if found is None:
+    match = re.fullmatch(r"(\d{1,10})-(\d{1,10})-(\d{1,20})", text)
+    if match is None:
         raise DatabaseError(f"expected the GTID of one replication domain, such as 0-1-25, found {text[:100]!r}")
-    return Gtid(*map(int, found.groups()))
+    return Gtid(*map(int, match.groups()))
 
 
-def gtid_of(event: bytes) -> Gtid:
+def parse_gtid_event(event: bytes) -> Gtid:
     """Returns the id in a GTID event."""
     sequence, domain = struct.unpack_from("<QI", event, HEADER.size)
     return Gtid(domain, int.from_bytes(event[5:9], "little"), sequence)
@@ -62,7 +62,7 @@ def is_standalone(event: bytes) -> bool:
     return bool(event[HEADER.size + 12] & STANDALONE)
 
 
-def statement_of(event: bytes) -> bytes:
+def parse_statement(event: bytes) -> bytes:
     """Returns the text of a QUERY event."""
     schema_bytes, _, status_bytes = struct.unpack_from("<BHH", event, HEADER.size + 8)
     return event[HEADER.size + 13 + status_bytes + schema_bytes + 1 : -CHECKSUM_BYTES]
@@ -76,20 +76,22 @@ def ends_transaction(event: bytes, *, standalone: bool) -> bool:
     kind = event[4]
     if standalone:
         return kind not in _BEFORE_STATEMENT
-    return kind in (XID, XA_PREPARE) or (kind == QUERY and statement_of(event) in (b"COMMIT", b"ROLLBACK"))
+    return kind in (XID, XA_PREPARE) or (kind == QUERY and parse_statement(event) in (b"COMMIT", b"ROLLBACK"))
 
 
-def take_events(data: bytearray) -> list[bytes]:
+def pop_events(data: bytearray) -> list[bytes]:
     """Removes all whole events from the start of `data`, and returns them."""
-    events, at, size = [], 0, len(data)
-    while size >= at + HEADER.size and size >= (end := at + int.from_bytes(data[at + 9 : at + 13], "little")):
-        events.append(bytes(data[at:end]))
-        at = max(end, at + HEADER.size)
-    del data[:at]
+    events, offset, size = [], 0, len(data)
+    while size >= offset + HEADER.size and size >= (
+        end := offset + int.from_bytes(data[offset + 9 : offset + 13], "little")
+    ):
+        events.append(bytes(data[offset:end]))
+        offset = max(end, offset + HEADER.size)
+    del data[:offset]
     return events
 
 
-def event_of(kind: int, body: bytes, *, flags: int = _ARTIFICIAL) -> bytes:
+def build_event(kind: int, body: bytes, *, flags: int = _ARTIFICIAL) -> bytes:
     """Builds a binlog event of type `kind`, with header and checksum, for the binlog server to send."""
     data = HEADER.pack(0, kind, SERVER_ID, HEADER.size + len(body) + CHECKSUM_BYTES, 0, flags) + body
     return data + zlib.crc32(data).to_bytes(CHECKSUM_BYTES, "little")
@@ -108,4 +110,6 @@ def format_description() -> bytes:
     """Returns the event that tells a replica the format of all following ones."""
     lengths = bytes(_POST_HEADER_BYTES.get(kind, 0) for kind in range(1, _EVENT_TYPES + 1))
     crc32 = b"\x01"
-    return event_of(FORMAT_DESCRIPTION, struct.pack("<H50sIB", 4, VERSION, 0, HEADER.size) + lengths + crc32, flags=0)
+    return build_event(
+        FORMAT_DESCRIPTION, struct.pack("<H50sIB", 4, VERSION, 0, HEADER.size) + lengths + crc32, flags=0
+    )

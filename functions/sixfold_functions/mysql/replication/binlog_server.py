@@ -21,9 +21,9 @@ from sixfold.errors import SixfoldError
 from sixfold_functions.mysql.errors import DatabaseError, PositionError, ProtocolError
 from sixfold_functions.mysql.replication import binlog, protocol
 from sixfold_functions.mysql.replication.binlog import Gtid
-from sixfold_functions.mysql.replication.log import Batch, Log
+from sixfold_functions.mysql.replication.log import EventBatch, TransactionLog
 
-LOGIN_S = 10.0
+LOGIN_TIMEOUT_S = 10.0
 """Time limit from the start of a connection to the replica's request for the binlog."""
 CONNECTIONS_MAX = 64
 REQUEST_BYTES_MAX = 16_384
@@ -31,32 +31,34 @@ HEARTBEAT_S = 5.0
 ER_ACCESS_DENIED, ER_UNKNOWN_VARIABLE, ER_CANNOT_READ_BINLOG = 1045, 1193, 1236
 _TLS_REQUEST_BYTES = 36
 _FILE = b"sixfold.000001"
-_HEARTBEAT = binlog.event_of(binlog.HEARTBEAT, struct.pack("<Q", 1 << 62) + _FILE, flags=0)
-"""The heartbeat has a very high position, because a replica refuses one below its own. This server uses only GTIDs."""
-_ANSWERS = {
+_HEARTBEAT = binlog.build_event(binlog.HEARTBEAT, struct.pack("<Q", 1 << 62) + _FILE, flags=0)
+"""The heartbeat has a very high position, because a replica rejects one below its own. This server uses only GTIDs."""
+_QUERY_RESPONSES = {
     "SERVER_ID": ("server_id", str(binlog.SERVER_ID)),
     "@master_binlog_checksum": ("CRC32",),
     "gtid_domain_id": ("0",),
     "rpl_semi_sync_master_enabled": ("rpl_semi_sync_master_enabled", "OFF"),
     "VERSION()": (binlog.VERSION.decode(),),
 }
-"""The answers to a replica's queries, by a word that the query contains."""
+"""The responses to a replica's queries, by a word that the query contains."""
 
-Watch = Callable[[str, Batch | PositionError], None]
+DeliveryCallback = Callable[[str, EventBatch | PositionError], None]
 
 
 class BinlogServer:
     """Sends a database's transactions to MariaDB replicas, which must log in with a known user name and password.
 
-    It reports each batch of events and each PositionError, with the replica's user name, to the callback `watch` that
+    It reports each batch of events and each PositionError, with the replica's user name, to the callback `on_delivery` that
     the constructor gets.
     """
 
-    def __init__(self, log: Log, tls: ssl.SSLContext, passwords: Mapping[str, str], watch: Watch) -> None:
+    def __init__(
+        self, log: TransactionLog, tls: ssl.SSLContext, passwords: Mapping[str, str], on_delivery: DeliveryCallback
+    ) -> None:
         self._log = log
         self._tls = tls
         self._passwords = passwords
-        self._watch = watch
+        self._on_delivery = on_delivery
         self._logging_in: dict[socket.socket, asyncio.Task[None]] = {}
 
     async def run(self, listener: socket.socket) -> None:
@@ -81,20 +83,20 @@ class BinlogServer:
     async def _serve(self, peer: socket.socket) -> None:
         user, seed, connection = "", secrets.token_urlsafe(15).encode(), None
         try:
-            async with asyncio.timeout(LOGIN_S):
+            async with asyncio.timeout(LOGIN_TIMEOUT_S):
                 connection = await self._greet(peer, seed)
                 user = await self._log_in(connection, seed)
                 self._logging_in.pop(peer, None)
-                after, prefix = await self._request(connection)
+                after, prefix = await self._read_dump_request(connection)
             await self._dump(connection, user, after, prefix)
         except (ProtocolError, OSError, TimeoutError):
             pass  # the replica has disconnected, or the client is not a replica
         except SixfoldError as error:
             structlog.get_logger().warning(
-                "cannot serve a replica", action="mysql.binlog.refused", user=user, error=str(error)
+                "cannot serve a replica", action="mysql.binlog.rejected", user=user, error=str(error)
             )
             if isinstance(error, PositionError):
-                self._watch(user, error)
+                self._on_delivery(user, error)
             if connection and isinstance(error, DatabaseError):  # after other errors, the replica connects again
                 with contextlib.suppress(ProtocolError):
                     code = ER_CANNOT_READ_BINLOG if user else ER_ACCESS_DENIED
@@ -115,16 +117,16 @@ class BinlogServer:
         loop, flags = asyncio.get_running_loop(), protocol.CAPABILITIES | protocol.CLIENT_SSL
         middle = struct.pack("<I8sxHBHHB10x", 1, seed[:8], flags & 0xFFFF, protocol.UTF8MB4, 2, flags >> 16, 21)
         greeting = b"\x0a" + binlog.VERSION + b"\0" + middle + seed[8:] + b"\0" + protocol.NATIVE_PASSWORD + b"\0"
-        await loop.sock_sendall(peer, protocol.framed(greeting, 0))
+        await loop.sock_sendall(peer, protocol.frame(greeting, 0))
         request = b""
         while len(request) < _TLS_REQUEST_BYTES and (
             more := await loop.sock_recv(peer, _TLS_REQUEST_BYTES - len(request))
         ):
             request += more
         if not int.from_bytes(request[4:6], "little") & protocol.CLIENT_SSL:
-            await loop.sock_recv(peer, REQUEST_BYTES_MAX)  # with unread bytes, closing would discard the answer
-            refusal = protocol.error_packet(ER_ACCESS_DENIED, "expected TLS; add MASTER_SSL=1 to CHANGE MASTER")
-            await loop.sock_sendall(peer, protocol.framed(refusal, 2))
+            await loop.sock_recv(peer, REQUEST_BYTES_MAX)  # with unread bytes, closing would discard the response
+            rejection = protocol.error_packet(ER_ACCESS_DENIED, "expected TLS; add MASTER_SSL=1 to CHANGE MASTER")
+            await loop.sock_sendall(peer, protocol.frame(rejection, 2))
             raise ProtocolError("the replica does not use TLS")
         peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         reader = asyncio.StreamReader()
@@ -141,8 +143,8 @@ class BinlogServer:
         connection.send(protocol.OK_PACKET)
         return user
 
-    async def _request(self, connection: protocol.Connection) -> tuple[Gtid, bytes]:
-        """Answers a replica's queries until it requests the binlog.
+    async def _read_dump_request(self, connection: protocol.Connection) -> tuple[Gtid, bytes]:
+        """Responds to a replica's queries until it requests the binlog.
 
         Returns the GTID after which the replica wants events, and the prefix that it expects before each event.
         """
@@ -152,14 +154,14 @@ class BinlogServer:
                 raise ProtocolError("the replica has left")
             text = packet[1:].decode(errors="replace") if packet[0] == protocol.COM_QUERY else "SET"
             if text.upper().startswith("SET"):
-                if found := re.search(r"@slave_connect_state ?= ?'([^']*)'", text):
-                    after = binlog.parse_gtid(found[1])
+                if match := re.search(r"@slave_connect_state ?= ?'([^']*)'", text):
+                    after = binlog.parse_gtid(match[1])
                 if "@rpl_semi_sync_slave" in text:
                     prefix = b"\0\xef\0"
                 connection.send(protocol.OK_PACKET)
             elif "UNIX_TIMESTAMP" in text:
                 connection.send(*protocol.result_packets([str(self._log.now_ms() // 1000)]))
-            elif values := next((values for word, values in _ANSWERS.items() if word in text), None):
+            elif values := next((values for keyword, values in _QUERY_RESPONSES.items() if keyword in text), None):
                 connection.send(*protocol.result_packets(values))
             else:
                 connection.send(protocol.error_packet(ER_UNKNOWN_VARIABLE, "a binlog server runs no queries"))
@@ -169,23 +171,25 @@ class BinlogServer:
         return after, prefix
 
     async def _dump(self, connection: protocol.Connection, user: str, after: Gtid, prefix: bytes) -> None:
-        rotate = binlog.event_of(binlog.ROTATE, struct.pack("<Q", 4) + _FILE)
+        rotate = binlog.build_event(binlog.ROTATE, struct.pack("<Q", 4) + _FILE)
         connection.send(prefix + rotate, prefix + binlog.format_description())
 
-        async def deliver(batch: Batch) -> None:
-            self._watch(user, batch)
+        async def deliver(batch: EventBatch) -> None:
+            self._on_delivery(user, batch)
             if batch.events:
                 connection.send(*[prefix + event for event in batch.events])
                 await connection.drain()
 
-        following = asyncio.create_task(self._log.follow(after, deliver))
-        closed = asyncio.create_task(connection.receive())
+        follow_task = asyncio.create_task(self._log.follow(after, deliver))
+        receive_task = asyncio.create_task(connection.receive())
         try:
-            while not (await asyncio.wait([following, closed], timeout=HEARTBEAT_S, return_when="FIRST_COMPLETED"))[0]:
+            while not (
+                await asyncio.wait([follow_task, receive_task], timeout=HEARTBEAT_S, return_when="FIRST_COMPLETED")
+            )[0]:
                 connection.send(prefix + _HEARTBEAT)
-            if following.done():
-                following.result()
+            if follow_task.done():
+                follow_task.result()
         finally:
-            following.cancel()
-            closed.cancel()
-            await asyncio.gather(following, closed, return_exceptions=True)
+            follow_task.cancel()
+            receive_task.cancel()
+            await asyncio.gather(follow_task, receive_task, return_exceptions=True)

@@ -32,15 +32,15 @@ EVENT_BYTES_MAX = 500_000
 RETRY_S = 0.2
 _FORMAT = 1
 _HEADER = struct.Struct(f">B?I{SALT_BYTES}s12sQIIQIIQ")
-"""The fields are: format, `last`, `place`, salt of the key, nonce, `at_ms`, `before` and `after`."""
+"""The fields are: format, `last`, `run_index`, salt of the key, nonce, `at_ms`, `before` and `after`."""
 
 
-class Header(NamedTuple):
+class RecordHeader(NamedTuple):
     """The unencrypted header of a volume record that holds binlog events."""
 
     last: bool
     """Whether the record is the last one of its run."""
-    place: int
+    run_index: int
     """Number of the records before it in its run."""
     at_ms: int
     """When it was recorded."""
@@ -50,12 +50,12 @@ class Header(NamedTuple):
     """The last transaction of its run if it is `last`, else `before`."""
 
 
-def header_of(record: bytes) -> Header:
+def parse_header(record: bytes) -> RecordHeader:
     """Reads the header of a record. Raises DatabaseError."""
     if len(record) < _HEADER.size or record[0] != _FORMAT:
         raise DatabaseError("the database's volume has a record that no recorder of this version wrote")
-    _, last, place, _, _, at_ms, *gtids = _HEADER.unpack_from(record)
-    return Header(last, place, at_ms, Gtid(*gtids[:3]), Gtid(*gtids[3:]))
+    _, last, run_index, _, _, at_ms, *gtids = _HEADER.unpack_from(record)
+    return RecordHeader(last, run_index, at_ms, Gtid(*gtids[:3]), Gtid(*gtids[3:]))
 
 
 class Encoder:
@@ -65,28 +65,28 @@ class Encoder:
         self._salt = os.urandom(SALT_BYTES)
         self._cipher = AESGCM(keys.derive("log", self._salt))
         self._count = 0
-        self._place = 0
+        self._run_index = 0
         self._before = gtid
 
-    def records(self, events: bytes, after: Gtid | None, at_ms: int) -> list[bytes]:
+    def encode(self, events: bytes, after: Gtid | None, at_ms: int) -> list[bytes]:
         """Splits the binlog `events` into encrypted records, for one append to the volume.
 
         `after` is the GTID of the last transaction in `events`; None if they end in the middle of a transaction.
         """
         records = []
-        for at in range(0, len(events) or 1, EVENT_BYTES_MAX):
-            ends = after if at + EVENT_BYTES_MAX >= len(events) else None
+        for offset in range(0, len(events) or 1, EVENT_BYTES_MAX):
+            end_gtid = after if offset + EVENT_BYTES_MAX >= len(events) else None
             self._count += 1
-            nonce, gtids = self._count.to_bytes(12), (*self._before, *(ends or self._before))
-            header = _HEADER.pack(_FORMAT, ends is not None, self._place, self._salt, nonce, at_ms, *gtids)
-            records.append(header + self._cipher.encrypt(nonce, events[at : at + EVENT_BYTES_MAX], header))
-            self._place += 1
+            nonce, gtids = self._count.to_bytes(12), (*self._before, *(end_gtid or self._before))
+            header = _HEADER.pack(_FORMAT, end_gtid is not None, self._run_index, self._salt, nonce, at_ms, *gtids)
+            records.append(header + self._cipher.encrypt(nonce, events[offset : offset + EVENT_BYTES_MAX], header))
+            self._run_index += 1
         if after is not None:
-            self._place, self._before = 0, after
+            self._run_index, self._before = 0, after
         return records
 
 
-class Batch(NamedTuple):
+class EventBatch(NamedTuple):
     """Durable binlog events in the order of commits. Each transaction begins with its GTID event."""
 
     events: list[bytes]
@@ -98,24 +98,24 @@ class Batch(NamedTuple):
     """When the run was recorded."""
 
 
-Deliver = Callable[[Batch], Awaitable[None]]
+Deliver = Callable[[EventBatch], Awaitable[None]]
 
 
 class Decoder:
     """Decrypts a volume's records into batches of binlog events.
 
-    Of the constructor's arguments, `wanted` is the GTID after which the output starts, and `position` is the GTID
+    Of the constructor's arguments, `start_after` is the GTID after which the output starts, and `position` is the GTID
     before the first record. If a transaction spans several records, they are kept in the file `spool`, still encrypted,
     until the last one arrives.
     """
 
-    def __init__(self, keys: Keys, position: Gtid, wanted: Gtid, spool: IO[bytes]) -> None:
+    def __init__(self, keys: Keys, position: Gtid, start_after: Gtid, spool: IO[bytes]) -> None:
         self._keys = keys
-        self._wanted = wanted
+        self._start_after = start_after
         self._spool = spool
         self._salt, self._cipher = b"", AESGCM(bytes(32))
         self.is_verified = False
-        """Whether `wanted` is known to be a durable transaction."""
+        """Whether `start_after` is known to be a durable transaction."""
         self._is_skipping = True
         self._check(position)
 
@@ -125,32 +125,34 @@ class Decoder:
         Sets the attribute `is_verified` if `gtid` is exactly that position. Raises PositionError if the log has a
         different transaction there.
         """
-        if gtid.sequence >= self._wanted.sequence and gtid != self._wanted:
+        if gtid.sequence >= self._start_after.sequence and gtid != self._start_after:
             raise PositionError(
-                f"expected transaction {str(self._wanted) or 'number 1'} in the durable log, found {gtid} in its place; "
-                "make this server anew from a snapshot"
+                f"expected transaction {str(self._start_after) or 'number 1'} in the durable log, found {gtid} in its place; "
+                "re-create this server from a snapshot"
             )
-        self.is_verified = gtid == self._wanted
+        self.is_verified = gtid == self._start_after
 
-    def batches(self, record: bytes, lsn: int) -> Iterator[Batch]:
+    def decode(self, record: bytes, lsn: int) -> Iterator[EventBatch]:
         """Decrypts a volume's `record` and yields batches of binlog events.
 
         If a transaction takes several records, nothing is yielded until its last record. Raises PositionError, or
         DatabaseError if a record was altered.
         """
-        header = header_of(record)
-        if header.last and not header.place:
-            yield Batch(self._select(bytearray(self._decrypt(record))), header.after, lsn, header.at_ms)
+        header = parse_header(record)
+        if header.last and not header.run_index:
+            yield EventBatch(self._select(bytearray(self._decrypt(record))), header.after, lsn, header.at_ms)
             return
-        if not header.place:
+        if not header.run_index:
             self._spool.seek(0)
         self._spool.write(len(record).to_bytes(4) + record)
         if header.last:
             self._spool.seek(0)
             data = bytearray()
-            for place in range(header.place + 1):
+            for run_index in range(header.run_index + 1):
                 data += self._decrypt(self._spool.read(int.from_bytes(self._spool.read(4))))
-                yield Batch(self._select(data), header.after if place == header.place else None, lsn, header.at_ms)
+                yield EventBatch(
+                    self._select(data), header.after if run_index == header.run_index else None, lsn, header.at_ms
+                )
             self._spool.truncate(0)
 
     def _decrypt(self, record: bytes) -> bytes:
@@ -163,7 +165,7 @@ class Decoder:
             raise DatabaseError("the database's volume has a record that was not made with its key") from None
 
     def _select(self, data: bytearray) -> list[bytes]:
-        events = binlog.take_events(data)
+        events = binlog.pop_events(data)
         if not self._is_skipping:
             return events
         for index, event in enumerate(events):
@@ -171,11 +173,11 @@ class Decoder:
                 if self.is_verified:
                     self._is_skipping = False
                     return events[index:]
-                self._check(binlog.gtid_of(event))
+                self._check(binlog.parse_gtid_event(event))
         return []
 
 
-class Log:
+class TransactionLog:
     """Reads a database's durable transactions from the volume that stores its log."""
 
     def __init__(self, process: Process, volume: str, keys: Keys) -> None:
@@ -199,11 +201,11 @@ class Log:
         with tempfile.TemporaryFile(dir=process.data_dir) as spool:
             decoder = Decoder(self._keys, position, after, spool)
             if decoder.is_verified:
-                await deliver(Batch([], after, lsn, self.now_ms()))
+                await deliver(EventBatch([], after, lsn, self.now_ms()))
 
             async def apply(point: volumes.ConsistencyPoint) -> None:
-                for number, record in enumerate(point.records, point.first_lsn):
-                    for batch in decoder.batches(record, number):
+                for record_lsn, record in enumerate(point.records, point.first_lsn):
+                    for batch in decoder.decode(record, record_lsn):
                         if decoder.is_verified:
                             await deliver(batch)
 
@@ -216,7 +218,7 @@ class Log:
                 name=f"{process.name}-{os.urandom(2).hex()}",
                 clock=process.clock,
             ) as replica:
-                await replica.ended()
+                await replica.wait_closed()
 
     async def find(self, gtid: Gtid | None = None) -> tuple[int, Gtid]:
         """Returns the position (LSN, GTID) after which to read the log, to get all transactions after `gtid`.
@@ -231,7 +233,7 @@ class Log:
         ) as client:
             while True:
                 with contextlib.suppress(volumes.NodeUnavailableError):
-                    return await self.search(client.reader, *await client.durable(), gtid)
+                    return await self.search(client.node_client, *await client.durable(), gtid)
                 await process.clock.sleep(RETRY_S)
 
     async def search(
@@ -242,28 +244,28 @@ class Log:
         Uses a binary search in the records up to `durable_lsn`. Raises NodeUnavailableError.
         """
 
-        async def header(lsn: int) -> Header | None:
+        async def read_header(lsn: int) -> RecordHeader | None:
             record = await nodes.read_one(lsn, epoch=epoch, durable_lsn=durable_lsn)
-            return None if record is None else header_of(record)
+            return None if record is None else parse_header(record)
 
         if not durable_lsn:
             return 0, START
-        found = await header(durable_lsn)
-        if found is None:
-            return durable_lsn, await self._gtid_of_snapshot(durable_lsn)
-        if found.last and (gtid is None or found.after.sequence <= gtid.sequence):
-            return durable_lsn, found.after
+        high_header = await read_header(durable_lsn)
+        if high_header is None:
+            return durable_lsn, await self._read_snapshot_gtid(durable_lsn)
+        if high_header.last and (gtid is None or high_header.after.sequence <= gtid.sequence):
+            return durable_lsn, high_header.after
         low, high = 0, durable_lsn  # `found` is at `high`; no record up to `low` has a later transaction
-        while gtid is not None and found.before.sequence > gtid.sequence and high - low > 1:
+        while gtid is not None and high_header.before.sequence > gtid.sequence and high - low > 1:
             middle = (low + high) // 2
-            probe = await header(middle)
+            probe = await read_header(middle)
             if probe is None or probe.after.sequence <= gtid.sequence:
                 low = middle
             else:
-                high, found = middle, probe
-        return high - found.place - 1, found.before
+                high, high_header = middle, probe
+        return high - high_header.run_index - 1, high_header.before
 
-    async def _gtid_of_snapshot(self, lsn: int) -> Gtid:
+    async def _read_snapshot_gtid(self, lsn: int) -> Gtid:
         """Returns the GTID of the log record at `lsn` after that record was deleted.
 
         The GTID is read from the label of the snapshot that was taken at `lsn`.

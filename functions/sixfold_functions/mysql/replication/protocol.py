@@ -58,7 +58,7 @@ class Connection:
                 self._check_size(length + len(parts) * PACKET_BYTES_MAX)
                 parts.append(await self._reader.readexactly(length))
         except (asyncio.IncompleteReadError, OSError) as error:
-            raise _ended() from error
+            raise _connection_ended_error() from error
         if not parts[0]:
             raise ProtocolError("expected a packet of the MySQL protocol, found an empty one")
         return b"".join(parts)
@@ -68,29 +68,31 @@ class Connection:
 
         After this call, the method `receive` must not be used on this connection.
         """
-        found: list[bytes] = []
+        payloads: list[bytes] = []
         data, parts = self._buffer, self._parts
-        while not found:
+        while not payloads:
             try:
-                more = await self._reader.read(READ_BYTES)
+                chunk = await self._reader.read(READ_BYTES)
             except OSError as error:
-                raise _ended() from error
-            if not more:
-                raise _ended()
-            data += more
-            at, size = 0, len(data)
-            while size >= at + 4 and size >= (end := at + 4 + (data[at] | data[at + 1] << 8 | data[at + 2] << 16)):
-                payload, at = bytes(data[at + 4 : end]), end
+                raise _connection_ended_error() from error
+            if not chunk:
+                raise _connection_ended_error()
+            data += chunk
+            offset, size = 0, len(data)
+            while size >= offset + 4 and size >= (
+                end := offset + 4 + (data[offset] | data[offset + 1] << 8 | data[offset + 2] << 16)
+            ):
+                payload, offset = bytes(data[offset + 4 : end]), end
                 if len(payload) == PACKET_BYTES_MAX:
                     parts.append(payload)
                     self._check_size(len(parts) * PACKET_BYTES_MAX)
                 elif parts:
-                    found.append(b"".join((*parts, payload)))
+                    payloads.append(b"".join((*parts, payload)))
                     parts.clear()
                 else:
-                    found.append(payload)
-            del data[:at]
-        return found
+                    payloads.append(payload)
+            del data[:offset]
+        return payloads
 
     def _check_size(self, size: int) -> None:
         if size > self._payload_bytes_max:
@@ -98,41 +100,41 @@ class Connection:
 
     def send(self, *payloads: bytes, first: bool = False) -> None:
         """Queues `payloads` as packets. With `first`, they begin a new command: sequence numbers start at 0."""
-        sequence, out = 0 if first else self._sequence, []
+        sequence, packets = 0 if first else self._sequence, []
         for payload in payloads:
-            for at in range(0, len(payload) + 1, PACKET_BYTES_MAX):
-                out.append(framed(payload[at : at + PACKET_BYTES_MAX], sequence))
+            for offset in range(0, len(payload) + 1, PACKET_BYTES_MAX):
+                packets.append(frame(payload[offset : offset + PACKET_BYTES_MAX], sequence))
                 sequence += 1
         self._sequence = sequence
         if self.writer.is_closing():
-            raise _ended()
-        self.writer.write(b"".join(out))
+            raise _connection_ended_error()
+        self.writer.write(b"".join(packets))
 
     async def drain(self) -> None:
         """Waits until most of the queued data has been sent."""
         try:
             await self.writer.drain()
         except OSError as error:
-            raise _ended() from error
+            raise _connection_ended_error() from error
 
-    async def answer(self) -> bytes:
+    async def read_packet(self) -> bytes:
         """Returns the payload of the next packet. Raises SqlError if the packet reports an error."""
-        return checked(await self.receive())
+        return raise_if_error(await self.receive())
 
     async def start_query(self, statement: str) -> list[str]:
         """Sends one statement. Returns the names of its columns; if it has any, call `next_row`. Raises SqlError."""
         self.send(bytes([COM_QUERY]) + statement.encode(), first=True)
-        count = read_length(await self.answer(), 0)[0]
+        count = read_length(await self.read_packet(), 0)[0]
         # A column's definition begins with its catalog, its schema, two names of its table, and its own name.
-        names = [(_fields(await self.answer(), 5)[4] or b"").decode(errors="replace") for _ in range(count)]
+        names = [(_parse_fields(await self.read_packet(), 5)[4] or b"").decode(errors="replace") for _ in range(count)]
         if names:
-            await self.answer()  # EOF
+            await self.read_packet()  # EOF
         return names
 
     async def next_row(self) -> Row | None:
         """Returns the next row of the result, or None at its end. Raises SqlError."""
-        packet = await self.answer()
-        return None if packet[0] == EOF and len(packet) < 9 else _fields(packet)
+        packet = await self.read_packet()
+        return None if packet[0] == EOF and len(packet) < 9 else _parse_fields(packet)
 
     async def query(self, statement: str) -> list[dict[str, str]]:
         """Runs one statement with a small result. Returns its rows as text, with "" for NULL. Raises SqlError."""
@@ -151,16 +153,16 @@ class Connection:
             await self.query(statement)
 
 
-def framed(part: bytes, sequence: int) -> bytes:
+def frame(part: bytes, sequence: int) -> bytes:
     """Returns a MySQL protocol packet with the payload `part` and the sequence number `sequence`."""
     return (len(part) | (sequence & 255) << 24).to_bytes(4, "little") + part
 
 
-def _ended() -> ProtocolError:
+def _connection_ended_error() -> ProtocolError:
     return ProtocolError("the connection to MariaDB has ended")
 
 
-def checked(packet: bytes) -> bytes:
+def raise_if_error(packet: bytes) -> bytes:
     """Returns `packet`. Raises SqlError if it is an error packet."""
     if packet[:1] == b"\xff":
         text = packet[9:] if packet[3:4] == b"#" else packet[3:]
@@ -168,23 +170,23 @@ def checked(packet: bytes) -> bytes:
     return packet
 
 
-def read_length(data: bytes, at: int) -> tuple[int, int]:
+def read_length(data: bytes, offset: int) -> tuple[int, int]:
     """Reads a length-encoded integer. Returns it and the position after it."""
-    size = {0xFC: 2, 0xFD: 3, 0xFE: 8}.get(data[at], 0)
-    return (int.from_bytes(data[at + 1 : at + 1 + size], "little") if size else data[at]), at + 1 + size
+    size = {0xFC: 2, 0xFD: 3, 0xFE: 8}.get(data[offset], 0)
+    return (int.from_bytes(data[offset + 1 : offset + 1 + size], "little") if size else data[offset]), offset + 1 + size
 
 
-def _fields(packet: bytes, count_max: int = 1 << 16) -> Row:
+def _parse_fields(packet: bytes, count_max: int = 1 << 16) -> Row:
     row: Row = []
-    at = 0
-    while at < len(packet) and len(row) < count_max:
-        if packet[at] == 0xFB:
+    offset = 0
+    while offset < len(packet) and len(row) < count_max:
+        if packet[offset] == 0xFB:
             row.append(None)
-            at += 1
+            offset += 1
         else:
-            length, at = read_length(packet, at)
-            row.append(packet[at : at + length])
-            at += length
+            length, offset = read_length(packet, offset)
+            row.append(packet[offset : offset + length])
+            offset += length
     return row
 
 
@@ -209,8 +211,8 @@ async def connect(
         else:
             streams = await asyncio.open_connection(*address, limit=READ_BYTES)
     except OSError as error:
-        where = address if isinstance(address, Path) else f"{address[0]}:{address[1]}"
-        raise ProtocolError(f"cannot connect to {where}: {error.strerror or error}") from error
+        location = address if isinstance(address, Path) else f"{address[0]}:{address[1]}"
+        raise ProtocolError(f"cannot connect to {location}: {error.strerror or error}") from error
     connection = Connection(*streams)
     try:
         await _log_in(connection, user, password, tls, "" if isinstance(address, Path) else address[0])
@@ -221,7 +223,7 @@ async def connect(
 
 
 async def _log_in(connection: Connection, user: str, password: str, tls: ssl.SSLContext | None, host: str) -> None:
-    greeting = await connection.answer()
+    greeting = await connection.read_packet()
     rest = greeting[1:].partition(b"\0")[2]
     if greeting[0] != 10 or len(rest) < 43:
         raise ProtocolError("expected the greeting of a MariaDB server, found something else; check the port")
@@ -236,15 +238,15 @@ async def _log_in(connection: Connection, user: str, password: str, tls: ssl.SSL
             raise ProtocolError(f"TLS with {host} failed: {error}") from error
     proof = scramble(password, rest[4:12] + rest[31:43])
     connection.send(head + user.encode() + b"\0" + bytes([len(proof)]) + proof + NATIVE_PASSWORD + b"\0")
-    while (answer := await connection.answer())[0] == EOF:
-        plugin, _, seed = answer[1:].partition(b"\0")
+    while (response := await connection.read_packet())[0] == EOF:
+        plugin, _, seed = response[1:].partition(b"\0")
         if plugin != NATIVE_PASSWORD:
-            found = plugin.decode(errors="replace")
-            raise ProtocolError(f"expected that {user} logs in with mysql_native_password, found {found}")
+            plugin_name = plugin.decode(errors="replace")
+            raise ProtocolError(f"expected that {user} logs in with mysql_native_password, found {plugin_name}")
         connection.send(scramble(password, seed[:20]))
 
 
-def quoted(text: str) -> str:
+def quote(text: str) -> str:
     """Returns `text` as a string literal, for sessions without NO_BACKSLASH_ESCAPES."""
     return "'" + text.replace("\\", "\\\\").replace("'", "''") + "'"
 

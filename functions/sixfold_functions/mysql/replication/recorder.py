@@ -1,6 +1,6 @@
 """The recorder: a semi-synchronous replica that stores the primary's binlog in the volume.
 
-It acknowledges a transaction when four copies have it. Only then does the primary commit it and answer its client.
+It acknowledges a transaction when four copies have it. Only then does the primary commit it and respond to its client.
 Source: MariaDB Knowledge Base, "Semi-Sync Replication" in "Replication Protocol".
 """
 
@@ -24,7 +24,7 @@ SERVER_ID = 0xFFFFFFF6
 """The recorder's server id. It is unusual on purpose: if two replicas share an id, a primary disconnects the older."""
 
 
-class Assembler:
+class BinlogAssembler:
     """Collects the primary's binlog stream into chunks to store, and prepares the acknowledgements to send back.
 
     The stream begins after the transaction `gtid`. Does no I/O.
@@ -33,12 +33,12 @@ class Assembler:
     def __init__(self, gtid: Gtid) -> None:
         self._gtid = gtid
         self._events = bytearray()
-        self._whole = 0
+        self._complete_bytes = 0
         """Bytes of `_events` up to the end of the transaction `_gtid`."""
-        self._open: Gtid | None = None
+        self._open_gtid: Gtid | None = None
         self._standalone = False
         self._file, self._position = b"", 0
-        self._is_asked = False
+        self._is_ack_requested = False
         self._is_first_heartbeat = True
         self._acknowledgement = b""
 
@@ -48,10 +48,10 @@ class Assembler:
         Raises SqlError or ProtocolError if the stream has ended, and DatabaseError for other problems.
         """
         if len(packet) < 3 + HEADER.size or packet[0] != protocol.OK or packet[1] != _SEMI_SYNC:
-            protocol.checked(packet)
+            protocol.raise_if_error(packet)
             raise ProtocolError("the primary has ended its semi-synchronous binlog stream")
         event, kind = packet[3:], packet[7]
-        self._is_asked |= bool(packet[2] & 1)
+        self._is_ack_requested |= bool(packet[2] & 1)
         if kind == binlog.FORMAT_DESCRIPTION and event[-binlog.CHECKSUM_BYTES - 1] != 1:
             raise DatabaseError("expected a binlog with checksums, found a file without; set binlog_checksum=CRC32")
         if kind == binlog.ROTATE:
@@ -65,40 +65,40 @@ class Assembler:
             self._position += step
         if kind == binlog.HEARTBEAT:
             # A commit may still wait, because the previous recorder stored it and died before its acknowledgement.
-            self._is_asked |= self._is_first_heartbeat
+            self._is_ack_requested |= self._is_first_heartbeat
             self._is_first_heartbeat = False
         elif kind == binlog.GTID:
-            self._begin(event)
-        elif self._open is not None:
+            self._start_transaction(event)
+        elif self._open_gtid is not None:
             self._events += event
             if binlog.ends_transaction(event, standalone=self._standalone):
-                self._gtid, self._open, self._whole = self._open, None, len(self._events)
-        if self._is_asked and self._open is None:
+                self._gtid, self._open_gtid, self._complete_bytes = self._open_gtid, None, len(self._events)
+        if self._is_ack_requested and self._open_gtid is None:
             self._acknowledgement = struct.pack("<BQ", _SEMI_SYNC, self._position) + self._file
-            self._is_asked = False
+            self._is_ack_requested = False
 
-    def _begin(self, event: bytes) -> None:
-        gtid, last = binlog.gtid_of(event), self._gtid
-        if self._open is not None:
-            raise DatabaseError(f"transaction {gtid} begins before {self._open} has ended; it cannot be recorded")
+    def _start_transaction(self, event: bytes) -> None:
+        gtid, last = binlog.parse_gtid_event(event), self._gtid
+        if self._open_gtid is not None:
+            raise DatabaseError(f"transaction {gtid} begins before {self._open_gtid} has ended; it cannot be recorded")
         if gtid.sequence <= last.sequence or (last.sequence and gtid.domain != last.domain):
             raise DatabaseError(
                 f"expected a transaction after {last} in the same replication domain, found {gtid}; keep "
                 "gtid_strict_mode on, and do not set gtid_domain_id"
             )
-        self._open, self._standalone = gtid, binlog.is_standalone(event)
+        self._open_gtid, self._standalone = gtid, binlog.is_standalone(event)
         self._events += event
 
-    def take(self) -> tuple[bytes, Gtid | None, bytes]:
+    def pop_ready(self) -> tuple[bytes, Gtid | None, bytes]:
         """Removes and returns what is ready to be stored: (binlog events, GTID of their last transaction, packet).
 
         The packet is the acknowledgement to send once the events are durable. Each of the three may be empty.
         """
-        size = self._whole or (len(self._events) if len(self._events) >= APPEND_BYTES else 0)
-        taken = bytes(self._events[:size]), self._gtid if self._whole else None, self._acknowledgement
+        size = self._complete_bytes or (len(self._events) if len(self._events) >= APPEND_BYTES else 0)
+        ready = bytes(self._events[:size]), self._gtid if self._complete_bytes else None, self._acknowledgement
         del self._events[:size]
-        self._whole, self._acknowledgement = 0, b""
-        return taken
+        self._complete_bytes, self._acknowledgement = 0, b""
+        return ready
 
 
 class Recorder:
@@ -110,7 +110,7 @@ class Recorder:
         self.gtid = gtid
         """The last durable transaction."""
 
-    async def mark(self) -> None:
+    async def append_marker(self) -> None:
         """Appends a record that contains no transaction to the volume.
 
         In an empty volume, this record notes the GTID after which the stored binlog begins.
@@ -121,7 +121,7 @@ class Recorder:
         """Appends the binlog of the MariaDB server `primary` to the volume, until cancelled.
 
         This method may be called again with another connection. It waits while the volume has no quorum. Raises
-        StaleWriterError if another recorder has taken over. Errors of the method `Assembler.add` are passed on.
+        StaleWriterError if another recorder has taken over. Errors of the method `BinlogAssembler.add` are passed on.
         """
         await primary.execute(
             f"SET @master_heartbeat_period={HEARTBEAT_S * 10**9}, @master_binlog_checksum='CRC32', "
@@ -129,22 +129,22 @@ class Recorder:
             "@rpl_semi_sync_slave=1"
         )
         primary.send(struct.pack("<BI3xH8x", protocol.COM_REGISTER_SLAVE, SERVER_ID, 0), first=True)
-        await primary.answer()
+        await primary.read_packet()
         primary.send(struct.pack("<BIHI", protocol.COM_BINLOG_DUMP, 4, 0, SERVER_ID), first=True)
-        assembler, encoder = Assembler(self.gtid), log.Encoder(self._keys, self.gtid)
+        assembler, encoder = BinlogAssembler(self.gtid), log.Encoder(self._keys, self.gtid)
         while True:
             # What arrives during an append goes into the next one. A full socket slows the primary down.
             for packet in await primary.receive_many():
                 assembler.add(packet)
-            events, gtid, acknowledgement = assembler.take()
+            events, gtid, acknowledgement = assembler.pop_ready()
             if events:
                 await self._append(encoder, events, gtid)
             if acknowledgement:
                 primary.send(acknowledgement, first=True)
 
     async def _append(self, encoder: log.Encoder, events: bytes, gtid: Gtid | None) -> None:
-        records = encoder.records(events, gtid, clocks.now_ms(self._writer.clock))
+        records = encoder.encode(events, gtid, clocks.now_ms(self._writer.clock))
         step = 4 * APPEND_BYTES // log.EVENT_BYTES_MAX  # one event may be larger than an append
-        for at in range(0, len(records), step):
-            await self._writer.append(records[at : at + step], timeout_s=math.inf)
+        for offset in range(0, len(records), step):
+            await self._writer.append(records[offset : offset + step], timeout_s=math.inf)
         self.gtid = gtid or self.gtid

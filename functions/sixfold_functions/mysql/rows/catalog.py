@@ -15,10 +15,10 @@ from sixfold_functions.mysql.keys import Keys
 from sixfold_functions.mysql.replication import binlog, protocol
 from sixfold_functions.mysql.replication.binlog import Gtid
 from sixfold_functions.mysql.rows import columns
-from sixfold_functions.mysql.rows.columns import Kind, RowError
+from sixfold_functions.mysql.rows.columns import ColumnKind, RowError
 from sixfold_functions.mysql.rows.tables import Name, Row, Table
 
-PRIMARY_S = 30.0
+PRIMARY_TIMEOUT_S = 30.0
 """How long a connection waits for a primary."""
 _SESSION = (
     "SET NAMES utf8mb4, sql_mode='', time_zone='+00:00', max_statement_time=0, sql_select_limit=18446744073709551615, "
@@ -29,21 +29,30 @@ _NO_ACCESS = (1044, 1045, 1049, 1102, 1103, 1142, 1143, 1146)
 _PERIOD = ["row_start", "row_end"]
 """The default names of the columns for system versioning."""
 _TYPES = {
-    **dict.fromkeys(("tinyint", "smallint", "mediumint", "int", "bigint"), (Kind.INTEGER, "{}")),
-    **dict.fromkeys(("bit", "year"), (Kind.INTEGER, "CAST({} AS UNSIGNED)")),
-    **dict.fromkeys(("float", "double"), (Kind.FLOAT, "CAST({} AS DOUBLE)")),  # without the cast, they are rounded
-    **dict.fromkeys(("uuid", "inet6"), (Kind.BYTES, "CAST({} AS BINARY(16))")),
-    "inet4": (Kind.BYTES, "CAST({} AS BINARY(4))"),
-    "enum": (Kind.TEXT, "{}"),
+    **dict.fromkeys(("tinyint", "smallint", "mediumint", "int", "bigint"), (ColumnKind.INTEGER, "{}")),
+    **dict.fromkeys(("bit", "year"), (ColumnKind.INTEGER, "CAST({} AS UNSIGNED)")),
+    **dict.fromkeys(
+        ("float", "double"), (ColumnKind.FLOAT, "CAST({} AS DOUBLE)")
+    ),  # without the cast, they are rounded
+    **dict.fromkeys(("uuid", "inet6"), (ColumnKind.BYTES, "CAST({} AS BINARY(16))")),
+    "inet4": (ColumnKind.BYTES, "CAST({} AS BINARY(4))"),
+    "enum": (ColumnKind.TEXT, "{}"),
     **{
         kind.name.lower(): (kind, "{}")
-        for kind in (Kind.DECIMAL, Kind.SET, Kind.DATE, Kind.DATETIME, Kind.TIMESTAMP, Kind.TIME)
+        for kind in (
+            ColumnKind.DECIMAL,
+            ColumnKind.SET,
+            ColumnKind.DATE,
+            ColumnKind.DATETIME,
+            ColumnKind.TIMESTAMP,
+            ColumnKind.TIME,
+        )
     },
 }
 """For each SQL type, the type in events and the expression that selects it. Text and byte types are not listed."""
 
 
-class Definition(NamedTuple):
+class TableDefinition(NamedTuple):
     """The current columns and primary key of a table, and the statement that reads its rows."""
 
     table: Table
@@ -54,7 +63,9 @@ class Definition(NamedTuple):
 
 
 @contextlib.asynccontextmanager
-async def connection(process: Process, database: DatabaseDefined, keys: Keys) -> AsyncIterator[protocol.Connection]:
+async def open_connection(
+    process: Process, database: DatabaseDefined, keys: Keys
+) -> AsyncIterator[protocol.Connection]:
     """Yields a connection to the database's primary server.
 
     Raises RowError if a query on it names a table that cannot be read. Also raises DatabaseError.
@@ -63,12 +74,12 @@ async def connection(process: Process, database: DatabaseDefined, keys: Keys) ->
         async with contextlib.AsyncExitStack() as stack:
             if external := database.external:
                 password = keys.unseal(protect.PASSWORD, external.sealed_password).decode()
-                opened = await stack.enter_async_context(protect.connected(external, password))
+                primary = await stack.enter_async_context(protect.connect(external, password))
             else:
-                opened = await _connect(process, database, keys)
-                stack.callback(opened.close)
-            await opened.execute(_SESSION)
-            yield opened
+                primary = await _connect(process, database, keys)
+                stack.callback(primary.close)
+            await primary.execute(_SESSION)
+            yield primary
     except SqlError as error:
         if error.code in _NO_ACCESS:
             raise RowError(f"expected a table that can be read, found {error}; check its name and grants") from error
@@ -76,22 +87,24 @@ async def connection(process: Process, database: DatabaseDefined, keys: Keys) ->
 
 
 async def _connect(process: Process, database: DatabaseDefined, keys: Keys) -> protocol.Connection:
-    primary = await client.wait_for_primary(process, database, timeout_s=PRIMARY_S)
-    socket = topics.folder_of(process.data_dir, database.name) / "servers" / primary.server / "data" / engine.SOCKET
+    primary = await client.wait_for_primary(process, database, timeout_s=PRIMARY_TIMEOUT_S)
+    socket = (
+        topics.database_directory(process.data_dir, database.name) / "servers" / primary.server / "data" / engine.SOCKET
+    )
     if socket.exists():  # this works for all schemas, and after the user has changed the password of `admin`
         return await protocol.connect(socket, engine.OPERATOR, keys.password(engine.OPERATOR))
     address = primary.host, primary.port
     return await protocol.connect(address, server.ADMIN, keys.password(server.ADMIN), keys.client_context())
 
 
-async def begin(primary: protocol.Connection) -> Gtid:
+async def start_snapshot(primary: protocol.Connection) -> Gtid:
     """Begins a consistent snapshot without locks. Returns the GTID of the last transaction that it sees."""
     await primary.execute(
         "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ", "START TRANSACTION WITH CONSISTENT SNAPSHOT, READ ONLY"
     )
     status = await primary.query("SHOW STATUS LIKE 'binlog\\_snapshot\\_%'")
-    file, position = (each["Value"] for each in sorted(status, key=lambda each: each["Variable_name"]))
-    (gtid,) = await primary.values(f"SELECT BINLOG_GTID_POS({protocol.quoted(file)}, {int(position)})")
+    file, position = (row["Value"] for row in sorted(status, key=lambda row: row["Variable_name"]))
+    (gtid,) = await primary.values(f"SELECT BINLOG_GTID_POS({protocol.quote(file)}, {int(position)})")
     return binlog.parse_gtid(gtid)
 
 
@@ -99,69 +112,75 @@ def _identifier(*parts: str) -> str:
     return ".".join("`" + part.replace("`", "``") + "`" for part in parts)
 
 
-def _is_about(name: Name, schema_column: str = "table_schema") -> str:
-    return f"{schema_column}={protocol.quoted(name[0])} AND table_name={protocol.quoted(name[1])}"
+def _table_condition(name: Name, schema_column: str = "table_schema") -> str:
+    return f"{schema_column}={protocol.quote(name[0])} AND table_name={protocol.quote(name[1])}"
 
 
-async def define(primary: protocol.Connection, name: Name) -> Definition:
+async def read_definition(primary: protocol.Connection, name: Name) -> TableDefinition:
     """Reads the definition of the table `name` from the primary server. Raises RowError if the table is unsupported.
 
     Nobody can alter the table until the connection's current transaction ends.
     """
     await primary.execute(f"SELECT 1 FROM {_identifier(*name)} LIMIT 0")
-    (engine_name,) = await primary.values(f"SELECT engine FROM information_schema.tables WHERE {_is_about(name)}")
+    (engine_name,) = await primary.values(
+        f"SELECT engine FROM information_schema.tables WHERE {_table_condition(name)}"
+    )
     if engine_name != "InnoDB":
         raise RowError(f"expected that {'.'.join(name)} is an InnoDB table, found {engine_name or 'a view'}")
-    found = await primary.query(
+    column_rows = await primary.query(
         "SELECT column_name AS name, data_type AS type, character_set_name AS charset, column_key AS in_key, "
-        f"generation_expression AS made FROM information_schema.columns WHERE {_is_about(name)} "
+        f"generation_expression AS made FROM information_schema.columns WHERE {_table_condition(name)} "
         "ORDER BY ordinal_position"
     )
-    period = [each for made in ("ROW START", "ROW END") for each in found if each["made"] == made]
-    if any(each["type"] != "timestamp" for each in period):
+    period = [
+        row for expression_text in ("ROW START", "ROW END") for row in column_rows if row["made"] == expression_text
+    ]
+    if any(row["type"] != "timestamp" for row in period):
         raise RowError("expected system versioning by time, found it by transaction ids; the binlog has no such rows")
-    plain = {each["name"]: each for each in found if each not in period}
-    types = {column: _type_of(each) for column, each in plain.items()}
+    columns_by_name = {row["name"]: row for row in column_rows if row not in period}
+    types = {column: _resolve_type(row) for column, row in columns_by_name.items()}
     # MariaDB lists first the key that it uses as the primary one.
     indexes = await primary.query(f"SHOW INDEX FROM {_identifier(*name)}")
-    first = [each["Column_name"] for each in indexes if each["Key_name"] == indexes[0]["Key_name"]]
-    key = tuple(column for column in first if column in plain)
-    key = key if all(plain[column]["in_key"] == "PRI" for column in key) else ()
+    first_index_columns = [row["Column_name"] for row in indexes if row["Key_name"] == indexes[0]["Key_name"]]
+    key = tuple(column for column in first_index_columns if column in columns_by_name)
+    key = key if all(columns_by_name[column]["in_key"] == "PRI" for column in key) else ()
     selected = ", ".join(expression.format(_identifier(column)) for column, (_, expression) in types.items())
     # Rows are read in the table's own order. That needs no sorting, and a repeated snapshot gives a row the same id.
-    return Definition(
+    return TableDefinition(
         Table(tuple((column, kind) for column, (kind, _) in types.items()), key),
-        [each["name"] for each in period] or ([] if _PERIOD[1] in plain else _PERIOD),
+        [row["name"] for row in period] or ([] if _PERIOD[1] in columns_by_name else _PERIOD),
         f"SELECT {selected} FROM {_identifier(*name)} USE INDEX ()",
     )
 
 
-def _type_of(column: dict[str, str]) -> tuple[Kind, str]:
+def _resolve_type(column: dict[str, str]) -> tuple[ColumnKind, str]:
     charset = column["charset"].removeprefix("binary")
     if charset and charset not in columns.CHARSETS:
         raise RowError(f"column {column['name']} has the character set {charset}, which Python lacks; use utf8mb4")
-    return _TYPES.get(column["type"]) or (Kind.TEXT if charset else Kind.BYTES, "{}")
+    return _TYPES.get(column["type"]) or (ColumnKind.TEXT if charset else ColumnKind.BYTES, "{}")
 
 
-async def cascades(primary: protocol.Connection, name: Name) -> list[str]:
+async def find_cascades(primary: protocol.Connection, name: Name) -> list[str]:
     """Returns the foreign keys that change rows of the table `name` automatically, as with ON DELETE CASCADE.
 
     The binlog does not contain these changes.
     """
-    found = await primary.query(
+    constraints = await primary.query(
         "SELECT constraint_name AS name FROM information_schema.referential_constraints "
-        f"WHERE {_is_about(name, 'constraint_schema')} AND CONCAT(update_rule, delete_rule) RLIKE 'CASCADE|SET'"
+        f"WHERE {_table_condition(name, 'constraint_schema')} AND CONCAT(update_rule, delete_rule) RLIKE 'CASCADE|SET'"
     )
-    return [each["name"] for each in found]
+    return [row["name"] for row in constraints]
 
 
-async def rows(primary: protocol.Connection, definition: Definition) -> AsyncIterator[Row]:
+async def read_rows(primary: protocol.Connection, definition: TableDefinition) -> AsyncIterator[Row]:
     """Yields all rows of a table. The server sends them only as fast as the caller reads them."""
     parsers = [(name, columns.PARSERS[kind]) for name, kind in definition.table.columns]
     await primary.start_query(definition.select)
     while (texts := await primary.next_row()) is not None:
         try:
-            row = {name: None if t is None else parse(t) for (name, parse), t in zip(parsers, texts, strict=True)}
+            row = {
+                name: None if text is None else parse(text) for (name, parse), text in zip(parsers, texts, strict=True)
+            }
         except UnicodeDecodeError:
             raise RowError("expected valid text in all rows, found some that is not Unicode; correct it") from None
         yield row

@@ -22,7 +22,7 @@ Reader = Callable[[bytes, int], tuple[Any, int]]
 """Takes data and a position. Returns the value there, and the position after it."""
 
 
-class Kind(enum.Enum):
+class ColumnKind(enum.Enum):
     """The data type that a MySQL column has in the events that report row changes."""
 
     INTEGER = enum.auto()
@@ -80,24 +80,24 @@ CHARSETS: dict[str, tuple[str, Sequence[int]]] = {
     "utf8mb4": ("utf_8", (45, 46, *range(224, 248), 608, 609, 610, *range(2304, 2560))),
 }
 """Python's codec and the ids of the collations, for each of MariaDB's character sets that Python has."""
-_CHARSET_OF = {collation: name for name, (_, collations) in CHARSETS.items() for collation in collations}
+_CHARSET_BY_COLLATION = {collation: name for name, (_, collations) in CHARSETS.items() for collation in collations}
 _NO_PAD = 1024
 """Added to the id of a collation for its NO PAD variant."""
 _LATIN1 = "".join(bytes([byte]).decode("cp1252", "ignore") or chr(byte) for byte in range(256))
 """MariaDB's latin1 is cp1252, with control characters in its five gaps."""
 
 
-def charset_of(collation: int) -> str:
+def get_charset(collation: int) -> str:
     """Returns the character set of a collation id. Raises RowError."""
-    found = _CHARSET_OF.get(collation - _NO_PAD if _NO_PAD <= collation < 2 * _NO_PAD else collation)
-    if found is None:
+    charset = _CHARSET_BY_COLLATION.get(collation - _NO_PAD if _NO_PAD <= collation < 2 * _NO_PAD else collation)
+    if charset is None:
         raise RowError(f"expected a character set that Python has, found collation {collation}; use utf8mb4")
-    return found
+    return charset
 
 
 def text_decoder(collation: int) -> Callable[[bytes], str]:
     """Returns a function that decodes text of this collation. Raises RowError."""
-    charset = "utf8mb4" if collation == BINARY else charset_of(collation)  # an ENUM may be binary
+    charset = "utf8mb4" if collation == BINARY else get_charset(collation)  # an ENUM may be binary
     if charset == "latin1":
         return lambda data: codecs.charmap_decode(data, "strict", _LATIN1)[0]
     codec = CHARSETS[charset][0]
@@ -121,46 +121,49 @@ def inflate(data: bytes) -> bytes:
     return zlib.decompress(data[1 + (data[0] & 7) :], -zlib.MAX_WBITS if data[0] & 8 else zlib.MAX_WBITS)
 
 
-def integer(size: int, *, signed: bool) -> Reader:
+def integer_reader(size: int, *, signed: bool) -> Reader:
     """Returns a function that reads an integer of `size` bytes from a row in the binlog."""
-    return lambda data, at: (int.from_bytes(data[at : at + size], "little", signed=signed), at + size)
+    return lambda data, offset: (int.from_bytes(data[offset : offset + size], "little", signed=signed), offset + size)
 
 
-def bits(size: int) -> Reader:
+def bit_reader(size: int) -> Reader:
     """Returns a function that reads a BIT value of `size` bytes from a row in the binlog."""
-    return lambda data, at: (int.from_bytes(data[at : at + size]), at + size)
+    return lambda data, offset: (int.from_bytes(data[offset : offset + size]), offset + size)
 
 
-def floating(size: int) -> Reader:
+def float_reader(size: int) -> Reader:
     """Returns a function that reads a FLOAT or DOUBLE of `size` bytes from a row in the binlog."""
     unpack = struct.Struct("<f" if size == 4 else "<d").unpack_from
-    return lambda data, at: (unpack(data, at)[0], at + size)
+    return lambda data, offset: (unpack(data, offset)[0], offset + size)
 
 
-def year(data: bytes, at: int) -> tuple[int, int]:
-    """Reads a value of the SQL type YEAR at the offset `at` of `data`. Returns the year and the next offset."""
-    return data[at] and 1900 + data[at], at + 1
+def read_year(data: bytes, offset: int) -> tuple[int, int]:
+    """Reads a value of the SQL type YEAR at the offset `offset` of `data`. Returns the year and the next offset."""
+    return data[offset] and 1900 + data[offset], offset + 1
 
 
-def fixed_point(precision: int, scale: int) -> Reader:
+def decimal_reader(precision: int, scale: int) -> Reader:
     """Returns a function that reads a DECIMAL from a row in the binlog, as text.
 
     The digits on each side of the decimal point are stored in groups of nine; the outermost group may be shorter. The
     first bit is set for a positive number. A negative one has all bits inverted.
     """
-    whole = precision - scale
-    groups = [count for count in (whole % 9, *[9] * (whole // 9 + scale // 9), scale % 9) if count]
+    integer_digits = precision - scale
+    groups = [count for count in (integer_digits % 9, *[9] * (integer_digits // 9 + scale // 9), scale % 9) if count]
     size = sum(_DIGIT_BYTES[count] for count in groups)
     sign = 1 << (8 * size - 1)
 
-    def read(data: bytes, at: int) -> tuple[str, int]:
-        packed, left, digits = int.from_bytes(data[at : at + size]), 8 * size, ""
+    def read(data: bytes, offset: int) -> tuple[str, int]:
+        packed, remaining_bits, digits = int.from_bytes(data[offset : offset + size]), 8 * size, ""
         minus, packed = ("", packed ^ sign) if packed & sign else ("-", packed ^ (sign - 1))
         for count in groups:
-            left -= 8 * _DIGIT_BYTES[count]
-            group, packed = divmod(packed, 1 << left)
+            remaining_bits -= 8 * _DIGIT_BYTES[count]
+            group, packed = divmod(packed, 1 << remaining_bits)
             digits += str(group).zfill(count)
-        return f"{minus}{digits[:whole].lstrip('0') or '0'}{'.' if scale else ''}{digits[whole:]}", at + size
+        return (
+            f"{minus}{digits[:integer_digits].lstrip('0') or '0'}{'.' if scale else ''}{digits[integer_digits:]}",
+            offset + size,
+        )
 
     return read
 
@@ -176,63 +179,65 @@ def _micros(hours: int, minutes: int, seconds: int, micros: int) -> int:
     return (hours * 3600 + minutes * 60 + seconds) * 10**6 + micros
 
 
-def date(data: bytes, at: int) -> tuple[int | None, int]:
-    """Decodes a DATE at the index `at`. Returns the days since 1970 (None if invalid) and the index after the value."""
-    packed = int.from_bytes(data[at : at + 3], "little")
-    return _days(packed >> 9, packed >> 5 & 15, packed & 31), at + 3
+def read_date(data: bytes, offset: int) -> tuple[int | None, int]:
+    """Decodes a DATE at the index `offset`. Returns the days since 1970 (None if invalid) and the index after the value."""
+    packed = int.from_bytes(data[offset : offset + 3], "little")
+    return _days(packed >> 9, packed >> 5 & 15, packed & 31), offset + 3
 
 
-def temporal(kind: Kind, places: int) -> Reader:
+def temporal_reader(kind: ColumnKind, places: int) -> Reader:
     """Returns a function that reads a DATETIME, TIMESTAMP or TIME with `places` digits after the seconds."""
     fraction_bytes = (places + 1) // 2
-    size = {Kind.DATETIME: 5, Kind.TIMESTAMP: 4, Kind.TIME: 3}[kind] + fraction_bytes
-    zero = 0 if kind is Kind.TIMESTAMP else 1 << (8 * size - 1)
+    size = {ColumnKind.DATETIME: 5, ColumnKind.TIMESTAMP: 4, ColumnKind.TIME: 3}[kind] + fraction_bytes
+    zero = 0 if kind is ColumnKind.TIMESTAMP else 1 << (8 * size - 1)
     second, unit = 1 << 8 * fraction_bytes, 100 ** (3 - fraction_bytes)
 
-    def read(data: bytes, at: int) -> tuple[int | None, int]:
-        packed = int.from_bytes(data[at : at + size]) - zero  # the sign of a TIME applies to its fraction too
-        whole, fraction = divmod(abs(packed), second)
-        if kind is Kind.TIMESTAMP:
-            return whole * 10**6 + fraction * unit or None, at + size
-        if kind is Kind.TIME:
-            micros = _micros(whole >> 12, whole >> 6 & 63, whole & 63, fraction * unit)
-            return -micros if packed < 0 else micros, at + size
-        days = _days(*divmod(whole >> 22, 13), whole >> 17 & 31)
+    def read(data: bytes, offset: int) -> tuple[int | None, int]:
+        packed = int.from_bytes(data[offset : offset + size]) - zero  # the sign of a TIME applies to its fraction too
+        integer_part, fraction = divmod(abs(packed), second)
+        if kind is ColumnKind.TIMESTAMP:
+            return integer_part * 10**6 + fraction * unit or None, offset + size
+        if kind is ColumnKind.TIME:
+            micros = _micros(integer_part >> 12, integer_part >> 6 & 63, integer_part & 63, fraction * unit)
+            return -micros if packed < 0 else micros, offset + size
+        days = _days(*divmod(integer_part >> 22, 13), integer_part >> 17 & 31)
         if days is None:
-            return None, at + size
-        return _micros(24 * days + (whole >> 12 & 31), whole >> 6 & 63, whole & 63, fraction * unit), at + size
+            return None, offset + size
+        return _micros(
+            24 * days + (integer_part >> 12 & 31), integer_part >> 6 & 63, integer_part & 63, fraction * unit
+        ), offset + size
 
     return read
 
 
-def string(length_bytes: int, collation: int, *, padded_to: int = 0, is_compressed: bool = False) -> Reader:
+def string_reader(length_bytes: int, collation: int, *, padded_to: int = 0, is_compressed: bool = False) -> Reader:
     """Returns a function that reads text or bytes with a length prefix from a row in the binlog.
 
     Bytes are padded with zeros to the length `padded_to`, because the binlog omits the trailing zeros of a BINARY.
     """
     decode = None if collation == BINARY else text_decoder(collation)
 
-    def read(data: bytes, at: int) -> tuple[str | bytes, int]:
-        start = at + length_bytes
-        end = start + int.from_bytes(data[at:start], "little")
+    def read(data: bytes, offset: int) -> tuple[str | bytes, int]:
+        start = offset + length_bytes
+        end = start + int.from_bytes(data[offset:start], "little")
         value = inflate(data[start:end]) if is_compressed else data[start:end]
         return decode(value) if decode else value.ljust(padded_to, b"\0"), end
 
     return read
 
 
-def one_of(size: int, members: Sequence[str]) -> Reader:
+def enum_reader(size: int, members: Sequence[str]) -> Reader:
     """Returns a function that reads an ENUM. Number 0 is the empty text, which MariaDB stores for an invalid value."""
     values = ("", *members)
-    return lambda data, at: (values[int.from_bytes(data[at : at + size], "little")], at + size)
+    return lambda data, offset: (values[int.from_bytes(data[offset : offset + size], "little")], offset + size)
 
 
-def some_of(size: int, members: Sequence[str]) -> Reader:
+def set_reader(size: int, members: Sequence[str]) -> Reader:
     """Returns a function that reads a SET from a row in the binlog, as a list of its members."""
 
-    def read(data: bytes, at: int) -> tuple[list[str], int]:
-        mask = int.from_bytes(data[at : at + size], "little")
-        return [member for index, member in enumerate(members) if mask >> index & 1], at + size
+    def read(data: bytes, offset: int) -> tuple[list[str], int]:
+        mask = int.from_bytes(data[offset : offset + size], "little")
+        return [member for index, member in enumerate(members) if mask >> index & 1], offset + size
 
     return read
 
@@ -240,28 +245,28 @@ def some_of(size: int, members: Sequence[str]) -> Reader:
 # -- values in a result -----------------------------------------------------------------------------------------------
 
 
-def _numbers(text: bytes) -> list[int]:
+def _parse_numbers(text: bytes) -> list[int]:
     """Returns the numbers in the text of a date or time, in order. The last number is the microseconds."""
-    whole, _, fraction = text.partition(b".")
-    return [*map(int, re.findall(rb"\d+", whole)), int(fraction.ljust(6, b"0"))]
+    integer_part, _, fraction = text.partition(b".")
+    return [*map(int, re.findall(rb"\d+", integer_part)), int(fraction.ljust(6, b"0"))]
 
 
 def _parse_datetime(text: bytes) -> int | None:
-    year, month, day, hours, *rest = _numbers(text)
+    year, month, day, hours, *rest = _parse_numbers(text)
     days = _days(year, month, day)
     return None if days is None else _micros(24 * days + hours, *rest)
 
 
-PARSERS: dict[Kind, Callable[[bytes], Any]] = {
-    Kind.INTEGER: int,
-    Kind.FLOAT: float,
-    Kind.DECIMAL: lambda text: f"{decimal.Decimal(text.decode()):f}",  # without the zeros of ZEROFILL
-    Kind.TEXT: bytes.decode,
-    Kind.BYTES: bytes,
-    Kind.SET: lambda text: text.decode().split(",") if text else [],
-    Kind.DATE: lambda text: _days(*_numbers(text)[:3]),
-    Kind.DATETIME: _parse_datetime,
-    Kind.TIMESTAMP: _parse_datetime,
-    Kind.TIME: lambda text: _micros(*_numbers(text)) * (-1 if text.startswith(b"-") else 1),
+PARSERS: dict[ColumnKind, Callable[[bytes], Any]] = {
+    ColumnKind.INTEGER: int,
+    ColumnKind.FLOAT: float,
+    ColumnKind.DECIMAL: lambda text: f"{decimal.Decimal(text.decode()):f}",  # without the zeros of ZEROFILL
+    ColumnKind.TEXT: bytes.decode,
+    ColumnKind.BYTES: bytes,
+    ColumnKind.SET: lambda text: text.decode().split(",") if text else [],
+    ColumnKind.DATE: lambda text: _days(*_parse_numbers(text)[:3]),
+    ColumnKind.DATETIME: _parse_datetime,
+    ColumnKind.TIMESTAMP: _parse_datetime,
+    ColumnKind.TIME: lambda text: _micros(*_parse_numbers(text)) * (-1 if text.startswith(b"-") else 1),
 }
 """Parsers for the text values in a query's result. The session must use utf8mb4 and UTC."""

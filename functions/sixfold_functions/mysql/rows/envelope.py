@@ -22,21 +22,21 @@ from sixfold.bus.base import NewRecord
 from sixfold_events import avro, cloudevents
 from sixfold_events.types.mysql import RowSubscription
 from sixfold_functions.mysql.replication.binlog import Gtid
-from sixfold_functions.mysql.rows.columns import Kind, RowError
+from sixfold_functions.mysql.rows.columns import ColumnKind, RowError
 from sixfold_functions.mysql.rows.tables import Row, Table
 
 CREATE, UPDATE, DELETE, READ, TRUNCATE = "c", "u", "d", "r", "t"
-_TYPES: dict[Kind, tuple[Any, str]] = {
-    Kind.INTEGER: ("long", "int"),
-    Kind.FLOAT: ("double", "float"),
-    Kind.DECIMAL: ("string", "str"),  # with Avro's decimal, a column could not change its precision
-    Kind.TEXT: ("string", "str"),
-    Kind.BYTES: ("bytes", "bytes"),
-    Kind.SET: ({"type": "array", "items": "string"}, "list[str]"),
-    Kind.DATE: ({"type": "int", "logicalType": "date"}, "datetime.date"),
-    Kind.DATETIME: ({"type": "long", "logicalType": "local-timestamp-micros"}, "datetime.datetime"),
-    Kind.TIMESTAMP: ({"type": "long", "logicalType": "timestamp-micros"}, "datetime.datetime"),
-    Kind.TIME: ("long", "int"),  # Avro's time ends at 24 hours
+_TYPES: dict[ColumnKind, tuple[Any, str]] = {
+    ColumnKind.INTEGER: ("long", "int"),
+    ColumnKind.FLOAT: ("double", "float"),
+    ColumnKind.DECIMAL: ("string", "str"),  # with Avro's decimal, a column could not change its precision
+    ColumnKind.TEXT: ("string", "str"),
+    ColumnKind.BYTES: ("bytes", "bytes"),
+    ColumnKind.SET: ({"type": "array", "items": "string"}, "list[str]"),
+    ColumnKind.DATE: ({"type": "int", "logicalType": "date"}, "datetime.date"),
+    ColumnKind.DATETIME: ({"type": "long", "logicalType": "local-timestamp-micros"}, "datetime.datetime"),
+    ColumnKind.TIMESTAMP: ({"type": "long", "logicalType": "timestamp-micros"}, "datetime.datetime"),
+    ColumnKind.TIME: ("long", "int"),  # Avro's time ends at 24 hours
 }
 """The Avro type and the Python type of each kind of column."""
 _SOURCE = {
@@ -83,10 +83,10 @@ class Envelope(Event, topic="{topic}", type="{topic}"):
 async def handle_{name}(change: Envelope, ctx: Context) -> None:
     ctx.log.info("row changed", op=change.op, before=change.before, after=change.after)
 '''
-_TAKEN_IN_CLASS = ("datetime", "msgspec", "int", "float", "str", "bytes", "list")
+_RESERVED_IN_CLASS = ("datetime", "msgspec", "int", "float", "str", "bytes", "list")
 
 
-class Change(NamedTuple):
+class RowChange(NamedTuple):
     """A change of one row, or of all rows of a table."""
 
     op: str
@@ -102,19 +102,19 @@ def _avro_name(name: str) -> str:
     return re.sub(r"\W|^(?=\d)", "_", name, flags=re.ASCII)
 
 
-def _unique(names: dict[str, str]) -> dict[str, str]:
+def _make_unique(names: dict[str, str]) -> dict[str, str]:
     """Returns `names`, a map from old to new names, with `_` appended to new names until they are unique.
 
     A new name that equals its old name stays as it is.
     """
-    taken = {old for old, new in names.items() if old == new}
-    found = {}
+    used_names = {old for old, new in names.items() if old == new}
+    unique_names = {}
     for old, new in names.items():
-        found[old] = new
-        while old != new and found[old] in taken:
-            found[old] += "_"
-        taken.add(found[old])
-    return found
+        unique_names[old] = new
+        while old != new and unique_names[old] in used_names:
+            unique_names[old] += "_"
+        used_names.add(unique_names[old])
+    return unique_names
 
 
 def _field(name: str, avro_type: Any, *, optional: bool) -> avro.Schema:
@@ -129,11 +129,13 @@ class Envelope:
     def __init__(self, database: str, subscription: RowSubscription, table: Table) -> None:
         self._subscription = subscription
         self._key = table.key
-        self._names = _unique({name: _avro_name(name) for name, _ in table.columns})
-        integers = [name for name, kind in table.columns if kind is Kind.INTEGER]
+        self._names = _make_unique({name: _avro_name(name) for name, _ in table.columns})
+        integers = [name for name, kind in table.columns if kind is ColumnKind.INTEGER]
         self._as_string = [name for name in integers if name in subscription.as_string]
         self._longs = [name for name in integers if name not in subscription.as_string]
-        self._types = {name: _TYPES[Kind.TEXT if name in self._as_string else kind] for name, kind in table.columns}
+        self._types = {
+            name: _TYPES[ColumnKind.TEXT if name in self._as_string else kind] for name, kind in table.columns
+        }
         self.schemas = {"value": self._value_schema()} | ({"key": self._key_schema()} if table.key else {})
         """The schemas by the suffix of their subject in a schema registry: `value` and `key`."""
         self.prefixes: dict[str, bytes] = {}
@@ -148,12 +150,17 @@ class Envelope:
         return {"type": "record", "name": name, "namespace": namespace, "fields": fields}
 
     def _key_schema(self) -> avro.Schema:
-        return self._record("Key", [_field(self._names[n], self._types[n][0], optional=False) for n in self._key])
+        return self._record(
+            "Key", [_field(self._names[name], self._types[name][0], optional=False) for name in self._key]
+        )
 
     def _value_schema(self) -> avro.Schema:
         # Optional fields keep all versions of a table compatible, unless a column gets another type.
-        row = self._record("Value", [_field(self._names[n], t, optional=True) for n, (t, _) in self._types.items()])
-        source = [_field(name, each, optional=name in _OPTIONAL_IN_SOURCE) for name, each in _SOURCE.items()]
+        row = self._record(
+            "Value",
+            [_field(self._names[name], avro_type, optional=True) for name, (avro_type, _) in self._types.items()],
+        )
+        source = [_field(name, avro_type, optional=name in _OPTIONAL_IN_SOURCE) for name, avro_type in _SOURCE.items()]
         fields = [
             _field("before", row, optional=True),
             _field("after", f"{row['namespace']}.Value", optional=True),
@@ -163,23 +170,23 @@ class Envelope:
         ]
         return self._record("Envelope", fields)
 
-    def retyped(self, earlier: avro.Schema) -> list[str]:
+    def changed_fields(self, earlier: avro.Schema) -> list[str]:
         """Returns the names of the row's fields whose type has changed since the topic's older schema `earlier`."""
         try:
-            old = {each["name"]: each["type"][1] for each in earlier["fields"][0]["type"][1]["fields"]}
+            old = {field["name"]: field["type"][1] for field in earlier["fields"][0]["type"][1]["fields"]}
         except (LookupError, TypeError):
             return []  # another program has registered that schema
         new = {self._names[name]: avro_type for name, (avro_type, _) in self._types.items()}
         return [name for name in new if old.get(name, new[name]) != new[name]]
 
-    def module(self) -> str:
+    def generate_module(self) -> str:
         """Returns the source code of a Python module with the table's event class and a function that consumes it."""
 
         def python_name(name: str) -> str:
             name = re.sub("^__+", "_", name)
-            return f"{name}_" if keyword.iskeyword(name) or name in _TAKEN_IN_CLASS else name
+            return f"{name}_" if keyword.iskeyword(name) or name in _RESERVED_IN_CLASS else name
 
-        lines, python = [], _unique({name: python_name(name) for name in self._names.values()})
+        lines, python = [], _make_unique({name: python_name(name) for name in self._names.values()})
         for column, name in self._names.items():
             default = "None" if python[name] == name else f'msgspec.field(default=None, name="{name}")'
             lines.append(f"    {python[name]}: {self._types[column][1]} | None = {default}")
@@ -187,28 +194,28 @@ class Envelope:
         imports = "import datetime\n" if "datetime." in fields else ""
         return _MODULE.format(imports=imports, fields=fields, topic=topic, name=_avro_name(topic).lower())
 
-    def key_text(self, change: Change) -> str:
+    def key_text(self, change: RowChange) -> str:
         """Returns the key of the changed row as JSON; empty if there is no key."""
         row = change.after or change.before
         return json.dumps(msgspec.to_builtins({name: row[name] for name in self._key})) if row and self._key else ""
 
-    def records(self, change: Change) -> list[NewRecord]:
+    def records(self, change: RowChange) -> list[NewRecord]:
         """Converts a row change to bus records. The same change always gives the same records. Raises RowError."""
         return list(self._records(change))
 
-    def _records(self, change: Change) -> Iterator[NewRecord]:
+    def _records(self, change: RowChange) -> Iterator[NewRecord]:
         before, after = self._datum(change.before), self._datum(change.after)
-        old_key, new_key = self._key_of(before), self._key_of(after)
+        old_key, new_key = self._encode_key(before), self._encode_key(after)
         event_id = f"{change.gtid}:{READ if change.op == READ else ''}{change.number}"
         op = change.op
         if op == DELETE or (op == UPDATE and old_key != new_key):
-            value = self._value(change, DELETE, before, None)
+            value = self._encode_value(change, DELETE, before, None)
             yield self._new_record(change, event_id if op == DELETE else f"{event_id}:delete", old_key, value)
             if old_key is not None:
                 yield self._new_record(change, f"{event_id}:tombstone", old_key, None)
             op, before = CREATE, None
         if change.op != DELETE:
-            yield self._new_record(change, event_id, new_key, self._value(change, op, before, after))
+            yield self._new_record(change, event_id, new_key, self._encode_value(change, op, before, after))
 
     def _datum(self, row: Row | None) -> Row | None:
         if row is None:
@@ -222,14 +229,14 @@ class Envelope:
         texts = {self._names[name]: str(row[name]) for name in self._as_string if row[name] is not None}
         return {self._names[name]: value for name, value in row.items()} | texts
 
-    def _key_of(self, datum: Row | None) -> bytes | None:
+    def _encode_key(self, datum: Row | None) -> bytes | None:
         if datum is None or not self._key:
             return None
         if any(datum[self._names[name]] is None for name in self._key):
             raise RowError("expected a valid date in the primary key, found one such as 0000-00-00; correct the row")
-        return self._encoded("key", datum)
+        return self._encode("key", datum)
 
-    def _value(self, change: Change, op: str, before: Row | None, after: Row | None) -> bytes:
+    def _encode_value(self, change: RowChange, op: str, before: Row | None, after: Row | None) -> bytes:
         source = self._source | {
             "ts_ms": change.at_ms,
             "snapshot": "true" if op == READ else "false",
@@ -238,16 +245,16 @@ class Envelope:
             "row": change.number % 2**31,
         }
         datum = {"before": before, "after": after, "source": source, "op": op, "ts_ms": change.at_ms}
-        return self._encoded("value", datum)
+        return self._encode("value", datum)
 
-    def _encoded(self, part: str, datum: Row) -> bytes:
+    def _encode(self, part: str, datum: Row) -> bytes:
         buffer = io.BytesIO()
         buffer.write(self.prefixes[part])
         fastavro.schemaless_writer(buffer, self._parsed[part], datum)
         return buffer.getvalue()
 
-    def _new_record(self, change: Change, event_id: str, key: bytes | None, value: bytes | None) -> NewRecord:
+    def _new_record(self, change: RowChange, event_id: str, key: bytes | None, value: bytes | None) -> NewRecord:
         topic = self._subscription.topic
         attributes = cloudevents.Attributes(id=event_id, type=topic, source=self._origin, time_ms=change.at_ms)
         # Records without a key would be spread over the partitions, and lose their order.
-        return NewRecord(topic, value, key, cloudevents.headers_of(attributes), 0 if key is None else None)
+        return NewRecord(topic, value, key, cloudevents.to_headers(attributes), 0 if key is None else None)

@@ -11,7 +11,7 @@ from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseDefined, DatabaseRowsPublished, TableProgress
 
 
-def topic_of(name: str) -> TopicSpec:
+def checkpoint_topic(name: str) -> TopicSpec:
     """The topic with the checkpoints of the database `name`."""
     return TopicSpec(name=f"mysql.rows.{name}", partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None)
 
@@ -20,23 +20,23 @@ async def load(process: Process, database: DatabaseDefined) -> list[TableProgres
     """Returns how far the changes of each subscribed table of `database` are published. Raises BusError."""
     if not database.rows:
         return []
-    bus, spec = process.require_bus(), topic_of(database.name)
+    bus, spec = process.require_bus(), checkpoint_topic(database.name)
     await bus.create_topics([spec])
     partition = TopicPartition(spec.name, 0)
     stored: dict[tuple[str, int], TableProgress] = {}
     if (record := await reader.record_at(bus, partition, (await bus.offsets(partition)).end - 1)) is not None:
         event = process.registry.decode_as(DatabaseRowsPublished, record.value, record.headers)
         assert isinstance(event, DatabaseRowsPublished)
-        stored = {(each.topic, each.added_ms): each for each in event.tables}
+        stored = {(table.topic, table.added_ms): table for table in event.tables}
     return [
-        stored.get((each.topic, each.added_ms))
-        or TableProgress(topic=each.topic, added_ms=each.added_ms, gtid=each.after_gtid)
-        for each in database.rows
+        stored.get((subscription.topic, subscription.added_ms))
+        or TableProgress(topic=subscription.topic, added_ms=subscription.added_ms, gtid=subscription.after_gtid)
+        for subscription in database.rows
     ]
 
 
 async def store(process: Process, name: str, tables: Iterable[TableProgress]) -> None:
     """Stores how far the row changes of each table of the database `name` have been published. Raises BusError."""
-    event, topic = DatabaseRowsPublished(database=name, tables=list(tables)), topic_of(name).name
-    record = publisher.record_of(event, source=f"/mysql/{name}", clock=process.clock, topic=topic)
+    event, topic = DatabaseRowsPublished(database=name, tables=list(tables)), checkpoint_topic(name).name
+    record = publisher.create_record(event, source=f"/mysql/{name}", clock=process.clock, topic=topic)
     await process.require_bus().publish([record])

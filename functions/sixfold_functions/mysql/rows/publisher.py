@@ -19,24 +19,24 @@ from sixfold.errors import SixfoldError
 from sixfold.process import Process
 from sixfold.schema_registry import settings as registry_settings
 from sixfold_events import avro, canonical
-from sixfold_events.types.mysql import DatabaseDefined, DatabaseRowRefused, RowSubscription, TableProgress
+from sixfold_events.types.mysql import DatabaseDefined, DatabaseRowRejected, RowSubscription, TableProgress
 from sixfold_events.types.system import SchemaAnnounced
 from sixfold_functions.mysql import topics
 from sixfold_functions.mysql.errors import PositionError
 from sixfold_functions.mysql.keys import Keys
-from sixfold_functions.mysql.member import RESTART_MAX_S, RESTART_S, first
+from sixfold_functions.mysql.member import RESTART_MAX_S, RESTART_S, race
 from sixfold_functions.mysql.replication import binlog
 from sixfold_functions.mysql.replication.binlog import Gtid
-from sixfold_functions.mysql.replication.log import Batch, Log
+from sixfold_functions.mysql.replication.log import EventBatch, TransactionLog
 from sixfold_functions.mysql.rows import catalog, envelope, progress, tables, transactions
 from sixfold_functions.mysql.rows.columns import RowError
-from sixfold_functions.mysql.rows.envelope import Change, Envelope
+from sixfold_functions.mysql.rows.envelope import Envelope, RowChange
 from sixfold_functions.mysql.rows.tables import Name, Row, Table
 from sixfold_functions.volume import client as volumes
 
 CHECKPOINT_S = 1.0
 """Interval between checkpoints. After a crash, the events since the last checkpoint are published again."""
-WAITING_BYTES_MAX = 1 << 20
+PENDING_BYTES_MAX = 1 << 20
 """Reading pauses when this many bytes wait to be sent to the bus."""
 REWIND_TRANSACTIONS = 1024
 """How many transactions the first search for an XA PREPARE goes back. Each further search goes 16 times as far."""
@@ -46,7 +46,7 @@ _KEY_CHARS_MAX = 1000
 _NO_COLUMNS = Table((), ())
 
 
-class _Reached(Exception):  # noqa: N818 (no error)
+class _TargetReached(Exception):  # noqa: N818 (no error)
     """Raised to stop reading the log when the wanted transaction is reached. It is not an error."""
 
 
@@ -61,7 +61,7 @@ class _Subscriber:
         self.subscription = subscription
         self.spec = spec
         self.gtid = None if stored.gtid is None else binlog.parse_gtid(stored.gtid)
-        self.snapshot_ms, self.published, self.refused = stored.snapshot_ms, stored.published, stored.refused
+        self.snapshot_ms, self.published, self.rejected = stored.snapshot_ms, stored.published, stored.rejected
         self.error = ""
         self.envelopes: dict[Table, Envelope] = {}
         self.table: Table | None = None
@@ -78,12 +78,12 @@ class _Subscriber:
             gtid=None if self.gtid is None else str(self.gtid),
             snapshot_ms=self.snapshot_ms,
             published=self.published,
-            refused=self.refused,
+            rejected=self.rejected,
             error=self.error,
         )
 
 
-def topic_of(subscription: RowSubscription) -> TopicSpec:
+def table_topic(subscription: RowSubscription) -> TopicSpec:
     """Returns the settings for a table's new topic. It has one partition, which keeps the order of commits."""
     return TopicSpec(name=subscription.topic, partitions=1)
 
@@ -93,27 +93,27 @@ async def run(process: Process, database: DatabaseDefined, keys: Keys) -> None:
     clock, delay_s = process.clock, RESTART_S
     process.ready()
     while not process.stopping.is_set():
-        began_s = clock.monotonic()
+        started_at_s = clock.monotonic()
         try:
-            await Publisher(process, database, keys, Log(process, database.volume, keys)).run()
+            await Publisher(process, database, keys, TransactionLog(process, database.volume, keys)).run()
         except (SixfoldError, OSError) as error:
             structlog.get_logger().warning("row events start again", action="mysql.rows.failed", error=str(error))
-            delay_s = min(2 * delay_s, RESTART_MAX_S) if clock.monotonic() - began_s < RESTART_MAX_S else RESTART_S
+            delay_s = min(2 * delay_s, RESTART_MAX_S) if clock.monotonic() - started_at_s < RESTART_MAX_S else RESTART_S
             await volumes.unless_stopped(process, clock.sleep(delay_s))
 
 
 class Publisher:
     """Publishes the row changes of subscribed tables. It reads the database's log from the last checkpoint on."""
 
-    def __init__(self, process: Process, database: DatabaseDefined, keys: Keys, log: Log) -> None:
+    def __init__(self, process: Process, database: DatabaseDefined, keys: Keys, log: TransactionLog) -> None:
         self._process = process
         self._database = database
         self._keys = keys
         self._log = log
         self._subscribers: dict[Name, _Subscriber] = {}
-        self._waiting: list[NewRecord] = []
-        self._waiting_bytes = 0
-        self._sending, self._storing = asyncio.Lock(), asyncio.Lock()
+        self._pending_records: list[NewRecord] = []
+        self._pending_bytes = 0
+        self._send_lock, self._checkpoint_lock = asyncio.Lock(), asyncio.Lock()
         self._has_records, self._has_progress = asyncio.Event(), asyncio.Event()
         self._is_broken = False
         """Whether a send failed, so that the bus may lack records. No checkpoint may be stored after that."""
@@ -123,13 +123,13 @@ class Publisher:
         """Runs until the process stops. Raises SixfoldError or OSError, and cannot be used afterwards."""
         bus, subscriptions = self._process.require_bus(), self._database.rows
         existing = await bus.topics()
-        specs = [existing.get(each.topic) or topic_of(each) for each in subscriptions]
-        await bus.create_topics([each for each in (*specs, topics.REFUSED_ROWS) if each.name not in existing])
+        specs = [existing.get(subscription.topic) or table_topic(subscription) for subscription in subscriptions]
+        await bus.create_topics([spec for spec in (*specs, topics.REJECTED_ROWS) if spec.name not in existing])
         stored = await progress.load(self._process, self._database)
-        for each, reached, spec in zip(subscriptions, stored, specs, strict=True):
-            self._subscribers[each.schema, each.table] = _Subscriber(each, reached, spec)
+        for subscription, table_progress, spec in zip(subscriptions, stored, specs, strict=True):
+            self._subscribers[subscription.schema, subscription.table] = _Subscriber(subscription, table_progress, spec)
         self._has_progress.set()
-        await first(self._read_until_stopped(), self._keep_sending(), self._keep_checkpoints())
+        await race(self._read_until_stopped(), self._keep_sending(), self._keep_checkpoints())
 
     async def _read_until_stopped(self) -> None:
         await volumes.unless_stopped(self._process, self._read())
@@ -149,40 +149,46 @@ class Publisher:
 
     async def _snapshot(self, name: Name, subscriber: _Subscriber) -> None:
         """Publishes all rows of a table, after the changes that precede the snapshot."""
-        async with catalog.connection(self._process, self._database, self._keys) as primary:
-            gtid = await catalog.begin(primary)
-            definition = await catalog.define(primary, name)
-            await self._durable(gtid)
+        async with catalog.open_connection(self._process, self._database, self._keys) as primary:
+            gtid = await catalog.start_snapshot(primary)
+            definition = await catalog.read_definition(primary, name)
+            await self._wait_until_durable(gtid)
             # A row of an interrupted snapshot may have been deleted since, so the changes up to here come first.
             await self._follow(until=gtid)
             if subscriber.error:
-                await self._refuse(subscriber, gtid, f"changes before this snapshot are missing: {subscriber.error}")
+                await self._reject(subscriber, gtid, f"changes before this snapshot are missing: {subscriber.error}")
             subscriber.gtid, subscriber.error = gtid, ""
             await self._checkpoint()
             number, at_ms = 0, self._log.now_ms()
-            async for row in catalog.rows(primary, definition):
-                await self._publish(subscriber, definition.table, Change(envelope.READ, None, row, gtid, number, at_ms))
+            async for row in catalog.read_rows(primary, definition):
+                await self._publish(
+                    subscriber, definition.table, RowChange(envelope.READ, None, row, gtid, number, at_ms)
+                )
                 number += 1
         subscriber.snapshot_ms = subscriber.subscription.snapshot_ms
         await self._checkpoint()
 
-    async def _durable(self, gtid: Gtid) -> None:
+    async def _wait_until_durable(self, gtid: Gtid) -> None:
         """Waits until the transaction `gtid` is durable in the log. Raises PositionError if it never will be.
 
         This is needed because a server makes schema changes (DDL) visible before they are durable.
         """
 
-        async def stop(_: Batch) -> None:
-            raise _Reached
+        async def stop(_: EventBatch) -> None:
+            raise _TargetReached
 
-        with contextlib.suppress(_Reached):
+        with contextlib.suppress(_TargetReached):
             await self._log.follow(gtid, stop)
 
     # -- the log --------------------------------------------------------------------------------------------------
 
     def _positions(self) -> list[Gtid]:
-        found = (each.gtid for each in self._subscribers.values() if each.gtid is not None and not each.error)
-        return sorted(found, key=lambda gtid: gtid.sequence)
+        gtids = (
+            table_subscriber.gtid
+            for table_subscriber in self._subscribers.values()
+            if table_subscriber.gtid is not None and not table_subscriber.error
+        )
+        return sorted(gtids, key=lambda gtid: gtid.sequence)
 
     async def _follow(self, until: Gtid | None = None) -> None:
         """Publishes row changes from the log, up to the transaction `until` or until no table is published any more."""
@@ -190,12 +196,12 @@ class Publisher:
         while (positions := self._positions()) and (until is None or positions[0].sequence < until.sequence):
             start, is_first = positions[0], False
             if rewind:
-                wanted = max(start.sequence - rewind, 0)
-                _, start = await self._log.find(start._replace(sequence=wanted))
-                is_first = not wanted or start.sequence > wanted
+                target_sequence = max(start.sequence - rewind, 0)
+                _, start = await self._log.find(start._replace(sequence=target_sequence))
+                is_first = not target_sequence or start.sequence > target_sequence
                 start = min(start, positions[0], key=lambda gtid: gtid.sequence)
             try:
-                with contextlib.suppress(_Reached):
+                with contextlib.suppress(_TargetReached):
                     await self._follow_from(start, until, is_first=is_first)
             except _UnknownPrepareError:
                 rewind = max(16 * rewind, REWIND_TRANSACTIONS)
@@ -217,70 +223,76 @@ class Publisher:
 
         `is_first` means that the log has no transactions before `start`.
         """
-        assembler = transactions.Assembler(self._subscribers, self._keys, self._process.data_dir)
+        assembler = transactions.TransactionAssembler(self._subscribers, self._keys, self._process.data_dir)
 
-        async def deliver(batch: Batch) -> None:
+        async def deliver(batch: EventBatch) -> None:
             for event in batch.events:
                 if (transaction := assembler.add(event)) is None:
                     continue
                 gtid = transaction.gtid
-                needing = {name: each for name, each in self._subscribers.items() if each.needs(gtid)}
-                if needing and transaction.events is None and not is_first:
+                pending_subscribers = {
+                    name: table_subscriber
+                    for name, table_subscriber in self._subscribers.items()
+                    if table_subscriber.needs(gtid)
+                }
+                if pending_subscribers and transaction.events is None and not is_first:
                     raise _UnknownPrepareError
-                if needing:
-                    await self._publish_all(needing, transaction)
+                if pending_subscribers:
+                    await self._publish_all(pending_subscribers, transaction)
                     self._has_progress.set()
-                for subscriber in needing.values():
+                for subscriber in pending_subscribers.values():
                     subscriber.gtid = subscriber.gtid if subscriber.error else gtid
                 if until is not None and gtid.sequence >= until.sequence:
-                    raise _Reached
+                    raise _TargetReached
 
         with contextlib.closing(assembler):
             await self._log.follow(start, deliver)
 
-    async def _publish_all(self, needing: dict[Name, _Subscriber], transaction: transactions.Transaction) -> None:
-        gtid, numbers = transaction.gtid, dict.fromkeys(needing, 0)
-        for name, found in _changes(needing, transaction.events):
-            subscriber = needing[name]
+    async def _publish_all(
+        self, pending_subscribers: dict[Name, _Subscriber], transaction: transactions.Transaction
+    ) -> None:
+        gtid, numbers = transaction.gtid, dict.fromkeys(pending_subscribers, 0)
+        for name, change in _decode_changes(pending_subscribers, transaction.events):
+            subscriber = pending_subscribers[name]
             if subscriber.error:
                 continue
-            if isinstance(found, RowError):
-                await self._refuse(subscriber, gtid, str(found))
+            if isinstance(change, RowError):
+                await self._reject(subscriber, gtid, str(change))
                 continue
-            table, op, before, after = found
+            table, op, before, after = change
             try:
                 await self._publish(
-                    subscriber, table, Change(op, before, after, gtid, numbers[name], transaction.at_ms)
+                    subscriber, table, RowChange(op, before, after, gtid, numbers[name], transaction.at_ms)
                 )
             except schema_registry.RegistryError as error:
-                self._stop(subscriber, f"the schema registry refuses its columns at {gtid}: {error}")
+                self._stop(subscriber, f"the schema registry rejects its columns at {gtid}: {error}")
             numbers[name] += 1
 
     # -- the bus --------------------------------------------------------------------------------------------------
 
-    async def _publish(self, subscriber: _Subscriber, table: Table, change: Change) -> None:
+    async def _publish(self, subscriber: _Subscriber, table: Table, change: RowChange) -> None:
         if change.op == envelope.TRUNCATE:
             table = subscriber.table or table
         if table not in subscriber.envelopes:
-            subscriber.envelopes[table] = await self._envelope(subscriber.subscription, table)
-        subscriber.table, made, spec = table, subscriber.envelopes[table], subscriber.spec
+            subscriber.envelopes[table] = await self._register_envelope(subscriber.subscription, table)
+        subscriber.table, table_envelope, spec = table, subscriber.envelopes[table], subscriber.spec
         try:
-            records = made.records(change)
+            records = table_envelope.records(change)
             if (size := max(map(_size, records))) > spec.record_bytes_max:
                 raise RowError(f"expected an event of at most {spec.record_bytes_max:,} bytes, found about {size:,}")
             if spec.cleanup is Cleanup.COMPACT and records[0].key is None:
                 raise RowError(f"a change of the kind {change.op!r} has no key, but the topic is compacted by key")
         except RowError as error:
-            await self._refuse(subscriber, change.gtid, str(error), made.key_text(change))
+            await self._reject(subscriber, change.gtid, str(error), table_envelope.key_text(change))
         else:
             subscriber.published += 1
             await self._queue(records)
 
-    async def _envelope(self, subscription: RowSubscription, table: Table) -> Envelope:
+    async def _register_envelope(self, subscription: RowSubscription, table: Table) -> Envelope:
         """Makes the schemas of a table known to readers: in the schema registry, or else on the bus."""
-        process, made = self._process, Envelope(self._database.name, subscription, table)
+        process, table_envelope = self._process, Envelope(self._database.name, subscription, table)
         settings = registry_settings.from_environment(os.environ)
-        for part, schema in made.schemas.items():
+        for part, schema in table_envelope.schemas.items():
             if settings.urls:
                 from sixfold.schema_registry.client import RegistryClient  # it imports httpx
 
@@ -289,34 +301,38 @@ class Publisher:
                     try:
                         schema_id = (await find(f"{subscription.topic}-{part}", schema)).id
                     except schema_registry.IncompatibleError as error:
-                        names = made.retyped((await registry.version(f"{subscription.topic}-value")).schema)
+                        names = table_envelope.changed_fields(
+                            (await registry.version(f"{subscription.topic}-value")).schema
+                        )
                         raise schema_registry.IncompatibleError(
                             f"columns with another type: {', '.join(names) or 'none'}. {error}"
                         ) from error
             else:
-                schema_id, text = avro.fingerprint(schema), canonical.text(schema)
+                schema_id, text = avro.fingerprint(schema), canonical.to_text(schema)
                 event = SchemaAnnounced(
                     guid=str(canonical.guid(text)), schema_id=schema_id, event_type=subscription.topic, schema=text
                 )
                 await process.require_bus().create_topics([system_topics.SCHEMAS])
-                await process.require_bus().publish([publisher.record_of(event, source="/mysql", clock=process.clock)])
-            made.prefixes[part] = avro.by_id(schema_id).prefix
-        return made
+                await process.require_bus().publish(
+                    [publisher.create_record(event, source="/mysql", clock=process.clock)]
+                )
+            table_envelope.prefixes[part] = avro.prefix_for_id(schema_id).prefix
+        return table_envelope
 
-    async def _refuse(self, subscriber: _Subscriber, gtid: Gtid, reason: str, row_key: str = "") -> None:
+    async def _reject(self, subscriber: _Subscriber, gtid: Gtid, reason: str, row_key: str = "") -> None:
         database, topic = self._database.name, subscriber.subscription.topic
-        event = DatabaseRowRefused(
+        event = DatabaseRowRejected(
             database=database, topic=topic, gtid=str(gtid), row_key=row_key[:_KEY_CHARS_MAX], reason=reason
         )
-        subscriber.refused += 1
-        if subscriber.refused.bit_count() == 1:  # at 1, 2, 4, 8…; without the reason, which may contain user data
+        subscriber.rejected += 1
+        if subscriber.rejected.bit_count() == 1:  # at 1, 2, 4, 8…; without the reason, which may contain user data
             self._logger.warning(
-                "a change was not published; see: sixfold tail mysql.refused-rows",
-                action="mysql.rows.refused",
+                "a change was not published; see: sixfold tail mysql.rejected-rows",
+                action="mysql.rows.rejected",
                 topic=topic,
-                count=subscriber.refused,
+                count=subscriber.rejected,
             )
-        await self._queue([publisher.record_of(event, source=f"/mysql/{database}", clock=self._process.clock)])
+        await self._queue([publisher.create_record(event, source=f"/mysql/{database}", clock=self._process.clock)])
 
     def _stop(self, subscriber: _Subscriber, reason: str) -> None:
         subscriber.error = reason
@@ -325,16 +341,16 @@ class Publisher:
         self._logger.error("a table's events have stopped", action="mysql.rows.stopped", topic=topic, error=reason)
 
     async def _queue(self, records: list[NewRecord]) -> None:
-        self._waiting += records
-        self._waiting_bytes += sum(map(_size, records))
+        self._pending_records += records
+        self._pending_bytes += sum(map(_size, records))
         self._has_records.set()
         self._has_progress.set()
-        if self._waiting_bytes >= WAITING_BYTES_MAX:
+        if self._pending_bytes >= PENDING_BYTES_MAX:
             await self._send()
 
     async def _send(self) -> None:
-        async with self._sending:
-            records, self._waiting, self._waiting_bytes = self._waiting, [], 0
+        async with self._send_lock:
+            records, self._pending_records, self._pending_bytes = self._pending_records, [], 0
             try:
                 if records and not self._is_broken:
                     await self._process.require_bus().publish(records)
@@ -355,28 +371,28 @@ class Publisher:
             await self._process.clock.sleep(CHECKPOINT_S)
 
     async def _checkpoint(self) -> None:
-        async with self._storing:
+        async with self._checkpoint_lock:
             self._has_progress.clear()
-            reached = [each.progress() for each in self._subscribers.values()]
+            table_progress = [table_subscriber.progress() for table_subscriber in self._subscribers.values()]
             await self._send()
             if not self._is_broken:
-                await progress.store(self._process, self._database.name, reached)
+                await progress.store(self._process, self._database.name, table_progress)
 
 
 def _size(record: NewRecord) -> int:
     return len(record.key or b"") + len(record.value or b"") + _RECORD_OVERHEAD_BYTES
 
 
-def _changes(
-    needing: dict[Name, _Subscriber], events: Iterable[bytes] | None
+def _decode_changes(
+    pending_subscribers: dict[Name, _Subscriber], events: Iterable[bytes] | None
 ) -> Iterator[tuple[Name, tuple[Table, str, Row | None, Row | None] | RowError]]:
     """Yields (table name, row change) for the binlog `events` of one transaction.
 
-    Only the tables that are keys of `needing` are included. An unreadable change is replaced by a RowError.
+    Only the tables that are keys of `pending_subscribers` are included. An unreadable change is replaced by a RowError.
     """
     if events is None:
         unknown = RowError("an XA transaction was prepared before the log begins, and may have changed this table")
-        yield from ((name, unknown) for name in needing)
+        yield from ((name, unknown) for name in pending_subscribers)
         return
     table_maps: dict[bytes, bytes] = {}
     for event in events:
@@ -384,12 +400,15 @@ def _changes(
             table_maps[event[tables.TABLE_ID]] = event
         elif event[4] in transactions.STATEMENTS:
             statement = transactions.Statement(event)
-            yield from ((name, (_NO_COLUMNS, envelope.TRUNCATE, None, None)) for name in statement.emptied(needing))
-            for name in statement.written(needing):
+            yield from (
+                (name, (_NO_COLUMNS, envelope.TRUNCATE, None, None))
+                for name in statement.truncated_tables(pending_subscribers)
+            )
+            for name in statement.written_tables(pending_subscribers):
                 yield name, RowError("expected rows in the binlog, found a statement; set binlog_format=ROW")
-        elif (name := tables.name_of(table_map := table_maps[event[tables.TABLE_ID]])) in needing:
+        elif (name := tables.parse_table_name(table_map := table_maps[event[tables.TABLE_ID]])) in pending_subscribers:
             try:
-                reader = tables.reader_of(table_map, tuple(needing[name].subscription.period))
+                reader = tables.get_reader(table_map, tuple(pending_subscribers[name].subscription.period))
                 for before, after in reader.changes(event):
                     op = envelope.CREATE if before is None else envelope.DELETE if after is None else envelope.UPDATE
                     yield name, (reader.table, op, before, after)

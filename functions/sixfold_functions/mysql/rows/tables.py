@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from sixfold_functions.mysql.replication import binlog
 from sixfold_functions.mysql.replication.protocol import read_length
 from sixfold_functions.mysql.rows import columns
-from sixfold_functions.mysql.rows.columns import Kind, Reader, RowError
+from sixfold_functions.mysql.rows.columns import ColumnKind, Reader, RowError
 
 TABLE_MAP = 19
 _INSERTS, _UPDATES, _DELETES = (23, 166), (24, 167), (25, 168)
@@ -28,7 +28,7 @@ _BODY = slice(binlog.HEADER.size + 8, -binlog.CHECKSUM_BYTES)
 _INTEGER_BYTES = {1: 1, 2: 2, 9: 3, 3: 4, 8: 8}
 _FLOAT, _DOUBLE, _DATE, _YEAR, _VARCHAR, _BIT, _BLOB_COMPRESSED, _VARCHAR_COMPRESSED = 4, 5, 10, 13, 15, 16, 140, 141
 _DECIMAL, _ENUM, _SET, _BLOB, _CHAR, _GEOMETRY = 246, 247, 248, 252, 254, 255
-_TEMPORAL = {17: Kind.TIMESTAMP, 18: Kind.DATETIME, 19: Kind.TIME}
+_TEMPORAL = {17: ColumnKind.TIMESTAMP, 18: ColumnKind.DATETIME, 19: ColumnKind.TIME}
 _WITH_SIGN = (*_INTEGER_BYTES, _FLOAT, _DOUBLE, _YEAR, _DECIMAL)
 _WITH_COLLATION = (_VARCHAR, _VARCHAR_COMPRESSED, _BLOB, _BLOB_COMPRESSED, _CHAR, _GEOMETRY)
 _DETAIL_BYTES = {
@@ -43,7 +43,7 @@ _TEXT_COLLATIONS, _MEMBER_COLLATIONS = 2, 10
 
 _HIDDEN = re.compile(r"DB_ROW_HASH_\d+")
 """The hidden column that MariaDB adds for a UNIQUE key on a long value."""
-_FOR_EVER = (2**31 * 10**6 - 1, 2**32 * 10**6 - 1)
+_CURRENT_ROW_END = (2**31 * 10**6 - 1, 2**32 * 10**6 - 1)
 """The `row_end` of a current row under system versioning: the highest TIMESTAMP, before and since MariaDB 11.5."""
 
 Name = tuple[str, str]
@@ -54,58 +54,60 @@ Row = dict[str, Any]
 class Table(NamedTuple):
     """The columns and the primary key of a table, as they appear in the events about its row changes."""
 
-    columns: tuple[tuple[str, Kind], ...]
+    columns: tuple[tuple[str, ColumnKind], ...]
     key: tuple[str, ...]
     """Columns of the primary key, in its order."""
 
 
-def name_of(table_map: bytes) -> Name:
+def parse_table_name(table_map: bytes) -> Name:
     """Returns (schema name, table name) from a table map event of the binlog."""
-    return _name(table_map[_BODY])[0]
+    return _read_name(table_map[_BODY])[0]
 
 
-def _name(body: bytes) -> tuple[Name, int]:
+def _read_name(body: bytes) -> tuple[Name, int]:
     middle = body[0] + 2
     end = middle + body[middle] + 2
     return (body[1 : middle - 1].decode(), body[middle + 1 : end - 1].decode()), end
 
 
-def _string(data: bytes, at: int) -> tuple[bytes, int]:
-    size, at = read_length(data, at)
-    return data[at : at + size], at + size
+def _read_string(data: bytes, offset: int) -> tuple[bytes, int]:
+    size, offset = read_length(data, offset)
+    return data[offset : offset + size], offset + size
 
 
-def _numbers(data: bytes) -> list[int]:
-    found, at = [], 0
-    while at < len(data):
-        number, at = read_length(data, at)
-        found.append(number)
-    return found
+def _read_numbers(data: bytes) -> list[int]:
+    numbers, offset = [], 0
+    while offset < len(data):
+        number, offset = read_length(data, offset)
+        numbers.append(number)
+    return numbers
 
 
-def _strings(data: bytes, at: int, count: int) -> tuple[list[bytes], int]:
-    found = []
+def _read_strings(data: bytes, offset: int, count: int) -> tuple[list[bytes], int]:
+    strings = []
     for _ in range(count):
-        string, at = _string(data, at)
-        found.append(string)
-    return found, at
+        string, offset = _read_string(data, offset)
+        strings.append(string)
+    return strings, offset
 
 
-class _Description:
+class _TableMap:
     """A parsed table map event of the binlog: the names, types and collations of a table's columns, and its key."""
 
     def __init__(self, body: bytes) -> None:
-        types, at = _string(body, _name(body)[1])
-        details, at = _string(body, at)
-        at += (len(types) + 7) // 8  # which columns may be null
+        types, offset = _read_string(body, _read_name(body)[1])
+        details, offset = _read_string(body, offset)
+        offset += (len(types) + 7) // 8  # which columns may be null
         self._fields: dict[int, bytes] = {}
-        while at < len(body):
-            field = body[at]
-            self._fields[field], at = _string(body, at + 1)
+        while offset < len(body):
+            field = body[offset]
+            self._fields[field], offset = _read_string(body, offset + 1)
         if _NAMES not in self._fields:
             raise RowError("expected the names of the columns in the binlog, found none; set binlog_row_metadata=FULL")
-        self.names = [name.decode() for name in _strings(self._fields[_NAMES], 0, len(types))[0]]
-        self.key = _numbers(self._fields.get(_KEY, b"")) + _numbers(self._fields.get(_KEY_WITH_PREFIXES, b""))[::2]
+        self.names = [name.decode() for name in _read_strings(self._fields[_NAMES], 0, len(types))[0]]
+        self.key = (
+            _read_numbers(self._fields.get(_KEY, b"")) + _read_numbers(self._fields.get(_KEY_WITH_PREFIXES, b""))[::2]
+        )
         self._types: list[int] = []
         self._details: list[bytes] = []
         for code in types:
@@ -114,55 +116,59 @@ class _Description:
             self._types.append(detail[0] if code == _CHAR and detail[0] in (_ENUM, _SET) else code)
             self._details.append(detail)
         signs = "".join(f"{byte:08b}" for byte in self._fields.get(_SIGNS, b""))
-        self._unsigned = {index for index, bit in zip(self._of(*_WITH_SIGN), signs, strict=False) if bit == "1"}
+        self._unsigned = {
+            index for index, bit in zip(self._indexes_of_types(*_WITH_SIGN), signs, strict=False) if bit == "1"
+        }
         self._collations = {
-            **self._read_collations(_TEXT_COLLATIONS, self._of(*_WITH_COLLATION)),
-            **self._read_collations(_MEMBER_COLLATIONS, self._of(_ENUM, _SET)),
+            **self._read_collations(_TEXT_COLLATIONS, self._indexes_of_types(*_WITH_COLLATION)),
+            **self._read_collations(_MEMBER_COLLATIONS, self._indexes_of_types(_ENUM, _SET)),
         }
         self._members = {**self._read_members(_ENUM_MEMBERS, _ENUM), **self._read_members(_SET_MEMBERS, _SET)}
 
-    def _of(self, *types: int) -> list[int]:
+    def _indexes_of_types(self, *types: int) -> list[int]:
         return [index for index, code in enumerate(self._types) if code in types]
 
     def _read_collations(self, field: int, indexes: list[int]) -> dict[int, int]:
         if field not in self._fields:
-            return dict(zip(indexes, _numbers(self._fields.get(field + 1, b"")), strict=True))
-        default, *pairs = _numbers(self._fields[field])
+            return dict(zip(indexes, _read_numbers(self._fields.get(field + 1, b"")), strict=True))
+        default, *pairs = _read_numbers(self._fields[field])
         exceptions = dict(zip(pairs[::2], pairs[1::2], strict=True))
-        return {index: exceptions.get(place, default) for place, index in enumerate(indexes)}
+        return {index: exceptions.get(position, default) for position, index in enumerate(indexes)}
 
     def _read_members(self, field: int, code: int) -> dict[int, list[str]]:
-        found, data, at = {}, self._fields.get(field, b""), 0
-        for index in self._of(code):
-            count, at = read_length(data, at)
-            members, at = _strings(data, at, count)
+        members_by_index, data, offset = {}, self._fields.get(field, b""), 0
+        for index in self._indexes_of_types(code):
+            count, offset = read_length(data, offset)
+            members, offset = _read_strings(data, offset, count)
             try:
-                found[index] = list(map(columns.text_decoder(self._collations[index]), members))
+                members_by_index[index] = list(map(columns.text_decoder(self._collations[index]), members))
             except UnicodeDecodeError as error:
                 raise RowError(
                     f"expected text as the members of column {self.names[index]}, found {error.object!r}; change its type"
                 ) from None
-        return found
+        return members_by_index
 
-    def column(self, index: int) -> tuple[Kind, Reader]:
+    def column(self, index: int) -> tuple[ColumnKind, Reader]:
         """Returns the type of a column, and the reader of its values. Raises RowError."""
         code, detail = self._types[index], self._details[index]
         if code in _INTEGER_BYTES:
-            return Kind.INTEGER, columns.integer(_INTEGER_BYTES[code], signed=index not in self._unsigned)
+            return ColumnKind.INTEGER, columns.integer_reader(_INTEGER_BYTES[code], signed=index not in self._unsigned)
         if code in _WITH_COLLATION:
             collation = self._collations[index]
-            return Kind.BYTES if collation == columns.BINARY else Kind.TEXT, _string_reader(code, detail, collation)
+            return ColumnKind.BYTES if collation == columns.BINARY else ColumnKind.TEXT, _string_reader(
+                code, detail, collation
+            )
         if code in _TEMPORAL:
-            return _TEMPORAL[code], columns.temporal(_TEMPORAL[code], detail[0])
-        others: dict[int, Callable[[], tuple[Kind, Reader]]] = {
-            _FLOAT: lambda: (Kind.FLOAT, columns.floating(4)),
-            _DOUBLE: lambda: (Kind.FLOAT, columns.floating(8)),
-            _DECIMAL: lambda: (Kind.DECIMAL, columns.fixed_point(*detail)),
-            _DATE: lambda: (Kind.DATE, columns.date),
-            _YEAR: lambda: (Kind.INTEGER, columns.year),
-            _BIT: lambda: (Kind.INTEGER, columns.bits(detail[1] + (detail[0] > 0))),
-            _ENUM: lambda: (Kind.TEXT, columns.one_of(detail[1], self._members[index])),
-            _SET: lambda: (Kind.SET, columns.some_of(detail[1], self._members[index])),
+            return _TEMPORAL[code], columns.temporal_reader(_TEMPORAL[code], detail[0])
+        others: dict[int, Callable[[], tuple[ColumnKind, Reader]]] = {
+            _FLOAT: lambda: (ColumnKind.FLOAT, columns.float_reader(4)),
+            _DOUBLE: lambda: (ColumnKind.FLOAT, columns.float_reader(8)),
+            _DECIMAL: lambda: (ColumnKind.DECIMAL, columns.decimal_reader(*detail)),
+            _DATE: lambda: (ColumnKind.DATE, columns.read_date),
+            _YEAR: lambda: (ColumnKind.INTEGER, columns.read_year),
+            _BIT: lambda: (ColumnKind.INTEGER, columns.bit_reader(detail[1] + (detail[0] > 0))),
+            _ENUM: lambda: (ColumnKind.TEXT, columns.enum_reader(detail[1], self._members[index])),
+            _SET: lambda: (ColumnKind.SET, columns.set_reader(detail[1], self._members[index])),
         }
         if code not in others:
             raise RowError(
@@ -175,27 +181,27 @@ class _Description:
 def _string_reader(code: int, detail: bytes, collation: int) -> Reader:
     is_compressed = code in (_BLOB_COMPRESSED, _VARCHAR_COMPRESSED)
     if len(detail) == 1:
-        return columns.string(detail[0], collation, is_compressed=is_compressed)
+        return columns.string_reader(detail[0], collation, is_compressed=is_compressed)
     if code == _CHAR:
         size = (~detail[0] & 0x30) << 4 | detail[1]  # two bits of the length are inverted in the type's byte
-        return columns.string(1 + (size > 255), collation, padded_to=size)
-    return columns.string(1 + (int.from_bytes(detail, "little") > 255), collation, is_compressed=is_compressed)
+        return columns.string_reader(1 + (size > 255), collation, padded_to=size)
+    return columns.string_reader(1 + (int.from_bytes(detail, "little") > 255), collation, is_compressed=is_compressed)
 
 
 class RowReader:
-    """Decodes the binlog rows of one version of a table. The function `reader_of` creates such a reader."""
+    """Decodes the binlog rows of one version of a table. The function `get_reader` creates such a reader."""
 
     def __init__(self, body: bytes, period: tuple[str, ...]) -> None:
-        found = _Description(body)
-        kinds, readers = zip(*map(found.column, range(len(found.names))), strict=True)
-        self._readers = list(zip(found.names, readers, strict=True))
-        kind_of = dict(zip(found.names, kinds, strict=True))
-        period = period if all(kind_of.get(name) is Kind.TIMESTAMP for name in period) else ()
+        table_map = _TableMap(body)
+        kinds, readers = zip(*map(table_map.column, range(len(table_map.names))), strict=True)
+        self._readers = list(zip(table_map.names, readers, strict=True))
+        kinds_by_name = dict(zip(table_map.names, kinds, strict=True))
+        period = period if all(kinds_by_name.get(name) is ColumnKind.TIMESTAMP for name in period) else ()
         self._row_end = period[1] if period else ""
-        self._hidden = [name for name in found.names if name in period or _HIDDEN.fullmatch(name)]
+        self._hidden = [name for name in table_map.names if name in period or _HIDDEN.fullmatch(name)]
         self.table = Table(
-            tuple((name, kind) for name, kind in kind_of.items() if name not in self._hidden),
-            tuple(found.names[index] for index in found.key if found.names[index] not in self._hidden),
+            tuple((name, kind) for name, kind in kinds_by_name.items() if name not in self._hidden),
+            tuple(table_map.names[index] for index in table_map.key if table_map.names[index] not in self._hidden),
         )
 
     def changes(self, event: bytes) -> Iterator[tuple[Row | None, Row | None]]:
@@ -204,51 +210,51 @@ class RowReader:
         The old row is None for an insert. The new row is None for a delete.
         """
         data, kind = event[_BODY], event[4]
-        count, at = read_length(data, 0)
-        size, everything = (count + 7) // 8, (1 << count) - 1
+        count, offset = read_length(data, 0)
+        size, all_columns = (count + 7) // 8, (1 << count) - 1
         for _ in range(2 if kind in _UPDATES else 1):
-            if int.from_bytes(data[at : at + size], "little") & everything != everything:
+            if int.from_bytes(data[offset : offset + size], "little") & all_columns != all_columns:
                 raise RowError("expected all columns of a row in the binlog, found some; set binlog_row_image=FULL")
-            at += size
+            offset += size
         if kind in (_INSERTS[1], _UPDATES[1], _DELETES[1]):
-            data, at = columns.inflate(data[at:]), 0
-        while at < len(data):
-            before, at = (None, at) if kind in _INSERTS else self._row(data, at, size)
-            after, at = (None, at) if kind in _DELETES else self._row(data, at, size)
+            data, offset = columns.inflate(data[offset:]), 0
+        while offset < len(data):
+            before, offset = (None, offset) if kind in _INSERTS else self._read_row(data, offset, size)
+            after, offset = (None, offset) if kind in _DELETES else self._read_row(data, offset, size)
             if before is not None or after is not None:
                 yield before, after
 
-    def _row(self, data: bytes, at: int, size: int) -> tuple[Row | None, int]:
-        """Reads one row of a binlog event from `data`, at the position `at`. Returns (row, position after it).
+    def _read_row(self, data: bytes, offset: int, size: int) -> tuple[Row | None, int]:
+        """Reads one row of a binlog event from `data`, at the position `offset`. Returns (row, position after it).
 
         `size` is the length of the row's NULL bitmap in bytes. The row is None if it is a history row of a table with
         system versioning.
         """
-        nulls = int.from_bytes(data[at : at + size], "little")
-        at += size
+        nulls = int.from_bytes(data[offset : offset + size], "little")
+        offset += size
         row: Row = {}
         for name, read in self._readers:
             try:
-                row[name], at = (None, at) if nulls & 1 else read(data, at)
+                row[name], offset = (None, offset) if nulls & 1 else read(data, offset)
             except UnicodeDecodeError as error:
                 raise RowError(
                     f"column {name} has text that is not valid {error.encoding}; this row and the following ones of "
                     "its statement may be missing. Correct it, and publish a snapshot"
                 ) from None
             nulls >>= 1
-        if self._row_end and row[self._row_end] not in _FOR_EVER:
-            return None, at
+        if self._row_end and row[self._row_end] not in _CURRENT_ROW_END:
+            return None, offset
         for name in self._hidden:
             del row[name]
-        return row, at
+        return row, offset
 
 
-_cached = functools.lru_cache(maxsize=1024)(RowReader)
+_get_cached_reader = functools.lru_cache(maxsize=1024)(RowReader)
 
 
-def reader_of(table_map: bytes, period: tuple[str, ...]) -> RowReader:
+def get_reader(table_map: bytes, period: tuple[str, ...]) -> RowReader:
     """Returns the decoder for the rows of the table that a table map event of the binlog describes.
 
     `period` names the table's columns for system versioning, if any. Raises RowError.
     """
-    return _cached(table_map[_BODY], period)
+    return _get_cached_reader(table_map[_BODY], period)

@@ -39,17 +39,21 @@ class Statement:
     """An SQL statement from a QUERY event of the binlog."""
 
     def __init__(self, event: bytes) -> None:
-        text = binlog.statement_of(event)
+        text = binlog.parse_statement(event)
         end = len(event) - binlog.CHECKSUM_BYTES - len(text) - 1
         self._schema = event[end - event[binlog.HEADER.size + 8] : end].decode(errors="replace")
         self.text = (columns.inflate(text) if event[4] == _QUERY_COMPRESSED else text).decode(errors="replace")
 
     def _tokens(self) -> list[str]:
         tokens = [token for token in _TOKEN.findall(self.text[:_STATEMENT_CHARS_MAX]) if token]
-        words = [token.upper() for token in tokens]
-        return tokens[words.index("FOR") + 1 :] if words[:2] == ["SET", "STATEMENT"] and "FOR" in words else tokens
+        keywords = [token.upper() for token in tokens]
+        return (
+            tokens[keywords.index("FOR") + 1 :]
+            if keywords[:2] == ["SET", "STATEMENT"] and "FOR" in keywords
+            else tokens
+        )
 
-    def emptied(self, names: Collection[Name]) -> list[Name]:
+    def truncated_tables(self, names: Collection[Name]) -> list[Name]:
         """Returns the tables in `names` from which the statement removes all rows."""
         tokens = self._tokens()
         start = " ".join(tokens[:6]).upper()
@@ -57,34 +61,34 @@ class Statement:
             return []
         rest = tokens[len(verb[1].split()) :]
         if verb.re is _EMPTIES_SCHEMA:
-            return [name for name in names if name[0] == _unquoted(rest[0])]
-        found = []
+            return [name for name in names if name[0] == _unquote(rest[0])]
+        named_tables = []
         while rest:
             size = 3 if rest[1:2] == ["."] else 1
-            found.append((self._schema, *map(_unquoted, rest[:size:2]))[-2:])
+            named_tables.append((self._schema, *map(_unquote, rest[:size:2]))[-2:])
             rest = rest[size + 1 :] if rest[size : size + 1] == [","] else []
-        return [name for name in names if name in found]
+        return [name for name in names if name in named_tables]
 
-    def written(self, names: Collection[Name]) -> list[Name]:
+    def written_tables(self, names: Collection[Name]) -> list[Name]:
         """Returns the tables in `names` whose rows this SQL statement may change.
 
         With binlog_format=ROW, the result is empty, because the binlog has no such statements.
         """
         tokens = self._tokens()
-        words = {self._schema, *map(_unquoted, tokens)} if tokens and tokens[0].upper() in _WRITES else set()
-        return [name for name in names if words.issuperset(name)]
+        identifiers = {self._schema, *map(_unquote, tokens)} if tokens and tokens[0].upper() in _WRITES else set()
+        return [name for name in names if identifiers.issuperset(name)]
 
 
-def _unquoted(token: str) -> str:
+def _unquote(token: str) -> str:
     return token[1:-1].replace(2 * token[0], token[0]) if token[0] in '`"' else token
 
 
 class Spool:
-    """Buffers the binlog events of one transaction. A large transaction overflows to an encrypted file in `folder`."""
+    """Buffers the binlog events of one transaction. A large transaction overflows to an encrypted file in `directory`."""
 
-    def __init__(self, keys: Keys, folder: Path) -> None:
+    def __init__(self, keys: Keys, directory: Path) -> None:
         self._keys = keys
-        self._folder = folder
+        self._directory = directory
         self._file: IO[bytes] | None = None
         self._events = bytearray()
         self._count = 0
@@ -96,7 +100,7 @@ class Spool:
         self._events += event
         self._count += 1
         if len(self._events) > MEMORY_BYTES_MAX:
-            self._file = self._file or tempfile.TemporaryFile(dir=self._folder)  # noqa: SIM115 (see `close`)
+            self._file = self._file or tempfile.TemporaryFile(dir=self._directory)  # noqa: SIM115 (see `close`)
             sealed = self._keys.seal(_PURPOSE, bytes(self._events))
             self._file.write(len(sealed).to_bytes(4) + sealed)
             self._events.clear()
@@ -115,18 +119,18 @@ class Spool:
     def events(self) -> Iterator[bytes]:
         """Yields the events that were not rolled back. It can be called once."""
         undone = self._undone[::-1]
-        for index, event in enumerate(self._all()):
+        for index, event in enumerate(self._read_all()):
             while undone and undone[-1].stop <= index:
                 undone.pop()
             if not undone or index not in undone[-1]:
                 yield event
 
-    def _all(self) -> Iterator[bytes]:
+    def _read_all(self) -> Iterator[bytes]:
         if self._file is not None:
             self._file.seek(0)
             while size := int.from_bytes(self._file.read(4)):
-                yield from binlog.take_events(bytearray(self._keys.unseal(_PURPOSE, self._file.read(size))))
-        yield from binlog.take_events(self._events)
+                yield from binlog.pop_events(bytearray(self._keys.unseal(_PURPOSE, self._file.read(size))))
+        yield from binlog.pop_events(self._events)
 
     def close(self) -> None:
         """Closes the temporary file with the transaction's events, if there is one. This deletes the file."""
@@ -144,16 +148,16 @@ class Transaction(NamedTuple):
     """The committed table maps, rows and statements. None for an XA COMMIT whose XA PREPARE was not seen."""
 
 
-class Assembler:
+class TransactionAssembler:
     """Groups binlog events into transactions. Keeps only the row changes of the tables that it was given."""
 
-    def __init__(self, names: Collection[Name], keys: Keys, folder: Path) -> None:
+    def __init__(self, names: Collection[Name], keys: Keys, directory: Path) -> None:
         self._names = names
-        self._new_spool = functools.partial(Spool, keys, folder)
+        self._new_spool = functools.partial(Spool, keys, directory)
         self._spool = self._new_spool()
         self._prepared: dict[str, Spool] = {}
         self._gtid, self._is_standalone, self._xid = START, False, ""
-        self._wanted: set[bytes] = set()
+        self._subscribed_table_ids: set[bytes] = set()
         """Ids of the tables whose rows are kept."""
 
     def add(self, event: bytes) -> Transaction | None:
@@ -164,13 +168,13 @@ class Assembler:
         kind = event[4]
         if kind == binlog.GTID:
             self._spool.close()
-            self._spool, self._wanted = self._new_spool(), set()
-            self._gtid, self._is_standalone = binlog.gtid_of(event), binlog.is_standalone(event)
+            self._spool, self._subscribed_table_ids = self._new_spool(), set()
+            self._gtid, self._is_standalone = binlog.parse_gtid_event(event), binlog.is_standalone(event)
             return None
-        if kind == tables.TABLE_MAP and tables.name_of(event) in self._names:
-            self._wanted.add(event[tables.TABLE_ID])
+        if kind == tables.TABLE_MAP and tables.parse_table_name(event) in self._names:
+            self._subscribed_table_ids.add(event[tables.TABLE_ID])
             self._spool.add(event)
-        elif kind in tables.ROW_EVENTS and event[tables.TABLE_ID] in self._wanted:
+        elif kind in tables.ROW_EVENTS and event[tables.TABLE_ID] in self._subscribed_table_ids:
             self._spool.add(event)
         elif kind == binlog.XA_PREPARE:
             self._prepared[self._xid], self._spool = self._spool, self._new_spool()
@@ -192,9 +196,9 @@ class Assembler:
                 if verb == "ROLLBACK":
                     self._spool.roll_back("")
             case ["SAVEPOINT", *name]:
-                self._spool.save(_unquoted(" ".join(name)).lower())
+                self._spool.save(_unquote(" ".join(name)).lower())
             case ["ROLLBACK", "TO", name]:
-                self._spool.roll_back(_unquoted(name).lower())
+                self._spool.roll_back(_unquote(name).lower())
             case ["ROLLBACK"]:
                 self._spool.roll_back("")
             case ["COMMIT"]:

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from sixfold.gateway.aws.service import AwsError
 from sixfold_functions.catalog import Document
 from sixfold_functions.pipeline.api import tags
-from sixfold_functions.pipeline.api.request import Operation, Request, Result, check_room
+from sixfold_functions.pipeline.api.request import CodePipelineRequest, Operation, Result, check_limit
 from sixfold_functions.pipeline.build import buildspec
 from sixfold_functions.pipeline.catalog import Catalog
 
@@ -18,7 +18,7 @@ CUSTOM_TYPES_MAX = 1000
 _ID = ("owner", "category", "provider", "version")
 _BUILD = " ".join(buildspec.CONFIGURATION)
 _CODEBUILD = f"ProjectName PrimarySource BuildspecOverride EnvironmentVariables {_BUILD}"
-_PROVIDED = (
+_BUILT_IN_TABLE = (
     # Columns: owner/category/provider, (min, max) inputs, (min, max) outputs, properties (`!` means required).
     ("AWS/Source/CodeCommit", (0, 0), (1, 1), "RepositoryName! BranchName! PollForSourceChanges OutputArtifactFormat"),
     (
@@ -46,103 +46,115 @@ _PROVIDED = (
     ("AWS/Rule/LambdaInvoke", (0, 5), (0, 0), "FunctionName! UserParameters"),
     ("AWS/Rule/VariableCheck", (0, 0), (0, 0), "Variable! Value! Operator!"),
 )
-PROVIDED: Mapping[str, Document] = {
+BUILT_IN_TYPES: Mapping[str, Document] = {
     f"{key}/1": {
         "id": dict(zip(_ID, f"{key}/1".split("/"), strict=True)),
         "inputArtifactDetails": {"minimumCount": inputs[0], "maximumCount": inputs[1]},
         "outputArtifactDetails": {"minimumCount": outputs[0], "maximumCount": outputs[1]},
         "actionConfigurationProperties": [
-            {"name": each.rstrip("!"), "required": "!" in each, "key": "!" in each, "secret": each == "OAuthToken"}
-            for each in properties.split()
+            {
+                "name": property_name.rstrip("!"),
+                "required": "!" in property_name,
+                "key": "!" in property_name,
+                "secret": property_name == "OAuthToken",
+            }
+            for property_name in properties.split()
         ],
     }
-    for key, inputs, outputs, properties in _PROVIDED
+    for key, inputs, outputs, properties in _BUILT_IN_TABLE
 }
-"""The built-in types of actions and rules, each as CodePipeline's `ActionType`. The key is from `key_of`."""
+"""The built-in types of actions and rules, each as CodePipeline's `ActionType`. The key is from `to_key`."""
 
 
-def key_of(type_id: Mapping[str, str]) -> str:
+def to_key(type_id: Mapping[str, str]) -> str:
     """Returns `<owner>/<category>/<provider>/<version>`, as in the ARN of an action type."""
-    return "/".join(type_id[each] for each in _ID)
+    return "/".join(type_id[member] for member in _ID)
 
 
-def find(known: Catalog, type_id: Mapping[str, str]) -> Document | None:
+def find(catalog: Catalog, type_id: Mapping[str, str]) -> Document | None:
     """Returns the definition of the action type or rule type `type_id`, built-in or custom; None if it is unknown."""
-    return PROVIDED.get(key_of(type_id)) or known.all("actiontype").get(key_of(type_id))
+    return BUILT_IN_TYPES.get(to_key(type_id)) or catalog.all("actiontype").get(to_key(type_id))
 
 
-def described(type_id: Mapping[str, str]) -> str:
+def format_type_id(type_id: Mapping[str, str]) -> str:
     """Formats the id of an action type or a rule type as it appears in AWS's error messages."""
     kind = "RuleType" if type_id["category"] == "Rule" else "ActionType"
-    parts = (f"{each.title()}: '{type_id[each]}'" for each in ("category", "provider", "owner", "version"))
+    parts = (f"{member.title()}: '{type_id[member]}'" for member in ("category", "provider", "owner", "version"))
     return f"{kind} ({', '.join(parts)})"
 
 
 def _check(properties: list[Document], details: Mapping[str, Document]) -> None:
-    for name, each in details.items():
-        if each["minimumCount"] > each["maximumCount"]:
+    for name, counts in details.items():
+        if counts["minimumCount"] > counts["maximumCount"]:
             raise AwsError("ValidationException", f"In {name}, minimumCount is more than maximumCount")
-    if len({each["name"] for each in properties}) < len(properties):
+    if len({config_property["name"] for config_property in properties}) < len(properties):
         raise AwsError("ValidationException", "A configuration property is declared more than once")
-    queryable = [each for each in properties if each.get("queryable")]
-    if len(queryable) > 1 or any(each["secret"] or not each["required"] for each in queryable):
+    queryable = [config_property for config_property in properties if config_property.get("queryable")]
+    if len(queryable) > 1 or any(
+        config_property["secret"] or not config_property["required"] for config_property in queryable
+    ):
         raise AwsError("ValidationException", "At most one property can be queryable; it must be required, not secret")
 
 
-async def _create(request: Request) -> Result:
-    given = request.given
-    type_id = {each: given.get(each, "Custom") for each in _ID}
-    key, properties = key_of(type_id), given.get("configurationProperties", [])
-    await request.allow_resource(f"actiontype:{key}")
-    what = "custom action type with category=[{category}], provider=[{provider}] and version=[{version}]"
-    tagged = await tags.of_creation(request, f"actiontype:{key}", what.format(**type_id))
-    details = {each: given[each] for each in ("inputArtifactDetails", "outputArtifactDetails")}
+async def _create(request: CodePipelineRequest) -> Result:
+    parameters = request.parameters
+    type_id = {member: parameters.get(member, "Custom") for member in _ID}
+    key, properties = to_key(type_id), parameters.get("configurationProperties", [])
+    await request.authorize_resource(f"actiontype:{key}")
+    label = "custom action type with category=[{category}], provider=[{provider}] and version=[{version}]"
+    tags_change = await tags.plan_for_creation(request, f"actiontype:{key}", label.format(**type_id))
+    details = {member: parameters[member] for member in ("inputArtifactDetails", "outputArtifactDetails")}
     _check(properties, details)
-    if key in request.known.all("actiontype"):
-        raise AwsError("ValidationException", f"{described(type_id)} already exists; choose another version")
-    check_room(request.known.all("actiontype"), CUSTOM_TYPES_MAX, "custom action types")
-    created = {"id": type_id, "settings": given.get("settings"), "actionConfigurationProperties": properties, **details}
-    await request.commit(tagged, ("actiontype", key, created))
-    return {"actionType": created, "tags": given.get("tags")}
+    if key in request.catalog.all("actiontype"):
+        raise AwsError("ValidationException", f"{format_type_id(type_id)} already exists; choose another version")
+    check_limit(request.catalog.all("actiontype"), CUSTOM_TYPES_MAX, "custom action types")
+    action_type = {
+        "id": type_id,
+        "settings": parameters.get("settings"),
+        "actionConfigurationProperties": properties,
+        **details,
+    }
+    await request.commit(tags_change, ("actiontype", key, action_type))
+    return {"actionType": action_type, "tags": parameters.get("tags")}
 
 
-async def _delete(request: Request) -> Result:
-    key = key_of({**request.given, "owner": "Custom"})
-    await request.allow_resource(f"actiontype:{key}")
+async def _delete(request: CodePipelineRequest) -> Result:
+    key = to_key({**request.parameters, "owner": "Custom"})
+    await request.authorize_resource(f"actiontype:{key}")
     await request.commit(("actiontype", key, None), ("tags", f"actiontype:{key}", None))
     return {}
 
 
-async def _list(request: Request) -> Result:
-    await request.allow("*")
-    owner = request.given.get("actionOwnerFilter")
-    wanted = (
-        (key, each)
-        for key, each in {**PROVIDED, **request.known.all("actiontype")}.items()
-        if each["id"]["category"] != "Rule" and owner in (None, each["id"]["owner"])
+async def _list(request: CodePipelineRequest) -> Result:
+    await request.authorize("*")
+    owner = request.parameters.get("actionOwnerFilter")
+    action_types = (
+        (key, action_type)
+        for key, action_type in {**BUILT_IN_TYPES, **request.catalog.all("actiontype")}.items()
+        if action_type["id"]["category"] != "Rule" and owner in (None, action_type["id"]["owner"])
     )
-    return request.page("actionTypes", wanted)
+    return request.page("actionTypes", action_types)
 
 
-async def _list_rule_types(request: Request) -> Result:
-    await request.allow("*")
-    rules = [each for each in PROVIDED.values() if each["id"]["category"] == "Rule"]
+async def _list_rule_types(request: CodePipelineRequest) -> Result:
+    await request.authorize("*")
+    rules = [action_type for action_type in BUILT_IN_TYPES.values() if action_type["id"]["category"] == "Rule"]
     return {
-        "ruleTypes": [{**each, "ruleConfigurationProperties": each["actionConfigurationProperties"]} for each in rules]
+        "ruleTypes": [{**rule, "ruleConfigurationProperties": rule["actionConfigurationProperties"]} for rule in rules]
     }
 
 
-async def _get_of_partner(request: Request) -> Result:
-    await request.allow("*")
+async def _get_third_party_type(request: CodePipelineRequest) -> Result:
+    await request.authorize("*")
     text = (
         "Action type with owner={owner}, category={category}, provider={provider} and version={version} does not exist."
     )
-    raise AwsError("ActionTypeNotFoundException", text.format(**request.given))
+    raise AwsError("ActionTypeNotFoundException", text.format(**request.parameters))
 
 
-async def _update_of_partner(request: Request) -> Result:
-    type_id = request.given["actionType"]["id"]
-    await request.allow_resource(f"actiontype:{key_of(type_id)}")
+async def _update_third_party_type(request: CodePipelineRequest) -> Result:
+    type_id = request.parameters["actionType"]["id"]
+    await request.authorize_resource(f"actiontype:{to_key(type_id)}")
     text = (
         "An action type with owner=[{owner}], category=[{category}], provider=[{provider}] and version=[{version}] "
         "doesn't exist. To create an action type, contact the CodePipeline service team."
@@ -153,8 +165,8 @@ async def _update_of_partner(request: Request) -> Result:
 OPERATIONS: Mapping[str, Operation] = {
     "CreateCustomActionType": _create,
     "DeleteCustomActionType": _delete,
-    "GetActionType": _get_of_partner,
+    "GetActionType": _get_third_party_type,
     "ListActionTypes": _list,
     "ListRuleTypes": _list_rule_types,
-    "UpdateActionType": _update_of_partner,
+    "UpdateActionType": _update_third_party_type,
 }

@@ -1,7 +1,7 @@
 """The S3 calls with which a job worker reads its input artifacts and writes its outputs.
 
 An object's key is `<run>/<artifact>`. The credentials of a job are derived from its id, and are accepted while it runs.
-An upload goes to the object store. A file in the run's folder stores its digest until the job reports a result.
+An upload goes to the object store. A file in the run's directory stores its digest until the job reports a result.
 
 Source: Amazon S3 API Reference: GetObject, HeadObject, PutObject and the calls of a multipart upload.
 """
@@ -51,25 +51,27 @@ _PART = re.compile(rb"<PartNumber>\s*([0-9]{1,5})\s*</PartNumber>")
 
 def routes(gateway: Gateway) -> Sequence[Route]:
     """Returns the S3 route for pipeline artifacts, and makes the gateway accept the credentials of pipeline jobs."""
-    store = _Store(gateway.process)
-    gateway.signers.insert(0, store.signer)  # IAM's signer refuses every session token that is not its own
+    store = _ArtifactStore(gateway.process)
+    gateway.signers.insert(0, store.signer)  # IAM's signer rejects every session token that is not its own
     methods = ("GET", "HEAD", "PUT", "POST", "DELETE")
-    return [Route(path=f"/{BUCKET}/{{run}}/{{name}}", endpoint=store.answer, methods=methods, allow=(_KIND,))]
+    return [Route(path=f"/{BUCKET}/{{run}}/{{name}}", endpoint=store.handle, methods=methods, allow=(_KIND,))]
 
 
 def find_job(history: client.History, job: str) -> tuple[Execution, Run] | None:
     """Finds the action run whose current or last job has the id `job`. Returns (execution, run), or None."""
-    found = ((each, run) for each in history.mentioning(job) for run in each.runs if run.job and run.job.id == job)
-    return next(found, None)
+    matches = (
+        (execution, run) for execution in history.search(job) for run in execution.runs if run.job and run.job.id == job
+    )
+    return next(matches, None)
 
 
-async def credentials_of(process: Process, job: str) -> dict[str, str]:
+async def derive_credentials(process: Process, job: str) -> dict[str, str]:
     """Returns the AWS-style credentials with which a job accesses its artifacts (`artifactCredentials` in the API)."""
-    secret, token = [await secret_files.derived(process, use, job) for use in ("secret", "token")]
+    secret, token = [await secret_files.derive(process, use, job) for use in ("secret", "token")]
     return {"accessKeyId": f"job.{job}", "secretAccessKey": secret, "sessionToken": token}
 
 
-def key_of(run: Run, artifact: str) -> str:
+def artifact_key(run: Run, artifact: str) -> str:
     """Returns the S3 key of an input or output artifact of `run`, which is one run of a pipeline action.
 
     If the run consists of several jobs, they all use the same key.
@@ -77,28 +79,28 @@ def key_of(run: Run, artifact: str) -> str:
     return f"{run.id}/{artifact}"
 
 
-def uploaded(process: Process, run: Run, artifact: str) -> str:
+def read_uploaded_digest(process: Process, run: Run, artifact: str) -> str:
     """Returns the digest of the output `artifact` of a job; empty if the job worker has not uploaded it."""
-    path = _folder(process) / key_of(run, artifact)
+    path = _uploads_directory(process) / artifact_key(run, artifact)
     return path.read_text() if path.exists() else ""
 
 
 async def clean_up(process: Process) -> None:
-    """Deletes the artifact folders of the pipeline actions that are no longer running."""
-    folders = list(_folder(process).glob("*"))  # list first, so the history knows all their runs
-    if folders:
-        runs = (run for each in (await client.history(process)).active() for run in each.runs)
+    """Deletes the artifact directories of the pipeline actions that are no longer running."""
+    directories = list(_uploads_directory(process).glob("*"))  # list first, so the history knows all their runs
+    if directories:
+        runs = (run for execution in (await client.history(process)).active() for run in execution.runs)
         running = {run.id for run in runs if run.status == IN_PROGRESS}
-        for folder in folders:
-            if folder.name not in running:
-                await asyncio.to_thread(shutil.rmtree, folder, ignore_errors=True)
+        for directory in directories:
+            if directory.name not in running:
+                await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
 
 
-def _folder(process: Process) -> Path:
+def _uploads_directory(process: Process) -> Path:
     return process.data_dir / "pipeline" / "uploads"
 
 
-class _Store:
+class _ArtifactStore:
     """Serves the S3 calls with which job workers download and upload artifacts. Each gateway has one such object."""
 
     def __init__(self, process: Process) -> None:
@@ -115,39 +117,39 @@ class _Store:
         job = _ACCESS_KEY.fullmatch(access_key)
         if job is None or session_token is None:
             return None
-        keys = await credentials_of(self._process, job[1])
+        keys = await derive_credentials(self._process, job[1])
         if not hmac.compare_digest(keys["sessionToken"].encode(), session_token.encode(errors="replace")):
             return None
         return keys["secretAccessKey"], Principal(_KIND, job[1])
 
-    async def answer(self, request: Request) -> Response:
-        """Answers an S3 API request that reads or writes an artifact. An AwsError becomes an XML error response."""
+    async def handle(self, request: Request) -> Response:
+        """Handles an S3 API request that reads or writes an artifact. An AwsError becomes an XML error response."""
         try:
-            return await self._answer(request)
-        except AwsError as fault:
-            return _xml("Error", fault.status or 400, Code=fault.code, Message=fault.message)
+            return await self._dispatch(request)
+        except AwsError as error:
+            return _xml_response("Error", error.status or 400, Code=error.code, Message=error.message)
 
-    async def _answer(self, request: Request) -> Response:
-        found = find_job(await client.history(self._process), request.scope["principal"].name)
-        if found is None or found[1].status != IN_PROGRESS:
+    async def _dispatch(self, request: Request) -> Response:
+        job_run = find_job(await client.history(self._process), request.scope["principal"].name)
+        if job_run is None or job_run[1].status != IN_PROGRESS:
             raise AwsError("ExpiredToken", "The job has ended, and its credentials with it")
-        (execution, run), name = found, request.path_params["name"]
-        reads = request.method in ("GET", "HEAD")
-        action = execution.action_of(run)
-        allowed = [each.name for each in (action.input_artifacts if reads else action.output_artifacts)]
+        (execution, run), name = job_run, request.path_params["name"]
+        is_read = request.method in ("GET", "HEAD")
+        action = execution.get_action(run)
+        allowed = [artifact.name for artifact in (action.input_artifacts if is_read else action.output_artifacts)]
         if request.path_params["run"] != run.id or name not in allowed:
             raise AwsError("AccessDenied", "A job can only read its inputs and write its outputs", status=403)
-        if reads:
+        if is_read:
             return await self._get(name, run.inputs.get(name))
-        asked = set(request.query_params) - {"x-id"}
-        if "x-amz-copy-source" in request.headers or (request.method, asked) not in _WRITES:
+        query_names = set(request.query_params) - {"x-id"}
+        if "x-amz-copy-source" in request.headers or (request.method, query_names) not in _WRITES:
             raise AwsError("NotImplemented", "Expected PutObject or a multipart upload", status=501)
-        target = _folder(self._process) / key_of(run, name)
-        private_files.make_folder(target.parent)
-        if asked:
-            return await self._multipart(request, target)
+        target = _uploads_directory(self._process) / artifact_key(run, name)
+        private_files.make_directory(target.parent)
+        if query_names:
+            return await self._handle_multipart(request, target)
         body = await request.body()
-        await self._keep(target, await self._process.objects.put(body))
+        await self._store_digest(target, await self._process.objects.put(body))
         return Response(headers={"ETag": _etag(body)})
 
     async def _get(self, name: str, artifact: Artifact | None) -> Response:
@@ -161,56 +163,58 @@ class _Store:
             self._archives = {**dict(list(self._archives.items())[-100:]), artifact: digest}
         digest = self._archives[artifact]
         headers = {"ETag": f'"{digest}-1"'}  # without a hyphen, clients would verify the ETag as an MD5
-        return FileResponse(self._process.objects.folder / digest, media_type="application/zip", headers=headers)
+        return FileResponse(self._process.objects.directory / digest, media_type="application/zip", headers=headers)
 
-    async def _multipart(self, request: Request, target: Path) -> Response:
-        """Answers a request of an S3 multipart upload to the file `target`. A new upload replaces an older one."""
+    async def _handle_multipart(self, request: Request, target: Path) -> Response:
+        """Handles a request of an S3 multipart upload to the file `target`. A new upload replaces an older one."""
         query, key = request.query_params, f"{target.parent.name}/{target.name}"
         uploads = target.with_name(f"{target.name}.parts")
         if "uploads" in query:
             await asyncio.to_thread(shutil.rmtree, uploads, ignore_errors=True)
-            private_files.make_folder(uploads / (upload := secrets.token_hex(16)))
-            return _xml("InitiateMultipartUploadResult", Bucket=BUCKET, Key=key, UploadId=upload)
-        folder = next((each for each in uploads.glob("*") if each.name == query.get("uploadId")), None)
-        if folder is None:
+            private_files.make_directory(uploads / (upload := secrets.token_hex(16)))
+            return _xml_response("InitiateMultipartUploadResult", Bucket=BUCKET, Key=key, UploadId=upload)
+        directory = next((path for path in uploads.glob("*") if path.name == query.get("uploadId")), None)
+        if directory is None:
             raise AwsError("NoSuchUpload", "The upload has ended, or a newer one has replaced it", status=404)
         body = await request.body()
         if request.method == "PUT":
-            await asyncio.to_thread(_put_part, folder, query.get("partNumber", ""), body)
+            await asyncio.to_thread(_put_part, directory, query.get("partNumber", ""), body)
             return Response(headers={"ETag": _etag(body)})
-        answer = Response(status_code=204)
+        response = Response(status_code=204)
         if request.method == "POST":
-            numbers = [int(each) for each in _PART.findall(body)]
-            parts = [folder / str(each) for each in numbers]
-            if not parts or numbers != sorted(set(numbers)) or not all(each.exists() for each in parts):
+            numbers = [int(digits) for digits in _PART.findall(body)]
+            parts = [directory / str(part_number) for part_number in numbers]
+            if not parts or numbers != sorted(set(numbers)) or not all(path.exists() for path in parts):
                 raise AwsError("InvalidPart", "Expected the numbers of uploaded parts in ascending order")
-            digest = await self._process.objects.put(_joined(parts))
-            await self._keep(target, digest)
-            answer = _xml("CompleteMultipartUploadResult", Bucket=BUCKET, Key=key, ETag=f'"{digest}-{len(parts)}"')
-        await asyncio.to_thread(shutil.rmtree, folder, ignore_errors=True)
-        return answer
+            digest = await self._process.objects.put(_read_parts(parts))
+            await self._store_digest(target, digest)
+            response = _xml_response(
+                "CompleteMultipartUploadResult", Bucket=BUCKET, Key=key, ETag=f'"{digest}-{len(parts)}"'
+            )
+        await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
+        return response
 
-    async def _keep(self, target: Path, digest: str) -> None:
+    async def _store_digest(self, target: Path, digest: str) -> None:
         await asyncio.to_thread(private_files.replace, target, digest.encode())
 
 
-def _put_part(folder: Path, number: str, body: bytes) -> None:
+def _put_part(directory: Path, number: str, body: bytes) -> None:
     if not re.fullmatch(r"[1-9][0-9]{0,4}", number) or int(number) > PARTS_MAX:
         raise AwsError("InvalidArgument", f"Expected a partNumber from 1 to {PARTS_MAX}")
-    if len(body) + sum(each.stat().st_size for each in folder.glob("[0-9]*")) > ARTIFACT_BYTES_MAX:
+    if len(body) + sum(path.stat().st_size for path in directory.glob("[0-9]*")) > ARTIFACT_BYTES_MAX:
         raise AwsError("EntityTooLarge", f"An artifact has at most {ARTIFACT_BYTES_MAX} bytes")
-    private_files.replace(folder / number, body)
+    private_files.replace(directory / number, body)
 
 
-async def _joined(parts: Sequence[Path]) -> AsyncIterator[bytes]:
-    for each in parts:
-        yield await asyncio.to_thread(each.read_bytes)
+async def _read_parts(parts: Sequence[Path]) -> AsyncIterator[bytes]:
+    for path in parts:
+        yield await asyncio.to_thread(path.read_bytes)
 
 
 def _etag(body: bytes) -> str:
     return f'"{hashlib.md5(body, usedforsecurity=False).hexdigest()}"'
 
 
-def _xml(root: str, status: int = 200, **members: str) -> Response:
+def _xml_response(root: str, status: int = 200, **members: str) -> Response:
     inner = "".join(f"<{name}>{escape(text)}</{name}>" for name, text in members.items())
     return Response(f"<{root}>{inner}</{root}>", status, media_type="application/xml")

@@ -21,7 +21,7 @@ from sixfold_functions.pipeline.work import REFERENCE
 
 STAGES_MIN, STAGES_MAX, ACTIONS_MAX = 2, 50, 100
 _STRUCTURE, _STAGE, _ACTION = (
-    f"Invalid{each}Exception" for each in ("Structure", "StageDeclaration", "ActionDeclaration")
+    f"Invalid{subject}Exception" for subject in ("Structure", "StageDeclaration", "ActionDeclaration")
 )
 _RESULTS: Mapping[str, tuple[str, ...]] = {
     "beforeEntry": ("FAIL", "SKIP"),
@@ -30,25 +30,25 @@ _RESULTS: Mapping[str, tuple[str, ...]] = {
 }
 
 
-def with_defaults(given: Document) -> Document:
+def with_defaults(declaration: Document) -> Document:
     """Returns a copy of a `PipelineDeclaration` in which missing fields have AWS's default values."""
-    pipeline = {"pipelineType": "V2", "executionMode": "SUPERSEDED", **copy.deepcopy(given), "version": 1}
+    pipeline = {"pipelineType": "V2", "executionMode": "SUPERSEDED", **copy.deepcopy(declaration), "version": 1}
     for stage in pipeline["stages"]:
         for action in stage["actions"]:
             action.update({"runOrder": 1, "configuration": {}, "inputArtifacts": [], "outputArtifacts": [], **action})
-        for rule in _rules(stage, *_RESULTS):
+        for rule in _iter_rules(stage, *_RESULTS):
             rule.update({"configuration": {}, "inputArtifacts": [], **rule})
             rule["ruleTypeId"] = {"owner": "AWS", "version": "1", **rule["ruleTypeId"]}
     return pipeline
 
 
-def roles_of(pipeline: Document) -> list[str]:
+def list_role_arns(pipeline: Document) -> list[str]:
     """Returns the ARNs of the roles of the pipeline, of its actions and of its rules."""
-    steps = [each for stage in pipeline["stages"] for each in (*stage["actions"], *_rules(stage, *_RESULTS))]
-    return list(dict.fromkeys(each["roleArn"] for each in (pipeline, *steps) if "roleArn" in each))
+    steps = [step for stage in pipeline["stages"] for step in (*stage["actions"], *_iter_rules(stage, *_RESULTS))]
+    return list(dict.fromkeys(step["roleArn"] for step in (pipeline, *steps) if "roleArn" in step))
 
 
-def take_secrets(pipeline: Document, known: Catalog, stored: Mapping[str, str]) -> dict[str, str]:
+def extract_secrets(pipeline: Document, catalog: Catalog, stored: Mapping[str, str]) -> dict[str, str]:
     """Replaces the secret values in the actions of a validated `pipeline` with `****`.
 
     Returns the real secrets of the custom actions, by the names that the function `secret_name` gives them.
@@ -56,8 +56,12 @@ def take_secrets(pipeline: Document, known: Catalog, stored: Mapping[str, str]) 
     secrets = {}
     for stage in pipeline["stages"]:
         for action in stage["actions"]:
-            configuration, kind = action["configuration"], action_types.find(known, action["actionTypeId"]) or {}
-            hidden = {each["name"] for each in kind["actionConfigurationProperties"] if each["secret"]}
+            configuration, kind = action["configuration"], action_types.find(catalog, action["actionTypeId"]) or {}
+            hidden = {
+                config_property["name"]
+                for config_property in kind["actionConfigurationProperties"]
+                if config_property["secret"]
+            }
             for key in hidden & configuration.keys():
                 name, value = (
                     secret_name(stage["name"], action["name"], action["actionTypeId"], key),
@@ -77,18 +81,18 @@ def secret_name(stage: str, action: str, type_id: Mapping[str, str], key: str) -
 
     The name includes the action type. So a pipeline update cannot send the secret to a job worker of another type.
     """
-    return f"{stage}/{action}/{action_types.key_of(type_id)}/{key}"
+    return f"{stage}/{action}/{action_types.to_key(type_id)}/{key}"
 
 
-def check(pipeline: Document, known: Catalog, region: str) -> None:
+def check(pipeline: Document, catalog: Catalog, region: str) -> None:
     """Raises AwsError for the first error in a pipeline's declaration.
 
     The function `with_defaults` must have filled in the declaration's defaults.
     """
     _check_stages(pipeline["stages"])
     _check_type(pipeline)
-    _once(_STRUCTURE, "Variable name '{}' is used more than once", _names(pipeline.get("variables", ())))
-    scope = _Scope(pipeline, known, region)
+    _require_unique(_STRUCTURE, "Variable name '{}' is used more than once", _get_names(pipeline.get("variables", ())))
+    scope = _Scope(pipeline, catalog, region)
     for stage in pipeline["stages"]:
         _check_conditions(pipeline, stage)
         scope.add_stage(stage)
@@ -98,16 +102,16 @@ def check(pipeline: Document, known: Catalog, region: str) -> None:
         raise AwsError("LimitExceededException", f"The declaration takes {size} bytes; the limit is {limit}")
 
 
-def _names(items: Iterable[Document]) -> list[str]:
-    return [each["name"] for each in items]
+def _get_names(items: Iterable[Document]) -> list[str]:
+    return [document["name"] for document in items]
 
 
-def _rules(stage: Document, *kinds: str) -> Iterator[Document]:
-    conditions = (each for kind in kinds for each in stage.get(kind, {}).get("conditions", ()))
-    return (rule for each in conditions for rule in each.get("rules", ()))
+def _iter_rules(stage: Document, *kinds: str) -> Iterator[Document]:
+    conditions = (condition for kind in kinds for condition in stage.get(kind, {}).get("conditions", ()))
+    return (rule for condition in conditions for rule in condition.get("rules", ()))
 
 
-def _once(code: str, message: str, names: Iterable[str]) -> None:
+def _require_unique(code: str, message: str, names: Iterable[str]) -> None:
     for name, count in Counter(names).items():
         if count > 1:
             raise AwsError(code, message.format(name))
@@ -119,13 +123,15 @@ def _check_stages(stages: list[Document]) -> None:
         raise AwsError(_STRUCTURE, problem)
     if len(stages) > STAGES_MAX:
         raise AwsError("LimitExceededException", f"Pipeline has {len(stages)} stages; the limit is {STAGES_MAX}")
-    _once(_STAGE, "Stage name '{}' is used more than once", _names(stages))
+    _require_unique(_STAGE, "Stage name '{}' is used more than once", _get_names(stages))
     for stage in stages:
         name, actions = stage["name"], stage["actions"]
         if not 1 <= len(actions) <= ACTIONS_MAX:
             raise AwsError(_STAGE, f"Stage '{name}' has {len(actions)} actions; expected 1 to {ACTIONS_MAX}")
-        _once(_ACTION, f"Action name '{{}}' is used more than once in pipeline stage '{name}'", _names(actions))
-        sources = [each["actionTypeId"]["category"] == "Source" for each in actions]
+        _require_unique(
+            _ACTION, f"Action name '{{}}' is used more than once in pipeline stage '{name}'", _get_names(actions)
+        )
+        sources = [action["actionTypeId"]["category"] == "Source" for action in actions]
         if stage is stages[0] and not all(sources):
             raise AwsError(_STRUCTURE, "Pipeline should start with a stage that only contains source actions")
         if stage is not stages[0] and any(sources):
@@ -143,7 +149,7 @@ def _check_type(pipeline: Document) -> None:
         "QUEUED or PARALLEL mode": pipeline["executionMode"] != "SUPERSEDED",
         "Triggers": pipeline.get("triggers"),
         "Stage conditions": any(kind in stage for stage in stages for kind in _RESULTS),
-        "The Commands action": any("commands" in each for stage in stages for each in stage["actions"]),
+        "The Commands action": any("commands" in action for stage in stages for action in stage["actions"]),
     }
     for feature, is_used in features.items():
         if is_used and pipeline["pipelineType"] == "V1":
@@ -154,11 +160,11 @@ def _check_conditions(pipeline: Document, stage: Document) -> None:
     name = stage["name"]
     for kind in _RESULTS.keys() & stage.keys():
         conditions = stage[kind].get("conditions", ())
-        if any(not each.get("rules") for each in conditions):
+        if any(not condition.get("rules") for condition in conditions):
             raise AwsError(_STAGE, f"The condition {kind} of stage '{name}' has no rules; add one")
         if conditions and "result" in stage[kind]:
             raise AwsError(_STAGE, f"{kind} of stage '{name}' has a result and conditions; give only one of them")
-        for result in (each["result"] for each in (stage[kind], *conditions) if "result" in each):
+        for result in (condition["result"] for condition in (stage[kind], *conditions) if "result" in condition):
             if result not in _RESULTS[kind]:
                 expected = " or ".join(_RESULTS[kind])
                 raise AwsError(_STAGE, f"{kind} of stage '{name}' has the result {result}; expected {expected}")
@@ -166,13 +172,15 @@ def _check_conditions(pipeline: Document, stage: Document) -> None:
                 raise AwsError(
                     _STAGE, "Neither the source stage nor a pipeline in the mode PARALLEL can be rolled back"
                 )
-    _once(_STAGE, f"Rule name '{{}}' is used more than once in stage '{name}'", _names(_rules(stage, *_RESULTS)))
+    _require_unique(
+        _STAGE, f"Rule name '{{}}' is used more than once in stage '{name}'", _get_names(_iter_rules(stage, *_RESULTS))
+    )
 
 
 def _check_triggers(pipeline: Document) -> None:
-    types = {each["name"]: each["actionTypeId"] for each in pipeline["stages"][0]["actions"]}
-    names = [each["gitConfiguration"]["sourceActionName"] for each in pipeline.get("triggers", ())]
-    _once(_STRUCTURE, "Source action '{}' has more than one trigger", names)
+    types = {action["name"]: action["actionTypeId"] for action in pipeline["stages"][0]["actions"]}
+    names = [trigger["gitConfiguration"]["sourceActionName"] for trigger in pipeline.get("triggers", ())]
+    _require_unique(_STRUCTURE, "Source action '{}' has more than one trigger", names)
     for name in names:
         if name not in types or types[name]["owner"] == "Custom":
             providers = ", ".join(model.GIT_PROVIDERS)
@@ -182,10 +190,10 @@ def _check_triggers(pipeline: Document) -> None:
 class _Scope:
     """Checks actions and rules in run order, and tracks which artifacts and namespaces exist so far."""
 
-    def __init__(self, pipeline: Document, known: Catalog, region: str) -> None:
-        self._known = known
+    def __init__(self, pipeline: Document, catalog: Catalog, region: str) -> None:
+        self._catalog = catalog
         self._region = region.upper().replace("-", "_")
-        self._variables = _names(pipeline.get("variables", ()))
+        self._variables = _get_names(pipeline.get("variables", ()))
         self._artifacts: list[str] = []
         self._namespaces = ["codepipeline", "variables"]
 
@@ -194,31 +202,35 @@ class _Scope:
 
         Raises AwsError if the stage is invalid.
         """
-        for rule in _rules(stage, "beforeEntry"):
+        for rule in _iter_rules(stage, "beforeEntry"):
             self._check("Rule", rule, rule["ruleTypeId"])
-        for order in sorted({each["runOrder"] for each in stage["actions"]}):
-            together = [each for each in stage["actions"] if each["runOrder"] == order]
-            for action in together:
+        for order in sorted({action["runOrder"] for action in stage["actions"]}):
+            parallel_actions = [action for action in stage["actions"] if action["runOrder"] == order]
+            for action in parallel_actions:
                 self._check("Action", action, action["actionTypeId"])
-            self._artifacts += [name for each in together for name in _names(each["outputArtifacts"])]
-            self._namespaces += [each["namespace"] for each in together if "namespace" in each]
-        _once(_ACTION, "Output artifact name '{}' is used more than once", self._artifacts)
-        _once(_ACTION, "Namespace '{}' is reserved or used more than once", self._namespaces)
-        for rule in _rules(stage, "onSuccess", "onFailure"):
+            self._artifacts += [name for action in parallel_actions for name in _get_names(action["outputArtifacts"])]
+            self._namespaces += [action["namespace"] for action in parallel_actions if "namespace" in action]
+        _require_unique(_ACTION, "Output artifact name '{}' is used more than once", self._artifacts)
+        _require_unique(_ACTION, "Namespace '{}' is reserved or used more than once", self._namespaces)
+        for rule in _iter_rules(stage, "onSuccess", "onFailure"):
             self._check("Rule", rule, rule["ruleTypeId"])
 
     def _check(self, noun: str, step: Document, type_id: Mapping[str, str]) -> None:
-        kind = action_types.find(self._known, type_id)
+        kind = action_types.find(self._catalog, type_id)
         if kind is None:
             where = f"in {noun.lower()} '{step['name']}' is not available in region '{self._region}'"
-            raise AwsError(_ACTION, f"{action_types.described(type_id)} {where}")
+            raise AwsError(_ACTION, f"{action_types.format_type_id(type_id)} {where}")
         provider = "" if type_id["owner"] == "Custom" else type_id["provider"]
-        problems = (*_counts(step, kind), *_settings(step, kind, provider), *self._references(step))
+        problems = (
+            *_check_artifact_counts(step, kind),
+            *_check_settings(step, kind, provider),
+            *self._check_references(step),
+        )
         if problems:
             raise AwsError(_ACTION, f"{noun} {step['name']} {problems[0]}")
 
-    def _references(self, step: Document) -> Iterator[str]:
-        inputs = _names(step["inputArtifacts"])
+    def _check_references(self, step: Document) -> Iterator[str]:
+        inputs = _get_names(step["inputArtifacts"])
         for name in inputs:
             if name not in self._artifacts:
                 yield f"has the input artifact '{name}', which no earlier action declares as an output"
@@ -226,15 +238,18 @@ class _Scope:
                 yield f"has the input artifact '{name}' more than once"
         if inputs and step["configuration"].get("PrimarySource", inputs[0]) not in inputs:
             yield f"has a PrimarySource that is not among its inputs; expected {' or '.join(inputs)}"
-        texts = (*step["configuration"].values(), *(each["value"] for each in step.get("environmentVariables", ())))
-        for namespace, name in (found for text in texts for found in REFERENCE.findall(text)):
+        texts = (
+            *step["configuration"].values(),
+            *(variable["value"] for variable in step.get("environmentVariables", ())),
+        )
+        for namespace, name in (reference for text in texts for reference in REFERENCE.findall(text)):
             if namespace not in self._namespaces:
                 yield f"uses the namespace '{namespace[:100]}', which no earlier action has"
             elif namespace == "variables" and name not in self._variables:
                 yield f"uses the variable '{name[:128]}', which the pipeline does not declare"
 
 
-def _counts(step: Document, kind: Document) -> Iterator[str]:
+def _check_artifact_counts(step: Document, kind: Document) -> Iterator[str]:
     for side in ("input", "output"):
         count, details = len(step.get(f"{side}Artifacts", ())), kind[f"{side}ArtifactDetails"]
         if count > details["maximumCount"]:
@@ -243,8 +258,11 @@ def _counts(step: Document, kind: Document) -> Iterator[str]:
             yield f"declares {count} {side} artifacts which is less than the minimum count ({details['minimumCount']})"
 
 
-def _settings(step: Document, kind: Document, provider: str) -> Iterator[str]:
-    properties = {each["name"]: each["required"] for each in kind["actionConfigurationProperties"]}
+def _check_settings(step: Document, kind: Document, provider: str) -> Iterator[str]:
+    properties = {
+        config_property["name"]: config_property["required"]
+        for config_property in kind["actionConfigurationProperties"]
+    }
     for key in step["configuration"]:
         if key not in properties:
             yield f"contains unknown configuration '{key}'; expected {', '.join(properties) or 'none'}"
@@ -257,5 +275,5 @@ def _settings(step: Document, kind: Document, provider: str) -> Iterator[str]:
         yield "declares timeoutInMinutes, which only a manual approval may"
     if provider not in model.BUILD_PROVIDERS and {"outputVariables", "environmentVariables"} & step.keys():
         yield "declares outputVariables or environmentVariables, which only a build may"
-    if any(each.get("type") == "SECRETS_MANAGER" for each in step.get("environmentVariables", ())):
+    if any(variable.get("type") == "SECRETS_MANAGER" for variable in step.get("environmentVariables", ())):
         yield "takes a variable from Secrets Manager, which Sixfold does not have; decrypt it with KMS in the build"

@@ -1,6 +1,6 @@
 """Operations that start, stop, retry, approve and roll back executions.
 
-The function `pipeline.advance` refuses a call that the pipeline's state does not allow.
+The function `pipeline.advance` rejects a call that the pipeline's state does not allow.
 """
 
 from __future__ import annotations
@@ -15,31 +15,31 @@ from sixfold_events.types.pipeline import ActionReported, PipelineSignalled, Pip
 from sixfold_functions.git import client as git
 from sixfold_functions.iam import client as iam
 from sixfold_functions.pipeline import client, model, triggers
-from sixfold_functions.pipeline.api.request import Operation, Request, Result
+from sixfold_functions.pipeline.api.request import CodePipelineRequest, Operation, Result
 from sixfold_functions.pipeline.model import Action, Declaration, Stage
 
 _COMMIT = re.compile(r"[0-9a-f]{7,64}")
 _TRY_AGAIN = "Make sure you are using the correct name for the {}, and then try again."
 
 
-def _execution_id(request: Request, pipeline: str, *parts: str) -> str:
+def _derive_execution_id(request: CodePipelineRequest, pipeline: str, *parts: str) -> str:
     """Returns the id for a pipeline execution. The same `parts`, such as a client's request token, give the same id.
 
     A pipeline that is deleted and created again gets different ids.
     """
-    return model.derived_id(pipeline, request.known.all("pipeline")[pipeline]["created"], *parts)
+    return model.derive_id(pipeline, request.catalog.all("pipeline")[pipeline]["created"], *parts)
 
 
-async def _trigger(
-    request: Request, pipeline: Declaration, execution: str, revisions: Mapping[str, str]
+async def _build_trigger(
+    request: CodePipelineRequest, pipeline: Declaration, execution: str, revisions: Mapping[str, str]
 ) -> PipelineTriggered:
-    sources = {each.name: each for stage in pipeline.stages[:1] for each in stage.actions}
+    sources = {action.name: action for stage in pipeline.stages[:1] for action in stage.actions}
     for name, revision in revisions.items():
         if name not in sources:
             raise AwsError("ValidationException", f"{name} is not a source action; expected {', '.join(sources)}")
         if sources[name].provider and not _COMMIT.fullmatch(revision):
             raise AwsError("ValidationException", f"Expected a commit id for {name}, found {revision[:100]!r}")
-    variables = request.given.get("variables", ())
+    variables = request.parameters.get("variables", ())
     try:
         return await triggers.start(
             request.process,
@@ -48,61 +48,67 @@ async def _trigger(
             actor=request.actor,
             trigger=request.call.operation,
             detail=iam.session_arn(request.session),
-            variables={each["name"]: each["value"] for each in variables},
+            variables={variable["name"]: variable["value"] for variable in variables},
             revisions=revisions,
         )
     except (UsageError, git.GitError) as error:
         raise AwsError("ValidationException", str(error)) from error
 
 
-async def _start(request: Request) -> Result:
-    given = request.given
-    pipeline = await request.pipeline(given["name"])
-    execution = _execution_id(request, pipeline.name, given.get("clientRequestToken") or str(uuid.uuid4()))
-    revisions = {each["actionName"]: each["revisionValue"] for each in given.get("sourceRevisions", ())}
-    request.noted["pipelineExecutionId"] = execution
-    await request.send(await _trigger(request, pipeline, execution, revisions))
+async def _start(request: CodePipelineRequest) -> Result:
+    parameters = request.parameters
+    pipeline = await request.require_pipeline(parameters["name"])
+    execution = _derive_execution_id(request, pipeline.name, parameters.get("clientRequestToken") or str(uuid.uuid4()))
+    revisions = {
+        revision["actionName"]: revision["revisionValue"] for revision in parameters.get("sourceRevisions", ())
+    }
+    request.audit_details["pipelineExecutionId"] = execution
+    await request.send(await _build_trigger(request, pipeline, execution, revisions))
     return {"pipelineExecutionId": execution}
 
 
-def _action(request: Request, stages: list[Stage]) -> Action:
+def _require_action(request: CodePipelineRequest, stages: list[Stage]) -> Action:
     """Finds the pipeline action in `stages` that the API request names. Raises AwsError if there is none."""
-    pipeline, stage, name = (request.given[each] for each in ("pipelineName", "stageName", "actionName"))
-    actions = next((each.actions for each in stages if each.name == stage), None)
+    pipeline, stage, name = (request.parameters[member] for member in ("pipelineName", "stageName", "actionName"))
+    actions = next((candidate.actions for candidate in stages if candidate.name == stage), None)
     if actions is None:
         problem = f"{pipeline} does not include a stage named {stage}. {_TRY_AGAIN.format('stage')}"
         raise AwsError("StageNotFoundException", problem)
-    found = next((each for each in actions if each.name == name), None)
-    if found is None:
+    action = next((action for action in actions if action.name == name), None)
+    if action is None:
         problem = f"{stage} does not include an action named {name}. {_TRY_AGAIN.format('action')}"
         raise AwsError("ActionNotFoundException", problem)
-    return found
+    return action
 
 
-async def _put_revision(request: Request) -> Result:
-    given, revision = request.given, request.given["actionRevision"]
-    pipeline = await request.pipeline(given["pipelineName"], given["stageName"], given["actionName"])
-    name = _action(request, pipeline.stages).name
-    execution = _execution_id(request, pipeline.name, name, revision["revisionId"], revision["revisionChangeId"])
+async def _put_revision(request: CodePipelineRequest) -> Result:
+    parameters, revision = request.parameters, request.parameters["actionRevision"]
+    pipeline = await request.require_pipeline(
+        parameters["pipelineName"], parameters["stageName"], parameters["actionName"]
+    )
+    name = _require_action(request, pipeline.stages).name
+    execution = _derive_execution_id(request, pipeline.name, name, revision["revisionId"], revision["revisionChangeId"])
     is_new = (await client.history(request.process)).execution(pipeline.name, execution) is None
-    if given["stageName"] != pipeline.stages[0].name:  # the permission is for this stage
+    if parameters["stageName"] != pipeline.stages[0].name:  # the permission is for this stage
         raise AwsError("ValidationException", f"{name} is not a source action; name one of the first stage")
     try:
-        await request.send(await _trigger(request, pipeline, execution, {name: revision["revisionId"]}))
-    except client.RefusedError as refusal:
+        await request.send(await _build_trigger(request, pipeline, execution, {name: revision["revisionId"]}))
+    except client.RejectedError as rejection:
         advice = "Wait for concurrent executions to complete, and then try again."
-        raise AwsError(refusal.code, str(refusal).replace("Please try again later.", advice)) from refusal
+        raise AwsError(rejection.code, str(rejection).replace("Please try again later.", advice)) from rejection
     return {"newRevision": is_new, "pipelineExecutionId": execution}
 
 
-async def _put_approval(request: Request) -> Result:
-    given, result = request.given, request.given["result"]
-    stage, name, token = given["stageName"], given["actionName"], given["token"]
-    pipeline = await request.pipeline(given["pipelineName"], stage, name)
-    found = (await client.history(request.process)).mentioning(token)
-    execution = next((each for each in found if each.pipeline == pipeline.name and each.run(token)), None)
-    # An execution keeps the declaration that it began with.
-    if _action(request, (execution.declaration if execution else pipeline).stages).provider != "Manual":
+async def _put_approval(request: CodePipelineRequest) -> Result:
+    parameters, result = request.parameters, request.parameters["result"]
+    stage, name, token = parameters["stageName"], parameters["actionName"], parameters["token"]
+    pipeline = await request.require_pipeline(parameters["pipelineName"], stage, name)
+    matches = (await client.history(request.process)).search(token)
+    execution = next(
+        (execution for execution in matches if execution.pipeline == pipeline.name and execution.run(token)), None
+    )
+    # An execution keeps the declaration that it started with.
+    if _require_action(request, (execution.declaration if execution else pipeline).stages).provider != "Manual":
         problem = f"{pipeline.name} does not include an approval action named {name}."
         raise AwsError("InvalidApprovalTokenException", problem)
     run = execution.run(token) if execution else None
@@ -126,10 +132,10 @@ async def _put_approval(request: Request) -> Result:
     return {"approvedAt": request.now_s}
 
 
-async def _signal(request: Request, signal: str, execution: str = "", option: str = "") -> None:
-    given = request.given
-    stage = given.get("stageName", "")
-    pipeline = await request.pipeline(given["pipelineName"], *([stage] if stage else []))
+async def _signal(request: CodePipelineRequest, signal: str, execution: str = "", option: str = "") -> None:
+    parameters = request.parameters
+    stage = parameters.get("stageName", "")
+    pipeline = await request.require_pipeline(parameters["pipelineName"], *([stage] if stage else []))
     await request.send(
         PipelineSignalled(
             pipeline=pipeline.name,
@@ -138,41 +144,43 @@ async def _signal(request: Request, signal: str, execution: str = "", option: st
             execution=execution,
             stage=stage,
             option=option,
-            reason=given.get("reason", ""),
+            reason=parameters.get("reason", ""),
         )
     )
 
 
-async def _stop(request: Request) -> Result:
-    await _signal(request, "abandon" if request.given.get("abandon") else "stop", request.given["pipelineExecutionId"])
-    return {"pipelineExecutionId": request.given["pipelineExecutionId"]}
+async def _stop(request: CodePipelineRequest) -> Result:
+    await _signal(
+        request, "abandon" if request.parameters.get("abandon") else "stop", request.parameters["pipelineExecutionId"]
+    )
+    return {"pipelineExecutionId": request.parameters["pipelineExecutionId"]}
 
 
-async def _retry(request: Request) -> Result:
-    await _signal(request, "retry", request.given["pipelineExecutionId"], request.given["retryMode"])
-    return {"pipelineExecutionId": request.given["pipelineExecutionId"]}
+async def _retry(request: CodePipelineRequest) -> Result:
+    await _signal(request, "retry", request.parameters["pipelineExecutionId"], request.parameters["retryMode"])
+    return {"pipelineExecutionId": request.parameters["pipelineExecutionId"]}
 
 
-async def _roll_back(request: Request) -> Result:
-    execution = request.noted["pipelineExecutionId"] = str(uuid.uuid4())
-    await _signal(request, "rollback", request.given["targetPipelineExecutionId"], execution)
+async def _roll_back(request: CodePipelineRequest) -> Result:
+    execution = request.audit_details["pipelineExecutionId"] = str(uuid.uuid4())
+    await _signal(request, "rollback", request.parameters["targetPipelineExecutionId"], execution)
     return {"pipelineExecutionId": execution}
 
 
-async def _override(request: Request) -> Result:
-    await _signal(request, "override", request.given["pipelineExecutionId"], request.given["conditionType"])
+async def _override(request: CodePipelineRequest) -> Result:
+    await _signal(request, "override", request.parameters["pipelineExecutionId"], request.parameters["conditionType"])
     return {}
 
 
-async def _switch(request: Request) -> Result:
+async def _set_transition(request: CodePipelineRequest) -> Result:
     signal = "enable" if request.call.operation == "EnableStageTransition" else "disable"
-    await _signal(request, signal, option=request.given["transitionType"])
+    await _signal(request, signal, option=request.parameters["transitionType"])
     return {}
 
 
 OPERATIONS: Mapping[str, Operation] = {
-    "DisableStageTransition": _switch,
-    "EnableStageTransition": _switch,
+    "DisableStageTransition": _set_transition,
+    "EnableStageTransition": _set_transition,
     "OverrideStageCondition": _override,
     "PutActionRevision": _put_revision,
     "PutApprovalResult": _put_approval,

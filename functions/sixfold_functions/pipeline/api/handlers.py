@@ -54,16 +54,18 @@ async def invoke(request: ActionRequested, ctx: Context) -> None:
             raise
         code = "PermissionError" if is_denied else "JobFailed"
         # The report names the job, so it has no effect if the function reported a result before it failed.
-        ctx.emit(tasks.report(work, model.FAILED, str(error), error_code=code, job=work.job.id))
+        ctx.emit(tasks.build_report(work, model.FAILED, str(error), error_code=code, job=work.job.id))
 
 
 async def _invoke(process: Process, work: Work, job: str) -> None:
     from sixfold_functions.pipeline.api import jobs  # imported here to save memory in an idle system
 
-    given = work.action.configuration.get("FunctionName", "")
-    if (found := _NAME.fullmatch(given)) is None:
-        raise InvocationError(f"FunctionName is {given[:200]!r}; expected a name from `sixfold functions --all`")
-    name = found[1]
+    function_name = work.action.configuration.get("FunctionName", "")
+    if (match := _NAME.fullmatch(function_name)) is None:
+        raise InvocationError(
+            f"FunctionName is {function_name[:200]!r}; expected a name from `sixfold functions --all`"
+        )
+    name = match[1]
     arn = f"arn:aws:lambda:{account.REGION}:{account.ACCOUNT}:function:{name}"
     await permission.require(process, work, "lambda:InvokeFunction", arn)
     execution = (await client.history(process)).execution(work.pipeline, work.execution)
@@ -72,8 +74,12 @@ async def _invoke(process: Process, work: Work, job: str) -> None:
         raise errors.TemporaryError(f"the state of execution {work.execution} does not have this run")
     if run.status != model.IN_PROGRESS or run.job is None or run.job.id != job:
         return
-    data = await jobs.data_of(process, execution, run, account.REGION)
-    event = {"id": job, "accountId": account.ACCOUNT, "data": {each: data[each] for each in _MEMBERS if each in data}}
+    data = await jobs.build_job_data(process, execution, run, account.REGION)
+    event = {
+        "id": job,
+        "accountId": account.ACCOUNT,
+        "data": {member: data[member] for member in _MEMBERS if member in data},
+    }
     await _call(process, name, msgspec.json.encode({"CodePipeline.job": event}))
 
 
@@ -84,22 +90,22 @@ async def _call(process: Process, name: str, payload: bytes) -> None:
     if (gateway := system_file.gateway_url(process.data_dir)) is None:
         raise errors.TemporaryError("the gateway has not been started; check `sixfold status`")
     url = httpx.URL(f"{gateway}/2015-03-31/functions/{name}/invocations")
-    secret = credentials.token(process.data_dir / credentials.FOLDER / credentials.BOOTSTRAP)
-    described = sigv4.Request("POST", url.path, "", [("host", url.netloc.decode())])
-    signed = sigv4.signed_headers(
-        "bootstrap", secret, described, payload, "lambda", account.REGION, process.clock.now()
+    secret = credentials.read_token(process.data_dir / credentials.DIRECTORY / credentials.BOOTSTRAP)
+    signable_request = sigv4.Request("POST", url.path, "", [("host", url.netloc.decode())])
+    headers = sigv4.signed_headers(
+        "bootstrap", secret, signable_request, payload, "lambda", account.REGION, process.clock.now()
     )
     try:
         async with httpx.AsyncClient(timeout=INVOCATION_S_MAX, trust_env=False) as http:
-            answer = await http.post(url, content=payload, headers=signed)
+            response = await http.post(url, content=payload, headers=headers)
     except httpx.ReadTimeout:
         raise InvocationError(f"the function {name} did not return within {INVOCATION_S_MAX:g} s") from None
     except httpx.HTTPError as error:
-        raise errors.TemporaryError(f"the gateway does not answer ({error}); check `sixfold status`") from error
-    if answer.status_code == 429 or answer.status_code >= 500:
-        raise errors.TemporaryError(f"the gateway cannot call the function {name}: {answer.text[:500]}")
-    if answer.status_code != 200:
-        raise InvocationError(f"the function {name} cannot be called: {answer.text[:500]}")
-    if "x-amz-function-error" in answer.headers:
-        failure = answer.json()
+        raise errors.TemporaryError(f"the gateway does not respond ({error}); check `sixfold status`") from error
+    if response.status_code == 429 or response.status_code >= 500:
+        raise errors.TemporaryError(f"the gateway cannot call the function {name}: {response.text[:500]}")
+    if response.status_code != 200:
+        raise InvocationError(f"the function {name} cannot be called: {response.text[:500]}")
+    if "x-amz-function-error" in response.headers:
+        failure = response.json()
         raise InvocationError(f"the function {name} failed: {failure['errorType']}: {failure['errorMessage'][:1000]}")

@@ -21,11 +21,11 @@ from sixfold_events.types.pipeline import ActionReported, Artifact
 from sixfold_functions.catalog import Document
 from sixfold_functions.pipeline import catalog, client, model, permission, work
 from sixfold_functions.pipeline.api import action_types, artifact_store, declaration, secret_files
-from sixfold_functions.pipeline.api.request import Operation, Request, Result
+from sixfold_functions.pipeline.api.request import CodePipelineRequest, Operation, Result
 from sixfold_functions.pipeline.model import Execution, Run
 
 REDELIVERY_S = 30.0
-"""Time after which a job that nobody has acknowledged is handed out again."""
+"""Time after which a job that no worker has acknowledged is handed out again."""
 BATCH_MAX = 100
 VARIABLES_BYTES_MAX = 122_880
 """CodePipeline's limit for the output variables of an action, with their names."""
@@ -37,24 +37,24 @@ Without this check, anybody who can push could use every job worker.
 _SALT_CHARS = 8
 
 
-async def data_of(process: Process, execution: Execution, run: Run, region: str) -> Document:
+async def build_job_data(process: Process, execution: Execution, run: Run, region: str) -> Document:
     """Returns what a job worker needs to perform a pipeline action, as CodePipeline's `JobData`.
 
     `run` is the action's run in `execution`. The result includes the job's credentials and the values of secret
     configuration properties.
     """
     assert run.job is not None, f"run {run.id} has no job"
-    action = execution.action_of(run)
+    action = execution.get_action(run)
     type_id, stored = msgspec.to_builtins(action.action_type_id), secret_files.read(process, execution.pipeline)
     configuration = dict(run.configuration)
     for key in [key for key, value in configuration.items() if value == secret_files.MASK]:
         configuration[key] = stored.get(declaration.secret_name(run.stage, run.name, type_id, key), secret_files.MASK)
 
-    def located(name: str, revision: str = "") -> Document:
-        place = {"bucketName": artifact_store.BUCKET, "objectKey": artifact_store.key_of(run, name)}
-        return {"name": name, "revision": revision or None, "location": {"type": "S3", "s3Location": place}}
+    def describe_artifact(name: str, revision: str = "") -> Document:
+        location = {"bucketName": artifact_store.BUCKET, "objectKey": artifact_store.artifact_key(run, name)}
+        return {"name": name, "revision": revision or None, "location": {"type": "S3", "s3Location": location}}
 
-    wanted = execution.revisions.get(run.name, "") if action.action_type_id.category == "Source" else ""
+    requested_revision = execution.revisions.get(run.name, "") if action.action_type_id.category == "Source" else ""
     return {
         "actionTypeId": type_id,
         "actionConfiguration": {"configuration": configuration},
@@ -65,15 +65,17 @@ async def data_of(process: Process, execution: Execution, run: Run, region: str)
             "stage": {"name": run.stage},
             "action": {"name": run.name, "actionExecutionId": run.id},
         },
-        "inputArtifacts": [located(name, each.revision) for name, each in run.inputs.items()],
-        "outputArtifacts": [located(each.name, wanted) for each in action.output_artifacts],
-        "artifactCredentials": await artifact_store.credentials_of(process, run.job.id),
+        "inputArtifacts": [describe_artifact(name, artifact.revision) for name, artifact in run.inputs.items()],
+        "outputArtifacts": [
+            describe_artifact(artifact.name, requested_revision) for artifact in action.output_artifacts
+        ],
+        "artifactCredentials": await artifact_store.derive_credentials(process, run.job.id),
         **({"continuationToken": run.job.continuation_token} if run.job.continuation_token else {}),
     }
 
 
-async def _nonce(process: Process, job: str, salt: str) -> str:
-    return salt + (await secret_files.derived(process, "nonce", job, salt))[:24]
+async def _create_nonce(process: Process, job: str, salt: str) -> str:
+    return salt + (await secret_files.derive(process, "nonce", job, salt))[:24]
 
 
 def _open_deliveries(_process: Process) -> dict[str, float]:
@@ -81,41 +83,51 @@ def _open_deliveries(_process: Process) -> dict[str, float]:
     return {}
 
 
-async def _poll(request: Request) -> Result:
-    process, type_id, query = request.process, request.given["actionTypeId"], request.given.get("queryParam", {})
-    key = action_types.key_of(type_id)
-    await request.allow_resource(f"actiontype:{key}")
-    kind = request.known.all("actiontype").get(key)
+async def _poll(request: CodePipelineRequest) -> Result:
+    process, type_id, query = (
+        request.process,
+        request.parameters["actionTypeId"],
+        request.parameters.get("queryParam", {}),
+    )
+    key = action_types.to_key(type_id)
+    await request.authorize_resource(f"actiontype:{key}")
+    kind = request.catalog.all("actiontype").get(key)
     if kind is None:
         problem = (
-            f"{action_types.described(type_id)} is not a custom action type; create it with CreateCustomActionType"
+            f"{action_types.format_type_id(type_id)} is not a custom action type; create it with CreateCustomActionType"
         )
         raise AwsError("ActionTypeNotFoundException", problem)
-    queryable = [each["name"] for each in kind["actionConfigurationProperties"] if each.get("queryable")]
+    queryable = [
+        config_property["name"]
+        for config_property in kind["actionConfigurationProperties"]
+        if config_property.get("queryable")
+    ]
     if list(query) != queryable:
         raise AwsError("ValidationException", f"Expected a queryParam with the keys {queryable}, found {list(query)}")
     history, delivered = await client.history(process), await process.resources.get(_open_deliveries)
     now_s = process.clock.monotonic()
     for job in [job for job, at_s in delivered.items() if now_s - at_s >= REDELIVERY_S]:
         del delivered[job]
-    due = [
-        (each, run, run.job.id)
-        for each in history.active()
-        for run in each.runs
+    due_jobs = [
+        (execution, run, run.job.id)
+        for execution in history.active()
+        for run in execution.runs
         if run.job and run.status == model.IN_PROGRESS and not run.job.nonce and run.job.id not in delivered
-        if msgspec.to_builtins(each.action_of(run).action_type_id) == type_id
+        if msgspec.to_builtins(execution.get_action(run).action_type_id) == type_id
         and query.items() <= run.configuration.items()
     ]
-    due = sorted(due, key=lambda each: each[1].changed_at_ms)[: min(request.given.get("maxBatchSize", 1), BATCH_MAX)]
-    delivered.update({job: now_s for _, _, job in due})  # before the next `await`, so that no other call gets them
+    due_jobs = sorted(due_jobs, key=lambda due_job: due_job[1].changed_at_ms)[
+        : min(request.parameters.get("maxBatchSize", 1), BATCH_MAX)
+    ]
+    delivered.update({job: now_s for _, _, job in due_jobs})  # before the next `await`, so that no other call gets them
     jobs = [
         {
             "id": job,
-            "data": await data_of(process, execution, run, request.region),
-            "nonce": await _nonce(process, job, secrets.token_hex(_SALT_CHARS // 2)),
+            "data": await build_job_data(process, execution, run, request.region),
+            "nonce": await _create_nonce(process, job, secrets.token_hex(_SALT_CHARS // 2)),
             "accountId": account.ACCOUNT,
         }
-        for execution, run, job in due
+        for execution, run, job in due_jobs
         if await _admit(process, execution, run, key)
     ]
     return {"jobs": jobs}
@@ -129,8 +141,8 @@ async def _admit(process: Process, execution: Execution, run: Run, type_key: str
     if not execution.in_file:
         return True
     try:
-        arn = catalog.arn_of(f"actiontype:{type_key}")
-        await permission.require(process, work.of(execution, run), USE_ACTION_TYPE, arn)
+        arn = catalog.to_arn(f"actiontype:{type_key}")
+        await permission.require(process, work.build_work(execution, run), USE_ACTION_TYPE, arn)
     except (permission.DeniedError, work.UnresolvedError) as error:
         names: dict[str, Any] = {"pipeline": execution.pipeline, "execution": execution.id, "run": run.id}
         report = ActionReported(status=model.FAILED, summary=str(error), error_code="PermissionError", **names)
@@ -139,62 +151,69 @@ async def _admit(process: Process, execution: Execution, run: Run, type_key: str
     return True
 
 
-async def _job(request: Request, quote: str = "") -> tuple[Execution, Run]:
+async def _require_job(request: CodePipelineRequest, quote: str = "") -> tuple[Execution, Run]:
     """Checks the caller's permission, and finds the job in the request parameter `jobId`. Raises AwsError.
 
     Returns the pipeline execution and the run of the action that the job belongs to.
     """
-    await request.allow("*")
-    job = request.given["jobId"]
-    found = artifact_store.find_job(await client.history(request.process), job)
-    if found is None:
+    await request.authorize("*")
+    job = request.parameters["jobId"]
+    job_run = artifact_store.find_job(await client.history(request.process), job)
+    if job_run is None:
         raise AwsError("JobNotFoundException", f"Job with id {quote}{job}{quote} does not exist")
-    return found
+    return job_run
 
 
-async def _report(request: Request, execution: Execution, run: Run, status: str, **more: Any) -> None:
-    names = {"pipeline": execution.pipeline, "execution": execution.id, "run": run.id, "job": request.given["jobId"]}
-    await request.send(ActionReported(status=status, **names, **more))
+async def _report(request: CodePipelineRequest, execution: Execution, run: Run, status: str, **fields: Any) -> None:
+    names = {
+        "pipeline": execution.pipeline,
+        "execution": execution.id,
+        "run": run.id,
+        "job": request.parameters["jobId"],
+    }
+    await request.send(ActionReported(status=status, **names, **fields))
     if status != model.IN_PROGRESS:
         await artifact_store.clean_up(request.process)
 
 
-async def _acknowledge(request: Request) -> Result:
-    execution, run = await _job(request)
-    job, nonce = request.given["jobId"], request.given["nonce"]
-    if not hmac.compare_digest(nonce.encode(), (await _nonce(request.process, job, nonce[:_SALT_CHARS])).encode()):
+async def _acknowledge(request: CodePipelineRequest) -> Result:
+    execution, run = await _require_job(request)
+    job, nonce = request.parameters["jobId"], request.parameters["nonce"]
+    if not hmac.compare_digest(
+        nonce.encode(), (await _create_nonce(request.process, job, nonce[:_SALT_CHARS])).encode()
+    ):
         raise AwsError("InvalidNonceException", f"Invalid nonce for job id {job}")
     await _report(request, execution, run, model.IN_PROGRESS, nonce=nonce)
     return {"status": model.IN_PROGRESS}
 
 
-async def _details(request: Request) -> Result:
-    data = await data_of(request.process, *await _job(request), request.region)
-    await request.record()  # the answer has credentials
-    return {"jobDetails": {"id": request.given["jobId"], "data": data, "accountId": account.ACCOUNT}}
+async def _get_details(request: CodePipelineRequest) -> Result:
+    data = await build_job_data(request.process, *await _require_job(request), request.region)
+    await request.record()  # the response has credentials
+    return {"jobDetails": {"id": request.parameters["jobId"], "data": data, "accountId": account.ACCOUNT}}
 
 
-async def _succeed(request: Request) -> Result:
-    (execution, run), given = await _job(request, "'"), request.given
-    variables, details = given.get("outputVariables", {}), given.get("executionDetails", {})
+async def _succeed(request: CodePipelineRequest) -> Result:
+    (execution, run), parameters = await _require_job(request, "'"), request.parameters
+    variables, details = parameters.get("outputVariables", {}), parameters.get("executionDetails", {})
     sizes = {name: len(f"{name}{value}".encode()) for name, value in variables.items()}
     if sum(sizes.values()) > VARIABLES_BYTES_MAX:
-        listed = ", ".join(f"{name}: {size}" for name, size in sizes.items())[:2000]
+        listing = ", ".join(f"{name}: {size}" for name, size in sizes.items())[:2000]
         raise AwsError(
             "OutputVariablesSizeExceededException",
             f"The total size of all output variables for this action exceeds the limit of {VARIABLES_BYTES_MAX} bytes. "
-            f"Output variables (in bytes): [{listed}]",
+            f"Output variables (in bytes): [{listing}]",
         )
-    revision = given.get("currentRevision", {})
+    revision = parameters.get("currentRevision", {})
     # As at AWS, a missing output fails only the action that reads it.
     outputs = {
-        each.name: Artifact(
+        artifact.name: Artifact(
             format="zip",
-            digest=artifact_store.uploaded(request.process, run, each.name),
+            digest=artifact_store.read_uploaded_digest(request.process, run, artifact.name),
             revision=revision.get("revision", ""),
             summary=revision.get("revisionSummary", ""),
         )
-        for each in execution.action_of(run).output_artifacts
+        for artifact in execution.get_action(run).output_artifacts
     }
     await _report(
         request,
@@ -206,39 +225,41 @@ async def _succeed(request: Request) -> Result:
         percent=details.get("percentComplete", 0),
         variables=variables,
         artifacts=outputs,
-        continuation_token=given.get("continuationToken", ""),
+        continuation_token=parameters.get("continuationToken", ""),
     )
     return {}
 
 
-async def _fail(request: Request) -> Result:
-    (execution, run), details = await _job(request, "'"), request.given["failureDetails"]
-    told = {"summary": details["message"], "external_id": details.get("externalExecutionId", "")}
-    await _report(request, execution, run, model.FAILED, error_code=details["type"], **told)
+async def _fail(request: CodePipelineRequest) -> Result:
+    (execution, run), details = await _require_job(request, "'"), request.parameters["failureDetails"]
+    fields = {"summary": details["message"], "external_id": details.get("externalExecutionId", "")}
+    await _report(request, execution, run, model.FAILED, error_code=details["type"], **fields)
     return {}
 
 
-async def _poll_as_partner(request: Request) -> Result:
-    await request.allow("*")
-    type_id = request.given["actionTypeId"]
-    parts = (f"ActionType.{each.title()}='{type_id[each]}'" for each in ("category", "owner", "provider", "version"))
+async def _poll_third_party(request: CodePipelineRequest) -> Result:
+    await request.authorize("*")
+    type_id = request.parameters["actionTypeId"]
+    parts = (
+        f"ActionType.{member.title()}='{type_id[member]}'" for member in ("category", "owner", "provider", "version")
+    )
     raise AwsError("AccessDeniedException", f"Not whitelisted for accessing {' '.join(parts)}")
 
 
-async def _job_of_partner(request: Request) -> Result:
-    await request.allow("*")
-    raise AwsError("JobNotFoundException", f"Job with id '{request.given['jobId']}' does not exist.")
+async def _reject_third_party_job(request: CodePipelineRequest) -> Result:
+    await request.authorize("*")
+    raise AwsError("JobNotFoundException", f"Job with id '{request.parameters['jobId']}' does not exist.")
 
 
 OPERATIONS: Mapping[str, Operation] = {
     "AcknowledgeJob": _acknowledge,
-    "AcknowledgeThirdPartyJob": _job_of_partner,
-    "GetJobDetails": _details,
-    "GetThirdPartyJobDetails": _job_of_partner,
+    "AcknowledgeThirdPartyJob": _reject_third_party_job,
+    "GetJobDetails": _get_details,
+    "GetThirdPartyJobDetails": _reject_third_party_job,
     "PollForJobs": _poll,
-    "PollForThirdPartyJobs": _poll_as_partner,
+    "PollForThirdPartyJobs": _poll_third_party,
     "PutJobFailureResult": _fail,
     "PutJobSuccessResult": _succeed,
-    "PutThirdPartyJobFailureResult": _job_of_partner,
-    "PutThirdPartyJobSuccessResult": _job_of_partner,
+    "PutThirdPartyJobFailureResult": _reject_third_party_job,
+    "PutThirdPartyJobSuccessResult": _reject_third_party_job,
 }

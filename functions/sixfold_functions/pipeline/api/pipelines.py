@@ -14,7 +14,7 @@ from sixfold_functions.catalog import Change, Document
 from sixfold_functions.iam import client as iam
 from sixfold_functions.pipeline import client
 from sixfold_functions.pipeline.api import declaration, secret_files, tags
-from sixfold_functions.pipeline.api.request import Operation, Request, Result, check_room
+from sixfold_functions.pipeline.api.request import CodePipelineRequest, Operation, Result, check_limit
 
 PIPELINES_MAX = 1000
 VERSIONS_MAX = 10
@@ -22,22 +22,22 @@ VERSIONS_MAX = 10
 _PASSED_TO = {"iam:PassedToService": ("codepipeline.amazonaws.com",)}
 
 
-async def _checked(request: Request) -> Document:
+async def _validate(request: CodePipelineRequest) -> Document:
     """Validates the pipeline declaration in the request, and returns it with its defaults filled in.
 
     Its IAM roles are checked before its structure. Raises AwsError.
     """
-    pipeline = declaration.with_defaults(request.given["pipeline"])
-    roles = declaration.roles_of(pipeline)
+    pipeline = declaration.with_defaults(request.parameters["pipeline"])
+    roles = declaration.list_role_arns(pipeline)
     for arn in roles:
-        await request.allow(arn, action="iam:PassRole", context=_PASSED_TO)
+        await request.authorize(arn, action="iam:PassRole", context=_PASSED_TO)
     directory = await request.directory()
     for arn in roles:
         if not _is_trusted(directory, arn, pipeline, request.now_s):
             raise AwsError(
                 "InvalidStructureException", f"CodePipeline is not authorized to perform AssumeRole on role {arn}"
             )
-    declaration.check(pipeline, request.known, request.region)
+    declaration.check(pipeline, request.catalog, request.region)
     return pipeline
 
 
@@ -46,16 +46,18 @@ def _is_trusted(directory: iam.Directory, arn: str, pipeline: Document, now_s: f
     name = arn.rpartition("/")[2]
     if name not in directory.roles or directory.roles[name].arn != arn:
         return False
-    settings = [each["configuration"] for stage in pipeline["stages"][:1] for each in stage["actions"]]
-    branches = {each[key] for each in settings for key in ("BranchName", "Branch") if key in each}
-    for ref in ("", *(f"refs/heads/{each}" for each in branches)):
+    settings = [action["configuration"] for stage in pipeline["stages"][:1] for action in stage["actions"]]
+    branches = {
+        configuration[key] for configuration in settings for key in ("BranchName", "Branch") if key in configuration
+    }
+    for ref in ("", *(f"refs/heads/{branch}" for branch in branches)):
         with contextlib.suppress(iam.IamApiError):
             iam.session_for_pipeline(directory, name, pipeline["name"], now_s, ref=ref)
             return True
     return False
 
 
-async def _define(request: Request, change: str, pipeline: Document, *changes: Change) -> Document:
+async def _define(request: CodePipelineRequest, change: str, pipeline: Document, *changes: Change) -> Document:
     """Creates or updates a pipeline, and returns its declaration. `change` is "create" or "update".
 
     `changes` are the catalog changes for its tags and old versions. They and the secrets are stored before the
@@ -63,85 +65,87 @@ async def _define(request: Request, change: str, pipeline: Document, *changes: C
     """
     name = pipeline["name"]
     stored = secret_files.read(request.process, name) if change == "update" else {}
-    secrets = declaration.take_secrets(pipeline, request.known, stored)
+    secrets = declaration.extract_secrets(pipeline, request.catalog, stored)
     await request.commit(*changes)
     is_running = bool((await client.history(request.process)).pipeline(name).active)  # its jobs may need old secrets
     await secret_files.write(request.process, name, {**stored, **secrets} if is_running else secrets)
     await request.send(PipelineDefined(pipeline=name, change=change, declaration=json.dumps(pipeline)))
-    return dict(request.known.all("pipeline")[name]["declaration"])
+    return dict(request.catalog.all("pipeline")[name]["declaration"])
 
 
-def _without_versions(request: Request, name: str) -> list[Change]:
-    return [("version", key, None) for key in request.known.all("version") if key.startswith(f"{name}/")]
+def _plan_version_deletions(request: CodePipelineRequest, name: str) -> list[Change]:
+    return [("version", key, None) for key in request.catalog.all("version") if key.startswith(f"{name}/")]
 
 
-async def _create(request: Request) -> Result:
-    name = request.noted["name"] = request.given["pipeline"]["name"]
-    await request.allow_resource(name)
-    tagged = await tags.of_creation(request, name, f"pipeline {name}")
-    pipeline = await _checked(request)
-    if name in request.known.declarations:
+async def _create(request: CodePipelineRequest) -> Result:
+    name = request.audit_details["name"] = request.parameters["pipeline"]["name"]
+    await request.authorize_resource(name)
+    tags_change = await tags.plan_for_creation(request, name, f"pipeline {name}")
+    pipeline = await _validate(request)
+    if name in request.catalog.declarations:
         problem = f"A pipeline with the name '{name}' already exists in account '{account.ACCOUNT}'"
         raise AwsError("PipelineNameInUseException", problem)
-    check_room(request.known.declarations, PIPELINES_MAX, "pipelines")
-    created = await _define(request, "create", pipeline, tagged, *_without_versions(request, name))
-    first = PipelineTriggered(
+    check_limit(request.catalog.declarations, PIPELINES_MAX, "pipelines")
+    stored_declaration = await _define(
+        request, "create", pipeline, tags_change, *_plan_version_deletions(request, name)
+    )
+    first_trigger = PipelineTriggered(
         pipeline=name,
         execution=str(uuid.uuid4()),
         trigger="CreatePipeline",
         actor=request.actor,
         detail=iam.session_arn(request.session),
     )
-    await request.send(first)
-    return {"pipeline": created, "tags": request.given.get("tags")}
+    await request.send(first_trigger)
+    return {"pipeline": stored_declaration, "tags": request.parameters.get("tags")}
 
 
-async def _update(request: Request) -> Result:
-    name = request.noted["name"] = request.given["pipeline"]["name"]
-    version = (await request.pipeline(name)).version
-    entry = request.known.all("pipeline")[name]
+async def _update(request: CodePipelineRequest) -> Result:
+    name = request.audit_details["name"] = request.parameters["pipeline"]["name"]
+    version = (await request.require_pipeline(name)).version
+    entry = request.catalog.all("pipeline")[name]
     if entry["inFile"]:
         raise AwsError("InvalidStructureException", f"Pipeline '{name}' comes from pipeline.yaml; push a change of it")
-    kept = ("version", f"{name}/{version}", {"declaration": entry["declaration"]})
-    dropped = ("version", f"{name}/{version + 1 - VERSIONS_MAX}", None)
-    return {"pipeline": await _define(request, "update", await _checked(request), kept, dropped)}
+    retained_version = ("version", f"{name}/{version}", {"declaration": entry["declaration"]})
+    expired_version = ("version", f"{name}/{version + 1 - VERSIONS_MAX}", None)
+    return {"pipeline": await _define(request, "update", await _validate(request), retained_version, expired_version)}
 
 
-async def _delete(request: Request) -> Result:
-    name = request.given["name"]
-    await request.allow_resource(name)
-    if name in request.known.declarations:
+async def _delete(request: CodePipelineRequest) -> Result:
+    name = request.parameters["name"]
+    await request.authorize_resource(name)
+    if name in request.catalog.declarations:
         await request.send(PipelineDefined(pipeline=name, change="delete"))
-    await request.commit(("tags", name, None), *_without_versions(request, name))
+    await request.commit(("tags", name, None), *_plan_version_deletions(request, name))
     await secret_files.write(request.process, name, {})
     return {}
 
 
-async def _get(request: Request) -> Result:
-    name = request.given["name"]
-    current = (await request.pipeline(name)).version
-    entry, version = request.known.all("pipeline")[name], request.given.get("version", current)
-    found = entry if version == current else request.known.all("version").get(f"{name}/{version}")
-    if found is None:
+async def _get(request: CodePipelineRequest) -> Result:
+    name = request.parameters["name"]
+    current = (await request.require_pipeline(name)).version
+    entry, version = request.catalog.all("pipeline")[name], request.parameters.get("version", current)
+    version_entry = entry if version == current else request.catalog.all("version").get(f"{name}/{version}")
+    if version_entry is None:
         raise AwsError(
             "PipelineVersionNotFoundException",
             f"Pipeline '{name}' is at version {current} and keeps {VERSIONS_MAX} versions; {version} is not among them",
         )
-    shown = _of_file(found["declaration"]) if entry["inFile"] else found["declaration"]
-    return {"pipeline": shown, "metadata": {**entry, "pipelineArn": request.arn(name)}}
+    pipeline = _drop_empty_fields(version_entry["declaration"]) if entry["inFile"] else version_entry["declaration"]
+    return {"pipeline": pipeline, "metadata": {**entry, "pipelineArn": request.arn(name)}}
 
 
-def _of_file(value: object) -> object:
+def _drop_empty_fields(value: object) -> object:
     """Returns a declaration from `pipeline.yaml` without the fields whose value is "", 0 or None."""
     if isinstance(value, dict):
-        return {name: _of_file(each) for name, each in value.items() if each not in ("", 0, None)}
-    return [_of_file(each) for each in value] if isinstance(value, list) else value
+        return {name: _drop_empty_fields(child) for name, child in value.items() if child not in ("", 0, None)}
+    return [_drop_empty_fields(child) for child in value] if isinstance(value, list) else value
 
 
-async def _list(request: Request) -> Result:
-    await request.allow("*")
-    found = ((name, {**entry, **entry["declaration"]}) for name, entry in request.known.all("pipeline").items())
-    return request.page("pipelines", found, size=request.given.get("maxResults", PIPELINES_MAX))
+async def _list(request: CodePipelineRequest) -> Result:
+    await request.authorize("*")
+    summaries = ((name, {**entry, **entry["declaration"]}) for name, entry in request.catalog.all("pipeline").items())
+    return request.page("pipelines", summaries, size=request.parameters.get("maxResults", PIPELINES_MAX))
 
 
 OPERATIONS: Mapping[str, Operation] = {

@@ -45,21 +45,23 @@ _UNRECORDED = frozenset(
 )
 
 
-class Request(iam.ApiCall):
+class CodePipelineRequest(iam.ApiCall):
     """One call of CodePipeline's API, with its caller and the catalog of pipelines.
 
-    An operation must check the permission with the method `allow` before it reveals anything. It makes changes with the
+    An operation must check the permission with the method `authorize` before it reveals anything. It makes changes with the
     methods `commit` and `send`.
     """
 
-    def __init__(self, gateway: Gateway, call: Call, recorder: iam.Recorder, known: catalog.Catalog) -> None:
+    def __init__(
+        self, gateway: Gateway, call: Call, recorder: iam.CallRecorder, pipeline_catalog: catalog.Catalog
+    ) -> None:
         super().__init__(gateway.process, call, recorder)
-        assert call.principal is not None, "ApiCall refuses a call without a caller"
-        self.known = known
+        assert call.principal is not None, "ApiCall rejects a call without a caller"
+        self.catalog = pipeline_catalog
         self.gateway_url = gateway.url
         self.region = call.region or account.REGION
         self.actor = f"{call.principal.kind}:{call.principal.name}"
-        self.noted: dict[str, str] = {}
+        self.audit_details: dict[str, str] = {}
         """Values for the audit record, in addition to the call's parameters."""
 
     def is_recorded(self, member: str) -> bool:
@@ -68,55 +70,55 @@ class Request(iam.ApiCall):
     def arn(self, resource: str) -> str:
         """Returns the ARN of `resource` for an API response, with the caller's region.
 
-        For policy checks, use the function `catalog.arn_of` instead.
+        For policy checks, use the function `catalog.to_arn` instead.
         """
         return f"arn:aws:codepipeline:{self.region}:{account.ACCOUNT}:{resource}"
 
-    def tags_of(self, resource: str) -> Mapping[str, str]:
+    def get_tags(self, resource: str) -> Mapping[str, str]:
         """Returns the tags of `resource`, which is either a pipeline's name, `actiontype:KEY` or `webhook:NAME`."""
-        tags: Mapping[str, str] = self.known.all("tags").get(resource, {}).get("tags", {})
+        tags: Mapping[str, str] = self.catalog.all("tags").get(resource, {}).get("tags", {})
         return tags
 
-    async def allow_resource(self, resource: str, *parts: str, action: str = "") -> None:
+    async def authorize_resource(self, resource: str, *parts: str, action: str = "") -> None:
         """Checks that the caller may perform the IAM action `action` on `resource`, such as a pipeline.
 
         `parts` narrow the resource to one stage of the pipeline, or to one action in a stage.
         """
-        await self.allow(catalog.arn_of("/".join((resource, *parts))), action=action, tags=self.tags_of(resource))
+        await self.authorize(catalog.to_arn("/".join((resource, *parts))), action=action, tags=self.get_tags(resource))
 
-    async def pipeline(self, name: str, *parts: str) -> Declaration:
+    async def require_pipeline(self, name: str, *parts: str) -> Declaration:
         """Checks the caller's permission for the pipeline `name`, and returns the pipeline.
 
         `parts` can name a stage, or a stage and an action; the permission is then checked for that stage or action.
         Raises AwsError if the pipeline does not exist.
         """
-        await self.allow_resource(name, *parts)
-        if name not in self.known.declarations:
+        await self.authorize_resource(name, *parts)
+        if name not in self.catalog.declarations:
             text = _NO_PIPELINE.get(self.call.operation, NO_PIPELINE)
             raise AwsError("PipelineNotFoundException", text.format(name=name, account=account.ACCOUNT))
-        return self.known.declarations[name]
+        return self.catalog.declarations[name]
 
     async def commit(self, *changes: Change) -> None:
         """Records the call in the audit trail, then stores `changes`. So every change has a record."""
-        await self.record(noted=self.noted)
-        needed = [(kind, key, new) for kind, key, new in changes if new != self.known.all(kind).get(key)]
-        await catalog.write(self.process, *needed)
+        await self.record(details=self.audit_details)
+        effective_changes = [(kind, key, new) for kind, key, new in changes if new != self.catalog.all(kind).get(key)]
+        await catalog.write(self.process, *effective_changes)
 
     async def send(
         self, request: PipelineDefined | PipelineTriggered | PipelineSignalled | ActionReported
     ) -> client.History:
         """Records the API call in the audit trail, sends `request`, and waits for the reply.
 
-        The function `pipeline.advance` handles the request. Raises client.RefusedError.
+        The function `require_pipeline.advance` handles the request. Raises client.RejectedError.
         """
-        await self.record(noted=self.noted)
+        await self.record(details=self.audit_details)
         return await client.send(self.process, request)
 
 
-Operation = Callable[[Request], Awaitable[Result]]
+Operation = Callable[[CodePipelineRequest], Awaitable[Result]]
 
 
-def check_room(existing: Sized, limit: int, what: str) -> None:
-    """Raises AwsError if the number of `existing` resources has reached `limit`. `what` names them in the message."""
+def check_limit(existing: Sized, limit: int, label: str) -> None:
+    """Raises AwsError if the number of `existing` resources has reached `limit`. `label` names them in the message."""
     if len(existing) >= limit:
-        raise AwsError("LimitExceededException", f"There are {len(existing)} {what}, which is the limit; delete one")
+        raise AwsError("LimitExceededException", f"There are {len(existing)} {label}, which is the limit; delete one")

@@ -1,4 +1,4 @@
-"""Stores the secrets of pipelines and webhooks as private files in the data folder, to keep them out of topics."""
+"""Stores the secrets of pipelines and webhooks as private files in the data directory, to keep them out of topics."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ MASK = "****"
 
 def _path(process: Process, owner: str) -> Path:
     # Not in `pipeline/`, which compose.yaml shares with the builds' container.
-    return process.data_dir / credentials.FOLDER / "pipelines" / hashlib.sha256(owner.encode()).hexdigest()
+    return process.data_dir / credentials.DIRECTORY / "pipelines" / hashlib.sha256(owner.encode()).hexdigest()
 
 
 def read(process: Process, owner: str) -> dict[str, str]:
@@ -34,7 +34,7 @@ async def write(process: Process, owner: str, values: Mapping[str, str]) -> None
     """Replaces the secrets of `owner`, a pipeline or a webhook, by `values`. If `values` is empty, deletes them."""
     path = _path(process, owner)
     if values:
-        private_files.make_folder(path.parent)
+        private_files.make_directory(path.parent)
         await asyncio.to_thread(private_files.replace, path, json.dumps(values).encode())
     else:
         path.unlink(missing_ok=True)
@@ -42,11 +42,11 @@ async def write(process: Process, owner: str, values: Mapping[str, str]) -> None
 
 def _open_key(process: Process) -> bytes:
     path = _path(process, "").with_name("jobs.key")
-    private_files.make_folder(path.parent)
+    private_files.make_directory(path.parent)
     private_files.write_new(path, secrets.token_bytes(32))
     return path.read_bytes()
 
 
-async def derived(process: Process, *parts: str) -> str:
+async def derive(process: Process, *parts: str) -> str:
     """Returns the HMAC of `parts` as 64 hex digits. The secrets of a job are derived this way, not stored."""
     return hmac.digest(await process.resources.get(_open_key), "\0".join(parts).encode(), "sha256").hex()

@@ -21,13 +21,13 @@ from starlette.responses import JSONResponse, Response
 from sixfold.gateway import Gateway, Route
 from sixfold.gateway.aws.service import AwsError
 from sixfold.gateway.problems import Problem
-from sixfold.gateway.routes import BODY_S
+from sixfold.gateway.routes import BODY_TIMEOUT_S
 from sixfold.process import Process
 from sixfold_functions.catalog import Document
 from sixfold_functions.git import client as git
 from sixfold_functions.pipeline import catalog, client, model, triggers
 from sixfold_functions.pipeline.api import secret_files, tags
-from sixfold_functions.pipeline.api.request import Operation, Request, Result, check_room
+from sixfold_functions.pipeline.api.request import CodePipelineRequest, Operation, Result, check_limit
 
 WEBHOOKS_MAX = 300
 BODY_BYTES_MAX = 1 << 20
@@ -36,35 +36,35 @@ _STEP = re.compile(r"""\.([\w-]+)|\['([^']*)'\]|\["([^"]*)"\]|\[(-?[0-9]{1,9})\]
 """One step of a JSONPath: a name in three spellings, an index, or all members."""
 _JSON_PATH = re.compile(rf"\$(?:{_STEP.pattern})*")
 _SECRET, _RANGE = "SecretToken", "AllowedIPRange"
-_NEEDED = {"GITHUB_HMAC": [_SECRET], "IP": [_RANGE], "UNAUTHENTICATED": []}
+_REQUIRED_SETTINGS = {"GITHUB_HMAC": [_SECRET], "IP": [_RANGE], "UNAUTHENTICATED": []}
 _SIGNATURES = {"sha256": "x-hub-signature-256", "sha1": "x-hub-signature"}
 
 
 # Operations.
 
 
-def _item(request: Request, entry: Document, history: client.History) -> Document:
+def _format_webhook(request: CodePipelineRequest, entry: Document, history: client.History) -> Document:
     definition = entry["definition"]
     resource = f"webhook:{definition['name']}"
-    started = (each.started_at_ms / 1000 for each in history.mentioning(f'"actor":"{resource}"'))
+    start_times_s = (execution.started_at_ms / 1000 for execution in history.search(f'"actor":"{resource}"'))
     return {
         "definition": definition,
         "url": request.gateway_url + _PATH.format(id=entry["id"]),
         "arn": request.arn(resource),
-        "tags": tags.listed(request.tags_of(resource)),
-        "lastTriggered": max(started, default=None),
+        "tags": tags.format_tags(request.get_tags(resource)),
+        "lastTriggered": max(start_times_s, default=None),
     }
 
 
 def _check(definition: Document) -> None:
-    for each in definition["filters"]:
-        if not _JSON_PATH.fullmatch(each["jsonPath"]):
-            problem = f"Request contains invalid filter pattern: {each['jsonPath']}"
+    for rule in definition["filters"]:
+        if not _JSON_PATH.fullmatch(rule["jsonPath"]):
+            problem = f"Request contains invalid filter pattern: {rule['jsonPath']}"
             raise AwsError("InvalidWebhookFilterPatternException", problem)
     kind, settings = definition["authentication"], definition["authenticationConfiguration"]
     try:
-        if list(settings) != _NEEDED[kind]:
-            raise ValueError(f"expected {_NEEDED[kind]}, found {list(settings)}")
+        if list(settings) != _REQUIRED_SETTINGS[kind]:
+            raise ValueError(f"expected {_REQUIRED_SETTINGS[kind]}, found {list(settings)}")
         if kind == "IP":
             ipaddress.ip_network(settings[_RANGE], strict=False)
     except ValueError as error:
@@ -72,58 +72,60 @@ def _check(definition: Document) -> None:
         raise AwsError("InvalidWebhookAuthenticationParametersException", problem) from error
 
 
-async def _put(request: Request) -> Result:
-    definition = dict(request.given["webhook"])
+async def _put(request: CodePipelineRequest) -> Result:
+    definition = dict(request.parameters["webhook"])
     name, resource = definition["name"], f"webhook:{definition['name']}"
-    request.noted.update(name=name, targetPipeline=definition["targetPipeline"])
-    await request.allow_resource(resource)
-    await request.allow_resource(definition["targetPipeline"])  # the webhook lets its owner start it
-    before = request.known.all("webhook").get(name)
-    tagged = await tags.of_creation(request, resource, f"webhook {name}", request.tags_of(resource) if before else {})
+    request.audit_details.update(name=name, targetPipeline=definition["targetPipeline"])
+    await request.authorize_resource(resource)
+    await request.authorize_resource(definition["targetPipeline"])  # the webhook lets its owner start it
+    previous = request.catalog.all("webhook").get(name)
+    tags_change = await tags.plan_for_creation(
+        request, resource, f"webhook {name}", request.get_tags(resource) if previous else {}
+    )
     _check(definition)
-    if before is None:
-        check_room(request.known.all("webhook"), WEBHOOKS_MAX, "webhooks")
+    if previous is None:
+        check_limit(request.catalog.all("webhook"), WEBHOOKS_MAX, "webhooks")
     secret = definition["authenticationConfiguration"].get(_SECRET)
-    if secret == secret_files.MASK and not (before and secret_files.read(request.process, resource)):
+    if secret == secret_files.MASK and not (previous and secret_files.read(request.process, resource)):
         problem = f"The webhook has no stored {_SECRET} that {secret} could stand for; give one"
         raise AwsError("InvalidWebhookAuthenticationParametersException", problem)
-    await request.record(noted=request.noted)
+    await request.record(details=request.audit_details)
     if secret != secret_files.MASK:
         await secret_files.write(request.process, resource, {_SECRET: secret} if secret else {})
     if secret:
         definition["authenticationConfiguration"] = {_SECRET: secret_files.MASK}
-    entry = {"definition": definition, "id": before["id"] if before else secrets.token_hex(16)}
-    await request.commit(tagged, ("webhook", name, entry))
-    return {"webhook": _item(request, entry, await client.history(request.process))}
+    entry = {"definition": definition, "id": previous["id"] if previous else secrets.token_hex(16)}
+    await request.commit(tags_change, ("webhook", name, entry))
+    return {"webhook": _format_webhook(request, entry, await client.history(request.process))}
 
 
-async def _list(request: Request) -> Result:
-    await request.allow("*")
-    size, history = request.given.get("MaxResults", 100), await client.history(request.process)
-    page = request.page("webhooks", request.known.all("webhook").items(), size=size, cursor="NextToken")
-    return {**page, "webhooks": [_item(request, each, history) for each in page["webhooks"]]}
+async def _list(request: CodePipelineRequest) -> Result:
+    await request.authorize("*")
+    size, history = request.parameters.get("MaxResults", 100), await client.history(request.process)
+    page = request.page("webhooks", request.catalog.all("webhook").items(), size=size, cursor="NextToken")
+    return {**page, "webhooks": [_format_webhook(request, webhook, history) for webhook in page["webhooks"]]}
 
 
-async def _delete(request: Request) -> Result:
-    name = request.given["name"]
-    await request.allow_resource(f"webhook:{name}")
+async def _delete(request: CodePipelineRequest) -> Result:
+    name = request.parameters["name"]
+    await request.authorize_resource(f"webhook:{name}")
     await request.commit(("webhook", name, None), ("tags", f"webhook:{name}", None))
     await secret_files.write(request.process, f"webhook:{name}", {})
     return {}
 
 
-async def _deregister(request: Request) -> Result:
-    name = request.given.get("webhookName", "")
-    await request.allow_resource(f"webhook:{name}")
-    if name not in request.known.all("webhook"):
+async def _deregister(request: CodePipelineRequest) -> Result:
+    name = request.parameters.get("webhookName", "")
+    await request.authorize_resource(f"webhook:{name}")
+    if name not in request.catalog.all("webhook"):
         raise AwsError("WebhookNotFoundException")
-    if (kind := request.known.all("webhook")[name]["definition"]["authentication"]) != "GITHUB_HMAC":
+    if (kind := request.catalog.all("webhook")[name]["definition"]["authentication"]) != "GITHUB_HMAC":
         problem = f"Webhook {name} must be configured with GITHUB_HMAC authentication type. Type is {kind}."
         raise AwsError("ValidationException", problem)
     return {}
 
 
-async def _register(request: Request) -> Result:
+async def _register(request: CodePipelineRequest) -> Result:
     await _deregister(request)
     raise AwsError(
         "ValidationException",
@@ -153,48 +155,53 @@ def routes(gateway: Gateway) -> Sequence[Route]:
 
 
 async def _receive(process: Process, request: requests.Request) -> Response:
-    known, given = await catalog.read(process), request.path_params["id"].encode()
+    pipeline_catalog, webhook_id = await catalog.read(process), request.path_params["id"].encode()
     entry = next(
-        (each for each in known.all("webhook").values() if hmac.compare_digest(each["id"].encode(), given)), None
+        (
+            webhook
+            for webhook in pipeline_catalog.all("webhook").values()
+            if hmac.compare_digest(webhook["id"].encode(), webhook_id)
+        ),
+        None,
     )
     if entry is None:
         raise Problem(404, "there is no webhook with this URL; ListWebhooks shows the URLs")
     definition = entry["definition"]
     try:
-        body = await asyncio.wait_for(request.body(), BODY_S)
+        body = await asyncio.wait_for(request.body(), BODY_TIMEOUT_S)
     except (TimeoutError, requests.ClientDisconnect):
-        raise Problem(408, f"the request's body did not arrive within {BODY_S:g} s") from None
-    delivery = _delivery(process, definition, request, body)
+        raise Problem(408, f"the request's body did not arrive within {BODY_TIMEOUT_S:g} s") from None
+    delivery = _authenticate_delivery(process, definition, request, body)
     try:
         payload = json.loads(body)
     except (ValueError, RecursionError):
         raise Problem(400, "expected a body in JSON; set the webhook's content type to application/json") from None
     name, target = definition["targetPipeline"], definition["targetAction"]
-    stages = known.declarations[name].stages[:1] if name in known.declarations else []
-    action = next((each for stage in stages for each in stage.actions if each.name == target), None)
+    stages = pipeline_catalog.declarations[name].stages[:1] if name in pipeline_catalog.declarations else []
+    action = next((action for stage in stages for action in stage.actions if action.name == target), None)
     if action is None:
         raise Problem(
             409, f"there is no pipeline {name} with a source action {target}; create it, or change the webhook"
         )
-    for each in definition["filters"]:
-        if not _matches(each, payload, action.configuration):
-            return JSONResponse({"ignored": f"the filter for {each['jsonPath']} does not match"})
+    for rule in definition["filters"]:
+        if not _matches(rule, payload, action.configuration):
+            return JSONResponse({"ignored": f"the filter for {rule['jsonPath']} does not match"})
     # A pipeline that is created again must not get the ids, and so the stored build results, of the deleted one.
-    execution = model.derived_id(entry["id"], name, known.all("pipeline")[name]["created"], delivery)
+    execution = model.derive_id(entry["id"], name, pipeline_catalog.all("pipeline")[name]["created"], delivery)
     actor = f"webhook:{definition['name']}"
     try:
-        started = await triggers.start(
-            process, name, execution=execution, actor=actor, trigger="Webhook", detail=catalog.arn_of(actor)
+        trigger = await triggers.start(
+            process, name, execution=execution, actor=actor, trigger="Webhook", detail=catalog.to_arn(actor)
         )
-        await client.send(process, started)
+        await client.send(process, trigger)
     except git.GitError as error:
         raise Problem(409, str(error)) from error
-    except client.NotAnsweredError as error:
+    except client.ReplyTimeoutError as error:
         raise Problem(503, str(error)) from error
     return JSONResponse({"pipelineExecutionId": execution})
 
 
-def _delivery(process: Process, definition: Document, request: requests.Request, body: bytes) -> str:
+def _authenticate_delivery(process: Process, definition: Document, request: requests.Request, body: bytes) -> str:
     """Authenticates the sender of a webhook request, and returns an id for this delivery.
 
     A repeated delivery gets the same id if it is signed or has GitHub's delivery header. Raises Problem (HTTP 403) if
@@ -211,12 +218,12 @@ def _delivery(process: Process, definition: Document, request: requests.Request,
         return hashlib.sha256(body).hexdigest()  # the signature covers no header
     if definition["authentication"] == "IP":
         allowed = ipaddress.ip_network(definition["authenticationConfiguration"][_RANGE], strict=False)
-        if not _is_in(request.client.host if request.client else "", allowed):
+        if not _is_in_network(request.client.host if request.client else "", allowed):
             raise Problem(403, f"the sender's address is not in the webhook's {_RANGE}")
     return request.headers.get("x-github-delivery") or str(uuid.uuid4())
 
 
-def _is_in(sender: str, allowed: ipaddress.IPv4Network | ipaddress.IPv6Network) -> bool:
+def _is_in_network(sender: str, allowed: ipaddress.IPv4Network | ipaddress.IPv6Network) -> bool:
     try:
         address = ipaddress.ip_address(sender)
     except ValueError:
@@ -231,14 +238,14 @@ def _matches(rule: Document, payload: object, configuration: Mapping[str, str]) 
     """
     values = [payload]
     for step in _STEP.finditer(rule["jsonPath"]):
-        values = [found for each in values for found in _selected(each, step)]
+        values = [child for parent in values for child in _select(parent, step)]
     if "matchEquals" not in rule:
         return bool(values)
-    wanted = re.sub(r"\{(\w+)\}", lambda found: configuration.get(found[1], found[0]), rule["matchEquals"])
-    return any(wanted == (each if isinstance(each, str) else json.dumps(each)) for each in values)
+    expected = re.sub(r"\{(\w+)\}", lambda match: configuration.get(match[1], match[0]), rule["matchEquals"])
+    return any(expected == (value if isinstance(value, str) else json.dumps(value)) for value in values)
 
 
-def _selected(value: object, step: re.Match[str]) -> list[object]:
+def _select(value: object, step: re.Match[str]) -> list[object]:
     name, index = step[step.lastindex or 0], step[4]
     if isinstance(value, dict) and index is None:
         return list(value.values()) if step.lastindex is None else [value[name]] if name in value else []

@@ -17,7 +17,7 @@ from sixfold.files import archive, content_store
 from sixfold.process import Process
 from sixfold_events.types.pipeline import Artifact
 from sixfold_functions.git.client import GitError, GitRepositories, MayRead
-from sixfold_functions.pipeline.build import folders
+from sixfold_functions.pipeline.build import directories
 from sixfold_functions.policy.wildcards import path_like
 
 BYTES_MAX = 1 << 30
@@ -33,7 +33,7 @@ class ArtifactError(errors.SixfoldError):
 
 @dataclass(frozen=True, kw_only=True)
 class Selection:
-    """Glob patterns that select files of a build. `*` and `?` do not match `/`; `**` matches any number of folders."""
+    """Glob patterns that select files of a build. `*` and `?` do not match `/`; `**` matches any number of directories."""
 
     files: tuple[str, ...]
     base_directory: str = "."
@@ -42,47 +42,51 @@ class Selection:
     discard_paths: bool = False
 
 
-def selected(work: Path, selection: Selection, check: Check) -> Iterator[tuple[str, Path]]:
+def select_files(work: Path, selection: Selection, check: Check) -> Iterator[tuple[str, Path]]:
     """Yields (name in the artifact, path) for each file or link that `selection` matches.
 
-    `work` is the build's working copy. Nothing outside its parent folder is selected. Raises ArtifactError or
+    `work` is the build's working copy. Nothing outside its parent directory is selected. Raises ArtifactError or
     PackError.
     """
-    tops = _folders(work, selection.base_directory, check)
+    tops = _match_directories(work, selection.base_directory, check)
     if not tops:
         raise ArtifactError(
-            f"the working copy has no folder {selection.base_directory!r} after the build; check the base directory"
+            f"the working copy has no directory {selection.base_directory!r} after the build; check the base directory"
         )
     included, excluded = (
-        [posixpath.normpath(each) for each in patterns] for patterns in (selection.files, selection.exclude_paths)
+        [posixpath.normpath(pattern) for pattern in patterns] for patterns in (selection.files, selection.exclude_paths)
     )
 
-    def chosen(path: str) -> bool:
-        return any(path_like(path, each) for each in included) and not any(path_like(path, each) for each in excluded)
+    def is_selected(path: str) -> bool:
+        return any(path_like(path, pattern) for pattern in included) and not any(
+            path_like(path, pattern) for pattern in excluded
+        )
 
     for top in tops:
-        for path in archive.files_in(top, chosen, check):
+        for path in archive.iter_files(top, is_selected, check):
             yield posixpath.basename(path) if selection.discard_paths else path, top / path
 
 
-def _folders(work: Path, pattern: str, check: Check) -> list[Path]:
-    found = [work]
+def _match_directories(work: Path, pattern: str, check: Check) -> list[Path]:
+    matches = [work]
     for part in pattern.split("/"):
         check()
         if "*" in part or "?" in part:
-            found = [each for folder in found for each in sorted(folder.iterdir()) if path_like(each.name, part)]
+            matches = [
+                path for directory in matches for path in sorted(directory.iterdir()) if path_like(path.name, part)
+            ]
         else:
-            found = [folder / part for folder in found]
-        inside = (folders.within(work.parent, each) for each in found)
-        found = list(dict.fromkeys(each for each in inside if each and each.is_dir()))
-    return found
+            matches = [directory / part for directory in matches]
+        inside = (directories.resolve_within(work.parent, path) for path in matches)
+        matches = list(dict.fromkeys(path for path in inside if path and path.is_dir()))
+    return matches
 
 
 def pack(work: Path, selection: Selection, target: Path, check: Check = lambda: None) -> int:
     """Packs the selected files into the archive `target`. Returns their number. Raises ArtifactError."""
     try:
         count = archive.pack_named(
-            selected(work, selection, check), target, bytes_max=BYTES_MAX, files_max=FILES_MAX, check=check
+            select_files(work, selection, check), target, bytes_max=BYTES_MAX, files_max=FILES_MAX, check=check
         )
     except (archive.PackError, OSError, RecursionError) as error:
         raise ArtifactError(f"{error}; select the files to pack with `files`") from error
@@ -97,19 +101,19 @@ def pack(work: Path, selection: Selection, target: Path, check: Check = lambda: 
 async def unpack(
     process: Process, artifact: Artifact, target: Path, *, shared: bool = False, submodules: MayRead | None = None
 ) -> list[str]:
-    """Creates the folder `target` with the files of an artifact. Raises ArtifactError.
+    """Creates the directory `target` with the files of an artifact. Raises ArtifactError.
 
-    If the artifact is a git commit, the folder is a working copy, and the result lists the submodules that stay empty.
+    If the artifact is a git commit, the directory is a working copy, and the result lists the submodules that stay empty.
     The method `GitRepositories.checkout` explains the options `shared` and `submodules`.
     """
-    with _translated():
+    with _translate_errors():
         if artifact.format == "git":
             return await GitRepositories(process.data_dir.resolve()).checkout(
                 artifact.repository, artifact.revision, target, shared=shared, submodules=submodules
             )
-        async with _scratch(process) as scratch:
+        async with _scratch_directory(process) as scratch:
             await _save(process, artifact, scratch / "archive")
-            await folders.in_thread(archive.unpack, scratch / "archive", target)
+            await directories.run_in_thread(archive.unpack, scratch / "archive", target)
         return []
 
 
@@ -120,19 +124,19 @@ async def as_archive(process: Process, artifact: Artifact, format: str) -> Artif
     """
     if artifact.format == format:
         return artifact
-    with _translated():
-        async with _scratch(process) as scratch:
+    with _translate_errors():
+        async with _scratch_directory(process) as scratch:
             source, converted = scratch / "source", scratch / "converted"
             if artifact.format == "git":
                 await unpack(process, artifact, scratch / "work", shared=True)
-                await folders.in_thread(pack, scratch / "work", Selection(files=("**/*",)), source)
+                await directories.run_in_thread(pack, scratch / "work", Selection(files=("**/*",)), source)
             else:
                 await _save(process, artifact, source)
             if (artifact.format, format) == ("git", "tar.gz"):
                 converted = source
             else:
                 convert = {"zip": archive.convert_to_zip, "tar.gz": archive.convert}[format]
-                await folders.in_thread(convert, source, converted)
+                await directories.run_in_thread(convert, source, converted)
             return replace(artifact, format=format, digest=await process.objects.put(converted))
 
 
@@ -143,7 +147,7 @@ async def _save(process: Process, artifact: Artifact, target: Path) -> None:
 
 
 @contextlib.contextmanager
-def _translated() -> Iterator[None]:
+def _translate_errors() -> Iterator[None]:
     try:
         yield
     except (GitError, archive.ArchiveError, content_store.ObjectError, OSError) as error:
@@ -151,11 +155,11 @@ def _translated() -> Iterator[None]:
 
 
 @contextlib.asynccontextmanager
-async def _scratch(process: Process) -> AsyncIterator[Path]:
-    parent = folders.scratch(process.data_dir)
+async def _scratch_directory(process: Process) -> AsyncIterator[Path]:
+    parent = directories.scratch_directory(process.data_dir)
     parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    folder = Path(tempfile.mkdtemp(dir=parent))
+    directory = Path(tempfile.mkdtemp(dir=parent))
     try:
-        yield folder
+        yield directory
     finally:
-        await asyncio.to_thread(folders.remove, folder)
+        await asyncio.to_thread(directories.remove, directory)

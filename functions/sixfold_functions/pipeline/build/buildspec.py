@@ -22,7 +22,7 @@ from sixfold_functions.pipeline.build.artifacts import Selection
 from sixfold_functions.pipeline.model import VALUE_PREFIX, Action, BuildOptions, is_inline_buildspec
 
 FILE = "buildspec.yml"
-_PASSED = re.compile(rf"\$\{{({VALUE_PREFIX}\d+)\}}")
+_VALUE_REFERENCE = re.compile(rf"\$\{{({VALUE_PREFIX}\d+)\}}")
 """What a `#{…}` has become in an inline buildspec. No shell expands it in `env.variables`."""
 PHASES = ("install", "pre_build", "build", "post_build")
 RANGES = {"timeout_s": (1, 36 * 3600), "memory_mb": (16, 64 * 1024), "disk_mb": (1, 256 * 1024)}
@@ -45,11 +45,11 @@ _IMAGE = re.compile(r"[a-z0-9][\w.-]*(:\d+)?(/[a-z0-9][\w.-]*)*(:\w[\w.-]*)?(@sh
 _TRANSPORT = re.compile(
     r"(atomic|containers-storage|dir|docker-archive|docker-daemon|oci(-archive)?|ostree|sif|tarball):"
 )
-"""Prefixes that make podman load an image from this machine (its "transports"). They are refused."""
+"""Prefixes that make podman load an image from this machine (its "transports"). They are rejected."""
 _RETRY = re.compile(r"RETRY(?:-([0-9]{1,2}|100))?")
 _RETRIES = 3
 _NO_STORE = "Sixfold has no such store; commit a file from `aws kms encrypt`, and decrypt it with the build's role"
-_REFUSED = {
+_REJECTED = {
     "run-as": "a build has one user; remove it",
     "parameter-store": _NO_STORE,
     "secrets-manager": _NO_STORE,
@@ -106,36 +106,41 @@ def parse(text: bytes, file: str = FILE) -> Buildspec:
     """Reads a buildspec. Raises yaml_document.DocumentError, with file and line."""
     notes: list[str] = []
     document = yaml_document.read(text, file)
-    known = ("version", "env", "environment_variables", "phases", "reports", "artifacts", "cache", "proxy", "batch")
-    top = _fields(document, known, notes, required=("version", "phases"))
+    top_keys = ("version", "env", "environment_variables", "phases", "reports", "artifacts", "cache", "proxy", "batch")
+    top = _parse_fields(document, top_keys, notes, required=("version", "phases"))
     version = top["version"].one_of(("0.2", "0.1"))
-    known_of_env = ("shell", "variables", "exported-variables", "git-credential-helper")
-    env = _fields(top.get("env"), known_of_env, notes)
+    env_keys = ("shell", "variables", "exported-variables", "git-credential-helper")
+    env = _parse_fields(top.get("env"), env_keys, notes)
     if _is_yes(env.get("git-credential-helper")):
         raise env["git-credential-helper"].error(
             "not supported; configure `aws codecommit credential-helper` in a command"
         )
-    declared = env.get("variables") or _fields(top.get("environment_variables"), ("plaintext",), notes).get("plaintext")
-    phases = _fields(top["phases"], PHASES, notes)
-    paths = _fields(top.get("cache"), ("paths",), notes).get("paths")
+    variables = env.get("variables") or _parse_fields(top.get("environment_variables"), ("plaintext",), notes).get(
+        "plaintext"
+    )
+    phases = _parse_fields(top["phases"], PHASES, notes)
+    paths = _parse_fields(top.get("cache"), ("paths",), notes).get("paths")
     return Buildspec(
-        phases=tuple(_phase(name, phases[name], notes) for name in PHASES if name in phases),
+        phases=tuple(_parse_phase(name, phases[name], notes) for name in PHASES if name in phases),
         shell="/bin/bash" if "shell" in env and env["shell"].one_of(("bash", "/bin/sh")) == "bash" else "/bin/sh",
         one_shell=version != "0.1",
         variables={
-            _checked(each, _variable, name): _scalar(each)
-            for name, each in (declared.entries() if declared else {}).items()
+            _validate(child, _validate_variable_name, name): _parse_scalar(child)
+            for name, child in (variables.entries() if variables else {}).items()
         },
-        exported=tuple(_checked(each, _exported, each.text()) for each in _items(env.get("exported-variables"))),
-        artifacts=_artifacts(top["artifacts"]) if "artifacts" in top else {},
-        reports=tuple(map(_report, top["reports"].entries().values())) if "reports" in top else (),
-        cache=tuple(_checked(each, cache_path, each.text()) for each in _items(paths)),
+        exported=tuple(
+            _validate(element, _validate_exported_name, element.text())
+            for element in _parse_list(env.get("exported-variables"))
+        ),
+        artifacts=_parse_artifacts(top["artifacts"]) if "artifacts" in top else {},
+        reports=tuple(map(_parse_report, top["reports"].entries().values())) if "reports" in top else (),
+        cache=tuple(_validate(element, cache_path, element.text()) for element in _parse_list(paths)),
         notes=tuple(notes),
     )
 
 
-def _fields(
-    value: Value | None, known: tuple[str, ...], notes: list[str], required: tuple[str, ...] = ()
+def _parse_fields(
+    value: Value | None, allowed_keys: tuple[str, ...], notes: list[str], required: tuple[str, ...] = ()
 ) -> dict[str, Value]:
     """Returns the entries of a YAML mapping in a buildspec, without optional ones that are empty.
 
@@ -143,16 +148,20 @@ def _fields(
     """
     if value is None:
         return {}
-    for key, each in value.entries().items():
-        if key in _REFUSED:
-            raise each.error(f"not supported: {_REFUSED[key]}")
-        if key in _IGNORED and key in known:
-            notes.append(str(each.error(f"has no effect: {_IGNORED[key]}")))
-    return {key: each for key, each in value.fields(known, required).items() if key in required or not each.empty}
+    for key, child in value.entries().items():
+        if key in _REJECTED:
+            raise child.error(f"not supported: {_REJECTED[key]}")
+        if key in _IGNORED and key in allowed_keys:
+            notes.append(str(child.error(f"has no effect: {_IGNORED[key]}")))
+    return {
+        key: child
+        for key, child in value.fields(allowed_keys, required).items()
+        if key in required or not child.is_empty
+    }
 
 
-def _phase(name: str, value: Value, notes: list[str]) -> Phase:
-    fields = _fields(value, ("commands", "finally", "on-failure", "runtime-versions"), notes)
+def _parse_phase(name: str, value: Value, notes: list[str]) -> Phase:
+    fields = _parse_fields(value, ("commands", "finally", "on-failure", "runtime-versions"), notes)
     policy = fields["on-failure"].text() if "on-failure" in fields else ""
     retry = _RETRY.fullmatch(policy)
     if not retry and policy not in ("", "ABORT", "CONTINUE"):
@@ -160,7 +169,7 @@ def _phase(name: str, value: Value, notes: list[str]) -> Phase:
             f"expected ABORT, CONTINUE, RETRY or RETRY-0 to RETRY-100, found {policy!r}; patterns are not supported"
         )
     commands, final = (
-        tuple(map(_command, fields[key].items())) if key in fields else () for key in ("commands", "finally")
+        tuple(map(_parse_command, fields[key].items())) if key in fields else () for key in ("commands", "finally")
     )
     return Phase(
         name=name,
@@ -171,61 +180,63 @@ def _phase(name: str, value: Value, notes: list[str]) -> Phase:
     )
 
 
-def _command(value: Value) -> str:
+def _parse_command(value: Value) -> str:
     if isinstance(value.node, yaml.MappingNode):
         raise value.error("expected a command, found keys and values; put a command that contains `: ` in quotes")
     return value.text()
 
 
-def _artifacts(value: Value) -> dict[str, Selection]:
+def _parse_artifacts(value: Value) -> dict[str, Selection]:
     unused = ("name", "s3-prefix", "enable-symlinks", "type")  # a pipeline names and stores its artifacts itself
     keys = ("files", "base-directory", "discard-paths", "exclude-paths", *unused)
     fields = value.fields((*keys, "secondary-artifacts"))
     secondary = fields["secondary-artifacts"].entries() if "secondary-artifacts" in fields else {}
-    found = {name: _selection(each.fields(keys, ("files",))) for name, each in secondary.items()}
-    if "files" in fields or not found:
-        found[""] = _selection(value.fields((*keys, "secondary-artifacts"), ("files",)))
-    return found
+    selections = {name: _parse_selection(child.fields(keys, ("files",))) for name, child in secondary.items()}
+    if "files" in fields or not selections:
+        selections[""] = _parse_selection(value.fields((*keys, "secondary-artifacts"), ("files",)))
+    return selections
 
 
-def _report(value: Value) -> Selection:
+def _parse_report(value: Value) -> Selection:
     fields = value.fields(("files", "base-directory", "discard-paths", "file-format"), ("files",))
-    if "file-format" in fields and (found := fields["file-format"].text()).upper() != "JUNITXML":
-        raise fields["file-format"].error(f"expected JUNITXML, found {found!r}; pass other reports on as artifacts")
-    return _selection(fields)
+    if "file-format" in fields and (file_format := fields["file-format"].text()).upper() != "JUNITXML":
+        raise fields["file-format"].error(
+            f"expected JUNITXML, found {file_format!r}; pass other reports on as artifacts"
+        )
+    return _parse_selection(fields)
 
 
-def _selection(fields: dict[str, Value]) -> Selection:
+def _parse_selection(fields: dict[str, Value]) -> Selection:
     return Selection(
-        files=tuple(each.text() for each in _items(fields["files"], 1000)),
+        files=tuple(element.text() for element in _parse_list(fields["files"], 1000)),
         base_directory=fields["base-directory"].text() if "base-directory" in fields else ".",
-        exclude_paths=tuple(each.text() for each in _items(fields.get("exclude-paths"), 1000)),
+        exclude_paths=tuple(element.text() for element in _parse_list(fields.get("exclude-paths"), 1000)),
         discard_paths=_is_yes(fields.get("discard-paths")),
     )
 
 
-def _items(value: Value | None, count_max: int = LIST_MAX) -> list[Value]:
+def _parse_list(value: Value | None, count_max: int = LIST_MAX) -> list[Value]:
     """Returns the elements of a list. A single text counts as a list of one."""
     if value is None:
         return []
-    found = [value] if isinstance(value.node, yaml.ScalarNode) else value.items()
-    if len(found) > count_max:
-        raise value.error(f"expected at most {count_max} entries, found {len(found)}")
-    return found
+    elements = [value] if isinstance(value.node, yaml.ScalarNode) else value.items()
+    if len(elements) > count_max:
+        raise value.error(f"expected at most {count_max} entries, found {len(elements)}")
+    return elements
 
 
-def _scalar(value: Value) -> str:
+def _parse_scalar(value: Value) -> str:
     return str(value.node.value) if isinstance(value.node, yaml.ScalarNode) else value.text()
 
 
 def _is_yes(value: Value | None) -> bool:
-    choices = [spelled for each in ("yes", "no", "true", "false") for spelled in (each, each.title(), each.upper())]
+    choices = [spelling for word in ("yes", "no", "true", "false") for spelling in (word, word.title(), word.upper())]
     if value is not None and value.text() not in choices:
         raise value.error(f"expected yes or no, found {value.text()!r}")
     return value is not None and value.text().lower() in ("yes", "true")
 
 
-def _checked(value: Value, check: Callable[[str], str], text: str) -> str:
+def _validate(value: Value, check: Callable[[str], str], text: str) -> str:
     try:
         return check(text)
     except ConfigurationError as error:
@@ -238,42 +249,42 @@ def _checked(value: Value, check: Callable[[str], str], text: str) -> str:
 def cache_path(pattern: str) -> str:
     """Converts a buildspec's cache pattern to a path that starts with `work/` or `home/`. Raises ConfigurationError.
 
-    Accepts CodeBuild's conventions: `/root` is the home folder, and `FOLDER/**/*` means the whole folder.
+    Accepts CodeBuild's conventions: `/root` is the home directory, and `DIRECTORY/**/*` means the whole directory.
     """
     path = re.sub(r"(/\*\*?)+/?$", "", pattern[:1000])
     home = re.match(r"(~|/root|\$HOME|\$\{HOME\})/", path)
     path = posixpath.normpath(path[home.end() :] if home else path)
     if path.partition("/")[0] in ("", ".", "..", ".git") or re.search(r"[*?$\0]", path):
         raise ConfigurationError(
-            f"cannot cache {pattern[:200]!r}; expected one file or folder in the working copy or below `~/`"
+            f"cannot cache {pattern[:200]!r}; expected one file or directory in the working copy or below `~/`"
         )
     return f"{'home' if home else 'work'}/{path}"
 
 
-def _variable(name: str) -> str:
+def _validate_variable_name(name: str) -> str:
     if not _VARIABLE.fullmatch(name):
         raise ConfigurationError(f"expected a variable's name of letters, digits and `_`, found {name[:200]!r}")
     return name
 
 
-def _exported(name: str) -> str:
+def _validate_exported_name(name: str) -> str:
     if name.startswith("AWS_"):
-        raise ConfigurationError(f"cannot export {name[:200]}: names that begin with AWS_ are reserved; rename it")
-    return _variable(name)
+        raise ConfigurationError(f"cannot export {name[:200]}: names that start with AWS_ are reserved; rename it")
+    return _validate_variable_name(name)
 
 
 # The action.
 
 
-def options_of(action: Action) -> BuildOptions:
+def parse_options(action: Action) -> BuildOptions:
     """Returns the validated build options of an action. Raises ConfigurationError.
 
     They come from `action.build` if it is set, otherwise from `action.configuration`.
     """
-    options = action.build or _configured(action)
-    for name, (least, most) in RANGES.items():
-        if not least <= getattr(options, name) <= most:
-            raise ConfigurationError(f"expected {name} from {least} to {most}, found {getattr(options, name)}")
+    options = action.build or _parse_configuration(action)
+    for name, (minimum, maximum) in RANGES.items():
+        if not minimum <= getattr(options, name) <= maximum:
+            raise ConfigurationError(f"expected {name} from {minimum} to {maximum}, found {getattr(options, name)}")
     image = options.image
     if image and (len(image) > 300 or not _IMAGE.fullmatch(image) or _TRANSPORT.match(image)):
         raise ConfigurationError(f"expected an image as [REGISTRY/]NAME[:TAG][@DIGEST], found {image[:300]!r}")
@@ -282,48 +293,56 @@ def options_of(action: Action) -> BuildOptions:
     for path in options.cache:
         cache_path(path)
     for name in action.output_variables:
-        _exported(name)
+        _validate_exported_name(name)
     if action.configuration.get("BatchEnabled", "").lower() == "true":
         raise ConfigurationError("BatchEnabled is not supported; declare one action for each build")
     return options
 
 
-def _configured(action: Action) -> BuildOptions:
+def _parse_configuration(action: Action) -> BuildOptions:
     values: dict[str, Any] = {"timeout_s": action.timeout_in_minutes * 60} if action.timeout_in_minutes else {}
     for key, name in CONFIGURATION.items():
         if text := action.configuration.get(key):
             kind = type(getattr(BuildOptions(), name))
             try:
-                listed = [each.strip() for each in text.split(",")]
-                values[name] = listed if kind is list else msgspec.convert(text, kind, strict=False)
+                parts = [part.strip() for part in text.split(",")]
+                values[name] = parts if kind is list else msgspec.convert(text, kind, strict=False)
             except msgspec.ValidationError:
                 expected = "true or false" if kind is bool else "a whole number"
                 raise ConfigurationError(f"configuration {key}: expected {expected}, found {text[:100]!r}") from None
     return BuildOptions(**values)
 
 
-class _Configured(msgspec.Struct):
+class _ConfiguredVariable(msgspec.Struct):
     name: str
     value: str
     type: str = "PLAINTEXT"
 
 
-def variables_of(action: Action) -> dict[str, str]:
+def parse_variables(action: Action) -> dict[str, str]:
     """Returns the environment variables that an action declares. Raises ConfigurationError."""
     try:
-        listed = msgspec.json.decode(action.configuration.get("EnvironmentVariables") or "[]", type=list[_Configured])
+        configured_variables = msgspec.json.decode(
+            action.configuration.get("EnvironmentVariables") or "[]", type=list[_ConfiguredVariable]
+        )
     except msgspec.DecodeError as error:
         expected = '[{"name": "A", "value": "1"}]'
         raise ConfigurationError(f"configuration EnvironmentVariables: expected {expected}; {error}") from None
-    for each in listed:
-        if each.type != "PLAINTEXT":
-            raise ConfigurationError(f"the variable {each.name[:200]} has the type {each.type[:40]}: {_NO_STORE}")
+    for variable in configured_variables:
+        if variable.type != "PLAINTEXT":
+            raise ConfigurationError(
+                f"the variable {variable.name[:200]} has the type {variable.type[:40]}: {_NO_STORE}"
+            )
     # A pipeline's variables may have names that a shell does not accept. They are used as `#{variables.NAME}` only.
-    found = {each.name: each.value for each in action.environment_variables if _VARIABLE.fullmatch(each.name)}
-    return found | {_variable(each.name): each.value for each in listed}
+    declared_variables = {
+        variable.name: variable.value for variable in action.environment_variables if _VARIABLE.fullmatch(variable.name)
+    }
+    return declared_variables | {
+        _validate_variable_name(variable.name): variable.value for variable in configured_variables
+    }
 
 
-def of_action(action: Action, options: BuildOptions, read: Callable[[str], bytes]) -> Buildspec:
+def load_for_action(action: Action, options: BuildOptions, read: Callable[[str], bytes]) -> Buildspec:
     """Returns the buildspec of a pipeline action. `read` returns the content of a file in the build's working copy.
 
     The buildspec's artifacts are exactly the action's outputs. Raises ConfigurationError or
@@ -340,19 +359,22 @@ def of_action(action: Action, options: BuildOptions, read: Callable[[str], bytes
         spec = parse(read(source), source)
     artifacts = {}
     for output in action.output_artifacts:
-        only = len(action.output_artifacts) == 1
-        found = spec.artifacts.get(output.name) or (spec.artifacts.get("") if only else None)
+        is_only_output = len(action.output_artifacts) == 1
+        selection = spec.artifacts.get(output.name) or (spec.artifacts.get("") if is_only_output else None)
         if output.files or action.provider != "CodeBuild":
-            found = Selection(files=tuple(output.files) or ("**/*",), base_directory=output.base_directory)
-        if found is None:
-            key = "artifacts.files" if only else f"artifacts.secondary-artifacts.{output.name}"
+            selection = Selection(files=tuple(output.files) or ("**/*",), base_directory=output.base_directory)
+        if selection is None:
+            key = "artifacts.files" if is_only_output else f"artifacts.secondary-artifacts.{output.name}"
             raise ConfigurationError(f"the action has the output {output.name}, but its buildspec has no `{key}`")
-        artifacts[output.name] = found
-    given = variables_of(action)
-    own = {name: _PASSED.sub(lambda each: given.get(each[1], each[0]), text) for name, text in spec.variables.items()}
+        artifacts[output.name] = selection
+    action_variables = parse_variables(action)
+    spec_variables = {
+        name: _VALUE_REFERENCE.sub(lambda match: action_variables.get(match[1], match[0]), text)
+        for name, text in spec.variables.items()
+    }
     return replace(
         spec,
-        variables={**own, **given},
+        variables={**spec_variables, **action_variables},
         exported=tuple(dict.fromkeys((*spec.exported, *action.output_variables))),
         artifacts=artifacts,
         reports=(*spec.reports, *([Selection(files=tuple(options.reports))] if options.reports else [])),

@@ -1,4 +1,4 @@
-"""Keeps folders between the builds of an action.
+"""Keeps directories between the builds of an action.
 
 Each branch, tag and pull request has a cache of its own. A ref without a cache starts with a copy of the default
 branch's cache. So only the default branch can pass files to other refs. Only successful builds store a cache.
@@ -16,90 +16,91 @@ from pathlib import Path
 from sixfold.files.lock import FileLock, LockHeldError
 from sixfold.process import Process
 from sixfold_functions.git.client import GitError, GitRepositories
-from sixfold_functions.pipeline.build import folders
+from sixfold_functions.pipeline.build import directories
 from sixfold_functions.pipeline.build.logs import BuildLog
 from sixfold_functions.pipeline.model import Work
 
 BYTES_MAX = 4 << 30
 """Maximum size of one cache."""
-ALL_BYTES_MAX = 16 << 30
-ALL_MAX = 500
+TOTAL_BYTES_MAX = 16 << 30
+CACHES_MAX = 500
 """Beyond this total size or number, the caches that were not used for the longest time are deleted."""
 _SIZE = "size"
 
 
 class Cache:
-    """The cache of one build. `paths` are relative to `folder`. A failure is logged, and does not fail the build."""
+    """The cache of one build. `paths` are relative to `directory`. A failure is logged, and does not fail the build."""
 
     def __init__(
-        self, process: Process, work: Work, image: str, folder: Path, paths: Sequence[str], log: BuildLog
+        self, process: Process, work: Work, image: str, directory: Path, paths: Sequence[str], log: BuildLog
     ) -> None:
         self._process = process
         self._work = work
-        self._folder = folder
+        self._directory = directory
         self._paths = paths
         self._log = log
         self._repositories = GitRepositories(process.data_dir)
         origin, repository, default = work.origin, "", ""
         if origin:
             with contextlib.suppress(GitError):
-                repository = self._repositories.id_of(origin.repository)
+                repository = self._repositories.get_id(origin.repository)
                 default = f"refs/heads/{self._repositories.default_branch(origin.repository)}"
-        own = origin.ref if origin else ""
+        own_scope = origin.ref if origin else ""
         if origin and origin.pull_request:
-            own = f"pull request {origin.pull_request}"
-        elif work.lane not in ("", own):  # another source has started the execution
-            own = f"{own} for {work.lane}"
+            own_scope = f"pull request {origin.pull_request}"
+        elif work.concurrency_group not in ("", own_scope):  # another source has started the execution
+            own_scope = f"{own_scope} for {work.concurrency_group}"
         action = (work.pipeline, str(work.in_file), repository, work.stage, work.action.name, image)
         self._entries = {
-            scope: folders.caches(process.data_dir) / _digest(*action, scope) for scope in (own, default or own)
+            scope: directories.cache_directory(process.data_dir) / _digest(*action, scope)
+            for scope in (own_scope, default or own_scope)
         }
-        """The cache folders to try, by ref. The build's own ref comes first."""
+        """The cache directories to try, by ref. The build's own ref comes first."""
 
     async def restore(self) -> None:
-        """Copies the cached paths into the build's folder. Skips paths that already exist in the checked-out commit."""
+        """Copies the cached paths into the build's directory. Skips paths that already exist in the checked-out commit."""
         for scope, entry in self._entries.items():
             entry.parent.mkdir(mode=0o700, exist_ok=True)
-            async with _lock(entry).held(self._process.clock):
+            async with _get_lock(entry).hold(self._process.clock):
                 if (entry / _SIZE).exists():
                     try:
-                        count = await folders.in_thread(self._restore, entry)
+                        count = await directories.run_in_thread(self._restore, entry)
                     except (OSError, subprocess.CalledProcessError) as error:
-                        self._log.line(f"the cache was not restored completely: {error}")
+                        self._log.write_line(f"the cache was not restored completely: {error}")
                     else:
-                        self._log.line(
+                        self._log.write_line(
                             f"restored {count} of {len(self._paths)} cached paths of {scope or 'this action'}"
                         )
                     return
-        self._log.line("there is no cache yet")
+        self._log.write_line("there is no cache yet")
 
     def _restore(self, entry: Path) -> int:
         os.utime(entry)
         count = 0
         for path in self._paths:
-            kept, target = entry / _digest(path), folders.within(self._folder, self._folder / path)
-            if target and os.path.lexists(kept) and not os.path.lexists(target):
+            cached, target = entry / _digest(path), directories.resolve_within(self._directory, self._directory / path)
+            if target and os.path.lexists(cached) and not os.path.lexists(target):
                 target.parent.mkdir(parents=True, exist_ok=True)
-                subprocess.run(["cp", "-a", "--", kept, target], check=True, capture_output=True)
+                subprocess.run(["cp", "-a", "--", cached, target], check=True, capture_output=True)
                 count += 1
         return count
 
     async def store(self) -> None:
-        """Moves the files and folders to be cached from the build's folder into the cache.
+        """Moves the files and directories to be cached from the build's directory into the cache.
 
         The build's processes must have ended.
         """
         if not await self._is_on_its_ref():
-            self._log.line("the cache is not stored, because this commit is not on its branch")
+            self._log.write_line("the cache is not stored, because this commit is not on its branch")
             return
         entry = next(iter(self._entries.values()))
-        async with _lock(entry).held(self._process.clock):
+        async with _get_lock(entry).hold(self._process.clock):
             try:
-                self._log.line(await folders.in_thread(self._store, entry))
+                self._log.write_line(await directories.run_in_thread(self._store, entry))
             except (OSError, subprocess.CalledProcessError) as error:
-                self._log.line(f"the cache is not stored: {error}")
-                await folders.in_thread(folders.remove, entry)
-        await folders.in_thread(_evict, entry.parent)
+                self._log.write_line(f"the cache is not stored: {error}")
+                await directories.run_in_thread(directories.remove, entry)
+        await directories.run_in_thread(_evict, entry.parent)
 
     async def _is_on_its_ref(self) -> bool:
         """Returns whether the built commit is in the history of the build's branch or tag.
@@ -118,45 +119,52 @@ class Cache:
         return True
 
     def _store(self, entry: Path) -> str:
-        inside = {path: folders.within(self._folder, self._folder / path) for path in self._paths}
-        found = {path: each for path, each in inside.items() if each and each != self._folder and each.exists()}
-        if found:  # a folder that cannot be read would count as empty
-            subprocess.run(["chmod", "-R", "u+rX", "--", *found.values()], check=True, capture_output=True)
+        resolved_paths = {
+            path: directories.resolve_within(self._directory, self._directory / path) for path in self._paths
+        }
+        sources = {
+            path: source
+            for path, source in resolved_paths.items()
+            if source and source != self._directory and source.exists()
+        }
+        if sources:  # a directory that cannot be read would count as empty
+            subprocess.run(["chmod", "-R", "u+rX", "--", *sources.values()], check=True, capture_output=True)
         size = sum(
-            folders.size_of(each, BYTES_MAX) if each.is_dir() else each.stat().st_size for each in found.values()
+            directories.measure_size(source, BYTES_MAX) if source.is_dir() else source.stat().st_size
+            for source in sources.values()
         )
         if size > BYTES_MAX:
             return f"the cache is not stored: expected at most {BYTES_MAX >> 20} MiB, found more; cache fewer paths"
         (entry / _SIZE).unlink(missing_ok=True)  # without this file, a cache counts as incomplete
-        folders.remove(entry)
+        directories.remove(entry)
         entry.mkdir(mode=0o700)
-        for path in sorted(found):
-            # Skip a path that was already moved with its parent folder, or that now goes through a link.
-            if folders.within(self._folder, found[path]) == found[path] and found[path].exists():
+        for path in sorted(sources):
+            # Skip a path that was already moved with its parent directory, or that now goes through a link.
+            if directories.resolve_within(self._directory, sources[path]) == sources[path] and sources[path].exists():
                 # Between file systems, `shutil.move` would fill sparse files and copy each hard link.
-                subprocess.run(["mv", "--", found[path], entry / _digest(path)], check=True, capture_output=True)
-        folders.write(entry / _SIZE, b"%d" % size)
+                subprocess.run(["mv", "--", sources[path], entry / _digest(path)], check=True, capture_output=True)
+        directories.write(entry / _SIZE, b"%d" % size)
         return f"stored {size / (1 << 20):.1f} MiB in the cache"
 
 
 def _evict(parent: Path) -> None:
     total = 0
-    for count, (_, entry) in enumerate(folders.newest_first(parent), 1):
-        complete = True
+    for count, (_, entry) in enumerate(directories.list_newest_first(parent), 1):
+        is_complete = True
         try:
             total += int((entry / _SIZE).read_bytes())
         except FileNotFoundError:
-            complete = False
-        if count > ALL_MAX or total > ALL_BYTES_MAX or not complete:
-            lock = _lock(entry)
+            is_complete = False
+        if count > CACHES_MAX or total > TOTAL_BYTES_MAX or not is_complete:
+            lock = _get_lock(entry)
             with contextlib.suppress(LockHeldError):
                 lock.acquire()
                 (entry / _SIZE).unlink(missing_ok=True)
-                folders.remove(entry)
+                directories.remove(entry)
             lock.release()
 
 
-def _lock(entry: Path) -> FileLock:
+def _get_lock(entry: Path) -> FileLock:
     # Lock files are never deleted, so caches share 256 of them.
     return FileLock(entry.with_name(f"{entry.name[:2]}.lock"))
 

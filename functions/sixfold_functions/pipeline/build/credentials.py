@@ -1,7 +1,7 @@
 """Gives a build the credentials of its role, and access to the gateway even if it has no network.
 
 The credentials are in a file that AWS's SDKs read by `credential_process`. It is replaced after half of their lifetime,
-and deleted with the build's folder. If the build has a network of its own, the builder listens on the build's 127.0.0.1
+and deleted with the build's directory. If the build has a network of its own, the builder listens on the build's 127.0.0.1
 and passes each connection on to the gateway.
 
 Source: AWS SDKs and Tools Reference Guide, "Process credential provider"; setns(2), ioctl_ns(2).
@@ -40,8 +40,8 @@ SOURCE_ADDRESS = "127.0.0.2"
 It keeps the gateway from mistaking a build for a local proxy or another local client.
 """
 _RETRY_S = 60.0
-_FOLDER, _FILE = "aws", "credentials.json"
-_HELPER_S = 60.0
+_DIRECTORY, _FILE = "aws", "credentials.json"
+_HELPER_TIMEOUT_S = 60.0
 # Only a process with one thread can enter a user namespace. The socket stays in the build's network.
 _HELPER = """
 import ctypes, fcntl, os, socket
@@ -71,80 +71,82 @@ class CredentialsError(errors.SixfoldError):
 
 
 @contextlib.asynccontextmanager
-async def lent(
+async def serve_credentials(
     process: Process, work: Work, isolation: Isolation, init: int | None, log: BuildLog
 ) -> AsyncIterator[dict[str, str]]:
     """Gives a build the credentials of its role. Yields the environment variables that AWS's SDKs need.
 
     The variables say where the gateway and the credentials are. There are no variables if the pipeline action (`work`)
-    has no role, or if no gateway uses this data folder. `init` is the id of a process in the build's sandbox or
+    has no role, or if no gateway uses this data directory. `init` is the id of a process in the build's sandbox or
     container. Raises CredentialsError or permission.DeniedError.
     """
-    inside, url = isolation.inside / _FOLDER, system_file.gateway_url(process.data_dir)
+    inside, url = isolation.inside / _DIRECTORY, system_file.gateway_url(process.data_dir)
     if not (work.role_arn and url):
         # Without the gateway's root key, this process would create one of its own, and sign worthless credentials.
-        if await permission.session_of(process, work):
-            log.line("this build has no credentials: its builder runs apart from the gateway and the root key")
+        if await permission.assume_role(process, work):
+            log.write_line("this build has no credentials: its builder runs apart from the gateway and the root key")
         yield {}
         return
     variables = {"AWS_CONFIG_FILE": str(inside / "config"), "AWS_SHARED_CREDENTIALS_FILE": os.devnull}
     variables |= {"AWS_REGION": account.REGION, "AWS_DEFAULT_REGION": account.REGION, "AWS_SDK_LOAD_CONFIG": "1"}
-    async with contextlib.AsyncExitStack() as opened:
-        (isolation.folder / _FOLDER).mkdir()
-        # The build can replace the folder by a link, so it is opened before the first command.
-        folder = os.open(isolation.folder / _FOLDER, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
-        opened.callback(os.close, folder)
-        os.fchmod(folder, 0o755)
-        _write(folder, "config", f"[default]\ncredential_process = cat {shlex.quote(str(inside / _FILE))}\n".encode())
+    async with contextlib.AsyncExitStack() as exit_stack:
+        (isolation.directory / _DIRECTORY).mkdir()
+        # The build can replace the directory by a link, so it is opened before the first command.
+        directory = os.open(isolation.directory / _DIRECTORY, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+        exit_stack.callback(os.close, directory)
+        os.fchmod(directory, 0o755)
+        _write(
+            directory, "config", f"[default]\ncredential_process = cat {shlex.quote(str(inside / _FILE))}\n".encode()
+        )
         try:
-            wait_s = await _issue(process, work, folder, log)
+            wait_s = await _issue(process, work, directory, log)
         except iam.IamApiError as error:
             raise CredentialsError(f"the role's credentials cannot be created: {error.message}") from error
-        renewing = asyncio.create_task(_renew(process, work, folder, log, wait_s))
-        opened.push_async_callback(_cancel, {renewing})
+        renewal_task = asyncio.create_task(_renew(process, work, directory, log, wait_s))
+        exit_stack.push_async_callback(_cancel, {renewal_task})
         if init and isolation.own_loopback:
-            url = await opened.enter_async_context(_relayed(process, url, init))
+            url = await exit_stack.enter_async_context(_relay_gateway(process, url, init))
         yield variables | {"AWS_ENDPOINT_URL": url}
 
 
-async def _issue(process: Process, work: Work, folder: int, log: BuildLog) -> float:
-    """Writes new credentials of the build's role to a file in `folder`. Returns half of their lifetime in seconds."""
-    session = await permission.session_of(process, work)
+async def _issue(process: Process, work: Work, directory: int, log: BuildLog) -> float:
+    """Writes new credentials of the build's role to a file in `directory`. Returns half of their lifetime in seconds."""
+    session = await permission.assume_role(process, work)
     assert session is not None
-    made = await iam.issue_for_pipeline(process, session, f"build-{work.run}"[:64])
-    log.mask(made.secret_access_key, made.session_token)
+    role_credentials = await iam.issue_for_pipeline(process, session, f"build-{work.run}"[:64])
+    log.mask(role_credentials.secret_access_key, role_credentials.session_token)
     document = {
         "Version": 1,
-        "AccessKeyId": made.access_key_id,
-        "SecretAccessKey": made.secret_access_key,
-        "SessionToken": made.session_token,
-        "Expiration": datetime.datetime.fromtimestamp(made.expires_at_s, datetime.UTC),
+        "AccessKeyId": role_credentials.access_key_id,
+        "SecretAccessKey": role_credentials.secret_access_key,
+        "SessionToken": role_credentials.session_token,
+        "Expiration": datetime.datetime.fromtimestamp(role_credentials.expires_at_s, datetime.UTC),
     }
-    _write(folder, _FILE, msgspec.json.encode(document))
-    return (made.expires_at_s - process.clock.now()) / 2
+    _write(directory, _FILE, msgspec.json.encode(document))
+    return (role_credentials.expires_at_s - process.clock.now()) / 2
 
 
-async def _renew(process: Process, work: Work, folder: int, log: BuildLog, wait_s: float) -> None:
+async def _renew(process: Process, work: Work, directory: int, log: BuildLog, wait_s: float) -> None:
     while True:
         await process.clock.sleep(wait_s)
         try:
-            wait_s = await _issue(process, work, folder, log)
+            wait_s = await _issue(process, work, directory, log)
         except (errors.SixfoldError, iam.IamApiError, OSError) as error:
-            log.line(f"the role's credentials were not renewed: {error}")
+            log.write_line(f"the role's credentials were not renewed: {error}")
             wait_s = _RETRY_S
 
 
-def _write(folder: int, name: str, content: bytes) -> None:
+def _write(directory: int, name: str, content: bytes) -> None:
     with contextlib.suppress(FileNotFoundError):
-        os.unlink("partial", dir_fd=folder)  # left by a write that failed
-    with open(os.open("partial", os.O_WRONLY | os.O_CREAT | os.O_EXCL, dir_fd=folder), "wb") as file:
+        os.unlink("partial", dir_fd=directory)  # left by a write that failed
+    with open(os.open("partial", os.O_WRONLY | os.O_CREAT | os.O_EXCL, dir_fd=directory), "wb") as file:
         os.fchmod(file.fileno(), 0o644)
         file.write(content)
-    os.replace("partial", name, src_dir_fd=folder, dst_dir_fd=folder)
+    os.replace("partial", name, src_dir_fd=directory, dst_dir_fd=directory)
 
 
 @contextlib.asynccontextmanager
-async def _relayed(process: Process, url: str, pid: int) -> AsyncIterator[str]:
+async def _relay_gateway(process: Process, url: str, pid: int) -> AsyncIterator[str]:
     """Relays connections from a build to the gateway at `url`. Yields the URL to which the build must connect.
 
     `pid` is the id of the build's process.
@@ -152,25 +154,25 @@ async def _relayed(process: Process, url: str, pid: int) -> AsyncIterator[str]:
     gateway = urlsplit(url)
     port = gateway.port or 80
     source = (SOURCE_ADDRESS, 0) if gateway.hostname == "127.0.0.1" else None
-    relaying: set[asyncio.Task[None]] = set()
+    relay_tasks: set[asyncio.Task[None]] = set()
 
     async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer), contextlib.suppress(OSError):
-            answers, requests = await asyncio.open_connection(gateway.hostname, port, local_addr=source)
-            with contextlib.closing(requests):
-                sending = asyncio.create_task(_copy(reader, requests))
+            gateway_reader, gateway_writer = await asyncio.open_connection(gateway.hostname, port, local_addr=source)
+            with contextlib.closing(gateway_writer):
+                send_task = asyncio.create_task(_copy(reader, gateway_writer))
                 try:
-                    await _copy(answers, writer)
+                    await _copy(gateway_reader, writer)
                 finally:
-                    await _cancel({sending})
+                    await _cancel({send_task})
 
     def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if len(relaying) >= CONNECTIONS_MAX:
+        if len(relay_tasks) >= CONNECTIONS_MAX:
             writer.close()
             return
         task = asyncio.create_task(relay(reader, writer))
-        relaying.add(task)
-        task.add_done_callback(relaying.discard)
+        relay_tasks.add(task)
+        task.add_done_callback(relay_tasks.discard)
 
     listeners = await process.resources.get(_Listeners)
     server = await asyncio.start_server(accept, sock=await asyncio.to_thread(listeners.open, pid, port))
@@ -178,7 +180,7 @@ async def _relayed(process: Process, url: str, pid: int) -> AsyncIterator[str]:
         yield f"http://127.0.0.1:{port}"
     finally:
         server.close()
-        await _cancel(relaying)
+        await _cancel(relay_tasks)
 
 
 class _Listeners:
@@ -195,11 +197,14 @@ class _Listeners:
         """Returns a socket that listens on the loopback of the process `pid`. Raises CredentialsError or OSError."""
         with self._lock:
             if self._helper is None:
-                ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-                with theirs:
+                parent_socket, child_socket = socket.socketpair(type=socket.SOCK_SEQPACKET)
+                with child_socket:
                     command = [sys.executable, "-I", "-S", "-c", _HELPER]
-                    self._helper = subprocess.Popen(command, stdin=theirs.fileno(), start_new_session=True), ours
-                ours.settimeout(_HELPER_S)
+                    self._helper = (
+                        subprocess.Popen(command, stdin=child_socket.fileno(), start_new_session=True),
+                        parent_socket,
+                    )
+                parent_socket.settimeout(_HELPER_TIMEOUT_S)
             try:
                 self._helper[1].send(b"%d %d" % (pid, port))
                 reason, handles, _, _ = socket.recv_fds(self._helper[1], 1000, 1)
@@ -220,8 +225,8 @@ class _Listeners:
         """Kills the helper process that opens the sockets, if it is running."""
         with self._lock:
             if self._helper is not None:
-                (child, ours), self._helper = self._helper, None
-                ours.close()
+                (child, parent_socket), self._helper = self._helper, None
+                parent_socket.close()
                 child.kill()
                 child.wait()
 

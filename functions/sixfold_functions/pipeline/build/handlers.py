@@ -21,20 +21,20 @@ from sixfold.process import Process
 from sixfold_events.types.git import GitCatalogChanged
 from sixfold_events.types.iam import RoleDefined
 from sixfold_events.types.pipeline import ActionReported, BuildRequested, PipelineProgressed
-from sixfold_functions.pipeline.build import builder, buildspec, folders
+from sixfold_functions.pipeline.build import builder, buildspec, directories
 from sixfold_functions.pipeline.model import ABANDONED, FAILED, Work
 
 RETRY = Retry(attempts_max=5, backoff_s=1.0)
-AROUND_BUILD_S = 3600.0
+BUILD_OVERHEAD_S = 3600.0
 """Time for waiting and cleaning up, in addition to the build's own `timeout_s`."""
-PROGRESS_S = 2.0
+PROGRESS_INTERVAL_S = 2.0
 """Minimum time between two progress reports. Each one makes `pipeline.advance` store the execution."""
 FRESH_S = 0.5
 """If a run is younger than this, its build starts at once. The check for a stopped run follows after this time."""
-PRUNE_S = 600.0
+PRUNE_INTERVAL_S = 600.0
 _SKEW_MS = 10_000
 """Maximum expected difference between the clocks of two machines."""
-_WATCH_AGAIN_S = 5.0
+_WATCH_RETRY_DELAY_S = 5.0
 
 
 @function(
@@ -45,59 +45,59 @@ _WATCH_AGAIN_S = 5.0
     ordering="none",
     concurrency=8,
     # Longer than any build can take, so a build fails with a reason, and its event does not become a dead letter.
-    timeout_s=buildspec.RANGES["timeout_s"][1] + 2 * AROUND_BUILD_S,
+    timeout_s=buildspec.RANGES["timeout_s"][1] + 2 * BUILD_OVERHEAD_S,
     retry=RETRY,
 )
 async def build(request: BuildRequested, ctx: Context) -> None:
     """Runs a build and reports its result. Stops if its run is abandoned or has failed."""
     process, work = ctx.process, msgspec.json.decode(request.work, type=Work)
-    running, checked = builder.Build(process, work), asyncio.Event()
+    attempt, may_start = builder.Build(process, work), asyncio.Event()
 
     async def publish(report: ActionReported) -> None:
         # Publish now, not when the handler returns, because users follow the progress.
         source, correlation_id = "/functions/pipeline.build", ctx.attributes.correlation_id
-        record = publisher.record_of(report, source=source, clock=ctx.clock, correlation_id=correlation_id)
+        record = publisher.create_record(report, source=source, clock=ctx.clock, correlation_id=correlation_id)
         with contextlib.suppress(BusError):  # a lost progress report is harmless
             await process.require_bus().publish([record])
 
     async def show_progress() -> NoReturn:
-        shown = running.progress
+        published_progress = attempt.progress
         while True:
-            await ctx.clock.sleep(PROGRESS_S)
-            if running.progress != shown:
-                await publish(shown := running.progress)
+            await ctx.clock.sleep(PROGRESS_INTERVAL_S)
+            if attempt.progress != published_progress:
+                await publish(published_progress := attempt.progress)
 
-    async def result() -> ActionReported | None:
-        await checked.wait()
-        return await running.result(again=publish)
+    async def run_build() -> ActionReported | None:
+        await may_start.wait()
+        return await attempt.run(on_restart=publish)
 
     timeout_s = 0
     with contextlib.suppress(buildspec.ConfigurationError):  # the build reports it
-        timeout_s = buildspec.options_of(work.action).timeout_s
-    limit = asyncio.timeout(timeout_s + AROUND_BUILD_S)
+        timeout_s = buildspec.parse_options(work.action).timeout_s
+    limit = asyncio.timeout(timeout_s + BUILD_OVERHEAD_S)
     try:
         async with limit:
-            report = await builder.first(result(), _until_ended(process, work, checked), show_progress())
+            report = await builder.race(run_build(), _wait_until_ended(process, work, may_start), show_progress())
     except Exception as error:
         if ctx.attempt < RETRY.attempts_max and not limit.expired():
             raise
         # This was the last attempt, and the execution must end, so report the error as a failed build.
-        late = f"the build did not end within timeout_s plus {AROUND_BUILD_S:.0f} s"
-        summary = f"internal error of the builder: {late if limit.expired() else str(error) or type(error).__name__}"
-        starts = running.progress.starts
-        report = builder.report_of(work, FAILED, summary=summary, error_code="SystemUnavailable", starts=starts)
+        timeout_message = f"the build did not end within timeout_s plus {BUILD_OVERHEAD_S:.0f} s"
+        summary = f"internal error of the builder: {timeout_message if limit.expired() else str(error) or type(error).__name__}"
+        starts = attempt.progress.starts
+        report = builder.build_report(work, FAILED, summary=summary, error_code="SystemUnavailable", starts=starts)
     if report is not None:
         ctx.emit(report)
-    elif not checked.is_set():
-        await running.clear()
-    pruned = await ctx.resource(_Pruned)
-    if ctx.clock.monotonic() - pruned.at_s >= PRUNE_S:
-        pruned.at_s = ctx.clock.monotonic()
-        await asyncio.to_thread(folders.prune, process.data_dir, ctx.clock.now())
+    elif not may_start.is_set():
+        await attempt.clear()
+    prune_state = await ctx.resource(_PruneState)
+    if ctx.clock.monotonic() - prune_state.at_s >= PRUNE_INTERVAL_S:
+        prune_state.at_s = ctx.clock.monotonic()
+        await asyncio.to_thread(directories.prune, process.data_dir, ctx.clock.now())
 
 
 @dataclass
-class _Pruned:
+class _PruneState:
     """The time when this process last deleted old builds.
 
     The deletion runs after builds, so an idle system needs no timer.
@@ -107,14 +107,14 @@ class _Pruned:
     at_s: float = float("-inf")
 
 
-async def _until_ended(process: Process, work: Work, checked: asyncio.Event) -> None:
+async def _wait_until_ended(process: Process, work: Work, may_start: asyncio.Event) -> None:
     """Waits until the pipeline reports that this build was abandoned or has failed.
 
-    Sets `checked` once the build may begin. If the bus is unavailable, the build goes on.
+    Sets `may_start` once the build may start. If the bus is unavailable, the build goes on.
     """
     bus, topic = process.require_bus(), PipelineProgressed.__event__.topic
     if clock.now_ms(process.clock) - work.started_at_ms < FRESH_S * 1000:
-        checked.set()
+        may_start.set()
         await process.clock.sleep(FRESH_S)
     while True:
         try:
@@ -130,15 +130,15 @@ async def _until_ended(process: Process, work: Work, checked: asyncio.Event) -> 
                         async for records in batches:
                             if any(_is_end(process, record, work.run) for record in records):
                                 return
-                    checked.set()
+                    may_start.set()
         except (BusError, KeyError) as error:
             structlog.get_logger().warning(
                 "cannot check whether a build was stopped; will retry",
                 action="pipeline.build.unwatched",
                 reason=str(error),
             )
-        checked.set()
-        await process.clock.sleep(_WATCH_AGAIN_S)
+        may_start.set()
+        await process.clock.sleep(_WATCH_RETRY_DELAY_S)
 
 
 def _is_end(process: Process, record: Record, run: str) -> bool:

@@ -27,7 +27,7 @@ INSIDE = Path("/sixfold-build")
 PROCESSES_MAX = 4096
 SHELL = "/bin/sh"
 _PASSED_ON = ("TZ", "SYSTEMROOT", "SSL_CERT_FILE", "SSL_CERT_DIR")
-_REMOVE_S = 60.0
+_REMOVE_TIMEOUT_S = 60.0
 
 
 class IsolationError(errors.SixfoldError):
@@ -39,7 +39,7 @@ class Isolation:
     """How a build is kept apart from the machine: the settings with which its shell is started."""
 
     run: str
-    folder: Path
+    directory: Path
     """Contains all that the build can change: `work`, `home`, `tmp` and `inputs`."""
     command: tuple[str, ...]
     """The command line. It ends with the shell program, so the shell's arguments can be appended."""
@@ -54,12 +54,12 @@ class Isolation:
 
     @property
     def inside(self) -> Path:
-        """The path of the build's folder as the build sees it, which is different in a sandbox or container."""
-        return INSIDE if self.confined else self.folder
+        """The path of the build's directory as the build sees it, which is different in a sandbox or container."""
+        return INSIDE if self.confined else self.directory
 
 
 def plan(
-    data_dir: Path, run: str, folder: Path, options: BuildOptions, user: BuildUser | None, readable: Iterable[Path]
+    data_dir: Path, run: str, directory: Path, options: BuildOptions, user: BuildUser | None, readable: Iterable[Path]
 ) -> Isolation:
     """Decides how to isolate a build: in a container if `options` names an image, else in a sandbox if possible.
 
@@ -67,19 +67,19 @@ def plan(
     """
     platform.require_procfs("a build")  # otherwise its limits would not hold
     if options.image:
-        return _container(run, folder, options, user)
+        return _plan_container(run, directory, options, user)
     environment = {name: os.environ[name] for name in _PASSED_ON if name in os.environ}
     environment |= {"PATH": sandbox.search_path(), MARK: run}
-    further = (
-        *("--bind", str(folder), str(INSIDE), "--chdir", str(INSIDE)),
+    extra_options = (
+        *("--bind", str(directory), str(INSIDE), "--chdir", str(INSIDE)),
         # Otherwise files in /dev take memory that no limit counts.
-        *("--bind", str(folder / "tmp"), "/dev/shm", "--remount-ro", "/dev"),  # noqa: S108 (the sandbox's own)
+        *("--bind", str(directory / "tmp"), "/dev/shm", "--remount-ro", "/dev"),  # noqa: S108 (the sandbox's own)
         *(() if options.network else ("--unshare-net",)),
     )
-    wrapper = sandbox.wrapper(data_dir.resolve(), folder / "tmp", readable=readable, further=further)
+    wrapper = sandbox.wrapper(data_dir.resolve(), directory / "tmp", readable=readable, extra_options=extra_options)
     return Isolation(
         run=run,
-        folder=folder,
+        directory=directory,
         command=(*wrapper, *(user.command if user else ()), SHELL),
         environment=environment,
         confined=bool(wrapper),
@@ -88,8 +88,8 @@ def plan(
     )
 
 
-def _container(run: str, folder: Path, options: BuildOptions, user: BuildUser | None) -> Isolation:
-    engine = _engine()
+def _plan_container(run: str, directory: Path, options: BuildOptions, user: BuildUser | None) -> Isolation:
+    engine = _find_engine()
     uid, gid = (user.uid, user.uid) if user else (os.geteuid(), os.getegid())
     if not engine:
         raise IsolationError(f"the build names the image {options.image}, but neither podman nor docker is installed")
@@ -97,19 +97,19 @@ def _container(run: str, folder: Path, options: BuildOptions, user: BuildUser | 
         raise IsolationError("a container must not run as root; install setpriv (Debian: `apt install util-linux`)")
     # The builder stops the build at its limit and says why. The kernel's limit covers the time between measurements.
     memory = f"{options.memory_mb * 2}m"
-    of_podman = ("--http-proxy=false", "--image-volume=ignore", *(() if user else ("--userns=keep-id",)))
+    podman_options = ("--http-proxy=false", "--image-volume=ignore", *(() if user else ("--userns=keep-id",)))
     command = (
-        *(engine, "run", "--rm", "--interactive", f"--name={_name(run)}", f"--env={MARK}={run}"),
+        *(engine, "run", "--rm", "--interactive", f"--name={_container_name(run)}", f"--env={MARK}={run}"),
         *(f"--user={uid}:{gid}", "--cap-drop=ALL", "--security-opt=no-new-privileges", "--read-only"),
         *(f"--memory={memory}", f"--memory-swap={memory}", f"--pids-limit={PROCESSES_MAX}"),
         *("--log-driver=none", "--no-healthcheck", *(() if options.network else ("--network=none",))),
-        *(f"--volume={folder}:{INSIDE}:z", f"--volume={folder / 'tmp'}:/tmp:z", f"--workdir={INSIDE}"),
-        *(of_podman if Path(engine).name == "podman" else ()),
+        *(f"--volume={directory}:{INSIDE}:z", f"--volume={directory / 'tmp'}:/tmp:z", f"--workdir={INSIDE}"),
+        *(podman_options if Path(engine).name == "podman" else ()),
         *(f"--entrypoint={SHELL}", options.image),
     )
     return Isolation(
         run=run,
-        folder=folder,
+        directory=directory,
         command=command,
         environment=dict(os.environ),  # podman and docker do not pass it to the container
         confined=True,
@@ -121,22 +121,22 @@ def _container(run: str, folder: Path, options: BuildOptions, user: BuildUser | 
 
 async def remove_container(run: str) -> None:
     """Kills and removes the container of the build with the id `run`, if there is one."""
-    if engine := _engine():
-        quiet = asyncio.subprocess.DEVNULL
+    if engine := _find_engine():
+        devnull = asyncio.subprocess.DEVNULL
         child = await asyncio.create_subprocess_exec(
-            engine, "rm", "--force", "--volumes", _name(run), stdin=quiet, stdout=quiet, stderr=quiet
+            engine, "rm", "--force", "--volumes", _container_name(run), stdin=devnull, stdout=devnull, stderr=devnull
         )
         try:
-            await asyncio.wait_for(child.wait(), _REMOVE_S)
+            await asyncio.wait_for(child.wait(), _REMOVE_TIMEOUT_S)
         except TimeoutError:
             child.kill()
             await child.wait()
 
 
-def _engine() -> str:
-    named = os.environ.get(ENGINE_VARIABLE)
-    return next(filter(None, map(shutil.which, [named] if named else ["podman", "docker"])), "")
+def _find_engine() -> str:
+    engine_name = os.environ.get(ENGINE_VARIABLE)
+    return next(filter(None, map(shutil.which, [engine_name] if engine_name else ["podman", "docker"])), "")
 
 
-def _name(run: str) -> str:
+def _container_name(run: str) -> str:
     return f"sixfold-build-{run}"

@@ -18,101 +18,101 @@ MARK = "SIXFOLD_ACTION_EXECUTION"
 """Id of the action execution, set for all processes that a build starts, so that they can be found and ended."""
 
 
-def marked(run: str) -> list[int]:
+def find_marked(run: str) -> list[int]:
     """Returns the pids of the processes whose environment variables contain the build id `run`."""
     mark = f"{MARK}={run}".encode()
-    return [pid for pid in _all() if mark in platform.read_process_file(pid, "environ").split(b"\0")]
+    return [pid for pid in _list_pids() if mark in platform.read_process_file(pid, "environ").split(b"\0")]
 
 
-def end_marked(run: str) -> None:
+def kill_marked(run: str) -> None:
     """Kills all processes of the build with the id `run`. Finds them by this id in their environment variables."""
     # Repeat until none is found: a process that was just being forked may have been missed. A zombie has no environment.
-    while send(marked(run), signal.SIGKILL):
+    while send_signal(find_marked(run), signal.SIGKILL):
         pass
 
 
-def send(pids: Iterable[int], number: signal.Signals) -> int:
+def send_signal(pids: Iterable[int], signal_number: signal.Signals) -> int:
     """Sends a signal to processes. Returns how many got it."""
     count = 0
     for pid in pids:
         with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.kill(pid, number)
+            os.kill(pid, signal_number)
             count += 1
     return count
 
 
-def init_of(run: str, starter: int) -> int | None:
+def find_init(run: str, starter: int) -> int | None:
     """Returns the id of the first process (init) in the sandbox or container of the build `run`, or None.
 
     All other processes of the build descend from it, and end with it. In a sandbox, it is a child of the process
     `starter`. In a container, it is found by its environment variables, which takes longer.
     """
-    children = [int(each) for each in platform.read_process_file(starter, f"task/{starter}/children").split()]
-    return _first_init(children) or _first_init(marked(run))
+    children = [int(pid) for pid in platform.read_process_file(starter, f"task/{starter}/children").split()]
+    return _find_first_init(children) or _find_first_init(find_marked(run))
 
 
-def _first_init(pids: Iterable[int]) -> int | None:
+def _find_first_init(pids: Iterable[int]) -> int | None:
     for pid in pids:
-        numbers = _fields(pid, "status").get(b"NSpid", [])
+        numbers = _read_fields(pid, "status").get(b"NSpid", [])
         if len(numbers) > 1 and numbers[-1] == b"1":
             return pid
     return None
 
 
-def below(first: int, uid: int | None = None) -> list[int]:
-    """Returns the pids of the process `first`, of all processes of the user `uid`, and of their descendants."""
-    children, found = collections.defaultdict(list), {first}
-    for pid in _all():
+def list_descendants(root_pid: int, uid: int | None = None) -> list[int]:
+    """Returns the pids of the process `root_pid`, of all processes of the user `uid`, and of their descendants."""
+    children, pids = collections.defaultdict(list), {root_pid}
+    for pid in _list_pids():
         if fields := platform.read_process_file(pid, "stat").rpartition(b")")[2].split(maxsplit=2):
             children[int(fields[1])].append(pid)
-        if uid is not None and _fields(pid, "status").get(b"Uid", [])[:1] == [b"%d" % uid]:
-            found.add(pid)
-    waiting = list(found)
-    while waiting:
-        more = children.pop(waiting.pop(), [])
-        found.update(more)
-        waiting += more
-    return sorted(found)
+        if uid is not None and _read_fields(pid, "status").get(b"Uid", [])[:1] == [b"%d" % uid]:
+            pids.add(pid)
+    pending = list(pids)
+    while pending:
+        child_pids = children.pop(pending.pop(), [])
+        pids.update(child_pids)
+        pending += child_pids
+    return sorted(pids)
 
 
-def use_more_memory(pids: Iterable[int], bytes_max: int) -> bool:
+def exceeds_memory(pids: Iterable[int], bytes_max: int) -> bool:
     """Returns whether the processes together use more than `bytes_max` of memory.
 
     The page cache does not count, and shared pages count once.
     """
-    resident = {pid: _bytes(_fields(pid, "status"), b"RssAnon", b"RssShmem", b"VmSwap") for pid in pids}
+    resident = {pid: _sum_bytes(_read_fields(pid, "status"), b"RssAnon", b"RssShmem", b"VmSwap") for pid in pids}
     if sum(resident.values()) <= bytes_max:
         return False
     # Read proportional sizes (PSS) only now, because the kernel needs much longer for them.
-    shares = {pid: _fields(pid, "smaps_rollup") for pid in resident}
+    shares = {pid: _read_fields(pid, "smaps_rollup") for pid in resident}
     sizes = (
-        _bytes(each, b"Pss_Anon", b"Pss_Shmem", b"SwapPss") if b"Pss_Anon" in each else resident[pid]
-        for pid, each in shares.items()
+        _sum_bytes(fields, b"Pss_Anon", b"Pss_Shmem", b"SwapPss") if b"Pss_Anon" in fields else resident[pid]
+        for pid, fields in shares.items()
     )
     return sum(sizes) > bytes_max
 
 
-def unnamed_bytes(pids: Iterable[int]) -> int:
+def measure_unlinked_bytes(pids: Iterable[int]) -> int:
     """Returns the size of the files that the processes hold open but that have no name, such as deleted files."""
     sizes = {}
     for pid in pids:
         with contextlib.suppress(OSError):
             for name in os.listdir(platform.process_path(pid, "fd")):
                 with contextlib.suppress(OSError):
-                    found = os.stat(platform.process_path(pid, f"fd/{name}"))
-                    if stat.S_ISREG(found.st_mode) and not found.st_nlink:
-                        sizes[found.st_dev, found.st_ino] = found.st_blocks * 512
+                    file_stat = os.stat(platform.process_path(pid, f"fd/{name}"))
+                    if stat.S_ISREG(file_stat.st_mode) and not file_stat.st_nlink:
+                        sizes[file_stat.st_dev, file_stat.st_ino] = file_stat.st_blocks * 512
     return sum(sizes.values())
 
 
-def _all() -> list[int]:
+def _list_pids() -> list[int]:
     return [pid for pid in platform.process_ids() if pid != os.getpid()]
 
 
-def _fields(pid: int, name: str) -> dict[bytes, list[bytes]]:
+def _read_fields(pid: int, name: str) -> dict[bytes, list[bytes]]:
     lines = platform.read_process_file(pid, name).split(b"\n")
     return {key: rest.split() for key, _, rest in (line.partition(b":") for line in lines)}
 
 
-def _bytes(fields: dict[bytes, list[bytes]], *keys: bytes) -> int:
+def _sum_bytes(fields: dict[bytes, list[bytes]], *keys: bytes) -> int:
     return sum(int(fields[key][0]) * 1024 for key in keys if key in fields)

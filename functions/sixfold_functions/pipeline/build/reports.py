@@ -52,52 +52,52 @@ class Tests(msgspec.Struct, kw_only=True):
         return f"tests: {', '.join(filter(None, parts))}"
 
 
-def read(files: Iterable[tuple[str, Path]], masked: Callable[[str], str]) -> Tests:
+def read(files: Iterable[tuple[str, Path]], redact: Callable[[str], str]) -> Tests:
     """Reads JUnit test reports, and returns their combined results.
 
-    `files` has the name and path of each report. Symbolic links are not followed. `masked` removes secrets from a text.
+    `files` has the name and path of each report. Symbolic links are not followed. `redact` removes secrets from a text.
     """
-    tests, left = Tests(), BYTES_MAX
+    tests, remaining_bytes = Tests(), BYTES_MAX
     for count, (name, path) in enumerate(files, 1):
-        left -= path.lstat().st_size
-        if left < 0 or count > FILES_MAX:
+        remaining_bytes -= path.lstat().st_size
+        if remaining_bytes < 0 or count > FILES_MAX:
             tests.problems.append(f"expected at most {FILES_MAX} reports with {BYTES_MAX} bytes, found more")
             break
         try:
             if path.is_symlink():
                 raise ValueError("it is a link")
-            _Parser(tests, masked).parse(path.read_bytes())
+            _Parser(tests, redact).parse(path.read_bytes())
         except (expat.ExpatError, ValueError, LookupError, OSError) as error:
             if len(tests.problems) < FAILURES_MAX:
-                tests.problems.append(masked(f"{name!r} is not a JUnit report: {error}"))
+                tests.problems.append(redact(f"{name!r} is not a JUnit report: {error}"))
     return tests
 
 
 class _Parser:
-    """Counts the test cases of one report. It builds no XML tree, and refuses entity definitions."""
+    """Counts the test cases of one report. It builds no XML tree, and rejects entity definitions."""
 
-    def __init__(self, tests: Tests, masked: Callable[[str], str]) -> None:
+    def __init__(self, tests: Tests, redact: Callable[[str], str]) -> None:
         self._tests = tests
-        self._masked = masked
-        self._begun = self._in_failure = False
+        self._redact = redact
+        self._has_root = self._in_failure = False
         self._name = self._outcome = self._message = self._details = ""
 
     def parse(self, content: bytes) -> None:
         parser = expat.ParserCreate()
         parser.buffer_text = True
-        parser.StartDoctypeDeclHandler = self._refuse
-        parser.StartElementHandler = self._start
-        parser.CharacterDataHandler = self._text
-        parser.EndElementHandler = self._end
+        parser.StartDoctypeDeclHandler = self._on_doctype
+        parser.StartElementHandler = self._on_start
+        parser.CharacterDataHandler = self._on_text
+        parser.EndElementHandler = self._on_end
         parser.Parse(content, True)
 
-    def _refuse(self, *_: object) -> None:
+    def _on_doctype(self, *_: object) -> None:
         raise ValueError("it has a DOCTYPE")
 
-    def _start(self, tag: str, attributes: dict[str, str]) -> None:
-        if not self._begun and tag not in ("testsuites", "testsuite"):
+    def _on_start(self, tag: str, attributes: dict[str, str]) -> None:
+        if not self._has_root and tag not in ("testsuites", "testsuite"):
             raise ValueError(f"expected <testsuites> or <testsuite>, found <{tag[:40]}>")
-        self._begun = True
+        self._has_root = True
         if tag == "testcase":
             self._name = ".".join(filter(None, (attributes.get("classname"), attributes.get("name"))))
             self._outcome = self._message = self._details = ""
@@ -107,11 +107,11 @@ class _Parser:
         elif tag == "skipped":
             self._outcome = self._outcome or "skipped"
 
-    def _text(self, text: str) -> None:
+    def _on_text(self, text: str) -> None:
         if self._in_failure and len(self._details) < _READ_CHARS_MAX:
             self._details += text
 
-    def _end(self, tag: str) -> None:
+    def _on_end(self, tag: str) -> None:
         self._in_failure = False
         if tag != "testcase":
             return
@@ -120,10 +120,10 @@ class _Parser:
         tests.skipped += self._outcome == "skipped"
         tests.failed += self._outcome == "failed"
         if self._outcome == "failed" and len(tests.failures) < FAILURES_MAX:
-            name = " ".join(self._shown(self._name).split())[:_NAME_CHARS_MAX]
-            message, details = self._shown(self._message), self._shown(self._details)
+            name = " ".join(self._sanitize(self._name).split())[:_NAME_CHARS_MAX]
+            message, details = self._sanitize(self._message), self._sanitize(self._details)
             tests.failures.append(Failure(name=name, message=message, details=details))
 
-    def _shown(self, text: str) -> str:
-        kept = self._masked(text[:_READ_CHARS_MAX]).strip()[:_TEXT_CHARS_MAX]
-        return "".join(char if char.isprintable() or char == "\n" else " " for char in kept)
+    def _sanitize(self, text: str) -> str:
+        excerpt = self._redact(text[:_READ_CHARS_MAX]).strip()[:_TEXT_CHARS_MAX]
+        return "".join(char if char.isprintable() or char == "\n" else " " for char in excerpt)

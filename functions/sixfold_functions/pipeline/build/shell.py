@@ -2,7 +2,7 @@
 
 Two shells read lines from the same pipe and evaluate them. The outer one starts the inner one, which runs the commands.
 If a command ends the inner one (`exit`, `set -e`), the next command gets a new one with the exported variables and the
-directory of the last command that returned. The shell writes exit codes and values ("answers") to the output pipe after
+directory of the last command that returned. The shell writes exit codes and values ("replies") to the output pipe after
 a random marker, so they keep their order with the output. Variables and commands pass through the pipe only: they are
 in no process list, and no program outside the sandbox is started with them.
 """
@@ -21,7 +21,7 @@ from sixfold import errors, platform
 from sixfold_functions.pipeline.build import isolation as isolations
 from sixfold_functions.pipeline.build import processes
 from sixfold_functions.pipeline.build.isolation import Isolation
-from sixfold_functions.pipeline.build.logs import BuildLog, start_of_partial
+from sixfold_functions.pipeline.build.logs import BuildLog, find_partial_suffix
 
 GRACE_S = 5.0
 """Time between SIGTERM and SIGKILL for a command that exceeds its time limit."""
@@ -29,7 +29,7 @@ VALUE_BYTES_MAX = 8192
 _DRAIN_S = 5.0
 """How long to read remaining output after the processes were killed."""
 _CHUNK_BYTES = 1 << 16
-# The shell reads lines from descriptor 8 and writes answers to 9. `set -x` shows nothing of this loop.
+# The shell reads lines from descriptor 8 and writes replies to 9. `set -x` shows nothing of this loop.
 _LOOP = "exec 2>/dev/null; _newline='\n'; while IFS= read -r _line <&8; do eval \"$_line\"; done"
 _OUTER = f"exec 8<&0 9>&1 </dev/null; trap : TERM; {_LOOP}"
 _ENDED = b"ended "
@@ -46,9 +46,9 @@ class Shell:
         self._isolation = isolation
         self._log = log
         self._marker = f"\x1e{secrets.token_hex(12)}"
-        self._answers: asyncio.Queue[bytes | None] = asyncio.Queue()
+        self._replies: asyncio.Queue[bytes | None] = asyncio.Queue()
         self._child: asyncio.subprocess.Process | None = None
-        self._reading: asyncio.Task[None] | None = None
+        self._read_task: asyncio.Task[None] | None = None
         self._init_handle = -1
         self._program, self._setup = isolations.SHELL, ""
         self._has_inner = False
@@ -61,29 +61,29 @@ class Shell:
         That shell later starts a second one, which runs the build's commands.
         """
         # Use our own pipe: asyncio's `wait` would also wait until every process has closed asyncio's pipe.
-        ours, theirs = os.pipe()
-        self._reading = asyncio.create_task(self._read(ours))
+        read_fd, write_fd = os.pipe()
+        self._read_task = asyncio.create_task(self._read(read_fd))
         try:
             self._child = await asyncio.create_subprocess_exec(
                 *(*self._isolation.command, "-c", _OUTER),
                 cwd="/",
                 env=self._isolation.environment,
                 stdin=asyncio.subprocess.PIPE,
-                stdout=theirs,
+                stdout=write_fd,
                 stderr=asyncio.subprocess.STDOUT,
                 start_new_session=True,
             )
         finally:
-            os.close(theirs)
+            os.close(write_fd)
         # If the machine runs out of memory, the kernel kills a build first.
         limits = f"ulimit -c 0; ulimit -f {file_bytes_max // 512}; echo 1000 >/proc/self/oom_score_adj"
         try:
-            await self._ask(f"{limits}; {self._answer('')}")
+            await self._request(f"{limits}; {self._format_reply_command('')}")
         except ShellError:
-            what = "container" if self._isolation.engine else "sandbox"
-            raise ShellError(f"the {what} did not start; the log says why. It needs {isolations.SHELL}") from None
+            kind = "container" if self._isolation.engine else "sandbox"
+            raise ShellError(f"the {kind} did not start; the log says why. It needs {isolations.SHELL}") from None
         if self._isolation.confined:
-            self.init = await asyncio.to_thread(processes.init_of, self._isolation.run, self._child.pid)
+            self.init = await asyncio.to_thread(processes.find_init, self._isolation.run, self._child.pid)
             if self.init is None:
                 raise ShellError("the build's processes are not visible; the container engine must run on this machine")
             self._init_handle = platform.open_process(self.init)
@@ -91,11 +91,11 @@ class Shell:
     def configure(self, program: str, environment: Mapping[str, str]) -> None:
         """Sets the shell program that runs the build's commands, and their environment variables.
 
-        The commands start in the folder with the checked-out source code.
+        The commands start in the directory with the checked-out source code.
         """
-        exports = "".join(f"export {name}={_quoted(value)}; " for name, value in environment.items())
+        exports = "".join(f"export {name}={_quote(value)}; " for name, value in environment.items())
         self._program = program
-        self._setup = f"{exports}cd {_quoted(str(self._isolation.inside / 'work'))}"
+        self._setup = f"{exports}cd {_quote(str(self._isolation.inside / 'work'))}"
 
     async def run(
         self, command: str, *, subshell: bool = False, exits_on_error: bool = False, before: str = ":"
@@ -104,68 +104,72 @@ class Shell:
 
         `before` is a command that runs first and is not logged. Raises ShellError.
         """
-        state = _quoted(str(self._isolation.inside / "state"))
+        state = _quote(str(self._isolation.inside / "state"))
         if not self._has_inner:
-            self._send(f"{self._program} -c {_quoted(_LOOP)}; {self._answer(f'{_ENDED.decode()}$?')}")
+            self._send(f"{self._program} -c {_quote(_LOOP)}; {self._format_reply_command(f'{_ENDED.decode()}$?')}")
             self._has_inner = True
             restore = f'if [ -e {state} ]; then . {state}; cd "$_directory"; fi'
-            if (await self._ask(f"{self._setup}; {restore}; {'set -e; ' * exits_on_error}{self._answer('')}")) != b"":
+            if (
+                await self._request(
+                    f"{self._setup}; {restore}; {'set -e; ' * exits_on_error}{self._format_reply_command('')}"
+                )
+            ) != b"":
                 raise ShellError(f"the shell {self._program} did not start; use an image that has it")
         # In a loop of its own, `break` and `continue` cannot reach the loop that reads the lines.
-        evaluated = f"for _once in 1; do eval {_quoted(command)} 2>&1 8<&- 9>&-; done"
-        keep = f'(export _directory="$PWD"; export -p) >|{state} || :'
-        line = f"{before}; {f'({evaluated})' if subshell else evaluated}; _code=$?; {keep}; {self._answer('$_code')}"
-        code = (await self._ask(line)).removeprefix(_ENDED)
+        eval_command = f"for _once in 1; do eval {_quote(command)} 2>&1 8<&- 9>&-; done"
+        save_state = f'(export _directory="$PWD"; export -p) >|{state} || :'
+        line = f"{before}; {f'({eval_command})' if subshell else eval_command}; _code=$?; {save_state}; {self._format_reply_command('$_code')}"
+        code = (await self._request(line)).removeprefix(_ENDED)
         return int(code) if code.isdigit() and len(code) < 4 else 1
 
-    async def value_of(self, name: str) -> str:
+    async def read_variable(self, name: str) -> str:
         """Returns the value of a variable; empty if it has none. Raises ShellError."""
         if not self._has_inner:
             await self.run(":")
-        value = await self._ask(self._answer(f"=${{{name}-}}"))
+        value = await self._request(self._format_reply_command(f"=${{{name}-}}"))
         return value[1:].decode(errors="replace")
 
-    def members(self) -> list[int]:
+    def list_processes(self) -> list[int]:
         """Returns the processes of the build."""
         assert self._child is not None
         user = self._isolation.user
-        return processes.below(self.init or self._child.pid, user.uid if user and not self.init else None)
+        return processes.list_descendants(self.init or self._child.pid, user.uid if user and not self.init else None)
 
-    async def ask_to_end(self) -> None:
+    async def terminate(self) -> None:
         """Sends SIGTERM to the build's processes, and waits up to `GRACE_S` for the running command to end."""
         if self._has_inner:
-            processes.send(await asyncio.to_thread(self.members), signal.SIGTERM)
+            processes.send_signal(await asyncio.to_thread(self.list_processes), signal.SIGTERM)
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._answers.get(), GRACE_S)
+                await asyncio.wait_for(self._replies.get(), GRACE_S)
 
     async def close(self) -> None:
         """Kills all processes of the build, and returns when they are gone. May be called again."""
-        closing = asyncio.create_task(self._close())
+        close_task = asyncio.create_task(self._close())
         try:
-            await asyncio.shield(closing)
+            await asyncio.shield(close_task)
         finally:
-            await asyncio.gather(closing, return_exceptions=True)
+            await asyncio.gather(close_task, return_exceptions=True)
 
     async def _close(self) -> None:
-        child, reading, isolation = self._child, self._reading, self._isolation
-        self._child = self._reading = None
+        child, read_task, isolation = self._child, self._read_task, self._isolation
+        self._child = self._read_task = None
         if self._init_handle >= 0:
             await _kill_init(self._init_handle)
             self._init_handle = -1
         if child is not None:
             platform.signal_group(child.pid, signal.SIGKILL)
             if self.init is None:
-                await asyncio.to_thread(processes.end_marked, isolation.run)
+                await asyncio.to_thread(processes.kill_marked, isolation.run)
             if isolation.user:
-                await asyncio.to_thread(isolation.user.end)
+                await asyncio.to_thread(isolation.user.kill_processes)
             await child.wait()
             if isolation.engine:
                 await isolations.remove_container(isolation.run)
-        if reading is not None:
+        if read_task is not None:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(reading, _DRAIN_S)
+                await asyncio.wait_for(read_task, _DRAIN_S)
 
-    def _answer(self, text: str) -> str:
+    def _format_reply_command(self, text: str) -> str:
         """Returns a shell command that sends `text` back to this process. The shell expands the variables in `text`."""
         return f"printf '%s%s\\0' '{self._marker}' \"{text}\" >&9"
 
@@ -175,15 +179,15 @@ class Shell:
         if not self._child.stdin.is_closing():
             self._child.stdin.write(line.encode(errors="replace") + b"\n")
 
-    async def _ask(self, line: str) -> bytes:
+    async def _request(self, line: str) -> bytes:
         self._send(line)
-        answer = await self._answers.get()
-        if answer is None:
-            self._answers.put_nowait(None)
+        reply = await self._replies.get()
+        if reply is None:
+            self._replies.put_nowait(None)
             raise ShellError("the build's shell was killed")
-        if answer.startswith(_ENDED):
+        if reply.startswith(_ENDED):
             self._has_inner = False
-        return answer
+        return reply
 
     async def _read(self, source: int) -> None:
         """Reads the shell's output from the pipe `source`, and writes it to the build's log.
@@ -207,19 +211,19 @@ class Shell:
                 data += chunk
                 while (start := data.find(marker)) >= 0 and (end := data.find(b"\0", start)) >= 0:
                     self._log.write(data[:start])
-                    if self._answers.empty():  # only a build that prints the marker itself has more than one
-                        self._answers.put_nowait(data[start + len(marker) : end])
+                    if self._replies.empty():  # only a build that prints the marker itself has more than one
+                        self._replies.put_nowait(data[start + len(marker) : end])
                     data = data[end + 1 :]
-                certain = start if start >= 0 else start_of_partial(data, marker)
-                self._log.write(data[:certain])
-                data = data[certain:][: len(marker) + 2 * VALUE_BYTES_MAX]
+                safe_length = start if start >= 0 else find_partial_suffix(data, marker)
+                self._log.write(data[:safe_length])
+                data = data[safe_length:][: len(marker) + 2 * VALUE_BYTES_MAX]
         finally:
             loop.remove_reader(source)
             os.close(source)
-            self._answers.put_nowait(None)
+            self._replies.put_nowait(None)
 
 
-def _quoted(text: str) -> str:
+def _quote(text: str) -> str:
     """Quotes `text` for the shell as one word without line breaks. Newlines become the variable `$_newline`."""
     return '"$_newline"'.join(map(shlex.quote, text.replace("\0", "").split("\n")))
 

@@ -26,7 +26,7 @@ from sixfold_functions.pipeline.connections import cli as connections
 from sixfold_functions.pipeline.model import Execution, Phase, Run
 
 ACTOR = "operator:cli"
-LOOK_S = 0.1
+POLL_INTERVAL_S = 0.1
 FILE_BYTES_MAX = 1 << 20
 LINE_BYTES_MAX = 1 << 16
 
@@ -37,7 +37,7 @@ app = typer.Typer(
 )
 app.add_typer(connections.app)
 Name = Annotated[str, typer.Argument(help="Name of a pipeline. That of a pipeline.yaml is its repository's.")]
-Which = Annotated[
+ExecutionArgument = Annotated[
     str, typer.Argument(help="A pipeline for its newest execution that fits, PIPELINE/NUMBER, or an execution's id.")
 ]
 StageName = Annotated[str, typer.Argument(help="Name of a stage.")]
@@ -47,53 +47,64 @@ Follow = Annotated[
 Commit = Annotated[str, typer.Option(help="Take the execution of this commit. With --follow, wait until it exists.")]
 
 
-def _find(known: History, which: str, fits: Callable[[Execution], object] = lambda _: True) -> Execution | None:
-    name, _, number = which.partition("/")
-    if not known.pipeline(name).defined:
-        return next((each for each in known.mentioning(which) if each.id == which), None)
-    found = known.executions(name)
-    return next((each for each in found if (str(each.number) == number if number else fits(each))), None)
+def _find(
+    history: History, selector: str, predicate: Callable[[Execution], object] = lambda _: True
+) -> Execution | None:
+    name, _, number = selector.partition("/")
+    if not history.pipeline(name).defined:
+        return next((candidate for candidate in history.search(selector) if candidate.id == selector), None)
+    executions = history.executions(name)
+    return next(
+        (
+            candidate
+            for candidate in executions
+            if (str(candidate.number) == number if number else predicate(candidate))
+        ),
+        None,
+    )
 
 
-def _found(
-    known: History, which: str, fits: Callable[[Execution], object] = lambda _: True, what: str = ""
+def _require_execution(
+    history: History, selector: str, predicate: Callable[[Execution], object] = lambda _: True, condition: str = ""
 ) -> Execution:
-    """Returns the execution that the command-line argument `which` names, if it meets the condition `fits`.
+    """Returns the execution that the command-line argument `selector` names, if it meets the condition `predicate`.
 
-    Otherwise raises UsageError. `what` describes the condition in that message.
+    Otherwise raises UsageError. `condition` describes the condition in that message.
     """
-    found, pipeline = _find(known, which, fits), known.pipeline(which.partition("/")[0])
-    if found is not None and fits(found):
-        return found
-    if found is not None:
-        raise errors.UsageError(f"{view.name_of(found)} is {found.status}; expected an execution {what}")
-    if not pipeline.defined:
-        names = ", ".join(each.name for each in known.pipelines()[:10]) or "none"
+    execution, pipeline = _find(history, selector, predicate), history.pipeline(selector.partition("/")[0])
+    if execution is not None and predicate(execution):
+        return execution
+    if execution is not None:
         raise errors.UsageError(
-            f"there is no pipeline {which!r}; the pipelines are: {names}. Push a commit with a pipeline.yaml to get one"
+            f"{view.format_name(execution)} is {execution.status}; expected an execution {condition}"
+        )
+    if not pipeline.defined:
+        names = ", ".join(summary.name for summary in history.pipelines()[:10]) or "none"
+        raise errors.UsageError(
+            f"there is no pipeline {selector!r}; the pipelines are: {names}. Push a commit with a pipeline.yaml to get one"
         )
     advice = pipeline.ignored or f"see `sixfold pipeline list {pipeline.name}`"
-    raise errors.UsageError(f"there is no execution of {which}{what and ' '}{what}: {advice}")
+    raise errors.UsageError(f"there is no execution of {selector}{condition and ' '}{condition}: {advice}")
 
 
-def _view(process: Process, known: History, execution: Execution) -> view.ExecutionView:
-    return view.of(process, known.pipeline(execution.pipeline), execution)
+def _build_view(process: Process, history: History, execution: Execution) -> view.ExecutionView:
+    return view.build_view(process, history.pipeline(execution.pipeline), execution)
 
 
-async def _current(process: Process, execution: Execution) -> Execution:
-    found = (await client.history(process)).execution(execution.pipeline, execution.id)
-    if found is None:
+async def _reload(process: Process, execution: Execution) -> Execution:
+    latest = (await client.history(process)).execution(execution.pipeline, execution.id)
+    if latest is None:
         raise errors.UsageError(f"the pipeline {execution.pipeline} was deleted")
-    return found
+    return latest
 
 
 def _execution_wait(execution: Execution) -> Wait:
     return Wait(
-        f"waiting for {view.name_of(execution)}", needs="functions", outcome="The execution continues afterwards"
+        f"waiting for {view.format_name(execution)}", needs="functions", outcome="The execution continues afterwards"
     )
 
 
-def _running_actions(execution: Execution) -> str:
+def _describe_progress(execution: Execution) -> str:
     names = [run.name for run in execution.runs if run.status == model.IN_PROGRESS]
     return f"in progress: {', '.join(names)}" if names else f"it is {execution.phase.value}"
 
@@ -103,37 +114,37 @@ def _show(ctx: typer.Context, get: Callable[[Process], Awaitable[Execution]], *,
 
     async def read() -> view.ExecutionView:
         async with base.process(ctx) as process:
-            execution = await _current(process, await get(process))
-            known = await client.history(process)
+            execution = await _reload(process, await get(process))
+            history = await client.history(process)
             live = Live(console=output.errors if as_json else output.console, auto_refresh=False, transient=True)
             with live, _execution_wait(execution) as wait:
                 while follow and execution.phase in model.ACTIVE:
-                    wait.update(_running_actions(execution))
-                    live.update(view.tree(_view(process, known, execution)), refresh=True)
-                    await process.clock.sleep(LOOK_S)
-                    execution = await _current(process, execution)
-            return _view(process, known, execution)
+                    wait.update(_describe_progress(execution))
+                    live.update(view.render_tree(_build_view(process, history, execution)), refresh=True)
+                    await process.clock.sleep(POLL_INTERVAL_S)
+                    execution = await _reload(process, execution)
+            return _build_view(process, history, execution)
 
-    found = base.run(read())
-    output.show(found, as_json=as_json, render=lambda: view.tree(found))
-    if follow and found.status != model.SUCCEEDED:
+    execution_view = base.run(read())
+    output.show(execution_view, as_json=as_json, render=lambda: view.render_tree(execution_view))
+    if follow and execution_view.status != model.SUCCEEDED:
         raise typer.Exit(1)
 
 
-async def _chosen(process: Process, which: str, commit: str, *, wait: bool) -> Execution:
-    def fits(execution: Execution) -> bool:
+async def _select_execution(process: Process, selector: str, commit: str, *, wait: bool) -> Execution:
+    def matches_commit(execution: Execution) -> bool:
         return not commit or (execution.origin is not None and execution.origin.commit.startswith(commit))
 
-    known = await client.history(process)
-    if commit and wait and _find(known, which, fits) is None:
-        with Wait(f"waiting for an execution of {commit[:12]}", needs="functions") as waiting:
-            while _find(await client.history(process), which, fits) is None:
-                waiting.update(known.pipeline(which.partition("/")[0]).ignored or "no push of it has arrived")
-                await process.clock.sleep(LOOK_S)
-    found = _found(known, which, fits, commit and f"for commit {commit}")
-    if not commit and which == found.pipeline and (ignored := known.pipeline(which).ignored):
-        output.errors.print(f"[dim]Since then, {output.literal(ignored)}.[/dim]")
-    return found
+    history = await client.history(process)
+    if commit and wait and _find(history, selector, matches_commit) is None:
+        with Wait(f"waiting for an execution of {commit[:12]}", needs="functions") as commit_wait:
+            while _find(await client.history(process), selector, matches_commit) is None:
+                commit_wait.update(history.pipeline(selector.partition("/")[0]).ignored or "no push of it has arrived")
+                await process.clock.sleep(POLL_INTERVAL_S)
+    execution = _require_execution(history, selector, matches_commit, commit and f"for commit {commit}")
+    if not commit and selector == execution.pipeline and (ignored := history.pipeline(selector).ignored):
+        output.errors.print(f"[dim]Since then, {output.escape_markup(ignored)}.[/dim]")
+    return execution
 
 
 @app.command()
@@ -148,28 +159,28 @@ def lint(
     from sixfold_functions.pipeline import definition, triggers
     from sixfold_functions.pipeline.build import buildspec
 
-    def content(path: Path) -> bytes:
+    def read_file(path: Path) -> bytes:
         try:
-            with path.open("rb") as opened:
-                return opened.read(FILE_BYTES_MAX + 1)
+            with path.open("rb") as stream:
+                return stream.read(FILE_BYTES_MAX + 1)
         except OSError as error:
             raise errors.UsageError(f"cannot read {path}: {error.strerror}; name an existing file") from None
 
     notes: list[str] = []
     try:
-        found = definition.parse(content(file), file.resolve().parent.name, "the default branch", str(file))
-        for action in found.actions():
+        declaration = definition.parse(read_file(file), file.resolve().parent.name, "the default branch", str(file))
+        for action in declaration.actions():
             if action.provider == "CodeBuild" and action.input_artifacts[0].name == definition.SOURCE:
                 path = file.parent / action.configuration["BuildspecOverride"]
-                notes += buildspec.parse(content(path), str(path)).notes
+                notes += buildspec.parse(read_file(path), str(path)).notes
     except errors.SixfoldError as error:
         output.fail(error)
-    lines = [f"{file} is valid. It starts with {triggers.describe(found.triggers[0].git_configuration)}."]
-    for stage in found.stages[1:]:
-        orders = sorted({each.run_order for each in stage.actions})
-        groups = (" + ".join(each.name for each in stage.actions if each.run_order == order) for order in orders)
+    lines = [f"{file} is valid. It starts with {triggers.describe(declaration.triggers[0].git_configuration)}."]
+    for stage in declaration.stages[1:]:
+        orders = sorted({step.run_order for step in stage.actions})
+        groups = (" + ".join(step.name for step in stage.actions if step.run_order == order) for order in orders)
         lines.append(f"  {stage.name}: {', then '.join(groups)}")
-    output.show(found, as_json=as_json, render=lambda: "\n".join(map(output.literal, [*lines, *notes])))
+    output.show(declaration, as_json=as_json, render=lambda: "\n".join(map(output.escape_markup, [*lines, *notes])))
 
 
 @app.command("list")
@@ -186,20 +197,20 @@ def list_(
 
     async def read() -> list[view.ExecutionView]:
         async with base.process(ctx) as process:
-            known = await client.history(process)
-            wanted = [each for each in known.pipelines() if pipeline in (None, each.name)]
-            found = [(each, execution) for each in wanted for execution in known.executions(each.name)[:limit]]
-            found.sort(key=lambda each: -each[1].started_at_ms)
-            return [view.of(process, *each, tests=as_json) for each in found[:limit]]
+            history = await client.history(process)
+            pipelines = [state for state in history.pipelines() if pipeline in (None, state.name)]
+            pairs = [(state, execution) for state in pipelines for execution in history.executions(state.name)[:limit]]
+            pairs.sort(key=lambda pair: -pair[1].started_at_ms)
+            return [view.build_view(process, *pair, tests=as_json) for pair in pairs[:limit]]
 
-    found = base.run(read())
-    output.show(found, as_json=as_json, render=lambda: view.table(found))
+    views = base.run(read())
+    output.show(views, as_json=as_json, render=lambda: view.render_table(views))
 
 
 @app.command()
 def show(
     ctx: typer.Context,
-    execution: Which,
+    execution: ExecutionArgument,
     follow: Follow = False,
     commit: Commit = "",
     as_json: output.JsonOption = False,
@@ -208,19 +219,21 @@ def show(
 
     Example:  sixfold pipeline show web --follow
     """
-    _show(ctx, lambda process: _chosen(process, execution, commit, wait=follow), follow=follow, as_json=as_json)
+    _show(
+        ctx, lambda process: _select_execution(process, execution, commit, wait=follow), follow=follow, as_json=as_json
+    )
 
 
 @app.command()
 def logs(
     ctx: typer.Context,
-    execution: Which,
+    execution: ExecutionArgument,
     action: Annotated[str | None, typer.Option(help="Print only the log of this action.")] = None,
     follow: Follow = False,
     commit: Commit = "",
     as_json: Annotated[bool, typer.Option("--json", help="Print each line as an object with its action.")] = False,
 ) -> None:
-    """Print the output of an execution's builds. Lines of parallel builds begin with the action's name.
+    """Print the output of an execution's builds. Lines of parallel builds start with the action's name.
 
     Example:  sixfold pipeline logs web --follow
     """
@@ -228,51 +241,57 @@ def logs(
     async def read() -> Execution:
         async with (
             base.process(ctx) as process,
-            contextlib.AsyncExitStack() as waiting,
+            contextlib.AsyncExitStack() as exit_stack,
             asyncio.TaskGroup() as printers,
         ):
-            found, begun = await _chosen(process, execution, commit, wait=follow), set[str]()
-            names = [each.name for stage in found.declaration.stages for each in stage.actions]
-            if action is not None and action not in {*names, *(each.name for each in found.runs)}:
-                raise errors.UsageError(f"{view.name_of(found)} has no action {action!r}; expected {', '.join(names)}")
-            wait = waiting.enter_context(_execution_wait(found))
+            current, printed_run_ids = await _select_execution(process, execution, commit, wait=follow), set[str]()
+            names = [step.name for stage in current.declaration.stages for step in stage.actions]
+            if action is not None and action not in {*names, *(action_run.name for action_run in current.runs)}:
+                raise errors.UsageError(
+                    f"{view.format_name(current)} has no action {action!r}; expected {', '.join(names)}"
+                )
+            wait = exit_stack.enter_context(_execution_wait(current))
             while True:
-                wait.update(_running_actions(found))
-                for run in found.runs:
-                    is_build = found.action_of(run).provider in model.BUILD_PROVIDERS
-                    if is_build and run.id not in begun and action in (None, run.name):
-                        begun.add(run.id)
+                wait.update(_describe_progress(current))
+                for run in current.runs:
+                    is_build = current.get_action(run).provider in model.BUILD_PROVIDERS
+                    if is_build and run.id not in printed_run_ids and action in (None, run.name):
+                        printed_run_ids.add(run.id)
                         live = follow and run.status == model.IN_PROGRESS
-                        printing = _print_log(process, found, run, live=live, as_json=as_json, alone=bool(action))
+                        printing = _print_log(process, current, run, live=live, as_json=as_json, alone=bool(action))
                         if live:
                             printers.create_task(printing)
                         else:
                             await printing
-                if not follow or found.phase not in model.ACTIVE:
-                    return found
-                await process.clock.sleep(LOOK_S)
-                found = await _current(process, found)
+                if not follow or current.phase not in model.ACTIVE:
+                    return current
+                await process.clock.sleep(POLL_INTERVAL_S)
+                current = await _reload(process, current)
 
-    found = base.run(read())
-    if follow and found.phase is not Phase.SUCCEEDED:
-        output.fail(errors.SixfoldError(f"{view.name_of(found)} is {found.status}: {found.reason}"))
+    last_execution = base.run(read())
+    if follow and last_execution.phase is not Phase.SUCCEEDED:
+        output.fail(
+            errors.SixfoldError(
+                f"{view.format_name(last_execution)} is {last_execution.status}: {last_execution.reason}"
+            )
+        )
 
 
 async def _print_log(
     process: Process, execution: Execution, run: Run, *, live: bool, as_json: bool, alone: bool
 ) -> None:
     async def has_ended() -> bool:
-        found = (await client.history(process, age_s_max=LOOK_S)).execution(execution.pipeline, execution.id)
-        return ((found and found.run(run.id)) or run).status != model.IN_PROGRESS or found is None
+        latest = (await client.history(process, age_s_max=POLL_INTERVAL_S)).execution(execution.pipeline, execution.id)
+        return ((latest and latest.run(run.id)) or run).status != model.IN_PROGRESS or latest is None
 
-    order, stage = execution.action_of(run).run_order, execution.declaration.stage(run.stage)
-    is_parallel = stage is not None and sum(each.run_order == order for each in stage.steps(run.kind)) > 1
+    order, stage = execution.get_action(run).run_order, execution.declaration.stage(run.stage)
+    is_parallel = stage is not None and sum(step.run_order == order for step in stage.steps(run.kind)) > 1
     prefix = f"{run.name} | ".encode() if is_parallel and not alone else b""
 
     def write(lines: list[bytes]) -> None:
         for line in lines:
             if as_json:
-                output.line({"stage": run.stage, "action": run.name, "text": line.decode(errors="replace")})
+                output.print_json({"stage": run.stage, "action": run.name, "text": line.decode(errors="replace")})
             else:
                 sys.stdout.buffer.write(prefix + line + b"\n")
         sys.stdout.flush()
@@ -302,67 +321,84 @@ def run(
     from sixfold_functions.pipeline import triggers
 
     async def start(process: Process) -> Execution:
-        if wrong := [each for each in variable or () if "=" not in each]:
-            raise errors.UsageError(f"--variable is {wrong[0]!r}; expected NAME=VALUE")
-        values = {name: value for name, _, value in (each.partition("=") for each in variable or ())}
-        new = str(uuid.uuid4())
-        request = await triggers.start(process, pipeline, execution=new, actor=ACTOR, variables=values, ref=ref)
-        return _found(await client.send(process, request), new)
+        if invalid_assignments := [assignment for assignment in variable or () if "=" not in assignment]:
+            raise errors.UsageError(f"--variable is {invalid_assignments[0]!r}; expected NAME=VALUE")
+        values = {name: value for name, _, value in (assignment.partition("=") for assignment in variable or ())}
+        execution_id = str(uuid.uuid4())
+        request = await triggers.start(
+            process, pipeline, execution=execution_id, actor=ACTOR, variables=values, ref=ref
+        )
+        return _require_execution(await client.send(process, request), execution_id)
 
     _show(ctx, start, follow=follow, as_json=as_json)
 
 
 async def _signal(process: Process, execution: Execution, signal: str, option: str = "", reason: str = "") -> Execution:
-    named = {"pipeline": execution.pipeline, "execution": execution.id, "stage": execution.stage.name}
-    await client.send(process, PipelineSignalled(**named, signal=signal, actor=ACTOR, option=option, reason=reason))
+    target_fields = {"pipeline": execution.pipeline, "execution": execution.id, "stage": execution.stage.name}
+    await client.send(
+        process, PipelineSignalled(**target_fields, signal=signal, actor=ACTOR, option=option, reason=reason)
+    )
     return execution
 
 
 @app.command()
 def approve(
     ctx: typer.Context,
-    execution: Which,
+    execution: ExecutionArgument,
     reject: Annotated[bool, typer.Option("--reject", help="Fail the execution instead.")] = False,
     message: Annotated[str, typer.Option("--message", "-m", help="Your reason.")] = "",
     action: Annotated[str | None, typer.Option(help="The approval, if the execution waits for several.")] = None,
     follow: Follow = False,
     as_json: output.JsonOption = False,
 ) -> None:
-    """Answer the approval that an execution waits for.
+    """Approve or reject the approval that an execution waits for.
 
     Example:  sixfold pipeline approve web -m "Tried on staging"
     """
 
-    def waiting(found: Execution) -> list[Run]:
-        runs = (each for each in found.runs if each.status == model.IN_PROGRESS and action in (None, each.name))
-        return [each for each in runs if found.action_of(each).provider == "Manual"]
+    def list_open_approvals(candidate: Execution) -> list[Run]:
+        runs = (
+            action_run
+            for action_run in candidate.runs
+            if action_run.status == model.IN_PROGRESS and action in (None, action_run.name)
+        )
+        return [action_run for action_run in runs if candidate.get_action(action_run).provider == "Manual"]
 
-    async def answer(process: Process) -> Execution:
-        known = await client.history(process)
-        found = _found(known, execution, waiting, "that waits for an approval")
-        among = known.executions(execution) or [found]
-        if len(choices := [f"{view.name_of(each)} --action {run.name}" for each in among for run in waiting(each)]) > 1:
+    async def send_approval(process: Process) -> Execution:
+        history = await client.history(process)
+        target = _require_execution(history, execution, list_open_approvals, "that waits for an approval")
+        candidates = history.executions(execution) or [target]
+        if (
+            len(
+                choices := [
+                    f"{view.format_name(candidate)} --action {run.name}"
+                    for candidate in candidates
+                    for run in list_open_approvals(candidate)
+                ]
+            )
+            > 1
+        ):
             raise errors.UsageError(f"several approvals are open; name one of: {', '.join(choices)}")
         await client.send(
             process,
             ActionReported(
-                pipeline=found.pipeline,
-                execution=found.id,
-                run=waiting(found)[0].id,
+                pipeline=target.pipeline,
+                execution=target.id,
+                run=list_open_approvals(target)[0].id,
                 status=model.FAILED if reject else model.SUCCEEDED,
                 summary=message or f"{'rejected' if reject else 'approved'} by {ACTOR}",
                 actor=ACTOR,
             ),
         )
-        return found
+        return target
 
-    _show(ctx, answer, follow=follow, as_json=as_json)
+    _show(ctx, send_approval, follow=follow, as_json=as_json)
 
 
 @app.command()
 def retry(
     ctx: typer.Context,
-    execution: Which,
+    execution: ExecutionArgument,
     everything: Annotated[bool, typer.Option("--all", help="Also run the stage's successful actions again.")] = False,
     follow: Follow = False,
     as_json: output.JsonOption = False,
@@ -372,14 +408,18 @@ def retry(
     Example:  sixfold pipeline retry web
     """
 
-    async def ask(process: Process) -> Execution:
-        known, ended = await client.history(process), (Phase.FAILED, Phase.STOPPED)
-        found = _found(known, execution, lambda each: each.phase in ended, "that has failed or was stopped")
-        if not found.stages:
-            raise errors.UsageError(f"{view.name_of(found)} did not start: {found.reason}; fix that and push again")
-        return await _signal(process, found, "retry", "ALL_ACTIONS" if everything else "FAILED_ACTIONS")
+    async def send_retry(process: Process) -> Execution:
+        history, retryable_phases = await client.history(process), (Phase.FAILED, Phase.STOPPED)
+        target = _require_execution(
+            history, execution, lambda candidate: candidate.phase in retryable_phases, "that has failed or was stopped"
+        )
+        if not target.stages:
+            raise errors.UsageError(
+                f"{view.format_name(target)} did not start: {target.reason}; fix that and push again"
+            )
+        return await _signal(process, target, "retry", "ALL_ACTIONS" if everything else "FAILED_ACTIONS")
 
-    _show(ctx, ask, follow=follow, as_json=as_json)
+    _show(ctx, send_retry, follow=follow, as_json=as_json)
 
 
 @app.command()
@@ -398,40 +438,44 @@ def rollback(
     Example:  sixfold pipeline rollback web deploy
     """
 
-    async def ask(process: Process) -> Execution:
-        known, new = await client.history(process), str(uuid.uuid4())
-        fits = known.rollback_filter(execution, stage)
-        target = _found(known, execution, fits, f"that succeeded in the stage {stage} earlier")
-        named = {"pipeline": target.pipeline, "execution": target.id, "stage": stage}
-        request = PipelineSignalled(**named, signal="rollback", actor=ACTOR, option=new)
-        return _found(await client.send(process, request), new)
+    async def send_rollback(process: Process) -> Execution:
+        history, execution_id = await client.history(process), str(uuid.uuid4())
+        predicate = history.rollback_filter(execution, stage)
+        target = _require_execution(history, execution, predicate, f"that succeeded in the stage {stage} earlier")
+        target_fields = {"pipeline": target.pipeline, "execution": target.id, "stage": stage}
+        request = PipelineSignalled(**target_fields, signal="rollback", actor=ACTOR, option=execution_id)
+        return _require_execution(await client.send(process, request), execution_id)
 
-    _show(ctx, ask, follow=follow, as_json=as_json)
+    _show(ctx, send_rollback, follow=follow, as_json=as_json)
 
 
 @app.command()
-def override(ctx: typer.Context, execution: Which, follow: Follow = False, as_json: output.JsonOption = False) -> None:
+def override(
+    ctx: typer.Context, execution: ExecutionArgument, follow: Follow = False, as_json: output.JsonOption = False
+) -> None:
     """Let an execution pass a condition that has failed or is still being checked.
 
     Example:  sixfold pipeline override web
     """
 
-    def unmet(found: Execution) -> list[str]:
-        states = found.stages.get(found.stage.name, model.StageRun()).conditions if found.stages else {}
-        kinds = (model.BEFORE_ENTRY, model.ON_SUCCESS) if found.status in (model.IN_PROGRESS, model.FAILED) else ()
+    def list_unmet_conditions(candidate: Execution) -> list[str]:
+        states = candidate.stages.get(candidate.stage.name, model.StageRun()).conditions if candidate.stages else {}
+        kinds = (model.BEFORE_ENTRY, model.ON_SUCCESS) if candidate.status in (model.IN_PROGRESS, model.FAILED) else ()
         return [kind for kind in kinds if states.get(kind) in (model.IN_PROGRESS, model.FAILED)]
 
-    async def ask(process: Process) -> Execution:
-        found = _found(await client.history(process), execution, unmet, "that a condition holds back")
-        return await _signal(process, found, "override", unmet(found)[0])
+    async def send_override(process: Process) -> Execution:
+        target = _require_execution(
+            await client.history(process), execution, list_unmet_conditions, "that a condition holds back"
+        )
+        return await _signal(process, target, "override", list_unmet_conditions(target)[0])
 
-    _show(ctx, ask, follow=follow, as_json=as_json)
+    _show(ctx, send_override, follow=follow, as_json=as_json)
 
 
 @app.command()
 def stop(
     ctx: typer.Context,
-    execution: Which,
+    execution: ExecutionArgument,
     wait: Annotated[bool, typer.Option("--wait", help="Let the running actions finish first.")] = False,
     as_json: output.JsonOption = False,
 ) -> None:
@@ -440,24 +484,26 @@ def stop(
     Example:  sixfold pipeline stop web
     """
 
-    async def ask(process: Process) -> Execution:
-        known = await client.history(process)
-        found = _found(known, execution, lambda each: each.phase in model.ACTIVE, "that has not ended")
-        return await _signal(process, found, "stop" if wait else "abandon")
+    async def send_stop(process: Process) -> Execution:
+        history = await client.history(process)
+        target = _require_execution(
+            history, execution, lambda candidate: candidate.phase in model.ACTIVE, "that has not ended"
+        )
+        return await _signal(process, target, "stop" if wait else "abandon")
 
-    _show(ctx, ask, follow=False, as_json=as_json)
+    _show(ctx, send_stop, follow=False, as_json=as_json)
 
 
-def _switch(ctx: typer.Context, pipeline: str, stage: str, signal: str, reason: str, *, as_json: bool) -> None:
-    async def ask() -> None:
+def _set_transition(ctx: typer.Context, pipeline: str, stage: str, signal: str, reason: str, *, as_json: bool) -> None:
+    async def send_signal() -> None:
         async with base.process(ctx) as process:
-            named = {"pipeline": pipeline, "stage": stage, "reason": reason}
-            await client.send(process, PipelineSignalled(**named, signal=signal, actor=ACTOR, option="Inbound"))
+            target_fields = {"pipeline": pipeline, "stage": stage, "reason": reason}
+            await client.send(process, PipelineSignalled(**target_fields, signal=signal, actor=ACTOR, option="Inbound"))
 
-    base.run(ask())
+    base.run(send_signal())
     paused = signal == "disable"
-    said = f"Executions of {pipeline} {'wait in front of' if paused else 'can enter'} the stage {stage}."
-    output.show({"pipeline": pipeline, "stage": stage, "paused": paused}, as_json=as_json, render=lambda: said)
+    message = f"Executions of {pipeline} {'wait in front of' if paused else 'can enter'} the stage {stage}."
+    output.show({"pipeline": pipeline, "stage": stage, "paused": paused}, as_json=as_json, render=lambda: message)
 
 
 @app.command()
@@ -472,7 +518,7 @@ def pause(
 
     Example:  sixfold pipeline pause web deploy -m "No releases over the holidays"
     """
-    _switch(ctx, pipeline, stage, "disable", message, as_json=as_json)
+    _set_transition(ctx, pipeline, stage, "disable", message, as_json=as_json)
 
 
 @app.command()
@@ -481,4 +527,4 @@ def resume(ctx: typer.Context, pipeline: Name, stage: StageName, as_json: output
 
     Example:  sixfold pipeline resume web deploy
     """
-    _switch(ctx, pipeline, stage, "enable", "", as_json=as_json)
+    _set_transition(ctx, pipeline, stage, "enable", "", as_json=as_json)

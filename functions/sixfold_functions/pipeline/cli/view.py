@@ -20,7 +20,7 @@ from sixfold_functions.pipeline.build.reports import Tests
 from sixfold_functions.pipeline.model import Action, Execution, Phase, Pipeline, Run
 
 LOG_LINES = 20
-FAILED_TESTS_SHOWN = 10
+FAILED_TESTS_MAX = 10
 _MARKS = {"Succeeded": ("✔", "green"), "Failed": ("✘", "red"), "InProgress": ("●", "yellow")}
 _KINDS = (model.BEFORE_ENTRY, model.ACTION, model.ON_SUCCESS, model.ON_FAILURE)
 
@@ -40,7 +40,7 @@ class ActionView(msgspec.Struct, kw_only=True):
     attempts: int = 0
     """Number of runs in this execution, including retries."""
     starts: int = 0
-    """How often the newest run has begun; more than 1 after a crash."""
+    """How often the newest run has started; more than 1 after a crash."""
     seconds: float | None = None
     variables: dict[str, str] = {}
     artifacts: dict[str, Artifact] = {}
@@ -77,28 +77,30 @@ class ExecutionView(msgspec.Struct, kw_only=True):
     stages: list[StageView]
 
 
-def of(process: Process, pipeline: Pipeline, execution: Execution, *, tests: bool = True) -> ExecutionView:
+def build_view(process: Process, pipeline: Pipeline, execution: Execution, *, tests: bool = True) -> ExecutionView:
     """Returns the data that the command line shows for a pipeline execution. With `tests`, adds its test results."""
     origin, reason = execution.origin or Origin(repository="", commit=""), execution.reason
     if execution.phase is Phase.WAITING:
         stages = execution.declaration.stages[: execution.position + 1]
-        gates = (f"Inbound/{stages[-1].name}", *(f"Outbound/{each.name}" for each in stages[-2:-1]))
-        paused = next((pipeline.disabled[each] for each in gates if each in pipeline.disabled), None)
-        why = f"which {paused.actor} has paused: {paused.reason}" if paused else "which another execution holds"
-        reason = f"waits for the stage {execution.stage.name}, {why}"
+        gates = (f"Inbound/{stages[-1].name}", *(f"Outbound/{stage.name}" for stage in stages[-2:-1]))
+        paused = next((pipeline.disabled[gate] for gate in gates if gate in pipeline.disabled), None)
+        blocker = f"which {paused.actor} has paused: {paused.reason}" if paused else "which another execution holds"
+        reason = f"waits for the stage {execution.stage.name}, {blocker}"
 
-    def action(stage: str, kind: str, declared: Action) -> ActionView:
-        runs = [each for each in execution.runs if (each.stage, each.kind, each.name) == (stage, kind, declared.name)]
-        found = ActionView(name=declared.name, provider=declared.action_type_id.provider, kind=kind, attempts=len(runs))
+    def build_action_view(stage: str, kind: str, declared: Action) -> ActionView:
+        runs = [run for run in execution.runs if (run.stage, run.kind, run.name) == (stage, kind, declared.name)]
+        action_view = ActionView(
+            name=declared.name, provider=declared.action_type_id.provider, kind=kind, attempts=len(runs)
+        )
         if runs and not runs[-1].replaced:
-            _fill(found, runs[-1])
+            _fill(action_view, runs[-1])
             if tests and declared.provider in model.BUILD_PROVIDERS:
-                found.tests = logs.tests_of(process, found.run)
-        return found
+                action_view.tests = logs.read_tests(process, action_view.run)
+        return action_view
 
     return ExecutionView(
         execution=execution.id,
-        name=name_of(execution),
+        name=format_name(execution),
         pipeline=execution.pipeline,
         status=Phase.WAITING.value if execution.phase is Phase.WAITING else execution.status,
         reason=reason,
@@ -114,7 +116,7 @@ def of(process: Process, pipeline: Pipeline, execution: Execution, *, tests: boo
             StageView(
                 name=stage.name,
                 status=execution.stages[stage.name].status if stage.name in execution.stages else "",
-                actions=[action(stage.name, kind, each) for kind in _KINDS for each in stage.steps(kind)],
+                actions=[build_action_view(stage.name, kind, step) for kind in _KINDS for step in stage.steps(kind)],
             )
             for stage in ([execution.stage] if execution.rollback_to else execution.declaration.stages)
         ],
@@ -132,70 +134,86 @@ def _fill(view: ActionView, run: Run) -> None:
         view.summary = run.summary or "waits for a job worker"
 
 
-def name_of(execution: Execution) -> str:
+def format_name(execution: Execution) -> str:
     """Returns the name of a pipeline execution on the command line: `PIPELINE/NUMBER`."""
     return f"{execution.pipeline}/{execution.number}"
 
 
-def table(executions: Sequence[ExecutionView]) -> Table:
+def render_table(executions: Sequence[ExecutionView]) -> Table:
     """Returns a table with one row for each execution."""
-    drawn = Table()
+    table = Table()
     for name in ("execution", "for", "commit", "status", "when"):
-        drawn.add_column(name, no_wrap=True)
-    drawn.add_column("why", overflow="fold", min_width=12)
-    for each in executions:
-        when = datetime.datetime.fromtimestamp(each.started_at_ms / 1000, datetime.UTC)
-        why = output.literal(each.reason.partition("\n")[0][:80])
-        drawn.add_row(each.name, _subject(each), each.commit[:8], _coloured(each.status), f"{when:%m-%d %H:%M:%S}", why)
-    return output.fit(drawn, "commit", "for")
+        table.add_column(name, no_wrap=True)
+    table.add_column("reason", overflow="fold", min_width=12)
+    for execution in executions:
+        started_at = datetime.datetime.fromtimestamp(execution.started_at_ms / 1000, datetime.UTC)
+        reason = output.escape_markup(execution.reason.partition("\n")[0][:80])
+        table.add_row(
+            execution.name,
+            _format_subject(execution),
+            execution.commit[:8],
+            _format_status(execution.status),
+            f"{started_at:%m-%d %H:%M:%S}",
+            reason,
+        )
+    return output.fit(table, "commit", "for")
 
 
-def tree(each: ExecutionView) -> RenderableType:
+def render_tree(execution: ExecutionView) -> RenderableType:
     """Returns an execution with its stages, its failed tests, and the end of the log of each failed build."""
-    drawn = Tree(f"[bold]{each.name}[/bold]  {each.commit[:12]} {_subject(each)}  {_coloured(each.status)}")
-    parts: list[RenderableType] = [drawn]
-    if each.reason:
-        parts.append(Text(output.plain(each.reason), style="red" if each.status == model.FAILED else "dim"))
-    for stage in each.stages:
+    tree = Tree(
+        f"[bold]{execution.name}[/bold]  {execution.commit[:12]} {_format_subject(execution)}  {_format_status(execution.status)}"
+    )
+    parts: list[RenderableType] = [tree]
+    if execution.reason:
+        parts.append(
+            Text(output.escape_control(execution.reason), style="red" if execution.status == model.FAILED else "dim")
+        )
+    for stage in execution.stages:
         note = f" [dim]{stage.status}[/dim]" if stage.status and stage.status not in _MARKS else ""
-        branch = drawn.add(f"{_mark(stage.status)} {stage.name}{note}")
+        branch = tree.add(f"{_format_mark(stage.status)} {stage.name}{note}")
         for action in stage.actions:
             kind = "" if action.kind == model.ACTION else f"{action.kind.lower()}: "
             leaf = branch.add(
-                f"{_mark(action.status)} {action.name} [dim]{kind}{action.provider}[/dim] {_said(action)}"
+                f"{_format_mark(action.status)} {action.name} [dim]{kind}{action.provider}[/dim] {_format_summary(action)}"
             )
-            for failure in action.tests.failures[:FAILED_TESTS_SHOWN] if action.tests else ():
-                leaf.add(f"[red]{output.literal(failure.name)}[/red] {output.literal(_first(failure.message))}")
+            for failure in action.tests.failures[:FAILED_TESTS_MAX] if action.tests else ():
+                leaf.add(
+                    f"[red]{output.escape_markup(failure.name)}[/red] {output.escape_markup(_first_line(failure.message))}"
+                )
             if action.log_tail:
-                command = f"sixfold pipeline logs {each.name} --action {action.name}"
+                command = f"sixfold pipeline logs {execution.name} --action {action.name}"
                 parts.append(Text(f"end of the log (for all of it: {command}):", style="dim"))
-                parts += [Text("  " + output.plain(line)) for line in action.log_tail.rstrip().split("\n")[-LOG_LINES:]]
+                parts += [
+                    Text("  " + output.escape_control(line))
+                    for line in action.log_tail.rstrip().split("\n")[-LOG_LINES:]
+                ]
     return Group(*parts)
 
 
-def _subject(each: ExecutionView) -> str:
-    ref = each.ref.removeprefix("refs/heads/").removeprefix("refs/tags/")
-    text = f"pull request {each.pull_request}" if each.pull_request else ref
-    return output.literal(f"rollback to {text}" if each.rollback_to else text)
+def _format_subject(execution: ExecutionView) -> str:
+    ref = execution.ref.removeprefix("refs/heads/").removeprefix("refs/tags/")
+    text = f"pull request {execution.pull_request}" if execution.pull_request else ref
+    return output.escape_markup(f"rollback to {text}" if execution.rollback_to else text)
 
 
-def _said(action: ActionView) -> str:
+def _format_summary(action: ActionView) -> str:
     notes = [
         *([] if action.seconds is None else [f"{action.seconds:.1f} s"]),
         *([f"attempt {action.attempts}"] if action.attempts > 1 else []),
         *([f"ran {action.starts} times, because its builder was interrupted"] if action.starts > 1 else []),
     ]
-    return f"{output.literal(_first(action.summary))} [dim]{', '.join(notes)}[/dim]"
+    return f"{output.escape_markup(_first_line(action.summary))} [dim]{', '.join(notes)}[/dim]"
 
 
-def _first(text: str) -> str:
+def _first_line(text: str) -> str:
     return text.partition("\n")[0][:120]
 
 
-def _mark(status: str) -> str:
-    mark, colour = _MARKS.get(status, ("·", "dim"))
-    return f"[{colour}]{mark}[/{colour}]"
+def _format_mark(status: str) -> str:
+    mark, color = _MARKS.get(status, ("·", "dim"))
+    return f"[{color}]{mark}[/{color}]"
 
 
-def _coloured(status: str) -> str:
+def _format_status(status: str) -> str:
     return f"[{_MARKS.get(status, ('', 'dim'))[1]}]{status}[/]"

@@ -32,16 +32,16 @@ class Provider(enum.Enum):
     BITBUCKET = "bitbucket"
 
 
-def _described(ctx: typer.Context, found: Connection) -> dict[str, Any]:
+def _describe(ctx: typer.Context, link: Connection) -> dict[str, Any]:
     gateway = system_file.gateway_url(base.settings(ctx).data_dir) or "https://GATEWAY"
-    fields = {name: getattr(found, name) for name in ("repository", "provider", "remote", "url", "api_url", "forks")}
-    return {**fields, "webhook_url": f"{gateway}/pipeline/connections/{found.repository}"}
+    fields = {name: getattr(link, name) for name in ("repository", "provider", "remote", "url", "api_url", "forks")}
+    return {**fields, "webhook_url": f"{gateway}/pipeline/connections/{link.repository}"}
 
 
-def _token_in(file: Path) -> str:
+def _read_token(file: Path) -> str:
     try:
-        with base.standard_input() if file == Path("-") else file.open("rb") as opened:
-            return opened.read(_TOKEN_BYTES_MAX).decode(errors="replace").strip()
+        with base.standard_input() if file == Path("-") else file.open("rb") as stream:
+            return stream.read(_TOKEN_BYTES_MAX).decode(errors="replace").strip()
     except OSError as error:
         output.fail(UsageError(f"--token-file: {file} cannot be read: {error.strerror}"))
 
@@ -69,25 +69,25 @@ def connect(
     """
     from sixfold_functions.pipeline.connections import connection
 
-    token = _token_in(token_file)
+    token = _read_token(token_file)
 
     async def work() -> dict[str, Any]:
         async with base.process(ctx) as process:
             with Wait(f"fetching {remote}"):
-                found, secrets = await connection.connect(
+                link, secrets = await connection.connect(
                     process, provider.value, remote, token, name=name, url=url, api_url=api_url, forks=forks
                 )
-        return {**_described(ctx, found), "webhook_secret": secrets.webhook_secret}
+        return {**_describe(ctx, link), "webhook_secret": secrets.webhook_secret}
 
-    made = base.run(work())
+    description = base.run(work())
     text = (
-        f"Connected {remote} as repository [bold]{made['repository']}[/bold]. In its settings, add this webhook:\n"
-        f"  URL     {made['webhook_url']}\n"
-        f"  secret  {made['webhook_secret']}\n"
+        f"Connected {remote} as repository [bold]{description['repository']}[/bold]. In its settings, add this webhook:\n"
+        f"  URL     {description['webhook_url']}\n"
+        f"  secret  {description['webhook_secret']}\n"
         f"  events  {_EVENTS[provider.value]}\n"
         "If the gateway is behind a proxy, use the proxy's address in the URL."
     )
-    output.show(made, as_json=as_json, render=lambda: text)
+    output.show(description, as_json=as_json, render=lambda: text)
 
 
 @app.command()
@@ -100,17 +100,17 @@ def connections(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
 
     async def work() -> list[dict[str, Any]]:
         async with base.process(ctx) as process:
-            return [_described(ctx, each) for each in await connection.listed(process)]
+            return [_describe(ctx, link) for link in await connection.list_all(process)]
 
-    def table() -> Table:
-        drawn = Table("repository", "remote", "forks", "webhook")
+    def render_table() -> Table:
+        table = Table("repository", "remote", "forks", "webhook")
         for row in rows:
-            remote = output.literal(f"{row['url']}/{row['remote']}")
-            drawn.add_row(row["repository"], remote, "yes" if row["forks"] else "no", row["webhook_url"])
-        return drawn
+            remote = output.escape_markup(f"{row['url']}/{row['remote']}")
+            table.add_row(row["repository"], remote, "yes" if row["forks"] else "no", row["webhook_url"])
+        return table
 
     rows = base.run(work())
-    output.show(rows, as_json=as_json, render=table)
+    output.show(rows, as_json=as_json, render=render_table)
 
 
 @app.command()
@@ -129,6 +129,6 @@ def disconnect(
         async with base.process(ctx) as process:
             return await connection.disconnect(process, repository)
 
-    found = base.run(work())
-    text = f"Disconnected [bold]{found.repository}[/bold]; also delete the webhook and the token of {found.remote}"
-    output.show(_described(ctx, found), as_json=as_json, render=lambda: text)
+    link = base.run(work())
+    text = f"Disconnected [bold]{link.repository}[/bold]; also delete the webhook and the token of {link.remote}"
+    output.show(_describe(ctx, link), as_json=as_json, render=lambda: text)

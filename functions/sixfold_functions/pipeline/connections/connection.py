@@ -57,14 +57,14 @@ class Secrets(msgspec.Struct, frozen=True, kw_only=True):
         return "Secrets(…)"
 
 
-def _file(data_dir: Path, repository_id: str) -> Path:
+def _secrets_path(data_dir: Path, repository_id: str) -> Path:
     # Not in `pipeline/`, which compose.yaml shares with the builds' container.
-    return data_dir / credentials.FOLDER / "connections" / f"{repository_id}.json"
+    return data_dir / credentials.DIRECTORY / "connections" / f"{repository_id}.json"
 
 
-def secrets_of(data_dir: Path, connection: Connection) -> Secrets:
+def read_secrets(data_dir: Path, connection: Connection) -> Secrets:
     """Returns the secrets of a connection. Raises UsageError if their file is missing or others can read it."""
-    file = _file(data_dir, connection.repository_id)
+    file = _secrets_path(data_dir, connection.repository_id)
     try:
         private_files.check(file)
         return msgspec.json.decode(file.read_bytes(), type=Secrets)
@@ -75,12 +75,12 @@ def secrets_of(data_dir: Path, connection: Connection) -> Secrets:
         ) from None
 
 
-def remote_of(connection: Connection, token: str) -> git.Remote:
+def to_remote(connection: Connection, token: str) -> git.Remote:
     """Returns the URL and the credentials for fetching a connected repository. No webhook can change this URL."""
     return git.Remote(f"{connection.url}/{connection.remote}.git", _GIT_USERS[connection.provider], token)
 
 
-async def listed(process: Process) -> list[Connection]:
+async def list_all(process: Process) -> list[Connection]:
     """Returns all connections, sorted by the names of their mirrors."""
     entries = (await catalog.read(process)).all(KIND)
     return [msgspec.convert(entries[name], Connection) for name in sorted(entries)]
@@ -91,9 +91,9 @@ async def find(process: Process, repository: str) -> Connection | None:
     entry = (await catalog.read(process)).all(KIND).get(repository)
     if entry is None:
         return None
-    found = msgspec.convert(entry, Connection)
+    connection = msgspec.convert(entry, Connection)
     try:
-        return found if git.open_repositories(process).id_of(repository) == found.repository_id else None
+        return connection if git.open_repositories(process).get_id(repository) == connection.repository_id else None
     except git.RepositoryNotFoundError:
         return None
 
@@ -112,50 +112,50 @@ async def connect(
         raise UsageError("expected one access token without spaces in the file of --token-file")
     if forks and provider == "bitbucket":
         raise UsageError("Bitbucket keeps the commits of a fork's pull request only in the fork; leave out --forks")
-    url = _checked("--url", url or URLS[provider])
-    api_url = _checked(
+    url = _validate_url("--url", url or URLS[provider])
+    api_url = _validate_url(
         "--api-url", api_url or _API_URLS.get(url) or url + ("/api/v3" if provider == "github" else "/2.0")
     )
     name, repositories = name or remote.partition("/")[2], git.open_repositories(process)
-    wanted = Connection(
+    requested = Connection(
         repository=name, repository_id="", provider=provider, remote=remote, url=url, api_url=api_url, forks=forks
     )
-    default_branch = await remote_of(wanted, token).default_branch()  # fails before anything is created
-    async with catalog.changing(process) as known:
-        before = await find(process, name)
-        await _check_free(process, wanted, before)
+    default_branch = await to_remote(requested, token).default_branch()  # fails before anything is created
+    async with catalog.lock(process) as pipeline_catalog:
+        previous = await find(process, name)
+        await _check_free(process, requested, previous)
         if name not in repositories.names():
             await repositories.create(name, branch=default_branch or "main")
-        connection = msgspec.structs.replace(wanted, repository_id=repositories.id_of(name))
-        file = _file(process.data_dir, connection.repository_id)
-        kept = secrets_of(process.data_dir, before).webhook_secret if before and file.exists() else ""
-        stored = Secrets(token=token, webhook_secret=kept or secrets.token_hex(32))
-        private_files.make_folder(file.parent)
-        private_files.replace(file, msgspec.json.encode(stored), wipe=True)
-        replaced = known.all(KIND).get(name, {}).get("repositoryId", connection.repository_id)
-        if replaced != connection.repository_id:
-            _file(process.data_dir, replaced).unlink(missing_ok=True)
+        connection = msgspec.structs.replace(requested, repository_id=repositories.get_id(name))
+        file = _secrets_path(process.data_dir, connection.repository_id)
+        previous_secret = read_secrets(process.data_dir, previous).webhook_secret if previous and file.exists() else ""
+        new_secrets = Secrets(token=token, webhook_secret=previous_secret or secrets.token_hex(32))
+        private_files.make_directory(file.parent)
+        private_files.replace(file, msgspec.json.encode(new_secrets), wipe=True)
+        replaced_id = pipeline_catalog.all(KIND).get(name, {}).get("repositoryId", connection.repository_id)
+        if replaced_id != connection.repository_id:
+            _secrets_path(process.data_dir, replaced_id).unlink(missing_ok=True)
         await catalog.write(process, (KIND, name, msgspec.to_builtins(connection)))
-    mirror = git.Mirror(process, name, remote_of(connection, token))
+    mirror = git.Mirror(process, name, to_remote(connection, token))
     await mirror.update(None, actor=f"{provider}:{remote.partition('/')[0]}", options=["ci.skip"])
-    return connection, stored
+    return connection, new_secrets
 
 
-async def _check_free(process: Process, wanted: Connection, before: Connection | None) -> None:
-    """Checks that the new connection `wanted` to a remote repository conflicts with nothing.
+async def _check_free(process: Process, requested: Connection, previous: Connection | None) -> None:
+    """Checks that the new connection `requested` to a remote repository conflicts with nothing.
 
     Raises UsageError if it would overwrite a local repository, or if the remote repository is already connected.
     """
-    name, repositories = wanted.repository, git.open_repositories(process)
-    for other in await listed(process):
-        if other.repository != name and other.remote.lower() == wanted.remote.lower():
+    name, repositories = requested.repository, git.open_repositories(process)
+    for other in await list_all(process):
+        if other.repository != name and other.remote.lower() == requested.remote.lower():
             raise UsageError(
-                f"{wanted.remote} is already connected as '{other.repository}'; change it with --name "
+                f"{requested.remote} is already connected as '{other.repository}'; change it with --name "
                 f"{other.repository}, or run `sixfold pipeline disconnect {other.repository}`"
             )
-    if before and before.remote.lower() != wanted.remote.lower():
-        raise UsageError(f"repository '{name}' is the mirror of {before.remote}; choose another name with --name")
-    if not before and name in repositories.names() and repositories.refs(name):
+    if previous and previous.remote.lower() != requested.remote.lower():
+        raise UsageError(f"repository '{name}' is the mirror of {previous.remote}; choose another name with --name")
+    if not previous and name in repositories.names() and repositories.refs(name):
         raise UsageError(
             f"repository '{name}' exists and is not empty; choose another name with --name, or delete it with "
             f"`sixfold git delete {name}`"
@@ -164,16 +164,16 @@ async def _check_free(process: Process, wanted: Connection, before: Connection |
 
 async def disconnect(process: Process, repository: str) -> Connection:
     """Deletes a connection and its secrets. The mirror stays as an ordinary repository. Raises UsageError."""
-    async with catalog.changing(process) as known:
-        if repository not in known.all(KIND):
+    async with catalog.lock(process) as pipeline_catalog:
+        if repository not in pipeline_catalog.all(KIND):
             raise UsageError(f"there is no connection {repository!r}; `sixfold pipeline connections` lists all")
-        connection = msgspec.convert(known.all(KIND)[repository], Connection)
-        _file(process.data_dir, connection.repository_id).unlink(missing_ok=True)
+        connection = msgspec.convert(pipeline_catalog.all(KIND)[repository], Connection)
+        _secrets_path(process.data_dir, connection.repository_id).unlink(missing_ok=True)
         await catalog.write(process, (KIND, repository, None))
     return connection
 
 
-def _checked(option: str, url: str) -> str:
+def _validate_url(option: str, url: str) -> str:
     """Validates `url` and returns it without a slash at the end.
 
     Raises UsageError if it is invalid, or if it uses plain HTTP to another machine, which would expose the access
@@ -182,8 +182,8 @@ def _checked(option: str, url: str) -> str:
     try:
         parts = urlsplit(url)
         host = parts.hostname or ""
-        plain = parts.port != 0 and not re.search(r"[^!-~]|[@?#]", url)
-        if host and plain and (parts.scheme == "https" or (parts.scheme == "http" and _is_loopback(host))):
+        is_plain = parts.port != 0 and not re.search(r"[^!-~]|[@?#]", url)
+        if host and is_plain and (parts.scheme == "https" or (parts.scheme == "http" and _is_loopback(host))):
             return url.rstrip("/")
     except ValueError:
         pass

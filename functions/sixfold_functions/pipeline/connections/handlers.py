@@ -21,7 +21,7 @@ RETRY = Retry(attempts_max=12, backoff_s=1.0, backoff_max_s=300.0)
 DIGESTS_MAX = 20
 
 
-class Seen(msgspec.Struct, frozen=True, kw_only=True):
+class PullRequestState(msgspec.Struct, frozen=True, kw_only=True):
     """The newest known state of a pull request."""
 
     updated_at_ms: int
@@ -34,21 +34,21 @@ class Seen(msgspec.Struct, frozen=True, kw_only=True):
     closed: bool
 
 
-def change_after(seen: Seen | None, reported: RemotePullRequest, digest: str) -> str | None:
+def classify_change(last_state: PullRequestState | None, reported: RemotePullRequest, digest: str) -> str | None:
     """Returns the kind of change to publish after a webhook has `reported` the state of a pull request.
 
-    `seen` is the last known state. Returns "" if the pull request's commit and state have not changed, and None if the
+    `last_state` is the last known state. Returns "" if the pull request's commit and state have not changed, and None if the
     webhook is outdated or repeated.
     """
-    if seen is None:
+    if last_state is None:
         return reported.change
-    if reported.updated_at_ms < seen.updated_at_ms or digest in seen.digests:
+    if reported.updated_at_ms < last_state.updated_at_ms or digest in last_state.digests:
         return None
     if reported.change == "CLOSED":
-        return "" if seen.closed else "CLOSED"
-    if seen.closed:
+        return "" if last_state.closed else "CLOSED"
+    if last_state.closed:
         return "OPEN" if reported.change == "OPEN" else None
-    return "" if seen.commit.startswith(reported.source_commit) else "UPDATED"
+    return "" if last_state.commit.startswith(reported.source_commit) else "UPDATED"
 
 
 @function(
@@ -63,49 +63,56 @@ def change_after(seen: Seen | None, reported: RemotePullRequest, digest: str) ->
 )
 async def mirror(changed: RemoteChanged, ctx: Context) -> None:
     """Updates the local mirror of a GitHub or Bitbucket repository after a webhook call, so that pipelines start."""
-    found = await connection.find(ctx.process, changed.repository)
-    if found is None:
+    link = await connection.find(ctx.process, changed.repository)
+    if link is None:
         return
-    token = connection.secrets_of(ctx.data_dir, found).token
-    local = git.Mirror(ctx.process, found.repository, connection.remote_of(found, token))
+    token = connection.read_secrets(ctx.data_dir, link).token
+    local_mirror = git.Mirror(ctx.process, link.repository, connection.to_remote(link, token))
     reported = changed.pull_request
     if reported is None:
-        await local.update(changed.refs, actor=changed.actor)
+        await local_mirror.update(changed.refs, actor=changed.actor)
         return
-    table, key = ctx.table("pull_requests"), f"{found.repository_id}/{reported.number}"
-    seen = msgspec.convert(await table.get(key), Seen | None)
-    change = change_after(seen, reported, changed.digest)
+    table, key = ctx.table("pull_requests"), f"{link.repository_id}/{reported.number}"
+    last_state = msgspec.convert(await table.get(key), PullRequestState | None)
+    change = classify_change(last_state, reported, changed.digest)
     if change is None:
         return
-    commit = seen.commit if seen else ""
+    commit = last_state.commit if last_state else ""
     if change:
         # GitHub serves any commit by its id. Bitbucket's short ids are looked up in the branches.
-        ids = [each for each in (reported.source_commit, reported.merged_commit) if each]
-        tips = await local.fetch(
-            [reported.source_ref, reported.destination_ref], [each for each in ids if len(each) == 40]
+        ids = [commit_id for commit_id in (reported.source_commit, reported.merged_commit) if commit_id]
+        tips = await local_mirror.fetch(
+            [reported.source_ref, reported.destination_ref], [commit_id for commit_id in ids if len(commit_id) == 40]
         )
-        commit, merged = await local.commit_of(reported.source_commit), await local.commit_of(reported.merged_commit)
+        commit, merged = (
+            await local_mirror.resolve_prefix(reported.source_commit),
+            await local_mirror.resolve_prefix(reported.merged_commit),
+        )
         if not commit:
             ctx.log.info("commit is gone from the remote", action="pipeline.mirror.gone", commit=reported.source_commit)
             return
-        await local.keep(f"remote-pulls/{reported.number}", commit)
+        await local_mirror.pin_commit(f"remote-pulls/{reported.number}", commit)
         event = PullRequestChanged(
-            repository=found.repository,
+            repository=link.repository,
             pull_request_id=str(reported.number),
             change=change,
             source_ref=reported.source_ref,
             destination_ref=reported.destination_ref,
             source_commit=commit,
-            merge_base=await local.merge_base(commit, f"{merged}^" if merged else tips.get(reported.destination_ref)),
+            merge_base=await local_mirror.merge_base(
+                commit, f"{merged}^" if merged else tips.get(reported.destination_ref)
+            ),
             merged_commit=merged,
             actor=changed.actor,
             at_ms=clock.now_ms(ctx.clock),
         )
         ctx.emit(event)
-    earlier = seen.digests if seen and seen.updated_at_ms == reported.updated_at_ms else []
-    digests = [*earlier, changed.digest][-DIGESTS_MAX:]
+    earlier_digests = last_state.digests if last_state and last_state.updated_at_ms == reported.updated_at_ms else []
+    digests = [*earlier_digests, changed.digest][-DIGESTS_MAX:]
     closed = reported.change == "CLOSED"
-    table.put(key, Seen(updated_at_ms=reported.updated_at_ms, digests=digests, commit=commit, closed=closed))
+    table.put(
+        key, PullRequestState(updated_at_ms=reported.updated_at_ms, digests=digests, commit=commit, closed=closed)
+    )
 
 
 @function(
@@ -118,9 +125,9 @@ async def mirror(changed: RemoteChanged, ctx: Context) -> None:
 )
 async def report(status: CommitStatusPosted, ctx: Context) -> None:
     """Posts the commit statuses of a connected repository to GitHub or Bitbucket, in order."""
-    found = await connection.find(ctx.process, status.repository)
-    if found is not None:
+    link = await connection.find(ctx.process, status.repository)
+    if link is not None:
         from sixfold_functions.pipeline.connections import statuses  # most systems never need its HTTP client
 
         client = await ctx.resource(statuses.StatusClient)
-        await client.post(found, connection.secrets_of(ctx.data_dir, found).token, status)
+        await client.post(link, connection.read_secrets(ctx.data_dir, link).token, status)

@@ -16,7 +16,7 @@ from sixfold.publisher import Publisher
 def routes(gateway: Gateway) -> Sequence[Route]:
     """Returns the HTTP route that receives webhooks from GitHub and Bitbucket.
 
-    The route only publishes what has changed, and answers at once. The function `pipeline.mirror` fetches the commits.
+    The route only publishes what has changed, and responds immediately. The function `pipeline.mirror` fetches the commits.
     """
     process = gateway.process
     publisher = Publisher(process.require_bus(), source="/pipeline/connections", clock=process.clock)
@@ -26,14 +26,14 @@ def routes(gateway: Gateway) -> Sequence[Route]:
         from sixfold_functions.pipeline.connections import connection, webhooks
 
         body = await bodies.read(request.receive)
-        found = await connection.find(process, request.path_params["repository"])
-        # An unknown repository gets the same answer, so that nobody learns which ones exist.
-        if found is None or not webhooks.is_signed(
-            found, connection.secrets_of(process.data_dir, found).webhook_secret, request.headers, body
+        link = await connection.find(process, request.path_params["repository"])
+        # An unknown repository gets the same response, so that no caller learns which ones exist.
+        if link is None or not webhooks.is_signed(
+            link, connection.read_secrets(process.data_dir, link).webhook_secret, request.headers, body
         ):
             raise Problem(401, "the signature is not valid; use the URL and secret from `sixfold pipeline connect`")
         try:
-            await publisher.publish(webhooks.change_of(found, request.headers, body))
+            await publisher.publish(webhooks.parse_change(link, request.headers, body))
         except webhooks.IgnoredError as reason:
             return JSONResponse({"ignored": str(reason)})
         return JSONResponse({"accepted": True}, status_code=202)

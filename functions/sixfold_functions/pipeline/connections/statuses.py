@@ -37,20 +37,20 @@ class StatusClient:
 
     async def post(self, connection: Connection, token: str, status: CommitStatusPosted) -> None:
         """Posts a status. A failure raises TemporaryError if a later attempt may succeed, otherwise PermanentError."""
-        url, body = request_of(connection, status)
+        url, body = build_request(connection, status)
         headers = {"Authorization": f"Bearer {token}", "Accept": "application/json", "Accept-Encoding": "identity"}
         try:
-            async with self._http.stream("POST", url, json=body, headers=headers) as answer:
-                said = await anext(answer.aiter_raw(300), b"")
+            async with self._http.stream("POST", url, json=body, headers=headers) as response:
+                excerpt = await anext(response.aiter_raw(300), b"")
         except httpx.TransportError as error:
             raise TemporaryError(
-                f"{connection.api_url} does not answer: {str(error) or type(error).__name__}"
+                f"{connection.api_url} does not respond: {str(error) or type(error).__name__}"
             ) from None
-        if answer.is_success:
+        if response.is_success:
             return
-        text = f"POST {url} was answered with {answer.status_code}: {said.decode(errors='replace').replace(token, '…')}"
-        delay_s = _delay_s(answer.headers, self._clock.now())
-        if answer.status_code in (408, 429) or answer.is_server_error or (answer.status_code == 403 and delay_s):
+        text = f"POST {url} returned {response.status_code}: {excerpt.decode(errors='replace').replace(token, '…')}"
+        delay_s = _parse_retry_delay_s(response.headers, self._clock.now())
+        if response.status_code in (408, 429) or response.is_server_error or (response.status_code == 403 and delay_s):
             raise TemporaryError(text, delay_s=delay_s)
         raise PermanentError(f"{text}; check that the token may write commit statuses of {connection.remote}")
 
@@ -59,7 +59,7 @@ class StatusClient:
         await self._http.aclose()
 
 
-def request_of(connection: Connection, status: CommitStatusPosted) -> tuple[str, dict[str, str]]:
+def build_request(connection: Connection, status: CommitStatusPosted) -> tuple[str, dict[str, str]]:
     """Returns the URL and the body of the request that posts a commit status to GitHub or Bitbucket."""
     description = " ".join(status.description.split())
     if len(description) > _DESCRIPTION_CHARS_MAX:
@@ -79,7 +79,7 @@ def request_of(connection: Connection, status: CommitStatusPosted) -> tuple[str,
     return f"{connection.api_url}/repositories/{connection.remote}/commit/{status.commit}/statuses/build", body
 
 
-def _delay_s(headers: Mapping[str, str], now_s: float) -> float | None:
+def _parse_retry_delay_s(headers: Mapping[str, str], now_s: float) -> float | None:
     """Returns the seconds (1 to `WAIT_S_MAX`) that a rate limit lasts, from response `headers`; None if unknown."""
     try:
         if "retry-after" in headers:

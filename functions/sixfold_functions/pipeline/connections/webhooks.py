@@ -128,11 +128,11 @@ class _Bitbucket(msgspec.Struct):
 def is_signed(connection: Connection, secret: str, headers: Mapping[str, str], body: bytes) -> bool:
     """Returns whether a webhook request's signature header is the HMAC-SHA256 of `body`. Compares in constant time."""
     expected = "sha256=" + hmac.new(secret.encode(), body, hashlib.sha256).hexdigest()
-    given = headers.get(SIGNATURE_HEADERS[connection.provider], "")
-    return hmac.compare_digest(expected.encode(), given.encode(errors="replace"))
+    signature = headers.get(SIGNATURE_HEADERS[connection.provider], "")
+    return hmac.compare_digest(expected.encode(), signature.encode(errors="replace"))
 
 
-def change_of(connection: Connection, headers: Mapping[str, str], body: bytes) -> RemoteChanged:
+def parse_change(connection: Connection, headers: Mapping[str, str], body: bytes) -> RemoteChanged:
     """Parses a webhook from GitHub or Bitbucket, and returns which branches, tags or pull request changed.
 
     Raises IgnoredError if the webhook reports no relevant change, and UsageError if its body is not valid.
@@ -140,10 +140,10 @@ def change_of(connection: Connection, headers: Mapping[str, str], body: bytes) -
     if body.startswith(b"payload="):  # GitHub's default content type is a form
         body = unquote_to_bytes(body.removeprefix(b"payload=").replace(b"+", b" "))
     if connection.provider == "github":
-        user, refs, pull_request = _of_github(connection, headers.get("x-github-event", ""), body)
+        user, refs, pull_request = _parse_github(connection, headers.get("x-github-event", ""), body)
     else:
-        user, refs, pull_request = _of_bitbucket(connection, headers.get("x-event-key", ""), body)
-    refs = [each for each in refs if each.startswith(("refs/heads/", "refs/tags/"))]
+        user, refs, pull_request = _parse_bitbucket(connection, headers.get("x-event-key", ""), body)
+    refs = [ref for ref in refs if ref.startswith(("refs/heads/", "refs/tags/"))]
     if not refs and pull_request is None:
         raise IgnoredError("it changes no branch, tag or pull request")
     name = re.sub(r"[^\w.@\[\]-]+", "-", user, flags=re.ASCII)[:100].strip(".-") or "unknown"
@@ -156,56 +156,60 @@ def change_of(connection: Connection, headers: Mapping[str, str], body: bytes) -
     )
 
 
-def _of_github(connection: Connection, event: str, body: bytes) -> tuple[str, list[str], RemotePullRequest | None]:
+def _parse_github(connection: Connection, event: str, body: bytes) -> tuple[str, list[str], RemotePullRequest | None]:
     if event not in ("push", "delete", "pull_request"):
         raise IgnoredError("only the events push, delete and pull_request are used")
-    payload = _decoded(body, _GitHub)
+    payload = _decode(body, _GitHub)
     _check_repository(connection, payload.repository)
-    found = payload.pull_request
-    if found is None or payload.action not in _GITHUB_CHANGES:
+    pull = payload.pull_request
+    if pull is None or payload.action not in _GITHUB_CHANGES:
         return payload.sender.login, [_PREFIXES.get(payload.ref_type, "") + payload.ref], None
-    from_fork = not _is_own(connection, found.head.repo)
+    from_fork = not _is_own(connection, pull.head.repo)
     if from_fork and not connection.forks:
         raise IgnoredError("the pull request is from a fork; allow these with `sixfold pipeline connect --forks`")
-    described = RemotePullRequest(
-        number=found.number,
+    pull_request = RemotePullRequest(
+        number=pull.number,
         change=_GITHUB_CHANGES[payload.action],
-        source_ref=f"refs/pull/{found.number}/head" if from_fork else f"refs/heads/{found.head.ref}",
-        source_commit=found.head.sha,
-        destination_ref=f"refs/heads/{found.base.ref}",
-        merged_commit=found.merge_commit_sha or "" if found.merged else "",
-        updated_at_ms=int(found.updated_at.timestamp() * 1000),
+        source_ref=f"refs/pull/{pull.number}/head" if from_fork else f"refs/heads/{pull.head.ref}",
+        source_commit=pull.head.sha,
+        destination_ref=f"refs/heads/{pull.base.ref}",
+        merged_commit=pull.merge_commit_sha or "" if pull.merged else "",
+        updated_at_ms=int(pull.updated_at.timestamp() * 1000),
     )
-    return payload.sender.login, [], described
+    return payload.sender.login, [], pull_request
 
 
-def _of_bitbucket(connection: Connection, event: str, body: bytes) -> tuple[str, list[str], RemotePullRequest | None]:
+def _parse_bitbucket(
+    connection: Connection, event: str, body: bytes
+) -> tuple[str, list[str], RemotePullRequest | None]:
     if event != "repo:push" and event not in _BITBUCKET_CHANGES:
         raise IgnoredError(f"only the events repo:push, {', '.join(_BITBUCKET_CHANGES)} are used")
-    payload = _decoded(body, _Bitbucket)
+    payload = _decode(body, _Bitbucket)
     _check_repository(connection, payload.repository)
-    user, found = payload.actor.nickname if payload.actor else "", payload.pullrequest
-    if found is None or event == "repo:push":
-        changed = filter(None, (each.new or each.old for each in (payload.push.changes if payload.push else ())))
-        return user, [_PREFIXES.get(each.type, "") + each.name for each in changed], None
-    if not _is_own(connection, found.source.repository) or found.source.commit is None:
+    user, pull = payload.actor.nickname if payload.actor else "", payload.pullrequest
+    if pull is None or event == "repo:push":
+        changed_refs = filter(
+            None, (change.new or change.old for change in (payload.push.changes if payload.push else ()))
+        )
+        return user, [_PREFIXES.get(ref.type, "") + ref.name for ref in changed_refs], None
+    if not _is_own(connection, pull.source.repository) or pull.source.commit is None:
         raise IgnoredError("the pull request is from a fork")
     # The header is not signed, so the state in the body decides whether the pull request is closed.
-    if (_BITBUCKET_CHANGES[event] == "CLOSED") == (found.state == "OPEN"):
+    if (_BITBUCKET_CHANGES[event] == "CLOSED") == (pull.state == "OPEN"):
         raise IgnoredError("the state of the pull request does not fit the event")
-    described = RemotePullRequest(
-        number=found.id,
+    pull_request = RemotePullRequest(
+        number=pull.id,
         change=_BITBUCKET_CHANGES[event],
-        source_ref=f"refs/heads/{found.source.branch.name}",
-        source_commit=found.source.commit.hash,
-        destination_ref=f"refs/heads/{found.destination.branch.name}",
-        merged_commit=found.merge_commit.hash if found.merge_commit and found.state == "MERGED" else "",
-        updated_at_ms=int(found.updated_on.timestamp() * 1000),
+        source_ref=f"refs/heads/{pull.source.branch.name}",
+        source_commit=pull.source.commit.hash,
+        destination_ref=f"refs/heads/{pull.destination.branch.name}",
+        merged_commit=pull.merge_commit.hash if pull.merge_commit and pull.state == "MERGED" else "",
+        updated_at_ms=int(pull.updated_on.timestamp() * 1000),
     )
-    return user, [], described
+    return user, [], pull_request
 
 
-def _decoded(body: bytes, shape: type[T]) -> T:
+def _decode(body: bytes, shape: type[T]) -> T:
     try:
         return msgspec.json.decode(body, type=shape)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:

@@ -12,22 +12,22 @@ from sixfold_functions.root_key.seals.shamir import SharesSeal
 
 # Functions that create a closed seal from its parameters, by the kind's name in the root key file.
 
-FOUND: Mapping[str, Callable[[Mapping[str, str]], Seal]] = {
-    KeyFileSeal.kind: KeyFileSeal.found,
-    PassphraseSeal.kind: PassphraseSeal.found,
-    SharesSeal.kind: SharesSeal.found,
-    CredentialSeal.kind: CredentialSeal.found,
-    TokenSeal.kind: TokenSeal.found,
+SEAL_LOADERS: Mapping[str, Callable[[Mapping[str, str]], Seal]] = {
+    KeyFileSeal.kind: KeyFileSeal.from_parameters,
+    PassphraseSeal.kind: PassphraseSeal.from_parameters,
+    SharesSeal.kind: SharesSeal.from_parameters,
+    CredentialSeal.kind: CredentialSeal.from_parameters,
+    TokenSeal.kind: TokenSeal.from_parameters,
 }
 
 
-def found(kind: str, facts: Mapping[str, str]) -> Seal:
+def load_seal(kind: str, parameters: Mapping[str, str]) -> Seal:
     """Creates the seal (the mechanism that protects the root key) of this `kind`, still locked.
 
-    `facts` are its parameters from the root key file. Raises RootKeyError.
+    `parameters` are its parameters from the root key file. Raises RootKeyError.
     """
-    if kind not in FOUND:
+    if kind not in SEAL_LOADERS:
         raise RootKeyError(
-            f"its seal is {kind[:40]!r}, expected one of {', '.join(FOUND)}; it was written by a newer version"
+            f"its seal is {kind[:40]!r}, expected one of {', '.join(SEAL_LOADERS)}; it was written by a newer version"
         )
-    return FOUND[kind](facts)
+    return SEAL_LOADERS[kind](parameters)

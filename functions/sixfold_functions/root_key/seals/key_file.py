@@ -38,25 +38,25 @@ class CredentialSeal(KeySeal):
         self._name = name
 
     @classmethod
-    def found(cls, facts: Mapping[str, str]) -> Self:
-        """Creates the seal from `facts`, the parameters that are stored in the root key file. Raises RootKeyError."""
-        return cls(facts.get("name", ""))
+    def from_parameters(cls, parameters: Mapping[str, str]) -> Self:
+        """Creates the seal from `parameters`, the parameters that are stored in the root key file. Raises RootKeyError."""
+        return cls(parameters.get("name", ""))
 
-    def facts(self) -> Mapping[str, str]:
+    def parameters(self) -> Mapping[str, str]:
         """Returns the parameters to store in the root key file: here only the name of the systemd credential."""
         return {"name": self._name}
 
-    def key_from(self, opening: UnsealSecret) -> bytes:
+    def load_key(self, secret: UnsealSecret) -> bytes:
         """Reads the root key from its systemd credential file."""
-        if opening.credentials is None:
+        if secret.credentials is None:
             raise SealedError(
                 f"the root key is the systemd credential {self._name}: start with LoadCredentialEncrypted={self._name}:…"
             )
-        path = opening.credentials / self._name
+        path = secret.credentials / self._name
         try:
-            found = path.stat()
+            file_stat = path.stat()
             # If systemd grants access with an ACL, the file belongs to root, and its group bits are the ACL mask.
-            if found.st_mode & 0o007 or found.st_uid not in (0, os.geteuid()):
+            if file_stat.st_mode & 0o007 or file_stat.st_uid not in (0, os.geteuid()):
                 raise RootKeyError(
                     f"{path} is accessible to others, expected a file from systemd with mode 0400 for the unit's user"
                 )
@@ -67,17 +67,17 @@ class CredentialSeal(KeySeal):
             raise RootKeyError(f"the credential {path} has {len(key)} bytes, expected {KEY_BYTES}")
         return key
 
-    def rotate(self, opening: UnsealSecret) -> CredentialSeal:
+    def rotate(self, secret: UnsealSecret) -> CredentialSeal:
         """Returns an unlocked seal with the new root key, which it reads from a second systemd credential.
 
         Rotations alternate between the credentials `NAME` and `NAME.next`. Raises RootKeyError.
         """
-        after = self._name.removesuffix(".next") if self._name.endswith(".next") else f"{self._name}.next"
-        made = CredentialSeal(after)
-        made.open(UnsealSecret(credentials=opening.credentials))
-        if self._key is not None and made.held() == self._key:
-            raise RootKeyError(f"the credentials {self._name} and {after} are the same; a rotation needs a new key")
-        return made
+        next_name = self._name.removesuffix(".next") if self._name.endswith(".next") else f"{self._name}.next"
+        new_seal = CredentialSeal(next_name)
+        new_seal.open(UnsealSecret(credentials=secret.credentials))
+        if self._key is not None and new_seal.shared_secret() == self._key:
+            raise RootKeyError(f"the credentials {self._name} and {next_name} are the same; a rotation needs a new key")
+        return new_seal
 
 
 # A key file without protection except its mode: the root key is stored next to the data that it encrypts. For
@@ -91,7 +91,7 @@ class KeyFileSeal(KeySeal):
 
     def __init__(self, key: bytes) -> None:
         super().__init__()
-        self._kept = key
+        self._root_key = key
 
     @classmethod
     def new(cls) -> Self:
@@ -99,20 +99,20 @@ class KeyFileSeal(KeySeal):
         return cls(secrets.token_bytes(KEY_BYTES))
 
     @classmethod
-    def found(cls, facts: Mapping[str, str]) -> Self:
-        """Creates the seal from the parameters `facts` in the root key file. Raises RootKeyError."""
-        return cls(seal.decoded(facts, "key", KEY_BYTES))
+    def from_parameters(cls, parameters: Mapping[str, str]) -> Self:
+        """Creates the seal from the parameters `parameters` in the root key file. Raises RootKeyError."""
+        return cls(seal.b64decode(parameters, "key", KEY_BYTES))
 
-    def facts(self) -> Mapping[str, str]:
+    def parameters(self) -> Mapping[str, str]:
         """Returns the parameters to store in the root key file: here the root key itself, in base64."""
-        return {"key": seal.encoded(self._kept)}
+        return {"key": seal.b64encode(self._root_key)}
 
-    def key_from(self, opening: UnsealSecret) -> bytes:
+    def load_key(self, secret: UnsealSecret) -> bytes:
         """Returns the root key. The argument is ignored, because a plain key file needs no secret to unlock it."""
-        return self._kept
+        return self._root_key
 
-    def rotate(self, opening: UnsealSecret) -> KeyFileSeal:
+    def rotate(self, secret: UnsealSecret) -> KeyFileSeal:
         """Returns a new seal (the protection of the root key) with a new random key. The seal is already unlocked."""
-        made = self.new()
-        made.open(UnsealSecret())
-        return made
+        new_seal = self.new()
+        new_seal.open(UnsealSecret())
+        return new_seal

@@ -15,7 +15,7 @@ from sixfold_functions.root_key.seals.seal import KEY_BYTES, KeySeal, RootKeyErr
 
 CHARS_MIN = 12
 SALT_BYTES = 16
-MEMORY_KIB_MAX, ITERATIONS_MAX, LANES_MAX = 1024 * 1024, 16, 16
+MEMORY_KIB_MAX, ITERATIONS_MAX, PARALLELISM_MAX = 1024 * 1024, 16, 16
 """Limits for the parameters in a root key file, so that a manipulated file cannot exhaust the machine."""
 
 
@@ -46,34 +46,34 @@ class PassphraseSeal(KeySeal):
         """
         if len(passphrase) < CHARS_MIN:
             raise RootKeyError(f"the passphrase has {len(passphrase)} characters, expected at least {CHARS_MIN}")
-        made = cls(secrets.token_bytes(SALT_BYTES), cost or Cost())
-        made.open(UnsealSecret(passphrase=passphrase))
-        return made
+        new_seal = cls(secrets.token_bytes(SALT_BYTES), cost or Cost())
+        new_seal.open(UnsealSecret(passphrase=passphrase))
+        return new_seal
 
     @classmethod
-    def found(cls, facts: Mapping[str, str]) -> Self:
+    def from_parameters(cls, parameters: Mapping[str, str]) -> Self:
         """Creates the object that derives a key from a passphrase, with the settings stored in the root key file.
 
-        `facts` has these settings: the salt and the cost parameters. Raises RootKeyError if they are invalid.
+        `parameters` has these settings: the salt and the cost parameters. Raises RootKeyError if they are invalid.
         """
-        lanes = seal.number(facts, "lanes", 1, LANES_MAX)
+        parallelism = seal.parse_int(parameters, "lanes", 1, PARALLELISM_MAX)
         cost = Cost(
-            memory_kib=seal.number(facts, "memory_kib", 8 * lanes, MEMORY_KIB_MAX),
-            iterations=seal.number(facts, "iterations", 1, ITERATIONS_MAX),
-            lanes=lanes,
+            memory_kib=seal.parse_int(parameters, "memory_kib", 8 * parallelism, MEMORY_KIB_MAX),
+            iterations=seal.parse_int(parameters, "iterations", 1, ITERATIONS_MAX),
+            lanes=parallelism,
         )
-        return cls(seal.decoded(facts, "salt", SALT_BYTES), cost)
+        return cls(seal.b64decode(parameters, "salt", SALT_BYTES), cost)
 
-    def facts(self) -> Mapping[str, str]:
+    def parameters(self) -> Mapping[str, str]:
         """Returns the salt and the parameters of Argon2id."""
         cost = {name: str(getattr(self._cost, name)) for name in ("memory_kib", "iterations", "lanes")}
-        return {"salt": seal.encoded(self._salt), **cost}
+        return {"salt": seal.b64encode(self._salt), **cost}
 
-    def key_from(self, opening: UnsealSecret) -> bytes:
+    def load_key(self, secret: UnsealSecret) -> bytes:
         """Derives the key from the passphrase."""
-        if not opening.passphrase:
+        if not secret.passphrase:
             raise SealedError("the root key is sealed with a passphrase; enter it with `sixfold kms unseal`")
-        function = Argon2id(
+        kdf = Argon2id(
             salt=self._salt,
             length=KEY_BYTES,
             iterations=self._cost.iterations,
@@ -81,11 +81,11 @@ class PassphraseSeal(KeySeal):
             memory_cost=self._cost.memory_kib,
         )
         # Hash the passphrase first, so that Argon2id's length limits do not matter.
-        return function.derive(hashlib.sha512(opening.passphrase.encode()).digest())
+        return kdf.derive(hashlib.sha512(secret.passphrase.encode()).digest())
 
-    def rotate(self, opening: UnsealSecret) -> PassphraseSeal:
-        """Returns a new, unlocked seal (protection of the root key) for the passphrase in `opening`.
+    def rotate(self, secret: UnsealSecret) -> PassphraseSeal:
+        """Returns a new, unlocked seal (protection of the root key) for the passphrase in `secret`.
 
         The new seal has a new salt, so the passphrase gives a new key.
         """
-        return self.new(opening.passphrase, self._cost)
+        return self.new(secret.passphrase, self._cost)

@@ -36,7 +36,7 @@ from sixfold_functions.root_key.seals.seal import (
 
 MODULE = "SIXFOLD_KMS_PKCS11_MODULE"
 """Path of the PKCS#11 library. Default: the library with which the root key was created."""
-ANSWER_S_MAX = 60.0
+RESPONSE_TIMEOUT_S = 60.0
 """Timeout of a request to the token. Network HSMs respond within seconds."""
 _WRONG_PINS: set[bytes] = set()
 """Hashes of the PINs that a token has rejected, each with the token and key. This process does not send them again."""
@@ -58,27 +58,27 @@ class TokenSeal(Seal):
     @classmethod
     def new(cls, module: str, token: str, pin: str) -> Self:
         """Creates a root key in the token that has the label `token`. Raises RootKeyError."""
-        made = cls(module, token, secrets.token_hex(16))
-        made._pin = pin
-        made._ask("generate")
-        return made
+        new_seal = cls(module, token, secrets.token_hex(16))
+        new_seal._pin = pin
+        new_seal._call_token("generate")
+        return new_seal
 
     @classmethod
-    def found(cls, facts: Mapping[str, str]) -> Self:
-        """Creates the seal from `facts`, the PKCS#11 settings that the root key file stores.
+    def from_parameters(cls, parameters: Mapping[str, str]) -> Self:
+        """Creates the seal from `parameters`, the PKCS#11 settings that the root key file stores.
 
         Raises RootKeyError if a setting is missing.
         """
-        module, token, key_id = (facts.get(name, "") for name in ("module", "token", "key"))
+        module, token, key_id = (parameters.get(name, "") for name in ("module", "token", "key"))
         if not (module and token and key_id):
             raise RootKeyError("the module, token or key is missing in it; restore the file from its backup")
         return cls(module, token, key_id)
 
-    def facts(self) -> Mapping[str, str]:
+    def parameters(self) -> Mapping[str, str]:
         """Returns the parameters to store in the root key file: PKCS#11 library, token label and key id."""
         return {"module": self._module, "token": self._token, "key": self._key_id}
 
-    def open(self, opening: UnsealSecret) -> None:
+    def open(self, secret: UnsealSecret) -> None:
         """Logs in to the token, and checks that it has the root key. Raises SealedError or RootKeyError.
 
         A process tries a wrong PIN only once, because a token locks itself after a few wrong PINs.
@@ -86,19 +86,19 @@ class TokenSeal(Seal):
         if self._pin is not None:
             return
         try:
-            pin = opening.held.decode() or opening.pin
+            pin = secret.shared_secret.decode() or secret.pin
         except UnicodeDecodeError:  # the key of the previous seal, during or after an unfinished `rotate-root`
-            pin = opening.pin
+            pin = secret.pin
         if not pin:
             raise SealedError(f"the root key is in the token {self._token}; enter its PIN with `sixfold kms unseal`")
         self._pin = pin
         try:
-            self._ask("find")
+            self._call_token("find")
         except RootKeyError:
             self._pin = None
             raise
 
-    def held(self) -> bytes:
+    def shared_secret(self) -> bytes:
         """Returns the PIN of the PKCS#11 token, so that other processes can use the token too.
 
         Raises SealedError if the PIN has not been entered.
@@ -110,57 +110,61 @@ class TokenSeal(Seal):
     def wrap(self, content: bytes, aad: bytes) -> bytes:
         """Encrypts `content` with AES-256-GCM inside the PKCS#11 token. Returns IV, ciphertext and tag, joined."""
         iv = secrets.token_bytes(IV_BYTES)
-        return iv + self._ask("encrypt", iv=iv, data=content, aad=aad)
+        return iv + self._call_token("encrypt", iv=iv, data=content, aad=aad)
 
     def unwrap(self, wrapped: bytes, aad: bytes) -> bytes:
         """Decrypts `wrapped` (IV, ciphertext and tag) with AES-256-GCM in the token."""
-        return self._ask("decrypt", iv=wrapped[:IV_BYTES], data=wrapped[IV_BYTES:], aad=aad)
+        return self._call_token("decrypt", iv=wrapped[:IV_BYTES], data=wrapped[IV_BYTES:], aad=aad)
 
-    def rotate(self, opening: UnsealSecret) -> TokenSeal:
-        """Returns a seal with a new root key in the same PKCS#11 token. The method `forget` deletes the old key."""
-        return self.new(self._module, self._token, self.held().decode())
+    def rotate(self, secret: UnsealSecret) -> TokenSeal:
+        """Returns a seal with a new root key in the same PKCS#11 token. The method `destroy_key` deletes the old key."""
+        return self.new(self._module, self._token, self.shared_secret().decode())
 
-    def forget(self) -> None:
+    def destroy_key(self) -> None:
         """Deletes the root key in the PKCS #11 token."""
-        self._ask("destroy")
+        self._call_token("destroy")
 
     def status(self) -> SealStatus:
         """Returns the state of the seal."""
         return SealStatus(kind=self.kind, sealed=self._pin is None, waits_for=self.waits_for)
 
-    def _ask(self, what: str, **data: bytes) -> bytes:
-        login = hashlib.sha256(msgspec.json.encode([self.facts(), self.held()])).digest()
+    def _call_token(self, operation: str, **data: bytes) -> bytes:
+        login = hashlib.sha256(msgspec.json.encode([self.parameters(), self.shared_secret()])).digest()
         if login in _WRONG_PINS:
             raise RootKeyError(
                 f"token {self._token}: the PIN is wrong, and this process does not try it again; "
                 "enter the current PIN with `sixfold kms unseal`, or restart the process if this PIN is right now"
             )
         request: dict[str, Any] = {
-            "do": what,
+            "do": operation,
             "module": os.environ.get(MODULE, self._module),
             "token": self._token,
             "key": self._key_id,
-            "pin": self.held().decode(),
-            **{name: base64.b64encode(each).decode() for name, each in data.items()},
+            "pin": self.shared_secret().decode(),
+            **{name: base64.b64encode(content).decode() for name, content in data.items()},
         }
         command = [sys.executable, "-m", "sixfold_functions.root_key.seals.pkcs11_process"]
         try:
-            done = subprocess.run(
-                command, input=msgspec.json.encode(request), capture_output=True, timeout=ANSWER_S_MAX, check=False
+            completed = subprocess.run(
+                command,
+                input=msgspec.json.encode(request),
+                capture_output=True,
+                timeout=RESPONSE_TIMEOUT_S,
+                check=False,
             )
         except subprocess.TimeoutExpired as error:
             raise TokenUnavailableError(
-                f"the token {self._token} did not respond within {ANSWER_S_MAX:.0f} s; check its connection"
+                f"the token {self._token} did not respond within {RESPONSE_TIMEOUT_S:.0f} s; check its connection"
             ) from error
         try:
-            answer = msgspec.json.decode(done.stdout, type=dict[str, str])
+            response = msgspec.json.decode(completed.stdout, type=dict[str, str])
         except msgspec.MsgspecError as error:
             raise TokenUnavailableError(
-                f"the PKCS#11 module {request['module']} crashed (exit code {done.returncode}); see its own log"
+                f"the PKCS#11 module {request['module']} crashed (exit code {completed.returncode}); see its own log"
             ) from error
-        if answer.get("wrong") == "pin":
+        if response.get("wrong") == "pin":
             _WRONG_PINS.add(login)
-            raise RootKeyError(f"token {self._token}: {answer['problem']}")
-        if problem := answer.get("problem"):
+            raise RootKeyError(f"token {self._token}: {response['problem']}")
+        if problem := response.get("problem"):
             raise TokenUnavailableError(f"token {self._token}: {problem}")
-        return base64.b64decode(answer.get("data", ""))
+        return base64.b64decode(response.get("data", ""))

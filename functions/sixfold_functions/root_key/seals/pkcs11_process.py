@@ -14,7 +14,7 @@ LABEL = "sixfold-root"
 TAG_BITS = 128
 
 
-def answer(request: Mapping[str, str]) -> dict[str, str]:
+def handle(request: Mapping[str, str]) -> dict[str, str]:
     """Performs one operation on a key in a PKCS#11 token: generates, finds, uses or destroys the key.
 
     The entry "do" of `request` names the operation. Returns `{"data": result in base64}`, or `{"problem": message}`
@@ -27,7 +27,7 @@ def answer(request: Mapping[str, str]) -> dict[str, str]:
     try:
         token = pkcs11.lib(request["module"]).get_token(token_label=request["token"])
         with token.open(rw=request["do"] in ("generate", "destroy"), user_pin=request["pin"]) as session:
-            return {"data": base64.b64encode(_do(pkcs11, session, request)).decode()}
+            return {"data": base64.b64encode(_run_operation(pkcs11, session, request)).decode()}
     except pkcs11.exceptions.NoSuchToken:
         return {"problem": "there is no such token; list the tokens with `pkcs11-tool --list-slots`"}
     except pkcs11.exceptions.NoSuchKey:
@@ -45,7 +45,7 @@ def answer(request: Mapping[str, str]) -> dict[str, str]:
         return {"problem": f"{type(error).__name__} {error}".strip()}
 
 
-def _do(pkcs11: Any, session: Any, request: Mapping[str, str]) -> bytes:
+def _run_operation(pkcs11: Any, session: Any, request: Mapping[str, str]) -> bytes:
     key_id = bytes.fromhex(request["key"])
     if request["do"] == "generate":
         session.generate_key(
@@ -77,4 +77,4 @@ def _do(pkcs11: Any, session: Any, request: Mapping[str, str]) -> bytes:
 
 
 if __name__ == "__main__":
-    sys.stdout.buffer.write(msgspec.json.encode(answer(msgspec.json.decode(sys.stdin.buffer.read()))))
+    sys.stdout.buffer.write(msgspec.json.encode(handle(msgspec.json.decode(sys.stdin.buffer.read()))))

@@ -5,8 +5,8 @@ A new seal object is closed. All kinds of seals fulfil these rules, which are te
 - `open` uses the secret that this kind needs from an `UnsealSecret`. It has no effect if the seal is open. It raises SealedError if the secret is missing or incomplete. A wrong secret gives RootKeyError, in `open` or at the latest in `unwrap`.
 - `wrap` returns different bytes each time. `unwrap` needs the same additional data. It raises RootKeyError both for a wrong key and for modified bytes. If the seal is closed, both raise SealedError without blocking.
 - `rotate` creates an open seal of the same kind with a new root key. The old seal keeps working until the root key file is replaced, so a crash in between leaves an unused key but never loses one.
-- `facts` returns the parameters that must be stored in the root key file. Only those of a key file contain the key.
-- `held` returns a secret with which other processes of the same user can open the seal.
+- `parameters` returns the parameters that must be stored in the root key file. Only those of a key file contain the key.
+- `shared_secret` returns a secret with which other processes of the same user can open the seal.
 - `status` never contains a secret.
 """
 
@@ -62,9 +62,9 @@ class UnsealSecret:
     shares: tuple[str, ...] = ()
     pin: str = ""
     credentials: Path | None = None
-    """Folder with the credentials from systemd."""
-    held: bytes = b""
-    """Result of `Seal.held`, from another process."""
+    """Directory with the credentials from systemd."""
+    shared_secret: bytes = b""
+    """Result of `Seal.shared_secret`, from another process."""
 
     def __repr__(self) -> str:
         return "UnsealSecret(…)"
@@ -75,7 +75,7 @@ class SealStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     kind: str
     sealed: bool
-    given: int = 0
+    shares_entered: int = 0
     """Number of shares that were entered."""
     needed: int = 0
     """Number of shares that are needed."""
@@ -92,12 +92,12 @@ class Seal(ABC):
     waits_for: ClassVar[str] = ""
 
     @abstractmethod
-    def facts(self) -> Mapping[str, str]:
+    def parameters(self) -> Mapping[str, str]:
         """Returns the parameters of this seal (the root key's protection) that must be stored in the root key file."""
 
     @abstractmethod
-    def open(self, opening: UnsealSecret) -> None:
-        """Unlocks the root key. `opening` holds the secret that is needed, such as a passphrase or a PIN.
+    def open(self, secret: UnsealSecret) -> None:
+        """Unlocks the root key. `secret` holds the secret that is needed, such as a passphrase or a PIN.
 
         Raises SealedError if the secret is missing, and RootKeyError if the secret turns out to be wrong.
         """
@@ -111,25 +111,25 @@ class Seal(ABC):
         """Decrypts bytes that the method `wrap` encrypted with the root key. Raises SealedError or RootKeyError."""
 
     @abstractmethod
-    def rotate(self, opening: UnsealSecret) -> Seal:
+    def rotate(self, secret: UnsealSecret) -> Seal:
         """Creates an open seal of the same kind with a new root key. Raises RootKeyError."""
 
     @abstractmethod
-    def held(self) -> bytes:
+    def shared_secret(self) -> bytes:
         """Returns the secret with which other processes can unlock the root key. Raises SealedError."""
 
     @abstractmethod
     def status(self) -> SealStatus:
         """Returns the status of this seal, the mechanism that protects the root key."""
 
-    def handed_out(self) -> tuple[str, ...]:
+    def new_shares(self) -> tuple[str, ...]:
         """Returns the Shamir shares of a new root key; empty for other kinds of seals.
 
         Give the shares to their holders before anything is encrypted with the new root key.
         """
         return ()
 
-    def forget(self) -> None:  # noqa: B027 (most kinds store no key elsewhere)
+    def destroy_key(self) -> None:  # noqa: B027 (most kinds store no key elsewhere)
         """Deletes a root key that is no longer used, if it is stored outside of this process."""
 
 
@@ -142,19 +142,19 @@ class KeySeal(Seal):
     def __repr__(self) -> str:
         return f"{type(self).__name__}({'sealed' if self._key is None else 'open'})"
 
-    def open(self, opening: UnsealSecret) -> None:
-        """Unlocks the root key with the secret in `opening`, or takes the key that another process has unlocked."""
+    def open(self, secret: UnsealSecret) -> None:
+        """Unlocks the root key with the secret in `secret`, or takes the key that another process has unlocked."""
         if self._key is None:
-            self._key = opening.held if len(opening.held) == KEY_BYTES else self.key_from(opening)
+            self._key = secret.shared_secret if len(secret.shared_secret) == KEY_BYTES else self.load_key(secret)
 
     @abstractmethod
-    def key_from(self, opening: UnsealSecret) -> bytes:
-        """Returns the root key, which is read or derived with the secret in `opening`.
+    def load_key(self, secret: UnsealSecret) -> bytes:
+        """Returns the root key, which is read or derived with the secret in `secret`.
 
         Raises SealedError or RootKeyError.
         """
 
-    def held(self) -> bytes:
+    def shared_secret(self) -> bytes:
         """Returns the root key, so that other processes can use it too. Raises SealedError if the key is locked."""
         if self._key is None:
             raise SealedError(f"the root key is sealed; enter its {self.waits_for} with `sixfold kms unseal`")
@@ -163,11 +163,11 @@ class KeySeal(Seal):
     def wrap(self, content: bytes, aad: bytes) -> bytes:
         """Encrypts with AES-256-GCM. Returns IV, ciphertext and tag."""
         iv = secrets.token_bytes(IV_BYTES)
-        return iv + AESGCM(self.held()).encrypt(iv, content, aad)
+        return iv + AESGCM(self.shared_secret()).encrypt(iv, content, aad)
 
     def unwrap(self, wrapped: bytes, aad: bytes) -> bytes:
         """Decrypts data that the method `wrap` has encrypted."""
-        key = self.held()
+        key = self.shared_secret()
         try:
             return AESGCM(key).decrypt(wrapped[:IV_BYTES], wrapped[IV_BYTES:], aad)
         except (InvalidTag, ValueError) as error:
@@ -181,15 +181,15 @@ class KeySeal(Seal):
 # Encoding of bytes and numbers in a seal's parameters, which are strings.
 
 
-def encoded(data: bytes) -> str:
+def b64encode(data: bytes) -> str:
     """Encodes bytes as base64."""
     return base64.b64encode(data).decode()
 
 
-def decoded(facts: Mapping[str, str], name: str, length: int) -> bytes:
-    """Decodes the base64 value `facts[name]`. Raises RootKeyError unless the result has `length` bytes."""
+def b64decode(parameters: Mapping[str, str], name: str, length: int) -> bytes:
+    """Decodes the base64 value `parameters[name]`. Raises RootKeyError unless the result has `length` bytes."""
     try:
-        data = base64.b64decode(facts.get(name, ""), validate=True)
+        data = base64.b64decode(parameters.get(name, ""), validate=True)
     except (binascii.Error, ValueError):
         data = b""
     if len(data) != length:
@@ -197,9 +197,11 @@ def decoded(facts: Mapping[str, str], name: str, length: int) -> bytes:
     return data
 
 
-def number(facts: Mapping[str, str], name: str, least: int, most: int) -> int:
-    """Returns `facts[name]` as an integer. Raises RootKeyError unless the value is between `least` and `most`."""
-    found = facts.get(name, "")
-    if not (found.isascii() and found.isdigit() and len(found) < 10 and least <= int(found) <= most):
-        raise RootKeyError(f"{name} is {found[:20]!r}, expected {least} to {most}; restore the file from its backup")
-    return int(found)
+def parse_int(parameters: Mapping[str, str], name: str, minimum: int, maximum: int) -> int:
+    """Returns `parameters[name]` as an integer. Raises RootKeyError unless the value is between `minimum` and `maximum`."""
+    text = parameters.get(name, "")
+    if not (text.isascii() and text.isdigit() and len(text) < 10 and minimum <= int(text) <= maximum):
+        raise RootKeyError(
+            f"{name} is {text[:20]!r}, expected {minimum} to {maximum}; restore the file from its backup"
+        )
+    return int(text)

@@ -84,7 +84,6 @@ def combine(shares: Mapping[int, bytes]) -> bytes:
 
 
 # Format of a share: `sixfold-share-v1:<set>:<needed>:<number>:<base32>:<checksum>`.
-#
 # Shares with the same set belong together. The checksum (SHA-256, 32 bits) detects typing errors.
 
 FORMAT = "sixfold-share-v1"
@@ -102,7 +101,7 @@ class Share(NamedTuple):
         return f"Share({self.set_id}, {self.number})"
 
 
-def written(share: Share) -> str:
+def format_share(share: Share) -> str:
     """Formats a share as a line of text."""
     data = base64.b32encode(share.data).decode().rstrip("=").lower()
     body = f"{FORMAT}:{share.set_id}:{share.needed}:{share.number}:{data}"
@@ -147,7 +146,7 @@ class SharesSeal(KeySeal):
     def new(cls, needed: int, total: int) -> Self:
         """Creates a seal with a new root key, split into `total` shares. Any `needed` shares recover the key.
 
-        The seal is ready for use. Its method `handed_out` returns the shares. Raises RootKeyError.
+        The seal is ready for use. Its method `new_shares` returns the shares. Raises RootKeyError.
         """
         made = cls(secrets.token_hex(4), needed, total)
         key = secrets.token_bytes(KEY_BYTES)
@@ -155,30 +154,30 @@ class SharesSeal(KeySeal):
             parts = split(key, needed, total, secrets.token_bytes)
         except SharesError as error:
             raise RootKeyError(str(error)) from error
-        made._lines = tuple(written(Share(made._set_id, needed, number, data)) for number, data in parts.items())
-        made.open(UnsealSecret(held=key))
+        made._lines = tuple(format_share(Share(made._set_id, needed, number, data)) for number, data in parts.items())
+        made.open(UnsealSecret(shared_secret=key))
         return made
 
     @classmethod
-    def found(cls, facts: Mapping[str, str]) -> Self:
+    def from_parameters(cls, facts: Mapping[str, str]) -> Self:
         """Creates an instance from `facts`, the share parameters in the root key file. Raises RootKeyError."""
-        total = seal.number(facts, "total", 2, SHARES_MAX)
-        return cls(facts.get("set", ""), seal.number(facts, "needed", 2, total), total)
+        total = seal.parse_int(facts, "total", 2, SHARES_MAX)
+        return cls(facts.get("set", ""), seal.parse_int(facts, "needed", 2, total), total)
 
-    def facts(self) -> Mapping[str, str]:
+    def parameters(self) -> Mapping[str, str]:
         """Returns the id of this set of shares, how many shares exist, and how many are needed."""
         return {"set": self._set_id, "needed": str(self._needed), "total": str(self._total)}
 
-    def handed_out(self) -> tuple[str, ...]:
+    def new_shares(self) -> tuple[str, ...]:
         """Returns the Shamir shares of the root key if they were just created; otherwise an empty tuple."""
         return self._lines
 
-    def key_from(self, opening: UnsealSecret) -> bytes:
-        """Restores the root key from the secret shares in `opening` and the shares given in earlier calls.
+    def load_key(self, secret: UnsealSecret) -> bytes:
+        """Restores the root key from the secret shares in `secret` and the shares given in earlier calls.
 
         Raises SealedError if there are not enough shares yet.
         """
-        for line in opening.shares:
+        for line in secret.shares:
             share = read(line)
             if share.set_id != self._set_id:
                 raise RootKeyError(f"share {share.number} belongs to set {share.set_id}, expected set {self._set_id}")
@@ -188,7 +187,7 @@ class SharesSeal(KeySeal):
         given, self._given = dict(list(self._given.items())[: self._needed]), {}
         return combine(given)
 
-    def rotate(self, opening: UnsealSecret) -> SharesSeal:
+    def rotate(self, secret: UnsealSecret) -> SharesSeal:
         """Creates a seal with a new key, which is split into the same number of Shamir shares as before."""
         return self.new(self._needed, self._total)
 
@@ -197,7 +196,7 @@ class SharesSeal(KeySeal):
         return SealStatus(
             kind=self.kind,
             sealed=self._key is None,
-            given=len(self._given),
+            shares_entered=len(self._given),
             needed=self._needed,
             waits_for=self.waits_for,
         )

@@ -1,4 +1,4 @@
-"""Continuous, incremental backups of a volume in a folder or an object store.
+"""Continuous, incremental backups of a volume in a directory or an object store.
 
 - `archive` is the backup of one volume, and `object_format` the format of its objects.
 - `uploader` keeps a backup up to date, re-encrypts its objects and runs the retention. `verify` checks a backup.

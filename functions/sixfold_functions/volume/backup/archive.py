@@ -1,6 +1,6 @@
 """Backup of one volume in an object store: lists, adds, merges and reads its objects.
 
-The names of the objects say what the backup contains. There is no separate catalogue that could be lost or wrong. If
+The names of the objects say what the backup contains. There is no separate catalog that could be lost or wrong. If
 two processes add to one backup, they store some records twice at worst.
 """
 
@@ -16,17 +16,17 @@ import msgspec
 import structlog
 
 from sixfold import errors
-from sixfold.files.object_store import Below, ObjectMissingError, Store
+from sixfold.files.object_store import ObjectMissingError, PrefixedStore, Store
 from sixfold_functions.volume import settings
 from sixfold_functions.volume.backup import chain, object_format, restore_plan, timeline
-from sixfold_functions.volume.backup.chain import Batch, Chain, Piece, Quiet, Tail
+from sixfold_functions.volume.backup.chain import BackupBatch, BackupObject, Chain, IdleMarker, Tail
 from sixfold_functions.volume.encryption.keyring import Keyring
 
-TAKEN_BYTES_MAX = 8 * 1024 * 1024
+OBJECT_BYTES_MAX = 8 * 1024 * 1024
 """A new object is closed at this size. This limits the memory use, and the data to send again after a failure."""
-AHEAD = 2
+READ_AHEAD_OBJECTS = 2
 """Number of objects that are read ahead."""
-TRIES = 5
+READ_ATTEMPTS_MAX = 5
 """Maximum number of attempts to read an object. A read fails if the object was merged after the last listing."""
 KEYS = "keys/"
 """Prefix of the objects with the backup's encrypted data keys; see `keys.py`."""
@@ -41,16 +41,16 @@ class BackupError(errors.SixfoldError):
     """A backup does not contain the requested volume or records."""
 
 
-def volumes(store: Store) -> list[str]:
+def list_volumes(store: Store) -> list[str]:
     """Returns the names of the volumes that have a backup in the store."""
-    found = (_VOLUME.match(item.name) for item in store.names())
-    return sorted({match.group(1) for match in found if match})
+    matches = (_VOLUME.match(item.name) for item in store.names())
+    return sorted({match.group(1) for match in matches if match})
 
 
-def marked_lsn(name: str, prefix: str) -> int:
+def parse_marker_lsn(name: str, prefix: str) -> int:
     """Parses an object name that consists of `prefix` and a 20-digit LSN. Returns the LSN; 0 for any other name."""
-    found = re.fullmatch(rf"{prefix}(\d{{20}})", name)
-    return int(found.group(1)) if found else 0
+    match = re.fullmatch(rf"{prefix}(\d{{20}})", name)
+    return int(match.group(1)) if match else 0
 
 
 class Archive:
@@ -63,30 +63,30 @@ class Archive:
     def __init__(self, store: Store, volume: str, number: int | None = None) -> None:
         self.volume = volume
         self.url = store.url
-        self.whole_store = store
-        self.store = Below(store, volume)
+        self.root_store = store
+        self.store = PrefixedStore(store, volume)
         self.keyring = Keyring()
         """The backup's data keys. `keys.unlock` loads them."""
         self._selected = number
         self.timeline = number or 0
         self.timelines: dict[int, timeline.Timeline] = {}
         """All timelines but the first, by number."""
-        self.stored: set[Piece] = set()
+        self.stored: set[BackupObject] = set()
         """The objects with records of all timelines, at the last listing."""
-        self.others: list[str] = []
+        self.other_names: list[str] = []
         """Names of all objects that are not part of a timeline, at the last listing."""
         self.start_lsn = 0
         """The log up to here is deleted, or was never in the backup."""
         self.pruning_lsn = 0
         """The log up to here is deleted, or a process is about to delete it. At least `start_lsn`."""
-        self.pieces: set[Piece] = set()
+        self.backup_objects: set[BackupObject] = set()
         """The objects with records of this timeline's history."""
-        self.quiets: set[Quiet] = set()
+        self.idle_markers: set[IdleMarker] = set()
         self.chain = Chain([], [])
-        self._sound: set[Piece] = set()
+        self._verified: set[BackupObject] = set()
         """Objects that were read without errors, so smaller objects with the same records can be deleted."""
-        self._broken: set[Piece] = set()
-        self.unmergeable: set[Piece] = set()
+        self._damaged: set[BackupObject] = set()
+        self.unmergeable: set[BackupObject] = set()
         """Objects that a merge found damaged. Merges leave them out until `repair` has replaced them."""
         self._log = structlog.get_logger().bind(volume=volume, store=store.url)
 
@@ -97,46 +97,52 @@ class Archive:
 
         Raises StoreError, or ObjectDamagedError if a timeline (a branch of the volume's history) cannot be read.
         """
-        stored: set[Piece] = set()
-        quiets: list[tuple[int, Quiet]] = []
+        stored: set[BackupObject] = set()
+        idle_markers: list[tuple[int, IdleMarker]] = []
         others: list[str] = []
         timelines: dict[int, timeline.Timeline] = {}
         for item in self.store.names():
-            number, name = timeline.split(item.name)
-            if piece := chain.piece(name, item.size, number):
-                stored.add(piece)
-            elif quiet := chain.quiet(name):
-                quiets.append((number, quiet))
+            number, name = timeline.split_name(item.name)
+            if backup_object := chain.parse_object_name(name, item.size, number):
+                stored.add(backup_object)
+            elif idle_marker := chain.parse_idle_marker(name):
+                idle_markers.append((number, idle_marker))
             elif number and name == timeline.FORK:
                 timelines[number] = self.timelines.get(number) or self._read_timeline(number)
             else:
                 others.append(item.name)
-        numbers = {*timelines, *(each.timeline for each in stored), *(each.parent for each in timelines.values())}
-        if lost := numbers - {0, *timelines}:
-            raise object_format.ObjectDamagedError(self._timeline_problem(min(lost), "is missing"))
-        self.stored, self.others, self.timelines = stored, others, timelines
+        numbers = {
+            *timelines,
+            *(stored_part.timeline for stored_part in stored),
+            *(stored_part.parent for stored_part in timelines.values()),
+        }
+        if missing_numbers := numbers - {0, *timelines}:
+            raise object_format.ObjectDamagedError(self._format_timeline_problem(min(missing_numbers), "is missing"))
+        self.stored, self.other_names, self.timelines = stored, others, timelines
         self.timeline = max(timelines, default=0) if self._selected is None else self._selected
-        self.start_lsn = max((marked_lsn(name, START) for name in others), default=0)
-        self.pruning_lsn = max([self.start_lsn, *(marked_lsn(name, PRUNING) for name in others)])
-        self.pieces = set(timeline.pieces_of(timeline.forks(timelines, self.timeline), stored))
-        self.quiets = {quiet for number, quiet in quiets if number == self.timeline}
-        if begun := timelines.get(self.timeline):
-            self.quiets.add(Quiet(begun.at_ms, begun.fork_lsn))
-        self._broken &= self.pieces
-        self._sound &= self.pieces
-        self.unmergeable &= self.pieces
-        self._rechain()
+        self.start_lsn = max((parse_marker_lsn(name, START) for name in others), default=0)
+        self.pruning_lsn = max([self.start_lsn, *(parse_marker_lsn(name, PRUNING) for name in others)])
+        self.backup_objects = set(timeline.objects_in(timeline.build_history(timelines, self.timeline), stored))
+        self.idle_markers = {idle_marker for number, idle_marker in idle_markers if number == self.timeline}
+        if current_timeline := timelines.get(self.timeline):
+            self.idle_markers.add(IdleMarker(current_timeline.at_ms, current_timeline.fork_lsn))
+        self._damaged &= self.backup_objects
+        self._verified &= self.backup_objects
+        self.unmergeable &= self.backup_objects
+        self._rebuild_chain()
 
     def _read_timeline(self, number: int) -> timeline.Timeline:
         with contextlib.suppress(msgspec.DecodeError):
-            found = msgspec.json.decode(self.store.read(chain.folder(number) + timeline.FORK), type=timeline.Timeline)
-            if 0 <= found.parent < found.number == number:
-                return found
-        raise object_format.ObjectDamagedError(self._timeline_problem(number, "does not describe its timeline"))
+            stored_timeline = msgspec.json.decode(
+                self.store.read(chain.timeline_prefix(number) + timeline.FORK), type=timeline.Timeline
+            )
+            if 0 <= stored_timeline.parent < stored_timeline.number == number:
+                return stored_timeline
+        raise object_format.ObjectDamagedError(self._format_timeline_problem(number, "does not describe its timeline"))
 
-    def _timeline_problem(self, number: int, problem: str) -> str:
+    def _format_timeline_problem(self, number: int, problem: str) -> str:
         return (
-            f"{self.url}: object {self.volume}/{chain.folder(number)}{timeline.FORK} {problem}; restore an earlier "
+            f"{self.url}: object {self.volume}/{chain.timeline_prefix(number)}{timeline.FORK} {problem}; restore an earlier "
             "version of the object, if the store keeps versions"
         )
 
@@ -156,19 +162,19 @@ class Archive:
         """
         return self.timelines[self.timeline].epoch if self.timeline else 0
 
-    def begin_after(self, lsn: int, retention_ms: int) -> None:
+    def mark_log_start(self, lsn: int, retention_ms: int) -> None:
         """Marks the log up to `lsn` as deleted, because a snapshot replaces it. Raises StoreError."""
         self.store.replace(f"{START}{lsn:020d}", b"%d" % retention_ms)
         self.refresh()
 
-    def retention_ms(self) -> int:
+    def read_retention_ms(self) -> int:
         """Returns the retention period that was set when old records were last deleted; the maximum if unknown."""
         with contextlib.suppress(ObjectMissingError, ValueError):
             return int(self.store.read(f"{START}{self.pruning_lsn:020d}"))
         return settings.BackupSettings(retention_days=settings.RETENTION_DAYS_MAX).retention_ms
 
-    def _rechain(self) -> None:
-        self.chain = chain.chain(self.pieces - self._broken, self.start_lsn)
+    def _rebuild_chain(self) -> None:
+        self.chain = chain.build_chain(self.backup_objects - self._damaged, self.start_lsn)
 
     @property
     def first_ms(self) -> int:
@@ -178,125 +184,137 @@ class Archive:
     @property
     def latest_ms(self) -> int:
         """The latest time to which the backup can be restored; 0 if there is none."""
-        return chain.latest_ms(self.chain, self.quiets)
+        return chain.latest_ms(self.chain, self.idle_markers)
 
-    def delete(self, piece: Piece) -> None:
+    def delete(self, backup_object: BackupObject) -> None:
         """Deletes an object that is no longer needed. Raises StoreError."""
-        self.store.delete(piece.name)
-        self.pieces.discard(piece)
-        self._rechain()
+        self.store.delete(backup_object.name)
+        self.backup_objects.discard(backup_object)
+        self._rebuild_chain()
 
-    def distrust(self, pieces: Iterable[Piece]) -> None:
+    def mark_damaged(self, backup_objects: Iterable[BackupObject]) -> None:
         """Marks objects as damaged. Their records are then read from other objects if possible."""
-        self._broken.update(pieces)
-        self._rechain()
+        self._damaged.update(backup_objects)
+        self._rebuild_chain()
 
-    def head(self, piece: Piece) -> object_format.Head:
-        """Reads the header of the backup object `piece`: its LSNs, times and blocks. Raises ObjectDamagedError."""
-        data = self.store.read(piece.name, 0, object_format.HEAD_BYTES_GUESS)
-        if (end := object_format.head_bytes(data, self._where(piece))) > len(data):
-            data += self.store.read(piece.name, len(data), end - len(data))
-        return object_format.head_of(data, self._where(piece), piece=piece, volume=self.volume)
+    def read_head(self, backup_object: BackupObject) -> object_format.ObjectHead:
+        """Reads the header of the backup object `backup_object`: its LSNs, times and blocks. Raises ObjectDamagedError."""
+        data = self.store.read(backup_object.name, 0, object_format.HEAD_BYTES_GUESS)
+        if (end := object_format.parse_head_end(data, self._describe_object(backup_object))) > len(data):
+            data += self.store.read(backup_object.name, len(data), end - len(data))
+        return object_format.parse_head(
+            data, self._describe_object(backup_object), backup_object=backup_object, volume=self.volume
+        )
 
-    def _where(self, piece: Piece) -> str:
-        return f"{self.url}: object {self.volume}/{piece.name}"
+    def _describe_object(self, backup_object: BackupObject) -> str:
+        return f"{self.url}: object {self.volume}/{backup_object.name}"
 
-    def tail(self) -> Tail:
+    def read_tail(self) -> Tail:
         """Returns the LSN, epoch and time of the last record in the backup. The next batch must follow that record.
 
         Damaged objects at the end are skipped, so their records are backed up again.
         """
-        while self.chain.pieces:
-            last = self.chain.pieces[-1]
+        while self.chain.objects:
+            last = self.chain.objects[-1]
             try:
-                return self.end_of(last, self.head(last))
+                return self.get_object_tail(last, self.read_head(last))
             except object_format.ObjectDamagedError as error:
                 self._log.warning(
                     "the last object is damaged; backing up its records again",
                     action="volume.backup.damaged",
                     error=str(error),
                 )
-                self.distrust([last])
+                self.mark_damaged([last])
         return Tail()
 
-    def end_of(self, piece: Piece, head: object_format.Head) -> Tail:
-        """Returns the LSN, epoch and time of the last record in the backup object `piece`, whose header is `head`."""
+    def get_object_tail(self, backup_object: BackupObject, head: object_format.ObjectHead) -> Tail:
+        """Returns the LSN, epoch and time of the last record in the backup object `backup_object`, whose header is `head`."""
         epoch = head.last_origin_epoch
-        if piece.stored_lsn and (fork := timeline.forks(self.timelines, self.timeline)[piece.timeline]):
+        if backup_object.stored_lsn and (
+            fork := timeline.build_history(self.timelines, self.timeline)[backup_object.timeline]
+        ):
             epoch = fork.fork_epoch
-        return Tail(piece.last_lsn, epoch, piece.last_ms)
+        return Tail(backup_object.last_lsn, epoch, backup_object.last_ms)
 
     # -- writing ----------------------------------------------------------------------------------------------------
 
-    def add(self, batches: Iterable[Batch], *, bytes_max: int = TAKEN_BYTES_MAX) -> None:
+    def add(self, batches: Iterable[BackupBatch], *, bytes_max: int = OBJECT_BYTES_MAX) -> None:
         """Appends `batches` to the backup.
 
         Raises StoreError. After that error, call the method `refresh` to find out which batches were stored.
         """
-        writing: object_format.Writing | None = None
+        builder: object_format.ObjectBuilder | None = None
         for batch in batches:
-            writing = writing or object_format.Writing(self.volume, self.keyring)
-            writing.add(batch)
-            if writing.size >= bytes_max:
-                self.keep(writing)
-                writing = None
-        if writing is not None:
-            self.keep(writing)
+            builder = builder or object_format.ObjectBuilder(self.volume, self.keyring)
+            builder.add(batch)
+            if builder.size >= bytes_max:
+                self.store_object(builder)
+                builder = None
+        if builder is not None:
+            self.store_object(builder)
 
-    def keep(self, writing: object_format.Writing, level: int = 0) -> None:
-        """Finishes and stores the backup object that is being built in `writing`. Raises StoreError.
+    def store_object(self, builder: object_format.ObjectBuilder, level: int = 0) -> None:
+        """Finishes and stores the backup object that is being built in `builder`. Raises StoreError.
 
         `level` is 0 for an object of new records, and higher for an object that was merged from others.
         """
-        head, data = writing.done()
-        piece = head.piece(level, len(data))._replace(timeline=self.timeline)
-        if not self.store.create(piece.name, data):
-            self._replace_damaged(piece, data)
+        head, data = builder.finish()
+        backup_object = head.to_backup_object(level, len(data))._replace(timeline=self.timeline)
+        if not self.store.create(backup_object.name, data):
+            self._replace_damaged(backup_object, data)
         # An earlier object with this name may be listed with another size. It must not be deleted as a duplicate.
-        earlier = {each for each in self.pieces if each.first_lsn == piece.first_lsn and each.name == piece.name}
-        self._broken -= earlier
+        earlier = {
+            candidate
+            for candidate in self.backup_objects
+            if candidate.first_lsn == backup_object.first_lsn and candidate.name == backup_object.name
+        }
+        self._damaged -= earlier
         self.unmergeable -= earlier
-        self.pieces = self.pieces - earlier | {piece}
-        self._rechain()
+        self.backup_objects = self.backup_objects - earlier | {backup_object}
+        self._rebuild_chain()
 
-    def repair(self, piece: Piece, batches: Sequence[Batch]) -> bool:
-        """Replaces the damaged object `piece` with `batches` from a storage node. Raises StoreError.
+    def repair(self, backup_object: BackupObject, batches: Sequence[BackupBatch]) -> bool:
+        """Replaces the damaged object `backup_object` with `batches` from a storage node. Raises StoreError.
 
         Returns False, and changes nothing, if the batches do not have the object's LSNs and times.
         """
         if not batches:
             return False
         first, last = batches[0], batches[-1]
-        if (first.first_lsn, last.last_lsn, first.committed_at_ms, last.committed_at_ms) != piece[1:5]:
+        if (first.first_lsn, last.last_lsn, first.committed_at_ms, last.committed_at_ms) != backup_object[1:5]:
             return False
-        writing = object_format.Writing(self.volume, self.keyring)
+        builder = object_format.ObjectBuilder(self.volume, self.keyring)
         for batch in batches:
-            writing.add(batch)
-        self.keep(writing, piece.level)
+            builder.add(batch)
+        self.store_object(builder, backup_object.level)
         return True
 
-    def _replace_damaged(self, piece: Piece, data: bytes) -> None:
-        """Overwrites the stored object `piece` with `data` if the stored object is damaged. Otherwise does nothing."""
-        found = self.store.read(piece.name)
+    def _replace_damaged(self, backup_object: BackupObject, data: bytes) -> None:
+        """Overwrites the stored object `backup_object` with `data` if the stored object is damaged. Otherwise does nothing."""
+        stored_data = self.store.read(backup_object.name)
         try:
-            for _ in object_format.batches_of(
-                found, self._where(piece), piece=piece, volume=self.volume, keyring=self.keyring
+            for _ in object_format.decode_batches(
+                stored_data,
+                self._describe_object(backup_object),
+                backup_object=backup_object,
+                volume=self.volume,
+                keyring=self.keyring,
             ):
                 pass
         except object_format.ObjectDamagedError as error:
             self._log.warning("replacing a damaged object", action="volume.backup.replaced", error=str(error))
-            self.store.replace(piece.name, data)
+            self.store.replace(backup_object.name, data)
 
-    def note(self, quiet: Quiet) -> None:
-        """Stores a marker (`quiet`) that the volume got no new records up to a certain time. Deletes older markers."""
-        if quiet.last_lsn > self.chain.last_lsn or quiet.until_ms <= self.latest_ms:
+    def store_idle_marker(self, idle_marker: IdleMarker) -> None:
+        """Stores a marker (`idle_marker`) that the volume got no new records up to a certain time. Deletes older markers."""
+        if idle_marker.last_lsn > self.chain.last_lsn or idle_marker.until_ms <= self.latest_ms:
             return
-        self.store.create(chain.folder(self.timeline) + quiet.name, b"")
-        earlier = [each for each in self.quiets if each.until_ms < quiet.until_ms]
-        self.quiets.add(quiet)
-        for each in earlier:
-            self.store.delete(chain.folder(self.timeline) + each.name)
-            self.quiets.discard(each)
+        self.store.create(chain.timeline_prefix(self.timeline) + idle_marker.name, b"")
+        earlier = [marker for marker in self.idle_markers if marker.until_ms < idle_marker.until_ms]
+        self.idle_markers.add(idle_marker)
+        for marker in earlier:
+            self.store.delete(chain.timeline_prefix(self.timeline) + marker.name)
+            self.idle_markers.discard(marker)
 
     # -- merging ---------------------------------------------------------------------------------------------------
 
@@ -304,102 +322,115 @@ class Archive:
         """Merges small backup objects into larger ones, and deletes the small ones. Returns how many were merged."""
         count = 0
         # Objects of earlier timelines stay as they are, because other histories use them too.
-        own = list(itertools.takewhile(lambda piece: piece.timeline == self.timeline, reversed(self.chain.pieces)))
+        own_objects = list(
+            itertools.takewhile(
+                lambda backup_object: backup_object.timeline == self.timeline, reversed(self.chain.objects)
+            )
+        )
         # An object of the top level is never merged.
-        own = [each._replace(level=chain.TOP.level) if each in self.unmergeable else each for each in reversed(own)]
-        for merge in chain.merges(Chain(own, []), self.latest_ms, retention_ms=retention_ms):
-            writing = object_format.Writing(self.volume, self.keyring)
+        own_objects = [
+            backup_object._replace(level=chain.TOP_RULE.level) if backup_object in self.unmergeable else backup_object
+            for backup_object in reversed(own_objects)
+        ]
+        for merge in chain.plan_merges(Chain(own_objects, []), self.latest_ms, retention_ms=retention_ms):
+            builder = object_format.ObjectBuilder(self.volume, self.keyring)
             try:
-                for batch in self.objects_of(merge.pieces):
-                    writing.add(batch)
+                for batch in self.read_objects(merge.objects):
+                    builder.add(batch)
             except object_format.ObjectDamagedError as error:
                 self._log.error("an object is damaged", action="volume.backup.damaged", error=str(error))
                 continue
-            self.keep(writing, merge.level)
-            count += len(merge.pieces)
+            self.store_object(builder, merge.level)
+            count += len(merge.objects)
         self._drop_superseded()
         return count
 
-    def objects_of(self, pieces: Sequence[Piece]) -> Iterator[Batch]:
-        """Yields the record batches in the backup objects `pieces`, without duplicates.
+    def read_objects(self, backup_objects: Sequence[BackupObject]) -> Iterator[BackupBatch]:
+        """Yields the record batches in the backup objects `backup_objects`, without duplicates.
 
         Raises StoreError or ObjectDamagedError. A damaged object is added to `unmergeable`.
         """
-        lsn = pieces[0].first_lsn - 1
-        for piece in pieces:
+        lsn = backup_objects[0].first_lsn - 1
+        for backup_object in backup_objects:
             try:
-                for batch in self._checked(piece):
+                for batch in self._read_object(backup_object):
                     if batch.last_lsn > lsn:
                         yield batch
                         lsn = batch.last_lsn
             except object_format.ObjectDamagedError:
-                self.unmergeable.add(piece)
+                self.unmergeable.add(backup_object)
                 raise
 
-    def _checked(self, piece: Piece) -> Iterator[Batch]:
-        return self.decode(piece, self.store.read(piece.name))
+    def _read_object(self, backup_object: BackupObject) -> Iterator[BackupBatch]:
+        return self.decode(backup_object, self.store.read(backup_object.name))
 
-    def decode(self, piece: Piece, data: bytes) -> Iterator[Batch]:
-        """Decodes and checks `data`, the content of the backup object `piece`. Yields its batches.
+    def decode(self, backup_object: BackupObject, data: bytes) -> Iterator[BackupBatch]:
+        """Decodes and checks `data`, the content of the backup object `backup_object`. Yields its batches.
 
         Raises ObjectDamagedError.
         """
-        where = self._where(piece)
-        batches = object_format.batches_of(data, where, piece=piece, volume=self.volume, keyring=self.keyring)
-        return timeline.cut(batches, piece.last_lsn) if piece.stored_lsn else batches
+        where = self._describe_object(backup_object)
+        batches = object_format.decode_batches(
+            data, where, backup_object=backup_object, volume=self.volume, keyring=self.keyring
+        )
+        return timeline.truncate_batches(batches, backup_object.last_lsn) if backup_object.stored_lsn else batches
 
     def _drop_superseded(self) -> None:
-        for piece, holder in list(chain.superseded(self.pieces, self.chain)):
-            if piece.timeline != self.timeline:
+        for backup_object, holder in list(chain.find_redundant(self.backup_objects, self.chain)):
+            if backup_object.timeline != self.timeline:
                 continue
-            if holder not in self._sound:
+            if holder not in self._verified:
                 try:
-                    for _ in self._checked(holder):
+                    for _ in self._read_object(holder):
                         pass
                 except object_format.ObjectDamagedError as error:
                     self._log.error("an object is damaged", action="volume.backup.damaged", error=str(error))
-                    self.distrust([holder])
+                    self.mark_damaged([holder])
                     return
-                self._sound.add(holder)
-            self.delete(piece)
+                self._verified.add(holder)
+            self.delete(backup_object)
 
     # -- reading ---------------------------------------------------------------------------------------------------
 
-    def batch(self, lsn: int) -> Batch:
+    def read_batch(self, lsn: int) -> BackupBatch:
         """Reads the batch that contains `lsn`.
 
         Raises ObjectDamagedError, StoreError, or BackupError if it is missing.
         """
-        [found] = self.batches(lsn, lsn)
-        return found
+        [batch] = self.read_batches(lsn, lsn)
+        return batch
 
-    def batches(self, first_lsn: int | None = None, last_lsn: int | None = None) -> Iterator[Batch]:
+    def read_batches(self, first_lsn: int | None = None, last_lsn: int | None = None) -> Iterator[BackupBatch]:
         """Yields the batches with records from `first_lsn` to `last_lsn` (by default all) in order, and checks them.
 
         Raises ObjectDamagedError, StoreError, or BackupError if records are missing.
         """
         lsn, tries = self.start_lsn if first_lsn is None else first_lsn - 1, 0
-        before: Batch | None = None
+        previous_batch: BackupBatch | None = None
         while last_lsn is None or lsn < last_lsn:
             if lsn < self.start_lsn:
                 raise BackupError(
                     f"{self.url}: the backup of volume {self.volume} has records from LSN {self.start_lsn + 1} on, "
-                    f"but LSN {lsn + 1} is needed; begin at a snapshot: sixfold volume snapshot list"
+                    f"but LSN {lsn + 1} is needed; start at a snapshot: sixfold volume snapshot list"
                 )
-            wanted = [each for each in self.chain.pieces if each.last_lsn > lsn]
-            wanted = [each for each in wanted if last_lsn is None or each.first_lsn <= last_lsn]
-            if not wanted and last_lsn is None:
+            needed_objects = [backup_object for backup_object in self.chain.objects if backup_object.last_lsn > lsn]
+            needed_objects = [
+                backup_object
+                for backup_object in needed_objects
+                if last_lsn is None or backup_object.first_lsn <= last_lsn
+            ]
+            if not needed_objects and last_lsn is None:
                 return
             try:
-                for batch in self._read(wanted):
+                for batch in self._read(needed_objects):
                     if batch.last_lsn > lsn and (last_lsn is None or batch.first_lsn <= last_lsn):
-                        if before is not None:
-                            list(restore_plan.follow([batch], before))
+                        if previous_batch is not None:
+                            list(restore_plan.check_continuity([batch], previous_batch))
                         yield batch
-                        before, lsn, tries = batch, batch.last_lsn, 0
+                        previous_batch, lsn, tries = batch, batch.last_lsn, 0
             except ObjectMissingError:
                 tries += 1
-                if tries == TRIES:
+                if tries == READ_ATTEMPTS_MAX:
                     raise
                 self.refresh()  # merged in the meantime
                 continue
@@ -416,35 +447,44 @@ class Archive:
                     f"--from {self.url}"
                 )
 
-    def _read(self, pieces: Sequence[Piece]) -> Iterator[Batch]:
-        with concurrent.futures.ThreadPoolExecutor(AHEAD + 1, thread_name_prefix="volume-backup-read") as pool:
-            reading = [pool.submit(self.store.read, piece.name) for piece in pieces[:AHEAD]]
-            for number, piece in enumerate(pieces):
-                if number + AHEAD < len(pieces):
-                    reading.append(pool.submit(self.store.read, pieces[number + AHEAD].name))
-                yield from self.decode(piece, reading.pop(0).result())
+    def _read(self, backup_objects: Sequence[BackupObject]) -> Iterator[BackupBatch]:
+        with concurrent.futures.ThreadPoolExecutor(
+            READ_AHEAD_OBJECTS + 1, thread_name_prefix="volume-backup-read"
+        ) as pool:
+            futures = [
+                pool.submit(self.store.read, backup_object.name)
+                for backup_object in backup_objects[:READ_AHEAD_OBJECTS]
+            ]
+            for index, backup_object in enumerate(backup_objects):
+                if index + READ_AHEAD_OBJECTS < len(backup_objects):
+                    futures.append(pool.submit(self.store.read, backup_objects[index + READ_AHEAD_OBJECTS].name))
+                yield from self.decode(backup_object, futures.pop(0).result())
 
-    def block(self, piece: Piece, head: object_format.Head, block: object_format.Block) -> list[Batch]:
-        """Reads the batches in one block of the backup object `piece`, whose header is `head`.
+    def read_block(
+        self, backup_object: BackupObject, head: object_format.ObjectHead, block: object_format.Block
+    ) -> list[BackupBatch]:
+        """Reads the batches in one block of the backup object `backup_object`, whose header is `head`.
 
         Raises ObjectDamagedError or ObjectMissingError.
         """
-        start = object_format.start_of(head) + block.position
-        data, where = self.store.read(piece.name, start, block.size), self._where(piece)
-        cipher = object_format.cipher_of(head, self.keyring, where)
-        batches = object_format.block_of(data, block, where, cipher, head.blocks.index(block))
-        return list(timeline.cut(batches, piece.last_lsn))
+        start = object_format.blocks_offset(head) + block.position
+        data, where = self.store.read(backup_object.name, start, block.size), self._describe_object(backup_object)
+        cipher = object_format.open_cipher(head, self.keyring, where)
+        batches = object_format.decode_block(data, block, where, cipher, head.blocks.index(block))
+        return list(timeline.truncate_batches(batches, backup_object.last_lsn))
 
-    def find(self, at_ms: int) -> restore_plan.Point:
+    def find_point(self, at_ms: int) -> restore_plan.RestorePoint:
         """Returns the position of the last record of the last append that was committed at or before `at_ms`.
 
         The position has the LSN 0 if the backup begins after that time. Raises ObjectDamagedError.
         """
-        for piece in reversed([each for each in self.chain.pieces if each.first_ms <= at_ms]):
-            point = restore_plan.point_at(self._checked(piece), at_ms)
+        for backup_object in reversed(
+            [backup_object for backup_object in self.chain.objects if backup_object.first_ms <= at_ms]
+        ):
+            point = restore_plan.find_point_at(self._read_object(backup_object), at_ms)
             if point.last_lsn:
                 return point
-        return restore_plan.Point()
+        return restore_plan.RestorePoint()
 
 
 # Clones read shared records from this backup, so it must be kept as long as they exist. `clones/NAME` lists them,
@@ -453,29 +493,29 @@ class Archive:
 CLONES = "clones/"
 
 
-def clones(kept: Archive) -> list[str]:
-    """Returns the names of the clones that are registered in the backup `kept`, even if they were deleted since."""
-    return [item.name.removeprefix(CLONES) for item in kept.store.names(CLONES)]
+def list_clones(archive: Archive) -> list[str]:
+    """Returns the names of the clones that are registered in the backup `archive`, even if they were deleted since."""
+    return [item.name.removeprefix(CLONES) for item in archive.store.names(CLONES)]
 
 
-def clone_bases(kept: Archive) -> set[int]:
-    """Returns the LSNs of the snapshots in the backup `kept` that cloned volumes start from; 0 means the whole log."""
-    return {lsn for name in clones(kept) for lsn in _bases_of(kept, name)}
+def read_clone_bases(archive: Archive) -> set[int]:
+    """Returns the LSNs of the snapshots in the backup `archive` that cloned volumes start from; 0 means the whole log."""
+    return {lsn for name in list_clones(archive) for lsn in _read_bases(archive, name)}
 
 
-def _bases_of(kept: Archive, clone: str) -> set[int]:
+def _read_bases(archive: Archive, clone: str) -> set[int]:
     try:
-        return {int(word) for word in kept.store.read(CLONES + clone).split()} or {0}
+        return {int(word) for word in archive.store.read(CLONES + clone).split()} or {0}
     except ObjectMissingError:
         return set()
     except ValueError:
         return {0}
 
 
-def refer(kept: Archive, clone: str, snapshot_lsn: int) -> None:
-    """Protects the snapshot at `snapshot_lsn` in the backup `kept` from deletion, because the volume `clone` needs it.
+def register_clone(archive: Archive, clone: str, snapshot_lsn: int) -> None:
+    """Protects the snapshot at `snapshot_lsn` in the backup `archive` from deletion, because the volume `clone` needs it.
 
     An earlier clone with the same name may still exist, so its snapshot stays protected too. Raises StoreError.
     """
-    bases = sorted({snapshot_lsn, *_bases_of(kept, clone)})
-    kept.store.replace(CLONES + clone, " ".join(map(str, bases)).encode())
+    bases = sorted({snapshot_lsn, *_read_bases(archive, clone)})
+    archive.store.replace(CLONES + clone, " ".join(map(str, bases)).encode())

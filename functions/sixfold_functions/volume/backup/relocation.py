@@ -17,7 +17,7 @@ import msgspec
 
 from sixfold.files import object_store
 from sixfold.files.lock import FileLock
-from sixfold.files.object_store import Item, ObjectMissingError, Store
+from sixfold.files.object_store import ObjectInfo, ObjectMissingError, Store
 from sixfold_functions.volume import settings, topics
 from sixfold_functions.volume.backup import archive, chain, snapshots, timeline
 
@@ -32,54 +32,56 @@ Progress = Callable[[str, int, int], None]
 """Called with a volume's name, the copied bytes and all bytes."""
 
 
-class _Pending(msgspec.Struct, frozen=True):
+class _PendingMove(msgspec.Struct, frozen=True):
     """Marks a move of the backups as unfinished: objects written to `old_url` during the move must still be copied."""
 
     old_url: str
     without: list[str]
 
 
-def _local(data_dir: Path) -> Store:
-    return object_store.FolderStore((data_dir / "volume").absolute())
+def _open_local_store(data_dir: Path) -> Store:
+    return object_store.DirectoryStore((data_dir / "volume").absolute())
 
 
-def note_epoch(data_dir: Path, volume: str, epoch: int) -> None:
+def store_epoch(data_dir: Path, volume: str, epoch: int) -> None:
     """Stores the epoch with which `volume` was restored in this data directory.
 
     Each restore starts a new history (a timeline) in the backup. When the backup is moved, timelines with a higher
     epoch are skipped, because other systems created them.
     """
-    _local(data_dir).replace(_EPOCHS + volume, b"%d" % epoch)
+    _open_local_store(data_dir).replace(_EPOCHS + volume, b"%d" % epoch)
 
 
-def _noted_epoch(data_dir: Path, volume: str) -> int:
+def _read_epoch(data_dir: Path, volume: str) -> int:
     try:
-        return int(_local(data_dir).read(_EPOCHS + volume))
+        return int(_open_local_store(data_dir).read(_EPOCHS + volume))
     except ObjectMissingError:
         return 0
 
 
-def move(data_dir: Path, url: str, *, without: Collection[str] = (), progress: Progress = lambda *_: None) -> None:
-    """Copies the volumes' backups to `url`, and makes it the backup location. Skips the volumes named in `without`.
+def move(
+    data_dir: Path, url: str, *, excluded_volumes: Collection[str] = (), progress: Progress = lambda *_: None
+) -> None:
+    """Copies the volumes' backups to `url`, and makes it the backup location. Skips the volumes named in `excluded_volumes`.
 
     After an interruption, call it again. Raises StoreError, BackupError, ObjectDamagedError and OSError.
     """
-    local = _local(data_dir)
-    with _locked(data_dir):
+    local = _open_local_store(data_dir)
+    with _lock_move(data_dir):
         _finish(data_dir, progress)
         old_url = settings.backup_urls(data_dir)[-1]
         if old_url != url:
-            for volume in _volumes(old_url, without):
-                _copy(data_dir, volume, old_url, url, progress, replaces=True)
-            local.replace(_PENDING, msgspec.json.encode(_Pending(old_url, list(without))))
+            for volume in _list_volumes(old_url, excluded_volumes):
+                _copy(data_dir, volume, old_url, url, progress, overwrite=True)
+            local.replace(_PENDING, msgspec.json.encode(_PendingMove(old_url, list(excluded_volumes))))
             settings.set_backup_url(data_dir, url)
             _finish(data_dir, progress)
 
 
 def abandon(data_dir: Path, url: str) -> None:
     """Makes `url` the backup location, without copying the existing backups there. Raises StoreError and OSError."""
-    with _locked(data_dir):
-        _local(data_dir).delete(_PENDING)
+    with _lock_move(data_dir):
+        _open_local_store(data_dir).delete(_PENDING)
         settings.set_backup_url(data_dir, url)
 
 
@@ -90,11 +92,11 @@ def catch_up(data_dir: Path, volume: str, old_url: str, progress: Progress = lam
     """
     url = settings.backup_urls(data_dir)[-1]
     if url != old_url:
-        _copy(data_dir, volume, old_url, url, progress, replaces=False)
+        _copy(data_dir, volume, old_url, url, progress, overwrite=False)
 
 
 @contextlib.contextmanager
-def _locked(data_dir: Path) -> Iterator[None]:
+def _lock_move(data_dir: Path) -> Iterator[None]:
     data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     lock = FileLock(data_dir / "volume" / f"{_PENDING}.lock")
     lock.acquire(wait=True)
@@ -106,24 +108,26 @@ def _locked(data_dir: Path) -> Iterator[None]:
 
 def _finish(data_dir: Path, progress: Progress) -> None:
     try:
-        pending = msgspec.json.decode(_local(data_dir).read(_PENDING), type=_Pending)
+        pending = msgspec.json.decode(_open_local_store(data_dir).read(_PENDING), type=_PendingMove)
     except ObjectMissingError:
         return
-    for volume in _volumes(pending.old_url, pending.without):
+    for volume in _list_volumes(pending.old_url, pending.without):
         catch_up(data_dir, volume, pending.old_url, progress)
-    _local(data_dir).delete(_PENDING)
+    _open_local_store(data_dir).delete(_PENDING)
 
 
-def _volumes(url: str, without: Collection[str]) -> list[str]:
-    """Returns the names of the volumes that have a backup at `url`, except those in `without`.
+def _list_volumes(url: str, excluded_volumes: Collection[str]) -> list[str]:
+    """Returns the names of the volumes that have a backup at `url`, except those in `excluded_volumes`.
 
     A backup counts even if it has only a snapshot and no record yet.
     """
     paths = (item.name.partition("/") for item in object_store.open_store(url).names())
-    return sorted({name for name, _, rest in paths if topics.is_name(name) and _rank(rest) and name not in without})
+    return sorted(
+        {name for name, _, rest in paths if topics.is_name(name) and _copy_rank(rest) and name not in excluded_volumes}
+    )
 
 
-def _rank(name: str) -> int:
+def _copy_rank(name: str) -> int:
     """Returns the position of an object in the order of copying; 0 for an unknown object.
 
     Records are copied after keys and snapshots, so that an unfinished copy does not look complete.
@@ -138,64 +142,88 @@ def _rank(name: str) -> int:
         "redo/",
         "quiet/",
     )
-    return next((rank for rank, prefix in enumerate(order, 1) if timeline.split(name)[1].startswith(prefix)), 0)
+    return next((rank for rank, prefix in enumerate(order, 1) if timeline.split_name(name)[1].startswith(prefix)), 0)
 
 
-def _copy(data_dir: Path, volume: str, old_url: str, url: str, progress: Progress, *, replaces: bool) -> None:
+def _copy(data_dir: Path, volume: str, old_url: str, url: str, progress: Progress, *, overwrite: bool) -> None:
     """Copies the backup of `volume` from `old_url` to `url`. Skips objects that are already there.
 
-    With `replaces`, it also copies objects that are there but differ, for example after a re-encryption.
+    With `overwrite`, it also copies objects that are there but differ, for example after a re-encryption.
     """
-    source, target = (archive.Archive(object_store.open_store(each), volume) for each in (old_url, url))
+    source, target = (archive.Archive(object_store.open_store(store_url), volume) for store_url in (old_url, url))
     source.refresh()
     target.refresh()
-    epoch = _noted_epoch(data_dir, volume)
-    own = {0, *(number for number, each in source.timelines.items() if each.epoch <= epoch)}
-    _check_same_history(source, target, own)
-    there = {item.name: item for item in target.store.names()}
-    done = set() if replaces else set(there)
+    epoch = _read_epoch(data_dir, volume)
+    own_timelines = {
+        0,
+        *(number for number, source_timeline in source.timelines.items() if source_timeline.epoch <= epoch),
+    }
+    _check_same_history(source, target, own_timelines)
+    target_items = {item.name: item for item in target.store.names()}
+    copied_names = set() if overwrite else set(target_items)
     for _ in range(PASSES_MAX):
-        listed = [each for each in source.store.names() if _rank(each.name) and _timeline(each.name) in own]
-        items = sorted((each for each in listed if each.name not in done), key=lambda each: _rank(each.name))
-        is_whole, total_bytes = True, sum(each.size for each in items)
-        for item, copied_bytes in zip(items, itertools.accumulate(each.size for each in items), strict=True):
+        listed = [
+            source_item
+            for source_item in source.store.names()
+            if _copy_rank(source_item.name) and _parse_timeline_number(source_item.name) in own_timelines
+        ]
+        items = sorted(
+            (source_item for source_item in listed if source_item.name not in copied_names),
+            key=lambda source_item: _copy_rank(source_item.name),
+        )
+        is_complete, total_bytes = True, sum(source_item.size for source_item in items)
+        for item, copied_bytes in zip(
+            items, itertools.accumulate(source_item.size for source_item in items), strict=True
+        ):
             try:
-                if there.get(item.name) != item or not _is_same(source.store, target.store, item):
+                if target_items.get(item.name) != item or not _is_same(source.store, target.store, item):
                     target.store.replace(item.name, source.store.read(item.name))
-                done.add(item.name)
+                copied_names.add(item.name)
             except ObjectMissingError:  # merged into an object that the next listing has
-                is_whole = is_whole and item.name.rpartition("/")[0].endswith("quiet")
+                is_complete = is_complete and item.name.rpartition("/")[0].endswith("quiet")
             progress(volume, copied_bytes, total_bytes)
         # A listing may have a new manifest without its parts.
-        if is_whole and not any(snapshots.lsn_of(each.name) for each in items):
+        if is_complete and not any(snapshots.parse_manifest_lsn(source_item.name) for source_item in items):
             return
     raise archive.BackupError(f"{old_url}: the backup of volume {volume} keeps changing while it is copied; try again")
 
 
-def _timeline(name: str) -> int:
-    return int(name.rpartition("-")[2]) if snapshots.lsn_of(name) else timeline.split(name)[0]
+def _parse_timeline_number(name: str) -> int:
+    return int(name.rpartition("-")[2]) if snapshots.parse_manifest_lsn(name) else timeline.split_name(name)[0]
 
 
-def _is_same(source: Store, target: Store, item: Item) -> bool:
+def _is_same(source: Store, target: Store, item: ObjectInfo) -> bool:
     size = min(item.size, _COMPARED_BYTES)
     return not size or source.read(item.name, 0, size) == target.read(item.name, 0, size)
 
 
-def _check_same_history(source: archive.Archive, target: archive.Archive, own: Collection[int]) -> None:
+def _check_same_history(source: archive.Archive, target: archive.Archive, own_timelines: Collection[int]) -> None:
     """Raises BackupError if `source` and `target` are backups of different volumes that have the same name.
 
     Two backups of the same volume have the same timelines (branches of history), and commit times that rise with the
     LSNs across both.
     """
-    pieces: Iterator[chain.Piece] = (each for each in source.stored | target.stored if not each.timeline)
-    stamps = sorted(
-        {end for each in pieces for end in ((each.first_lsn, each.first_ms), (each.last_lsn, each.last_ms))}
+    backup_objects: Iterator[chain.BackupObject] = (
+        backup_object for backup_object in source.stored | target.stored if not backup_object.timeline
     )
-    ascends = all(one[0] < other[0] and one[1] <= other[1] for one, other in itertools.pairwise(stamps))
-    if not ascends or any(
-        number not in own or source.timelines[number] != each for number, each in target.timelines.items()
+    stamps = sorted(
+        {
+            end
+            for backup_object in backup_objects
+            for end in (
+                (backup_object.first_lsn, backup_object.first_ms),
+                (backup_object.last_lsn, backup_object.last_ms),
+            )
+        }
+    )
+    is_ascending = all(
+        earlier[0] < later[0] and earlier[1] <= later[1] for earlier, later in itertools.pairwise(stamps)
+    )
+    if not is_ascending or any(
+        number not in own_timelines or source.timelines[number] != target_timeline
+        for number, target_timeline in target.timelines.items()
     ):
         raise archive.BackupError(
             f"{target.url}/{target.volume} has the backup of another volume with this name than {source.url}; move that "
-            "folder away, then try again"
+            "directory away, then try again"
         )

@@ -29,18 +29,26 @@ from sixfold_events import avro
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeRedoBatch, VolumeRestored
 from sixfold_functions.volume import disk, settings, topics
-from sixfold_functions.volume.backup import archive, chain, object_format, restore_plan, snapshots, timeline
-from sixfold_functions.volume.backup.chain import Batch, Piece
+from sixfold_functions.volume.backup import chain, object_format, restore_plan, snapshots, timeline
+from sixfold_functions.volume.backup.archive import (
+    CLONES,
+    READ_ATTEMPTS_MAX,
+    Archive,
+    BackupError,
+    list_clones,
+    list_volumes,
+    register_clone,
+)
+from sixfold_functions.volume.backup.chain import BackupBatch, BackupObject
 from sixfold_functions.volume.disk import OsDisk
 from sixfold_functions.volume.encryption.keyring import Keyring
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.protocol.acceptor import Redo
-from sixfold_functions.volume.protocol.log import End
+from sixfold_functions.volume.protocol.log import LogEnd
 from sixfold_functions.volume.storage.node import StorageNode
 
 # Creates the logs of a new volume's nodes from a backup: all on one machine together, or only a node's own.
-#
-# A log is created in a temporary folder next to its final one and renamed when it is complete. So a node has either all
+# A log is created in a temporary directory next to its final one and renamed when it is complete. So a node has either all
 # records that its volume begins with, or no log.
 
 GROUP_BYTES = 8 * 1024 * 1024
@@ -51,83 +59,87 @@ class RestoreError(errors.SixfoldError):
     """The new volume cannot be created."""
 
 
-class _Making:
-    """Builds one storage node's log from a backup, in a temporary folder. The method `finish` renames that folder."""
+class _LogBuilder:
+    """Builds one storage node's log from a backup, in a temporary directory. The method `finish` renames that directory."""
 
-    def __init__(self, folder: Path, volume: str, name: str, registry: TypeRegistry, keyring: Keyring | None) -> None:
-        self._folder = folder
-        self._beside = folder.with_name(f".restoring-{name}")
-        folder.parent.mkdir(parents=True, exist_ok=True)
+    def __init__(
+        self, directory: Path, volume: str, name: str, registry: TypeRegistry, keyring: Keyring | None
+    ) -> None:
+        self._directory = directory
+        self._temporary_directory = directory.with_name(f".restoring-{name}")
+        directory.parent.mkdir(parents=True, exist_ok=True)
         try:
-            self._lock = OsDisk().lock(folder.with_name(f".restoring-{name}.lock"))
+            self._lock = OsDisk().lock(directory.with_name(f".restoring-{name}.lock"))
         except BlockingIOError:
-            raise RestoreError(f"another process is creating {folder}; wait until it is done") from None
-        shutil.rmtree(self._beside, ignore_errors=True)
-        self.copy = StorageNode(OsDisk(), self._beside, volume=volume, name=name, registry=registry, keyring=keyring)
+            raise RestoreError(f"another process is creating {directory}; wait until it is done") from None
+        shutil.rmtree(self._temporary_directory, ignore_errors=True)
+        self.node = StorageNode(
+            OsDisk(), self._temporary_directory, volume=volume, name=name, registry=registry, keyring=keyring
+        )
 
     def finish(self) -> None:
-        """Renames the temporary folder with the complete log to the node's real folder, and syncs the change."""
+        """Renames the temporary directory with the complete log to the node's real directory, and syncs the change."""
         with contextlib.closing(self._lock):
-            self.copy.close()
+            self.node.close()
             disk = OsDisk()
-            disk.sync_folder(self._beside)
-            shutil.rmtree(self._folder, ignore_errors=True)
-            os.rename(self._beside, self._folder)
-            disk.sync_folder(self._folder.parent)
+            disk.sync_directory(self._temporary_directory)
+            shutil.rmtree(self._directory, ignore_errors=True)
+            os.rename(self._temporary_directory, self._directory)
+            disk.sync_directory(self._directory.parent)
 
-    def give_up(self) -> None:
-        self.copy.close()
-        shutil.rmtree(self._beside, ignore_errors=True)
+    def abort(self) -> None:
+        self.node.close()
+        shutil.rmtree(self._temporary_directory, ignore_errors=True)
         self._lock.close()
 
 
-def build(
-    folders: dict[str, Path],
+def build_logs(
+    directories: dict[str, Path],
     origin: VolumeRestored,
-    source: archive.Archive,
+    source: Archive,
     *,
     registry: TypeRegistry,
     keyring: Keyring | None = None,
     now_ms: int,
     progress: Callable[[int], None] = lambda last_lsn: None,
 ) -> None:
-    """Creates the logs of a new volume's nodes from a backup. Existing files in the folders are lost.
+    """Creates the logs of a new volume's nodes from a backup. Existing files in the directories are lost.
 
-    `folders` has the folders by node name. With a `keyring`, the log is encrypted; then there must be only one folder.
+    `directories` has the directories by node name. With a `keyring`, the log is encrypted; then there must be only one directory.
     `progress` is called with the last restored LSN. Raises RestoreError, StoreError, ObjectDamagedError and the segment
-    log's errors. After an error, none of the folders exists, except those that were already complete.
+    log's errors. After an error, none of the directories exists, except those that were already complete.
     """
-    making: list[_Making] = []
+    builders: list[_LogBuilder] = []
     try:
-        for name, folder in folders.items():
-            making.append(_Making(folder, origin.volume, name, registry, keyring))
-            making[-1].copy.open(now_ms)
-        with concurrent.futures.ThreadPoolExecutor(len(making), thread_name_prefix="volume-restore") as pool:
-            for group in groups(origin, source):
-                for each in [pool.submit(one.copy.apply_from_peer, *group) for one in making]:
-                    each.result()
+        for name, directory in directories.items():
+            builders.append(_LogBuilder(directory, origin.volume, name, registry, keyring))
+            builders[-1].node.open(now_ms)
+        with concurrent.futures.ThreadPoolExecutor(len(builders), thread_name_prefix="volume-restore") as pool:
+            for group in read_event_groups(origin, source):
+                for future in [pool.submit(builder.node.apply_from_peer, *group) for builder in builders]:
+                    future.result()
                 last = group[0][-1]
                 if isinstance(last, VolumeRedoBatch):
                     progress(last.first_lsn + len(last.payloads) - 1)
                 elif origin.first_lsn > 1 and not origin.shared:
                     lsn, epoch = origin.first_lsn - 1, origin.first_backlink_epoch
-                    for one in making:
-                        one.copy.begin_afresh([], End(lsn, epoch, lsn, epoch), clock_ms=origin.at_ms)
-        for one in making:
-            if one.copy.node.commit_lsn != origin.last_lsn:
+                    for builder in builders:
+                        builder.node.reset_log([], LogEnd(lsn, epoch, lsn, epoch), clock_ms=origin.at_ms)
+        for builder in builders:
+            if builder.node.acceptor.commit_lsn != origin.last_lsn:
                 raise RestoreError(
                     f"{origin.url}: expected records of volume {origin.source} up to LSN {origin.last_lsn}, "
-                    f"found them only up to LSN {one.copy.node.commit_lsn}; find the damage with: sixfold "
+                    f"found them only up to LSN {builder.node.acceptor.commit_lsn}; find the damage with: sixfold "
                     f"volume verify --from {origin.url}"
                 )
-        while making:
-            making.pop(0).finish()
+        while builders:
+            builders.pop(0).finish()
     finally:
-        for one in making:
-            one.give_up()
+        for builder in builders:
+            builder.abort()
 
 
-def groups(origin: VolumeRestored, source: archive.Archive) -> Iterator[tuple[list[Redo], list[bytes]]]:
+def read_event_groups(origin: VolumeRestored, source: Archive) -> Iterator[tuple[list[Redo], list[bytes]]]:
     """Yields the events that fill the log of a restored volume, in groups for one fsync each.
 
     A group is a list of events and a list of the same events in Avro. Raises StoreError, ObjectDamagedError or
@@ -140,7 +152,7 @@ def groups(origin: VolumeRestored, source: archive.Archive) -> Iterator[tuple[li
     group: list[Redo] = []
     values: list[bytes] = []
     size = 0
-    for event in events(source.batches(origin.first_lsn, origin.last_lsn), origin):
+    for event in to_redo_events(source.read_batches(origin.first_lsn, origin.last_lsn), origin):
         group.append(event)
         values.append(encode(event))
         size += len(values[-1])
@@ -151,174 +163,182 @@ def groups(origin: VolumeRestored, source: archive.Archive) -> Iterator[tuple[li
         yield group, values
 
 
-def events(batches: Iterable[Batch], origin: VolumeRestored) -> Iterator[VolumeRedoBatch]:
+def to_redo_events(batches: Iterable[BackupBatch], origin: VolumeRestored) -> Iterator[VolumeRedoBatch]:
     """Converts a backup's batches to the form in which nodes of the new volume store them."""
     for batch in batches:
-        event = restore_plan.redo(batch, origin)
+        event = restore_plan.to_redo_batch(batch, origin)
         if event is not None:
             yield event
 
 
-class Restored(NamedTuple):
+class RestoreResult(NamedTuple):
     """A volume that was created from a backup."""
 
     origin: VolumeRestored
-    folders: list[Path]
-    """Folders of the nodes' logs that were created here; empty if each node creates its own."""
+    directories: list[Path]
+    """Directories of the nodes' logs that were created here; empty if each node creates its own."""
 
 
-def find(
-    kept: archive.Archive, at_ms: int | None, *, volume: str, shared: bool = False, lsn: int | None = None
+def find_origin(
+    archive: Archive, at_ms: int | None, *, volume: str, shared: bool = False, lsn: int | None = None
 ) -> VolumeRestored:
-    """Finds the point in the backup `kept` to restore to. Returns the event that starts a new volume at that point.
+    """Finds the point in the backup `archive` to restore to. Returns the event that starts a new volume at that point.
 
     `volume` is the new volume's name. The point is `lsn` if given, else the time `at_ms`, else the end of the backup.
     Raises RestoreError if the backup does not cover that point. May also raise StoreError or ObjectDamagedError.
     """
     if lsn is not None:
-        return _origin(kept, *_point_of(kept, lsn), volume=volume, shared=shared)
-    wanted_ms = choose_time(kept, at_ms)
-    point = kept.find(wanted_ms)
-    if not point.last_lsn and not kept.start_lsn:
+        return _build_origin(archive, *_find_point_at_lsn(archive, lsn), volume=volume, shared=shared)
+    target_ms = choose_time(archive, at_ms)
+    point = archive.find_point(target_ms)
+    if not point.last_lsn and not archive.start_lsn:
         raise RestoreError(
-            f"volume {kept.volume} had no records at {clock.text(wanted_ms)}; its first record was committed "
-            f"at {clock.text(kept.first_ms)}"
+            f"volume {archive.volume} had no records at {clock.format_ms(target_ms)}; its first record was committed "
+            f"at {clock.format_ms(archive.first_ms)}"
         )
-    return _origin(kept, point, wanted_ms, volume=volume, shared=shared)
+    return _build_origin(archive, point, target_ms, volume=volume, shared=shared)
 
 
-def _point_of(kept: archive.Archive, lsn: int) -> tuple[restore_plan.Point, int]:
+def _find_point_at_lsn(archive: Archive, lsn: int) -> tuple[restore_plan.RestorePoint, int]:
     """Returns the restore point at `lsn`, with its commit time.
 
     Raises RestoreError unless `lsn` is the last LSN of an append.
     """
-    kept.select(None)
-    if not kept.start_lsn < lsn <= kept.chain.last_lsn:
+    archive.select(None)
+    if not archive.start_lsn < lsn <= archive.chain.last_lsn:
         raise RestoreError(
-            f"volume {kept.volume}: expected an LSN above {kept.start_lsn} and up to {kept.chain.last_lsn}, the "
+            f"volume {archive.volume}: expected an LSN above {archive.start_lsn} and up to {archive.chain.last_lsn}, the "
             f"end of its backup, found {lsn}"
         )
-    batch = kept.batch(lsn)
+    batch = archive.read_batch(lsn)
     if lsn not in batch.consistency_points:
-        raise RestoreError(f"volume {kept.volume}: LSN {lsn} is inside an append; use the last LSN of an append")
-    return restore_plan.Point(lsn, batch.origin_epoch), batch.committed_at_ms
+        raise RestoreError(f"volume {archive.volume}: LSN {lsn} is inside an append; use the last LSN of an append")
+    return restore_plan.RestorePoint(lsn, batch.origin_epoch), batch.committed_at_ms
 
 
-def base_of(kept: archive.Archive, last_lsn: int) -> snapshots.Snapshot | None:
+def find_base_snapshot(archive: Archive, last_lsn: int) -> snapshots.Snapshot | None:
     """Returns the newest snapshot at or before `last_lsn` that matches the backup's log; None if there is none."""
-    fitting = (each for each in reversed(snapshots.listed(kept)) if each.lsn <= last_lsn)
-    return next((each for each in fitting if snapshots.is_in_log(kept, each)), None)
+    candidates = (snapshot for snapshot in reversed(snapshots.list_snapshots(archive)) if snapshot.lsn <= last_lsn)
+    return next((snapshot for snapshot in candidates if snapshots.is_in_log(archive, snapshot)), None)
 
 
-def _origin(
-    kept: archive.Archive, point: restore_plan.Point, at_ms: int, *, volume: str, shared: bool
+def _build_origin(
+    archive: Archive, point: restore_plan.RestorePoint, at_ms: int, *, volume: str, shared: bool
 ) -> VolumeRestored:
-    base = base_of(kept, point.last_lsn)
-    if (base.first_lsn if base else 1) <= kept.pruning_lsn:
-        raise _too_early(kept, at_ms)
-    return restore_plan.restored(
+    base = find_base_snapshot(archive, point.last_lsn)
+    if (base.first_lsn if base else 1) <= archive.pruning_lsn:
+        raise _too_early_error(archive, at_ms)
+    return restore_plan.build_restored_event(
         point,
         at_ms,
         volume=volume,
-        url=kept.url,
-        source=kept.volume,
+        url=archive.url,
+        source=archive.volume,
         shared=shared,
-        timeline=kept.timeline,
+        timeline=archive.timeline,
         first_lsn=base.first_lsn if base else 1,
         first_backlink_epoch=base.backlink_epoch if base else 0,
     )
 
 
-def earliest_ms(kept: archive.Archive) -> int:
+def earliest_ms(archive: Archive) -> int:
     """Returns the earliest time to which the backup can be restored; 0 if there is none."""
-    if not kept.start_lsn:
-        return kept.first_ms
-    return min((each.committed_ms for each in snapshots.listed(kept)), default=0)
+    if not archive.start_lsn:
+        return archive.first_ms
+    return min((snapshot.committed_ms for snapshot in snapshots.list_snapshots(archive)), default=0)
 
 
-def _too_early(kept: archive.Archive, at_ms: int) -> RestoreError:
-    first_ms = earliest_ms(kept)
+def _too_early_error(archive: Archive, at_ms: int) -> RestoreError:
+    first_ms = earliest_ms(archive)
     return RestoreError(
-        f"volume {kept.volume}: the log up to LSN {kept.pruning_lsn} is deleted, and no snapshot is as old as "
-        f"{clock.text(at_ms)}; "
-        + (f"the earliest restorable time is {clock.text(first_ms)}" if first_ms else "see: sixfold volume verify")
+        f"volume {archive.volume}: the log up to LSN {archive.pruning_lsn} is deleted, and no snapshot is as old as "
+        f"{clock.format_ms(at_ms)}; "
+        + (f"the earliest restorable time is {clock.format_ms(first_ms)}" if first_ms else "see: sixfold volume verify")
     )
 
 
-def choose_time(kept: archive.Archive, at_ms: int | None, *, or_earlier: bool = False) -> int:
-    """Returns the time to restore to, and selects the branch (timeline) of the backup `kept` that contains this time.
+def choose_time(archive: Archive, at_ms: int | None, *, or_earlier: bool = False) -> int:
+    """Returns the time to restore to, and selects the branch (timeline) of the backup `archive` that contains this time.
 
     The time is `at_ms`, or the end of the backup if `at_ms` is None. A time after the end raises RestoreError; if
     `or_earlier` is True, the end is used instead. If objects are missing from the backup, the end is never chosen
     automatically, so that records are not left out unnoticed. Needs no decryption key.
     """
-    kept.select(None)
-    newest = kept.timeline
-    if at_ms is not None and (number := timeline.at(kept.timelines, at_ms)) != newest:
-        kept.select(number)
-        if at_ms > kept.latest_ms and not _has_gap(kept) and not or_earlier:
+    archive.select(None)
+    newest = archive.timeline
+    if at_ms is not None and (number := timeline.timeline_at(archive.timelines, at_ms)) != newest:
+        archive.select(number)
+        if at_ms > archive.latest_ms and not _has_gap(archive) and not or_earlier:
             # The volume did not exist at that time: it was lost. So use the state to which it was restored later.
-            kept.select(number + 1)
-            at_ms = min(at_ms, kept.latest_ms)
-    latest_ms = kept.latest_ms
-    if not kept.stored and not kept.timelines:
-        there = ", ".join(archive.volumes(kept.whole_store)) or "none"
-        raise RestoreError(f"{kept.url} has no backup of volume {kept.volume}; existing backups: {there}")
-    if at_ms is None or (or_earlier and at_ms > latest_ms):
-        if _has_gap(kept):
-            raise RestoreError(
-                f"volume {kept.volume}: objects of its backup are missing, so records after LSN "
-                f"{kept.chain.last_lsn} cannot be restored; find the missing ones with: sixfold volume verify. To "
-                f"restore the state before them, use --to {clock.text(latest_ms)}"
-            )
-        at_ms = max(latest_ms, kept.chain.last_ms)
-    elif at_ms > latest_ms:
-        gap = " Objects after it are missing; find them with: sixfold volume verify" if kept.chain.beyond else ""
+            archive.select(number + 1)
+            at_ms = min(at_ms, archive.latest_ms)
+    latest_ms = archive.latest_ms
+    if not archive.stored and not archive.timelines:
+        existing_volumes = ", ".join(list_volumes(archive.root_store)) or "none"
         raise RestoreError(
-            f"volume {kept.volume}: {clock.text(at_ms)} is later than the latest restorable time, "
-            f"{clock.text(latest_ms)}.{gap}"
+            f"{archive.url} has no backup of volume {archive.volume}; existing backups: {existing_volumes}"
         )
-    if kept.start_lsn and not 0 < earliest_ms(kept) <= at_ms:
-        raise _too_early(kept, at_ms)
+    if at_ms is None or (or_earlier and at_ms > latest_ms):
+        if _has_gap(archive):
+            raise RestoreError(
+                f"volume {archive.volume}: objects of its backup are missing, so records after LSN "
+                f"{archive.chain.last_lsn} cannot be restored; find the missing ones with: sixfold volume verify. To "
+                f"restore the state before them, use --to {clock.format_ms(latest_ms)}"
+            )
+        at_ms = max(latest_ms, archive.chain.last_ms)
+    elif at_ms > latest_ms:
+        gap = " Objects after it are missing; find them with: sixfold volume verify" if archive.chain.after_gap else ""
+        raise RestoreError(
+            f"volume {archive.volume}: {clock.format_ms(at_ms)} is later than the latest restorable time, "
+            f"{clock.format_ms(latest_ms)}.{gap}"
+        )
+    if archive.start_lsn and not 0 < earliest_ms(archive) <= at_ms:
+        raise _too_early_error(archive, at_ms)
     return at_ms
 
 
-def _has_gap(kept: archive.Archive) -> bool:
-    return bool(kept.chain.beyond) or any(each.last_lsn > kept.chain.last_lsn for each in kept.quiets)
+def _has_gap(archive: Archive) -> bool:
+    return bool(archive.chain.after_gap) or any(
+        marker.last_lsn > archive.chain.last_lsn for marker in archive.idle_markers
+    )
 
 
-def begin_timeline(kept: archive.Archive, at_ms: int, now_ms: int) -> VolumeRestored:
-    """Starts a new timeline (branch of history) in the backup `kept`, from the volume's state at `at_ms`.
+def start_timeline(archive: Archive, at_ms: int, now_ms: int) -> VolumeRestored:
+    """Starts a new timeline (branch of history) in the backup `archive`, from the volume's state at `at_ms`.
 
     Once the timeline exists, the old volume can no longer add to the backup. Returns the first event of the restored
     volume. Raises RestoreError, StoreError and ObjectDamagedError.
     """
-    kept.refresh()
-    point = kept.find(at_ms)
-    origin = _origin(kept, point, at_ms, volume=kept.volume, shared=False)
-    begun = timeline.Timeline(
-        number=max(kept.timelines, default=0) + 1,
-        parent=kept.timeline,
-        epoch=timeline.next_epoch(kept.timelines, point.origin_epoch),
+    archive.refresh()
+    point = archive.find_point(at_ms)
+    origin = _build_origin(archive, point, at_ms, volume=archive.volume, shared=False)
+    new_timeline = timeline.Timeline(
+        number=max(archive.timelines, default=0) + 1,
+        parent=archive.timeline,
+        epoch=timeline.next_epoch(archive.timelines, point.origin_epoch),
         fork_lsn=point.last_lsn,
         fork_epoch=point.origin_epoch,
-        fork_ms=kept.batch(point.last_lsn).committed_at_ms if point.last_lsn else 0,
+        fork_ms=archive.read_batch(point.last_lsn).committed_at_ms if point.last_lsn else 0,
         at_ms=at_ms,
-        made_ms=max([now_ms, at_ms + 1, *(each.made_ms for each in kept.timelines.values())]),
+        created_at_ms=max(
+            [now_ms, at_ms + 1, *(older_timeline.created_at_ms for older_timeline in archive.timelines.values())]
+        ),
     )
-    if not kept.store.create(chain.folder(begun.number) + timeline.FORK, msgspec.json.encode(begun)):
-        raise RestoreError(f"{kept.url}: another process is restoring volume {kept.volume} under its own name")
-    return msgspec.structs.replace(origin, epoch=begun.epoch)
+    if not archive.store.create(
+        chain.timeline_prefix(new_timeline.number) + timeline.FORK, msgspec.json.encode(new_timeline)
+    ):
+        raise RestoreError(f"{archive.url}: another process is restoring volume {archive.volume} under its own name")
+    return msgspec.structs.replace(origin, epoch=new_timeline.epoch)
 
 
-async def origin_of(bus: Bus, volume: str, name: str, registry: TypeRegistry) -> VolumeRestored | None:
+async def read_origin(bus: Bus, volume: str, name: str, registry: TypeRegistry) -> VolumeRestored | None:
     """Reads the event that says from which backup `volume` was restored, from the partition of the node `name`.
 
     Returns None if the volume was not restored, or if the event was deleted.
     """
     partition = TopicPartition(placement.topics(volume).redo, placement.PARTITION[name])
-    kept = await bus.offsets(partition)
-    if kept.start > 0 or kept.end == 0:
+    offsets = await bus.offsets(partition)
+    if offsets.start > 0 or offsets.end == 0:
         return None
     async with bus.assign([partition]) as consumer:
         await consumer.seek(partition, 0)
@@ -339,28 +359,35 @@ async def announce(bus: Bus, origin: VolumeRestored, *, registry: TypeRegistry, 
     """
     await bus.create_topics(topics.specs(origin.volume))
     names = placement.topics(origin.volume)
-    record = publisher.record_of(origin, source="/volumes/restore", clock=clock, topic=names.redo)
-    ends = [(await bus.offsets(TopicPartition(names.redo, place.partition))).end for place in placement.PLACES]
-    empty = [place.partition for place, end in zip(placement.PLACES, ends, strict=True) if end == 0]
+    record = publisher.create_record(origin, source="/volumes/restore", clock=clock, topic=names.redo)
+    ends = [
+        (await bus.offsets(TopicPartition(names.redo, node_placement.partition))).end
+        for node_placement in placement.INITIAL_PLACEMENTS
+    ]
+    empty = [
+        node_placement.partition
+        for node_placement, end in zip(placement.INITIAL_PLACEMENTS, ends, strict=True)
+        if end == 0
+    ]
     await bus.publish([msgspec.structs.replace(record, partition=partition) for partition in empty])
-    for copy in placement.COPIES:
-        found = await origin_of(bus, origin.volume, copy, registry)
-        if found is None or found.epoch != origin.epoch:
-            what = (
-                f"begins with {found.source} at LSN {found.last_lsn} from {found.url}"
-                if found
+    for node in placement.NODES:
+        existing_origin = await read_origin(bus, origin.volume, node, registry)
+        if existing_origin is None or existing_origin.epoch != origin.epoch:
+            problem = (
+                f"begins with {existing_origin.source} at LSN {existing_origin.last_lsn} from {existing_origin.url}"
+                if existing_origin
                 else "already has records"
             )
-            raise RestoreError(f"volume {origin.volume} {what}; choose a name that no volume has had")
+            raise RestoreError(f"volume {origin.volume} {problem}; choose a name that no volume has had")
 
 
-Unlock = Callable[[archive.Archive, str], Awaitable[None]]
+Unlock = Callable[[Archive, str], Awaitable[None]]
 """Loads the data keys of a backup. If it has none and a KMS key is named, creates the first one under that key."""
 
 
-async def _give_snapshot(
+async def _transfer_snapshot(
     bus: Bus,
-    kept: archive.Archive,
+    archive: Archive,
     origin: VolumeRestored,
     unlock: Unlock | None,
     *,
@@ -369,58 +396,74 @@ async def _give_snapshot(
 ) -> None:
     """Puts the snapshot from which a restored volume starts into that volume's own backup.
 
-    The argument `kept` is the backup of the source volume. If the restored volume is a clone, it gets only a reference
+    The argument `archive` is the backup of the source volume. If the restored volume is a clone, it gets only a reference
     to the snapshot, and is registered in the source's backup. Raises RestoreError if a volume has had the new name.
     """
-    base = await asyncio.to_thread(base_of, kept, origin.last_lsn)
+    base = await asyncio.to_thread(find_base_snapshot, archive, origin.last_lsn)
     if (base.first_lsn if base else 1) != origin.first_lsn:
-        raise RestoreError(f"the snapshots of volume {kept.volume} changed during the restore; try again")
-    own = archive.Archive(kept.whole_store, origin.volume)
-    await asyncio.to_thread(own.refresh)
+        raise RestoreError(f"the snapshots of volume {archive.volume} changed during the restore; try again")
+    target_archive = Archive(archive.root_store, origin.volume)
+    await asyncio.to_thread(target_archive.refresh)
     await bus.create_topics(topics.specs(origin.volume))
-    found = [(each.lsn, each.committed_ms) for each in await asyncio.to_thread(snapshots.listed, own)]
-    is_there = found == ([(base.lsn, base.committed_ms)] if base else [])
-    begun = await origin_of(bus, origin.volume, placement.COPIES[0], registry)
-    if is_there and begun is not None and (begun == origin if base else begun.epoch == origin.epoch):
+    target_snapshots = [
+        (snapshot.lsn, snapshot.committed_ms)
+        for snapshot in await asyncio.to_thread(snapshots.list_snapshots, target_archive)
+    ]
+    has_base = target_snapshots == ([(base.lsn, base.committed_ms)] if base else [])
+    existing_origin = await read_origin(bus, origin.volume, placement.NODES[0], registry)
+    if (
+        has_base
+        and existing_origin is not None
+        and (existing_origin == origin if base else existing_origin.epoch == origin.epoch)
+    ):
         return  # the same restore was interrupted
     redo = TopicPartition(placement.topics(origin.volume).redo, 0)
-    if own.stored or own.timelines or (found and not is_there) or (await bus.offsets(redo)).end:
+    if (
+        target_archive.stored
+        or target_archive.timelines
+        or (target_snapshots and not has_base)
+        or (await bus.offsets(redo)).end
+    ):
         raise RestoreError(
-            f"volume {origin.volume} already has records, on its copies or in a backup; choose a name that no volume "
+            f"volume {origin.volume} already has records, on its nodes or in a backup; choose a name that no volume "
             "has had"
         )
     if origin.shared:
-        await asyncio.to_thread(_register, kept, origin, base)
+        await asyncio.to_thread(_register, archive, origin, base)
         if base is not None:
-            await asyncio.to_thread(snapshots.commit, own, msgspec.structs.replace(base, timeline=0))
+            await asyncio.to_thread(snapshots.commit, target_archive, msgspec.structs.replace(base, timeline=0))
     elif base is not None:
-        holder = kept if base.holder == kept.volume else archive.Archive(kept.whole_store, base.holder)
+        holder = archive if base.holder == archive.volume else Archive(archive.root_store, base.holder)
         if unlock is not None:
             await unlock(holder, "")
-            await unlock(own, holder.keyring.current.kms_key if holder.keyring.current else "")
-        assert own.keyring.current is not None or holder.keyring.current is None, "an encrypted backup needs `unlock`"
-        await asyncio.to_thread(snapshots.copy, holder, base, own, now_ms)
+            await unlock(target_archive, holder.keyring.current.kms_key if holder.keyring.current else "")
+        assert target_archive.keyring.current is not None or holder.keyring.current is None, (
+            "an encrypted backup needs `unlock`"
+        )
+        await asyncio.to_thread(snapshots.copy, holder, base, target_archive, now_ms)
     if origin.first_lsn > 1:
-        await asyncio.to_thread(own.begin_after, origin.first_lsn - 1, settings.BackupSettings().retention_ms)
+        await asyncio.to_thread(
+            target_archive.mark_log_start, origin.first_lsn - 1, settings.BackupSettings().retention_ms
+        )
 
 
-def _register(kept: archive.Archive, origin: VolumeRestored, base: snapshots.Snapshot | None) -> None:
-    """Registers a clone in `kept`, the source volume's backup. This protects the snapshot and records the clone needs.
+def _register(archive: Archive, origin: VolumeRestored, base: snapshots.Snapshot | None) -> None:
+    """Registers a clone in `archive`, the source volume's backup. This protects the snapshot and records the clone needs.
 
     Raises RestoreError if another process has already begun to delete that data.
     """
-    is_new = origin.volume not in archive.clones(kept)
-    archive.refer(kept, origin.volume, base.lsn if base else 0)
-    kept.refresh()
-    if origin.first_lsn <= kept.pruning_lsn or (base is not None and base.name not in kept.others):
+    is_new = origin.volume not in list_clones(archive)
+    register_clone(archive, origin.volume, base.lsn if base else 0)
+    archive.refresh()
+    if origin.first_lsn <= archive.pruning_lsn or (base is not None and base.name not in archive.other_names):
         if is_new:
-            kept.store.delete(archive.CLONES + origin.volume)
-        raise RestoreError(f"volume {kept.volume}: the log or snapshot for the clone was just deleted; try again")
+            archive.store.delete(CLONES + origin.volume)
+        raise RestoreError(f"volume {archive.volume}: the log or snapshot for the clone was just deleted; try again")
 
 
-async def new_volume(
+async def create_volume(
     bus: Bus,
-    kept: archive.Archive,
+    archive: Archive,
     at_ms: int | None,
     *,
     volume: str,
@@ -431,38 +474,38 @@ async def new_volume(
     registry: TypeRegistry,
     clock: clocks.Clock,
     progress: Callable[[int, int], None] = lambda lsn, last_lsn: None,
-) -> Restored:
-    """Creates `volume` from the backup `kept`. If `data_dir` is given, also creates the logs of its six nodes there.
+) -> RestoreResult:
+    """Creates `volume` from the backup `archive`. If `data_dir` is given, also creates the logs of its six nodes there.
 
     The new volume is restored to `lsn` if that is given, else to the time `at_ms`, else to the end of the backup. It
     begins with the newest snapshot up to that point. If `shared` is true, the volume is a clone, which reads the
     snapshot and the records from the backup. Otherwise they are copied; for an encrypted backup, the callback `unlock`
     must load the keys.
 
-    After an interruption, call this function again with the same `at_ms`. If some folders already exist, start the
+    After an interruption, call this function again with the same `at_ms`. If some directories already exist, start the
     volume instead: the other nodes create their logs. Raises RestoreError, StoreError, ObjectDamagedError and LogError.
     """
     topics.specs(volume)  # checks the name
-    folders = (
-        {copy: disk.folder_of(data_dir, volume, copy) for copy in placement.COPIES} if data_dir is not None else {}
+    directories = (
+        {node: disk.node_directory(data_dir, volume, node) for node in placement.NODES} if data_dir is not None else {}
     )
-    there = [str(folder) for folder in folders.values() if folder.exists()]
-    if there:
-        raise RestoreError(f"volume {volume} already exists: {there[0]}; choose another name")
-    origin = await asyncio.to_thread(find, kept, at_ms, volume=volume, shared=shared, lsn=lsn)
-    await _give_snapshot(bus, kept, origin, unlock, registry=registry, now_ms=clocks.now_ms(clock))
+    existing_directories = [str(directory) for directory in directories.values() if directory.exists()]
+    if existing_directories:
+        raise RestoreError(f"volume {volume} already exists: {existing_directories[0]}; choose another name")
+    origin = await asyncio.to_thread(find_origin, archive, at_ms, volume=volume, shared=shared, lsn=lsn)
+    await _transfer_snapshot(bus, archive, origin, unlock, registry=registry, now_ms=clocks.now_ms(clock))
     await announce(bus, origin, registry=registry, clock=clock)
-    if folders:
+    if directories:
         await asyncio.to_thread(
-            build,
-            folders,
+            build_logs,
+            directories,
             origin,
-            kept,
+            archive,
             registry=registry,
             now_ms=clocks.now_ms(clock),
             progress=lambda lsn: progress(lsn, origin.last_lsn),
         )
-    return Restored(origin, list(folders.values()))
+    return RestoreResult(origin, list(directories.values()))
 
 
 # Shared records of a clone: its storage nodes read them from the source volume's backup.
@@ -470,18 +513,18 @@ async def new_volume(
 BLOCKS_MAX = 16
 """Maximum number of the backup's blocks in memory, about 4 MiB."""
 HEADS_MAX = 64
-ANSWER_BLOCKS = 4
+REPLY_BLOCKS_MAX = 4
 """Maximum number of blocks that are loaded for one reply to a reader."""
 
 
-class SharedPast:
+class AncestorBackup:
     """Reads the records that a cloned volume inherited, from the backup of its source volume, and caches them."""
 
-    def __init__(self, source: archive.Archive, origin: VolumeRestored) -> None:
+    def __init__(self, source: Archive, origin: VolumeRestored) -> None:
         self._archive = source
         self._origin = origin
-        self._heads: collections.OrderedDict[Piece, object_format.Head] = collections.OrderedDict()
-        self._blocks: collections.OrderedDict[tuple[Piece, int], list[Batch]] = collections.OrderedDict()
+        self._heads: collections.OrderedDict[BackupObject, object_format.ObjectHead] = collections.OrderedDict()
+        self._blocks: collections.OrderedDict[tuple[BackupObject, int], list[BackupBatch]] = collections.OrderedDict()
 
     def prepare(self, first_lsn: int) -> None:
         """Loads the records from `first_lsn` on from the backup into the cache, enough for one reply to a reader.
@@ -490,10 +533,10 @@ class SharedPast:
         """
         lsn = max(first_lsn, self._origin.first_lsn)
         try:
-            for _ in range(ANSWER_BLOCKS):
+            for _ in range(REPLY_BLOCKS_MAX):
                 if lsn > self._origin.last_lsn:
                     return
-                lsn = self._block(lsn)[-1].last_lsn + 1
+                lsn = self._load_block(lsn)[-1].last_lsn + 1
         except errors.SixfoldError:
             return  # `between` will report it
 
@@ -501,54 +544,56 @@ class SharedPast:
         lsn, last_lsn = first_lsn, min(last_lsn, self._origin.last_lsn)
         while lsn <= last_lsn:
             try:
-                block = self._block(lsn)
+                block = self._load_block(lsn)
             except errors.SixfoldError as error:
                 raise disk.LogDamagedError(
                     f"cannot read records that volume {self._origin.volume} shares with another one: {error}"
                 ) from error
-            for event in events(block, self._origin):
+            for event in to_redo_events(block, self._origin):
                 end = event.first_lsn + len(event.payloads) - 1
                 if end >= lsn and event.first_lsn <= last_lsn:
                     yield event
                     lsn = end + 1
 
-    def _block(self, lsn: int) -> list[Batch]:
+    def _load_block(self, lsn: int) -> list[BackupBatch]:
         """Reads the block of the backup that contains the record at `lsn`, and returns its batches."""
-        for tries in range(archive.TRIES):
-            piece = self._piece(lsn)
+        for attempt in range(READ_ATTEMPTS_MAX):
+            backup_object = self._find_object(lsn)
             try:
-                return self._read(piece, lsn)
+                return self._read(backup_object, lsn)
             except object_store.ObjectMissingError:
-                if tries == archive.TRIES - 1:
+                if attempt == READ_ATTEMPTS_MAX - 1:
                     raise
                 self._archive.refresh()  # merged in the meantime
             except object_format.ObjectDamagedError:
-                if self._heads.pop(piece, None) is None or tries == archive.TRIES - 1:
+                if self._heads.pop(backup_object, None) is None or attempt == READ_ATTEMPTS_MAX - 1:
                     raise  # the object is damaged, unless it was re-encrypted under another key in the meantime
         raise AssertionError("unreachable")
 
-    def _piece(self, lsn: int) -> Piece:
+    def _find_object(self, lsn: int) -> BackupObject:
         if self._archive.chain.last_lsn < lsn:
             self._archive.refresh()
-        pieces = self._archive.chain.pieces
-        place = bisect.bisect_left(pieces, lsn, key=lambda piece: piece.last_lsn)
-        if place == len(pieces) or lsn < pieces[place].first_lsn:
-            raise archive.BackupError(
+        backup_objects = self._archive.chain.objects
+        index = bisect.bisect_left(backup_objects, lsn, key=lambda backup_object: backup_object.last_lsn)
+        if index == len(backup_objects) or lsn < backup_objects[index].first_lsn:
+            raise BackupError(
                 f"{self._archive.url}: the backup of volume {self._archive.volume} has no record at LSN "
                 f"{lsn}; a backup must be kept as long as a clone of it exists"
             )
-        return pieces[place]
+        return backup_objects[index]
 
-    def _read(self, piece: Piece, lsn: int) -> list[Batch]:
-        head = self._heads.get(piece)
+    def _read(self, backup_object: BackupObject, lsn: int) -> list[BackupBatch]:
+        head = self._heads.get(backup_object)
         if head is None:
-            head = self._heads[piece] = self._archive.head(piece)
+            head = self._heads[backup_object] = self._archive.read_head(backup_object)
             while len(self._heads) > HEADS_MAX:
                 self._heads.popitem(last=False)
-        place = bisect.bisect_left(head.blocks, lsn, key=lambda block: block.last_lsn)
-        found = self._blocks.get((piece, place))
-        if found is None:
-            found = self._blocks[piece, place] = self._archive.block(piece, head, head.blocks[place])
+        index = bisect.bisect_left(head.blocks, lsn, key=lambda block: block.last_lsn)
+        batches = self._blocks.get((backup_object, index))
+        if batches is None:
+            batches = self._blocks[backup_object, index] = self._archive.read_block(
+                backup_object, head, head.blocks[index]
+            )
             while len(self._blocks) > BLOCKS_MAX:
                 self._blocks.popitem(last=False)
-        return found
+        return batches

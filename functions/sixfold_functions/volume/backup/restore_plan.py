@@ -7,11 +7,11 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from sixfold_events.types.volume import VolumeRedoBatch, VolumeRestored
-from sixfold_functions.volume.backup.chain import Batch
+from sixfold_functions.volume.backup.chain import BackupBatch
 from sixfold_functions.volume.protocol import epoch as epochs
 
 
-class Point(NamedTuple):
+class RestorePoint(NamedTuple):
     """A point to which a volume can be restored: the last record of an append."""
 
     last_lsn: int = 0
@@ -23,22 +23,22 @@ class DamagedHistoryError(ValueError):
     """A backup is damaged: a batch of records does not continue the previous batch in LSN, epoch or time."""
 
 
-def point_at(batches: Iterable[Batch], at_ms: int) -> Point:
+def find_point_at(batches: Iterable[BackupBatch], at_ms: int) -> RestorePoint:
     """Returns the position of the last record of the last append in `batches` committed at or before `at_ms`.
 
     If there is no such append, the position has LSN 0.
     """
-    found = Point()
+    point = RestorePoint()
     for batch in batches:
         if batch.committed_at_ms > at_ms:
             break
         if batch.consistency_points:
-            found = Point(batch.consistency_points[-1], batch.origin_epoch)
-    return found
+            point = RestorePoint(batch.consistency_points[-1], batch.origin_epoch)
+    return point
 
 
-def restored(
-    point: Point,
+def build_restored_event(
+    point: RestorePoint,
     at_ms: int,
     *,
     volume: str,
@@ -57,7 +57,7 @@ def restored(
     identity = f"{volume}\0{url}\0{source}\0{point.last_lsn}\0{point.origin_epoch}\0{shared}\0{first_lsn}".encode()
     return VolumeRestored(
         volume=volume,
-        epoch=epochs.after(point.origin_epoch, zlib.crc32(identity)),
+        epoch=epochs.next_epoch(point.origin_epoch, zlib.crc32(identity)),
         url=url,
         source=source,
         last_lsn=point.last_lsn,
@@ -70,13 +70,13 @@ def restored(
     )
 
 
-def redo(batch: Batch, origin: VolumeRestored) -> VolumeRedoBatch | None:
+def to_redo_batch(batch: BackupBatch, origin: VolumeRestored) -> VolumeRedoBatch | None:
     """Converts a batch from a backup to the event that a storage node of the restored volume stores.
 
     The event marks all restored records as durable. Returns None if the batch is after the last restored record.
     """
-    records = origin.last_lsn - batch.first_lsn + 1
-    if records <= 0:
+    record_count = origin.last_lsn - batch.first_lsn + 1
+    if record_count <= 0:
         return None
     return VolumeRedoBatch(
         volume=origin.volume,
@@ -85,14 +85,14 @@ def redo(batch: Batch, origin: VolumeRestored) -> VolumeRedoBatch | None:
         first_lsn=batch.first_lsn,
         backlink_lsn=batch.first_lsn - 1,
         backlink_epoch=batch.backlink_epoch,
-        payloads=batch.payloads[:records],
+        payloads=batch.payloads[:record_count],
         consistency_points=[lsn for lsn in batch.consistency_points if lsn <= origin.last_lsn],
         durable_lsn=origin.last_lsn,
         committed_at_ms=batch.committed_at_ms,
     )
 
 
-def follow(batches: Iterable[Batch], after: Batch | None = None) -> Iterator[Batch]:
+def check_continuity(batches: Iterable[BackupBatch], after: BackupBatch | None = None) -> Iterator[BackupBatch]:
     """Yields `batches`, and checks that each batch continues the previous one in LSN, epoch and time.
 
     `after` is the batch that precedes `batches`. Raises DamagedHistoryError if a check fails.
@@ -104,7 +104,7 @@ def follow(batches: Iterable[Batch], after: Batch | None = None) -> Iterator[Bat
         if batch.backlink_epoch != epoch:
             raise DamagedHistoryError(
                 f"the record at LSN {batch.first_lsn} must follow one of epoch "
-                f"{epochs.text(batch.backlink_epoch)}, but the one before it is of epoch {epochs.text(epoch)}"
+                f"{epochs.format_epoch(batch.backlink_epoch)}, but the one before it is of epoch {epochs.format_epoch(epoch)}"
             )
         if batch.committed_at_ms < stamp:
             raise DamagedHistoryError(

@@ -20,7 +20,8 @@ from sixfold.files import object_store
 from sixfold.process import Process
 from sixfold_events.types.volume import VolumeRestored
 from sixfold_functions.volume import discovery, disk, settings, topics
-from sixfold_functions.volume.backup import archive, keys, relocation, restore, timeline, verify
+from sixfold_functions.volume.backup import keys, relocation, restore, timeline, verify
+from sixfold_functions.volume.backup.archive import Archive, list_volumes
 from sixfold_functions.volume.encryption.settings import read
 from sixfold_functions.volume.protocol import placement
 
@@ -52,31 +53,31 @@ class RestoredVolume(msgspec.Struct, frozen=True, kw_only=True):
     """None if the backup is encrypted. Then the volume's services complete the restore when they start."""
 
 
-class _Request(msgspec.Struct, frozen=True):
+class _RestoreRequest(msgspec.Struct, frozen=True):
     url: str
     timeline: int
     at_ms: int
 
 
 def back_up_volumes(
-    data_dir: Path, url: str, *, copies: bool = True, progress: relocation.Progress = lambda *_: None
+    data_dir: Path, url: str, *, copy_existing: bool = True, progress: relocation.Progress = lambda *_: None
 ) -> None:
     """Makes all volumes of the system in `data_dir` back up to `url` from now on, each one below `url/NAME/`.
 
-    If `copies` is true, the existing backups and snapshots are copied there first. Otherwise volumes may still depend
+    If `copy_existing` is true, the existing backups and snapshots are copied there first. Otherwise volumes may still depend
     on the old location. The system does not have to run. A running service `volume.backup` switches within 15 s, unless
-    it was started with `--to`. `url` should be a folder or prefix that only the volumes use.
+    it was started with `--to`. `url` should be a directory or prefix that only the volumes use.
 
     This call blocks. It raises SixfoldError and OSError; call it again after an error.
     """
     url = object_store.open_store(url).url
-    if copies:
+    if copy_existing:
         relocation.move(data_dir, url, progress=progress)
     else:
         relocation.abandon(data_dir, url)
 
 
-def volume_backups(url: str, at_ms: int | None = None) -> list[VolumeBackup]:
+def list_volume_backups(url: str, at_ms: int | None = None) -> list[VolumeBackup]:
     """Returns, for each volume that is backed up at `url`, the range of times to which it can be restored.
 
     A volume is listed once its backup has started, even if it has no records. The end of the range (`latest_ms`) is
@@ -85,25 +86,25 @@ def volume_backups(url: str, at_ms: int | None = None) -> list[VolumeBackup]:
     Raises StoreError.
     """
     store = object_store.open_store(url)
-    found = []
-    for volume in archive.volumes(store):
-        kept = archive.Archive(store, volume)
-        kept.refresh()
-        if at_ms is not None and (number := timeline.at(kept.timelines, at_ms)) != kept.timeline:
-            kept.select(number)
-        found.append(
+    backups = []
+    for volume in list_volumes(store):
+        archive = Archive(store, volume)
+        archive.refresh()
+        if at_ms is not None and (number := timeline.timeline_at(archive.timelines, at_ms)) != archive.timeline:
+            archive.select(number)
+        backups.append(
             VolumeBackup(
                 volume=volume,
-                earliest_ms=restore.earliest_ms(kept) if kept.start_lsn else 0,
-                latest_ms=kept.latest_ms,
-                last_lsn=kept.chain.last_lsn,
-                encrypted=bool(keys.kms_key(kept)),
+                earliest_ms=restore.earliest_ms(archive) if archive.start_lsn else 0,
+                latest_ms=archive.latest_ms,
+                last_lsn=archive.chain.last_lsn,
+                encrypted=bool(keys.read_kms_key(archive)),
             )
         )
-    return found
+    return backups
 
 
-async def verify_volumes(url: str, process: Process | None = None) -> list[verify.Verified]:
+async def verify_volumes(url: str, process: Process | None = None) -> list[verify.VerificationReport]:
     """Reads and checks the backups of all volumes at `url`, with their snapshots. Returns one result per volume.
 
     A result lists its problems in the field `findings`. If `process` is None, only the object store is needed: the
@@ -111,13 +112,13 @@ async def verify_volumes(url: str, process: Process | None = None) -> list[verif
     decrypted, which waits until the system's KMS and gateway run. Raises StoreError.
     """
     store = object_store.open_store(url)
-    found = []
-    for volume in await asyncio.to_thread(archive.volumes, store):
-        kept = archive.Archive(store, volume)
+    reports = []
+    for volume in await asyncio.to_thread(list_volumes, store):
+        archive = Archive(store, volume)
         if process is not None:
-            await keys.unlock(process, kept, read({}, os.environ))
-        found.append(await asyncio.to_thread(verify.verify, kept, decrypt=process is not None))
-    return found
+            await keys.unlock(process, archive, read({}, os.environ))
+        reports.append(await asyncio.to_thread(verify.verify, archive, decrypt=process is not None))
+    return reports
 
 
 async def restore_volumes(
@@ -139,86 +140,101 @@ async def restore_volumes(
     """
     store = object_store.open_store(url)
     requests = {}
-    for volume in await asyncio.to_thread(archive.volumes, store):
-        kept = archive.Archive(store, volume)
-        await asyncio.to_thread(kept.refresh)
-        if (kept.stored or kept.timelines) and volume not in without:
-            requests[volume] = await _checked(process, kept, at_ms, or_earlier=True)
-    await asyncio.to_thread(_request, process, store.url, requests)
+    for volume in await asyncio.to_thread(list_volumes, store):
+        archive = Archive(store, volume)
+        await asyncio.to_thread(archive.refresh)
+        if (archive.stored or archive.timelines) and volume not in without:
+            requests[volume] = await _build_request(process, archive, at_ms, or_earlier=True)
+    await asyncio.to_thread(_store_requests, process, store.url, requests)
     return [await _restore(process, volume, request, progress) for volume, request in requests.items()]
 
 
 async def restore_volume(
-    process: Process, kept: archive.Archive, at_ms: int | None, *, progress: RestoreProgress = lambda *_: None
+    process: Process, archive: Archive, at_ms: int | None, *, progress: RestoreProgress = lambda *_: None
 ) -> RestoredVolume:
-    """Restores one lost volume under its original name from the backup `kept`, as the volume was at the time `at_ms`.
+    """Restores one lost volume under its original name from the backup `archive`, as the volume was at the time `at_ms`.
 
     If `at_ms` is None, restores to the end of the backup. Raises RestoreError if the backup does not cover `at_ms`.
     """
-    request = await _checked(process, kept, at_ms, or_earlier=False)
-    await asyncio.to_thread(_request, process, kept.url, {kept.volume: request})
-    return await _restore(process, kept.volume, request, progress)
+    request = await _build_request(process, archive, at_ms, or_earlier=False)
+    await asyncio.to_thread(_store_requests, process, archive.url, {archive.volume: request})
+    return await _restore(process, archive.volume, request, progress)
 
 
-def _request(process: Process, url: str, requests: Mapping[str, _Request]) -> None:
+def _store_requests(process: Process, url: str, requests: Mapping[str, _RestoreRequest]) -> None:
     """Writes a restore request for each volume to the data directory, and makes `url` the location of all backups."""
-    relocation.move(process.data_dir, url, without=requests)
-    folder = object_store.FolderStore((process.data_dir / _REQUESTS).absolute())
+    relocation.move(process.data_dir, url, excluded_volumes=requests)
+    directory = object_store.DirectoryStore((process.data_dir / _REQUESTS).absolute())
     for volume, request in requests.items():
-        relocation.note_epoch(process.data_dir, volume, relocation.ANY_EPOCH)
-        folder.replace(volume, msgspec.json.encode(request))
+        relocation.store_epoch(process.data_dir, volume, relocation.ANY_EPOCH)
+        directory.replace(volume, msgspec.json.encode(request))
 
 
-def _folders(process: Process, volume: str) -> dict[str, Path]:
-    return {copy: disk.folder_of(process.data_dir, volume, copy) for copy in placement.COPIES}
+def _node_directories(process: Process, volume: str) -> dict[str, Path]:
+    return {node: disk.node_directory(process.data_dir, volume, node) for node in placement.NODES}
 
 
-async def _checked(process: Process, kept: archive.Archive, at_ms: int | None, *, or_earlier: bool) -> _Request:
-    """Checks that the volume can be restored from the backup `kept`, and returns the request for that restore.
+async def _build_request(process: Process, archive: Archive, at_ms: int | None, *, or_earlier: bool) -> _RestoreRequest:
+    """Checks that the volume can be restored from the backup `archive`, and returns the request for that restore.
 
     Raises RestoreError if the backup does not cover the time `at_ms`, or if this system still has files or events of
     the volume.
     """
-    volume, bus = kept.volume, process.require_bus()
-    wanted_ms = await asyncio.to_thread(restore.choose_time, kept, at_ms, or_earlier=or_earlier)
+    volume, bus = archive.volume, process.require_bus()
+    target_ms = await asyncio.to_thread(restore.choose_time, archive, at_ms, or_earlier=or_earlier)
     await bus.create_topics(topics.specs(volume))
     redo = placement.topics(volume).redo
-    end = max([(await bus.offsets(TopicPartition(redo, place.partition))).end for place in placement.PLACES])
-    begun = await _announced(process, volume)
-    if begun is not None and end == 1 and (begun.url, begun.source, begun.at_ms) == (kept.url, volume, wanted_ms):
-        return _Request(kept.url, begun.timeline, wanted_ms)  # the same restore was interrupted
-    there = [str(folder) for folder in _folders(process, volume).values() if folder.exists()]
-    if there or end or (await bus.offsets(discovery.partition(volume))).end:
-        found = there[0] if there else "records in its topics"
+    end = max(
+        [
+            (await bus.offsets(TopicPartition(redo, node_placement.partition))).end
+            for node_placement in placement.INITIAL_PLACEMENTS
+        ]
+    )
+    existing_origin = await _read_origin(process, volume)
+    if (
+        existing_origin is not None
+        and end == 1
+        and (existing_origin.url, existing_origin.source, existing_origin.at_ms) == (archive.url, volume, target_ms)
+    ):
+        return _RestoreRequest(archive.url, existing_origin.timeline, target_ms)  # the same restore was interrupted
+    existing_directories = [
+        str(directory) for directory in _node_directories(process, volume).values() if directory.exists()
+    ]
+    if existing_directories or end or (await bus.offsets(discovery.partition(volume))).end:
+        leftover = existing_directories[0] if existing_directories else "records in its topics"
         raise restore.RestoreError(
-            f"volume {volume} can come back under its own name only where nothing of it is left, found {found}; "
+            f"volume {volume} can come back under its own name only where nothing of it is left, found {leftover}; "
             f"restore it under another name, or delete what is left first: sixfold volume delete {volume}"
         )
-    return _Request(kept.url, kept.timeline, wanted_ms)
+    return _RestoreRequest(archive.url, archive.timeline, target_ms)
 
 
-async def _announced(process: Process, volume: str) -> VolumeRestored | None:
-    for copy in placement.COPIES:
-        if origin := await restore.origin_of(process.require_bus(), volume, copy, process.registry):
+async def _read_origin(process: Process, volume: str) -> VolumeRestored | None:
+    for node in placement.NODES:
+        if origin := await restore.read_origin(process.require_bus(), volume, node, process.registry):
             return origin
     return None
 
 
-async def _restore(process: Process, volume: str, request: _Request, progress: RestoreProgress) -> RestoredVolume:
-    kept = archive.Archive(object_store.open_store(request.url), volume)
-    if await asyncio.to_thread(keys.kms_key, kept):
+async def _restore(
+    process: Process, volume: str, request: _RestoreRequest, progress: RestoreProgress
+) -> RestoredVolume:
+    archive = Archive(object_store.open_store(request.url), volume)
+    if await asyncio.to_thread(keys.read_kms_key, archive):
         return RestoredVolume(volume=volume, at_ms=request.at_ms, last_lsn=None)
-    await complete(process, volume)
-    origin = await _announced(process, volume)
+    await complete_restore(process, volume)
+    origin = await _read_origin(process, volume)
     assert origin is not None
-    missing = {copy: folder for copy, folder in _folders(process, volume).items() if not folder.exists()}
+    missing = {
+        node: directory for node, directory in _node_directories(process, volume).items() if not directory.exists()
+    }
     if missing and process.bus_url.startswith("embedded") and not read({}, os.environ).kms_key:
-        await asyncio.to_thread(kept.select, origin.timeline)
+        await asyncio.to_thread(archive.select, origin.timeline)
         await asyncio.to_thread(
-            restore.build,
+            restore.build_logs,
             missing,
             origin,
-            kept,
+            archive,
             registry=process.registry,
             now_ms=clocks.now_ms(process.clock),
             progress=lambda lsn: progress(volume, lsn, origin.last_lsn),
@@ -226,7 +242,7 @@ async def _restore(process: Process, volume: str, request: _Request, progress: R
     return RestoredVolume(volume=volume, at_ms=origin.at_ms, last_lsn=origin.last_lsn)
 
 
-async def complete(process: Process, volume: str) -> None:
+async def complete_restore(process: Process, volume: str) -> None:
     """Restores `volume` from its backup if the data directory contains a restore request for this volume.
 
     Starts a new timeline (a branch of the backup's log), and tells the storage nodes where to get their records. Waits
@@ -235,35 +251,37 @@ async def complete(process: Process, volume: str) -> None:
     path = process.data_dir / _REQUESTS / volume
     if not path.exists():
         return
-    async with _locked(path.with_name(f"{volume}.lock"), process.clock):
+    async with _hold_lock(path.with_name(f"{volume}.lock"), process.clock):
         if not path.exists():
             return  # another service was faster
-        request = msgspec.json.decode(path.read_bytes(), type=_Request)
+        request = msgspec.json.decode(path.read_bytes(), type=_RestoreRequest)
         bus = process.require_bus()
         await bus.create_topics(topics.specs(volume))
-        origin = await _announced(process, volume)
+        origin = await _read_origin(process, volume)
         if origin is None:
-            kept = await asyncio.to_thread(_source, process, volume, request)
-            await keys.unlock(process, kept, read(process.options, os.environ))
-            origin = await asyncio.to_thread(restore.begin_timeline, kept, request.at_ms, clocks.now_ms(process.clock))
+            archive = await asyncio.to_thread(_open_source_archive, process, volume, request)
+            await keys.unlock(process, archive, read(process.options, os.environ))
+            origin = await asyncio.to_thread(
+                restore.start_timeline, archive, request.at_ms, clocks.now_ms(process.clock)
+            )
         await restore.announce(bus, origin, registry=process.registry, clock=process.clock)
-        await asyncio.to_thread(relocation.note_epoch, process.data_dir, volume, origin.epoch)
+        await asyncio.to_thread(relocation.store_epoch, process.data_dir, volume, origin.epoch)
         path.unlink()
-        disk.OsDisk().sync_folder(path.parent)
+        disk.OsDisk().sync_directory(path.parent)
 
 
-def _source(process: Process, volume: str, request: _Request) -> archive.Archive:
+def _open_source_archive(process: Process, volume: str, request: _RestoreRequest) -> Archive:
     """Opens the backup from which `request` restores `volume`.
 
     If the backup was moved after the request was written, uses its new location.
     """
     store = object_store.open_store(settings.backup_urls(process.data_dir)[-1])
-    has_moved = store.url != request.url and volume in archive.volumes(store)
-    return archive.Archive(store if has_moved else object_store.open_store(request.url), volume, request.timeline)
+    has_moved = store.url != request.url and volume in list_volumes(store)
+    return Archive(store if has_moved else object_store.open_store(request.url), volume, request.timeline)
 
 
 @contextlib.asynccontextmanager
-async def _locked(path: Path, clock: clocks.Clock) -> AsyncIterator[None]:
+async def _hold_lock(path: Path, clock: clocks.Clock) -> AsyncIterator[None]:
     while True:
         try:
             lock = disk.OsDisk().lock(path)

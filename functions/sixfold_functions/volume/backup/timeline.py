@@ -1,7 +1,7 @@
 """Timelines: the branches in the history of a volume's backup, as in PostgreSQL. Does no I/O.
 
-A backup begins on timeline 0. Restoring the volume under its own name starts a new timeline, which shares its parent's
-records up to the branch point. Each timeline has its own folder, so a process that still runs on an older timeline
+A backup starts on timeline 0. Restoring the volume under its own name starts a new timeline, which shares its parent's
+records up to the branch point. Each timeline has its own directory, so a process that still runs on an older timeline
 cannot change a newer one.
 """
 
@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 import msgspec
 
-from sixfold_functions.volume.backup.chain import Batch, Piece
+from sixfold_functions.volume.backup.chain import BackupBatch, BackupObject
 from sixfold_functions.volume.protocol import epoch as epochs
 
 EPOCH_GAP = 100_000
@@ -20,7 +20,7 @@ EPOCH_GAP = 100_000
 fences off the later writers of the lost volume, of which the backup may know nothing."""
 _NAME = re.compile(r"timelines/([1-9]\d{0,8})/(.+)")
 FORK = "fork"
-"""Name of the object in a timeline's folder that describes it."""
+"""Name of the object in a timeline's directory that describes it."""
 
 
 class Timeline(msgspec.Struct, frozen=True, kw_only=True):
@@ -40,38 +40,38 @@ class Timeline(msgspec.Struct, frozen=True, kw_only=True):
     """Origin epoch and commit time of the record at `fork_lsn`."""
     at_ms: int
     """The time to which the volume was restored."""
-    made_ms: int
+    created_at_ms: int
 
 
 Forks = Mapping[int, Timeline | None]
 """One history: maps each of its timelines to the fork at which the history leaves it; None for the newest one."""
 
 
-def split(name: str) -> tuple[int, str]:
+def split_name(name: str) -> tuple[int, str]:
     """Splits the name of a backup object into its timeline number and the rest of the name.
 
     A timeline is one history of a volume; a restore under the same name starts a new one.
     """
-    found = _NAME.fullmatch(name)
-    return (int(found.group(1)), found.group(2)) if found else (0, name)
+    match = _NAME.fullmatch(name)
+    return (int(match.group(1)), match.group(2)) if match else (0, name)
 
 
-def forks(timelines: Mapping[int, Timeline], number: int) -> Forks:
+def build_history(timelines: Mapping[int, Timeline], number: int) -> Forks:
     """Returns the timeline `number` and its ancestors. A timeline is a branch of the log.
 
     The keys of the result are timeline numbers. For an ancestor, the value is a later timeline: its field `fork_lsn` is
     the last LSN that timeline `number` inherits from this ancestor. For `number` itself, the value is None.
     """
-    found: dict[int, Timeline | None] = {number: None}
+    history: dict[int, Timeline | None] = {number: None}
     lowest: Timeline | None = None
-    while (each := timelines.get(number)) is not None:
-        lowest = each if lowest is None or each.fork_lsn < lowest.fork_lsn else lowest
-        number = each.parent
-        found[number] = lowest
-    return found
+    while (timeline := timelines.get(number)) is not None:
+        lowest = timeline if lowest is None or timeline.fork_lsn < lowest.fork_lsn else lowest
+        number = timeline.parent
+        history[number] = lowest
+    return history
 
 
-def has(history: Forks, number: int, lsn: int) -> bool:
+def has_record(history: Forks, number: int, lsn: int) -> bool:
     """Whether the record at `lsn` in the timeline with the id `number` is part of `history`.
 
     A timeline is a branch of the backup's log. `history` consists of one timeline and its ancestors. Each ancestor
@@ -80,22 +80,27 @@ def has(history: Forks, number: int, lsn: int) -> bool:
     return number in history and ((fork := history[number]) is None or lsn <= fork.fork_lsn)
 
 
-def pieces_of(history: Forks, stored: Iterable[Piece]) -> Iterator[Piece]:
+def objects_in(history: Forks, stored: Iterable[BackupObject]) -> Iterator[BackupObject]:
     """Yields the backup objects in `stored` that have records of the timelines in `history`.
 
     A timeline is a branch of the log. `history` is one timeline with its ancestors. If only the beginning of an object
     belongs to `history`, the result describes only that part.
     """
-    for each in stored:
-        if has(history, each.timeline, each.last_lsn):
-            yield each
-        elif has(history, each.timeline, each.first_lsn) and (fork := history[each.timeline]):
-            yield each._replace(
-                last_lsn=fork.fork_lsn, last_ms=fork.fork_ms, stored_lsn=each.last_lsn, stored_ms=each.last_ms
+    for backup_object in stored:
+        if has_record(history, backup_object.timeline, backup_object.last_lsn):
+            yield backup_object
+        elif has_record(history, backup_object.timeline, backup_object.first_lsn) and (
+            fork := history[backup_object.timeline]
+        ):
+            yield backup_object._replace(
+                last_lsn=fork.fork_lsn,
+                last_ms=fork.fork_ms,
+                stored_lsn=backup_object.last_lsn,
+                stored_ms=backup_object.last_ms,
             )
 
 
-def cut(batches: Iterable[Batch], last_lsn: int) -> Iterator[Batch]:
+def truncate_batches(batches: Iterable[BackupBatch], last_lsn: int) -> Iterator[BackupBatch]:
     """Yields `batches` without the records after `last_lsn`."""
     for batch in batches:
         if batch.last_lsn <= last_lsn:
@@ -108,14 +113,14 @@ def cut(batches: Iterable[Batch], last_lsn: int) -> Iterator[Batch]:
             )
 
 
-def at(timelines: Mapping[int, Timeline], at_ms: int) -> int:
+def timeline_at(timelines: Mapping[int, Timeline], at_ms: int) -> int:
     """Returns the number of the timeline (branch of the backup's history) that was in use at the time `at_ms`."""
-    return max((each.number for each in timelines.values() if each.made_ms <= at_ms), default=0)
+    return max((timeline.number for timeline in timelines.values() if timeline.created_at_ms <= at_ms), default=0)
 
 
-def since(timelines: Mapping[int, Timeline], at_ms: int) -> list[int]:
+def timelines_since(timelines: Mapping[int, Timeline], at_ms: int) -> list[int]:
     """Returns the numbers of all timelines (branches of the backup's history) that were in use at or after `at_ms`."""
-    first = at(timelines, at_ms)
+    first = timeline_at(timelines, at_ms)
     return [first, *(number for number in timelines if number > first)]
 
 
@@ -125,5 +130,5 @@ def next_epoch(timelines: Mapping[int, Timeline], fork_epoch: int) -> int:
     It is far above all epochs that the volume can have used before. `fork_epoch` is the epoch in which the last
     restored record was first written.
     """
-    highest = max([fork_epoch, *(each.epoch for each in timelines.values())])
-    return epochs.make(epochs.counter(highest) + EPOCH_GAP, len(timelines) + 1)
+    highest = max([fork_epoch, *(timeline.epoch for timeline in timelines.values())])
+    return epochs.make_epoch(epochs.counter(highest) + EPOCH_GAP, len(timelines) + 1)

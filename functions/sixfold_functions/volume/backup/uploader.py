@@ -24,8 +24,9 @@ from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeBackupAdvanced, VolumeNodeAcknowledged, VolumeRedoBatch
 from sixfold_functions.volume import discovery, node_client, settings, topics
-from sixfold_functions.volume.backup import archive, chain, object_format, retention, snapshots
-from sixfold_functions.volume.backup.chain import Piece
+from sixfold_functions.volume.backup import chain, object_format, retention, snapshots
+from sixfold_functions.volume.backup.archive import OBJECT_BYTES_MAX, Archive, BackupError
+from sixfold_functions.volume.backup.chain import BackupObject
 from sixfold_functions.volume.encryption.file_cipher import DataKey
 from sixfold_functions.volume.encryption.keyring import KeyMissingError
 from sixfold_functions.volume.node_client import CompactedError, NodeClient
@@ -33,9 +34,9 @@ from sixfold_functions.volume.protocol import placement, quorum
 from sixfold_functions.volume.protocol.tracker import QuorumTracker
 from sixfold_functions.volume.writer.retention import trim
 
-TELL_S = 30.0
+REPORT_INTERVAL_S = 30.0
 """Interval at which the backup's progress is reported on the bus. New progress is reported at once."""
-ONCE_S = 5.0
+SINGLE_RUN_TIMEOUT_S = 5.0
 """How long a single backup waits for the nodes to learn what is durable. With a running writer this takes a tenth of a
 second."""
 
@@ -44,66 +45,70 @@ second."""
 # before they replace the old ones. A crash leaves either the old or the new object.
 
 
-def stale_pieces(kept: archive.Archive, *, but: Collection[Piece] = ()) -> Iterator[Piece]:
+def find_stale_objects(archive: Archive, *, excluded: Collection[BackupObject] = ()) -> Iterator[BackupObject]:
     """Yields the objects of a backup that are not encrypted with the backup's current data key.
 
-    `kept` is the backup. `but` lists objects to skip. Raises StoreError.
+    `archive` is the backup. `excluded` lists objects to skip. Raises StoreError.
     """
-    current = kept.keyring.current
-    for piece in sorted(kept.stored | {each.stored for each in kept.pieces}):
-        if current is None or piece in but:
+    current = archive.keyring.current
+    for backup_object in sorted(archive.stored | {backup_object.stored for backup_object in archive.backup_objects}):
+        if current is None or backup_object in excluded:
             continue
         try:
-            envelope = kept.head(piece).envelope
+            envelope = archive.read_head(backup_object).envelope
         except object_store.ObjectMissingError:
             continue  # merged or deleted in the meantime
         except object_format.ObjectDamagedError:
-            yield piece
+            yield backup_object
             continue
         if envelope is None or envelope.data_key != current.blob:
-            yield piece
+            yield backup_object
 
 
-def rewrite(kept: archive.Archive, piece: Piece) -> None:
-    """Re-encrypts the backup object `piece` under the backup's current data key. Does nothing if the object is gone.
+def reencrypt_object(archive: Archive, backup_object: BackupObject) -> None:
+    """Re-encrypts the backup object `backup_object` under the backup's current data key. Does nothing if the object is gone.
 
     Raises StoreError, ObjectDamagedError or KeyMissingError. After the last two errors, the object is unchanged.
     """
-    where = f"{kept.url}: object {kept.volume}/{piece.name}"
+    location = f"{archive.url}: object {archive.volume}/{backup_object.name}"
     try:
-        data = kept.store.read(piece.name)
+        data = archive.store.read(backup_object.name)
     except object_store.ObjectMissingError:
         return
-    writing = object_format.Writing(kept.volume, kept.keyring)
-    for batch in object_format.batches_of(data, where, piece=piece, volume=kept.volume, keyring=kept.keyring):
-        writing.add(batch)
-    _, written = writing.done()
-    for _ in object_format.batches_of(written, where, piece=piece, volume=kept.volume, keyring=kept.keyring):
+    builder = object_format.ObjectBuilder(archive.volume, archive.keyring)
+    for batch in object_format.decode_batches(
+        data, location, backup_object=backup_object, volume=archive.volume, keyring=archive.keyring
+    ):
+        builder.add(batch)
+    _, written = builder.finish()
+    for _ in object_format.decode_batches(
+        written, location, backup_object=backup_object, volume=archive.volume, keyring=archive.keyring
+    ):
         pass
-    kept.store.replace(piece.name, written)
+    archive.store.replace(backup_object.name, written)
 
 
 class BackupMaintenance:
     """Re-encrypts the objects of one backup and deletes its expired records, in a background thread."""
 
-    def __init__(self, kept: archive.Archive, retention_ms: int = settings.BackupSettings().retention_ms) -> None:
-        self._source = kept
-        self._kept = archive.Archive(kept.whole_store, kept.volume)
-        self._renewed: set[Piece] = set()
+    def __init__(self, archive: Archive, retention_ms: int = settings.BackupSettings().retention_ms) -> None:
+        self._source = archive
+        self._archive = Archive(archive.root_store, archive.volume)
+        self._reencrypted: set[BackupObject] = set()
         """Objects known to be encrypted under the current data key."""
-        self._renewed_snapshots: set[snapshots.Snapshot] = set()
+        self._reencrypted_snapshots: set[snapshots.Snapshot] = set()
         self._key: DataKey | None = None
         self._stopped = threading.Event()
-        self._pruner = retention.Pruner(self._kept, retention_ms, self._stopped.is_set)
+        self._pruner = retention.Pruner(self._archive, retention_ms, self._stopped.is_set)
         self.trimmable = 0, 0
         """A timeline, and the LSN up to which storage nodes may delete its log: a verified snapshot covers it."""
-        self._working: asyncio.Task[None] | None = None
-        self._log = structlog.get_logger().bind(volume=kept.volume, store=kept.url)
+        self._task: asyncio.Task[None] | None = None
+        self._log = structlog.get_logger().bind(volume=archive.volume, store=archive.url)
 
-    def begin(self, now_ms: int) -> None:
+    def start(self, now_ms: int) -> None:
         """Starts a thread that deletes expired records from the backup and re-encrypts it, unless one is running."""
-        if self._working is None or self._working.done():
-            self._working = asyncio.create_task(asyncio.to_thread(self._work, now_ms))
+        if self._task is None or self._task.done():
+            self._task = asyncio.create_task(asyncio.to_thread(self._run, now_ms))
 
     async def stop(self) -> None:
         """Stops the background thread after the backup object that it is working on.
@@ -111,65 +116,65 @@ class BackupMaintenance:
         The next run re-encrypts the remaining objects.
         """
         self._stopped.set()
-        if self._working is not None:
-            await self._working
+        if self._task is not None:
+            await self._task
 
-    def _work(self, now_ms: int) -> None:
-        self._kept.keyring = self._source.keyring
+    def _run(self, now_ms: int) -> None:
+        self._archive.keyring = self._source.keyring
         try:
-            if any(name.startswith((snapshots.MANIFESTS, snapshots.PARTS)) for name in self._source.others):
+            if any(name.startswith((snapshots.MANIFESTS, snapshots.PARTS)) for name in self._source.other_names):
                 lsn = self._pruner.prune(now_ms)
-                self.trimmable = self._kept.timeline, lsn
+                self.trimmable = self._archive.timeline, lsn
         except errors.SixfoldError as error:
             self._log.warning("cannot delete old log; retrying later", action="volume.pruning.failed", error=str(error))
         try:
-            self.work()
+            self.reencrypt()
         except errors.SixfoldError as error:
             self._log.warning(
                 "re-encryption failed; retrying later", action="volume.reencryption.failed", error=str(error)
             )
 
-    def work(self) -> None:
+    def reencrypt(self) -> None:
         """Re-encrypts the backup objects that still use an old data key, if that was requested. Raises StoreError."""
-        kept = self._kept
-        if kept.keyring.current is None or not kept.keyring.reencrypt:
+        archive = self._archive
+        if archive.keyring.current is None or not archive.keyring.reencrypt:
             return
-        if self._key is not kept.keyring.current:
-            self._key, self._renewed, self._renewed_snapshots = kept.keyring.current, set(), set()
+        if self._key is not archive.keyring.current:
+            self._key, self._reencrypted, self._reencrypted_snapshots = archive.keyring.current, set(), set()
             return  # wait until the next run: by then all readers have loaded the new key
-        kept.refresh()
-        stale = list(stale_pieces(kept, but=self._renewed))
-        self._renewed = set(kept.stored) - set(stale)
-        for piece in stale:
+        archive.refresh()
+        stale = list(find_stale_objects(archive, excluded=self._reencrypted))
+        self._reencrypted = set(archive.stored) - set(stale)
+        for backup_object in stale:
             if self._stopped.is_set():
                 return
             try:
-                rewrite(kept, piece)
+                reencrypt_object(archive, backup_object)
             except (object_format.ObjectDamagedError, KeyMissingError) as error:
                 self._log.warning("cannot re-encrypt an object", action="volume.reencryption.failed", error=str(error))
-        for snapshot in snapshots.catalog(kept).snapshots:
-            if snapshot not in self._renewed_snapshots:
-                if any(self._stopped.is_set() for _ in snapshots.reencrypt(kept, snapshot)):
+        for snapshot in snapshots.read_catalog(archive).snapshots:
+            if snapshot not in self._reencrypted_snapshots:
+                if any(self._stopped.is_set() for _ in snapshots.reencrypt(archive, snapshot)):
                     return
-                self._renewed_snapshots.add(snapshot)
+                self._reencrypted_snapshots.add(snapshot)
 
 
-class OtherVolumeError(archive.BackupError):
+class OtherVolumeError(BackupError):
     """The backup has records of another volume with the same name."""
 
 
 class FencedError(OtherVolumeError):
     """This process backs up an old volume, which a restore has since replaced with a volume of the same name."""
 
-    def __init__(self, kept: archive.Archive) -> None:
+    def __init__(self, archive: Archive) -> None:
         super().__init__(
-            f"{kept.url}: volume {kept.volume} was restored under its own name at "
-            f"{clocks.text(kept.timelines[kept.timeline].made_ms)}, and its backup continues from there. This is the "
+            f"{archive.url}: volume {archive.volume} was restored under its own name at "
+            f"{clocks.format_ms(archive.timelines[archive.timeline].created_at_ms)}, and its backup continues from there. This is the "
             "volume from before, or another volume with that name; stop it, or use another place for it (--to URL)"
         )
 
 
-class OvertakenError(archive.BackupError):
+class RecordsDeletedError(BackupError):
     """The volume has deleted records that the backup lacks, so the backup cannot continue.
 
     This happens if the volume was trimmed before its first backup, and the backup has no snapshot.
@@ -182,69 +187,69 @@ class BackupService:
     def __init__(
         self,
         bus: Bus,
-        kept: archive.Archive,
+        archive: Archive,
         *,
         registry: TypeRegistry,
         clock: clocks.Clock,
-        chosen: settings.BackupSettings,
+        backup_settings: settings.BackupSettings,
     ) -> None:
         self._bus = bus
         self._clock = clock
-        self._archive = kept
-        self._settings = chosen
-        self._reader = NodeClient(bus, registry=registry, clock=clock, volume=kept.volume)
-        self._members = discovery.Listener(
-            bus, registry=registry, clock=clock, volume=kept.volume, use=self._reader.use
+        self._archive = archive
+        self._settings = backup_settings
+        self._node_client = NodeClient(bus, registry=registry, clock=clock, volume=archive.volume)
+        self._members = discovery.MembershipListener(
+            bus, registry=registry, clock=clock, volume=archive.volume, on_change=self._node_client.set_membership
         )
-        self._source = node_client.Source(self._reader, registry)
+        self._source = node_client.BatchSource(self._node_client, registry)
         self._tail: chain.Tail | None = None
         self._is_same_volume = False
         """Whether a comparison has shown that the backup belongs to this volume."""
-        self._empty = False
+        self._is_empty = False
         """Whether neither the volume nor the backup had a record at the last step."""
-        self._compacted_at = -chosen.compact_every_s
-        self._keeper = BackupMaintenance(kept, chosen.retention_ms)
+        self._compacted_at = -backup_settings.compact_every_s
+        self._maintenance = BackupMaintenance(archive, backup_settings.retention_ms)
         self._epoch = self._timeline = self._trimmed_lsn = 0
         """The volume's epoch and the backup's timeline at the last step, and the last LSN that was trimmed."""
-        self._told = 0, -TELL_S
+        self._last_report = 0, -REPORT_INTERVAL_S
         """Last reported LSN, and when it was reported."""
         self._is_continuous = False
         """Whether this service runs continuously and reports its progress. Nodes keep records for each backup that has
         reported its progress."""
-        self._moved: Callable[[], bool] = lambda: False
-        self._former: Collection[str] = ()
-        self._log = structlog.get_logger().bind(volume=kept.volume, store=kept.url)
+        self._has_moved: Callable[[], bool] = lambda: False
+        self._former_urls: Collection[str] = ()
+        self._log = structlog.get_logger().bind(volume=archive.volume, store=archive.url)
 
     async def run(
         self,
         stopping: asyncio.Event,
         ready: Callable[[], None] | None = None,
-        moved: Callable[[], bool] = lambda: False,
-        former: Collection[str] = (),
+        has_moved: Callable[[], bool] = lambda: False,
+        former_urls: Collection[str] = (),
     ) -> None:
         """Backs up the volume continuously. Raises OtherVolumeError.
 
-        Ends when `stopping` is set, or when `moved` reports that the backup's location has changed. `former` has the
+        Ends when `stopping` is set, or when `has_moved` reports that the backup's location has changed. `former_urls` has the
         URLs of earlier locations. The nodes keep records for them until this backup has reported its progress.
         """
-        self._is_continuous, self._moved, self._former = True, moved, former
-        async with self._reader, self._members:
+        self._is_continuous, self._has_moved, self._former_urls = True, has_moved, former_urls
+        async with self._node_client, self._members:
             if ready is not None:
                 ready()
             try:
-                while not stopping.is_set() and not moved():
-                    await self._try()
+                while not stopping.is_set() and not has_moved():
+                    await self._try_step()
                     await self._pause(stopping)
             finally:
-                await self._keeper.stop()
+                await self._maintenance.stop()
 
-    async def _try(self) -> None:
+    async def _try_step(self) -> None:
         try:
             if await self.step():
-                self._keeper.begin(clocks.now_ms(self._clock))
+                self._maintenance.start(clocks.now_ms(self._clock))
         except (
             object_store.StoreError,
-            archive.BackupError,
+            BackupError,
             object_format.ObjectDamagedError,
             KeyMissingError,
             BusError,
@@ -255,41 +260,41 @@ class BackupService:
             self._log.warning("backup failed; retrying", action="volume.backup.failed", error=str(error))
 
     async def _pause(self, stopping: asyncio.Event) -> None:
-        waiting = [
+        tasks = [
             asyncio.create_task(stopping.wait()),
             asyncio.create_task(
-                self._clock.sleep(self._settings.empty_every_s if self._empty else self._settings.every_s)
+                self._clock.sleep(self._settings.empty_every_s if self._is_empty else self._settings.every_s)
             ),
         ]
         try:
-            await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            for task in waiting:
+            for task in tasks:
                 task.cancel()
-            await asyncio.gather(*waiting, return_exceptions=True)
+            await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def once(self) -> None:
+    async def run_once(self) -> None:
         """Backs up all records that are durable now, and then stops.
 
         The storage nodes are not asked to keep later records for this backup. A node returns a record only after the
         writer has told it that the record is durable. So the last records can be left out if no writer runs.
         """
-        async with self._reader, self._members:
-            durable_lsn = self._durable_lsn(await self._source.words())
-            deadline = self._clock.monotonic() + ONCE_S
+        async with self._node_client, self._members:
+            durable_lsn = self._durable_lsn(await self._source.statuses())
+            deadline = self._clock.monotonic() + SINGLE_RUN_TIMEOUT_S
             while True:
                 await self.step()
                 if self._archive.chain.last_lsn >= durable_lsn or self._clock.monotonic() >= deadline:
                     return
                 await self._clock.sleep(topics.BUS_RETRY_S)
 
-    def _durable_lsn(self, words: list[VolumeNodeAcknowledged]) -> int:
-        """Returns the LSN up to which a write quorum has all records. `words` holds the nodes' acknowledgements."""
-        epoch = max((word.epoch for word in words), default=0)
-        counted = QuorumTracker(epoch=epoch, membership=self._members.membership)
-        for word in words:
-            counted.on_ack(word)
-        return counted.durable_lsn
+    def _durable_lsn(self, acks: list[VolumeNodeAcknowledged]) -> int:
+        """Returns the LSN up to which a write quorum has all records. `acks` holds the nodes' acknowledgements."""
+        epoch = max((ack.epoch for ack in acks), default=0)
+        tracker = QuorumTracker(epoch=epoch, membership=self._members.membership)
+        for ack in acks:
+            tracker.on_ack(ack)
+        return tracker.durable_lsn
 
     async def step(self) -> bool:
         """Backs up all durable records.
@@ -298,209 +303,229 @@ class BackupService:
 
         Raises StoreError, BackupError, ObjectDamagedError, KeyMissingError or BusError.
         """
-        membership, asked_ms = self._members.membership, clocks.now_ms(self._clock)
-        words = await self._of_this_timeline(await self._source.words())
+        membership, requested_at_ms = self._members.membership, clocks.now_ms(self._clock)
+        acks = await self._filter_current_timeline(await self._source.statuses())
         assert self._tail is not None
-        self._empty = bool(words) and not any((self._tail.last_lsn, *(word.complete_lsn for word in words)))
-        gone: CompactedError | None = None
-        for word in words:
+        self._is_empty = bool(acks) and not any((self._tail.last_lsn, *(ack.complete_lsn for ack in acks)))
+        compacted_error: CompactedError | None = None
+        for ack in acks:
             if not self._is_same_volume:
-                self._is_same_volume = await self._compare(word, min(self._tail.last_lsn, word.commit_lsn))
+                self._is_same_volume = await self._compare(ack, min(self._tail.last_lsn, ack.commit_lsn))
             if not self._is_same_volume:
                 continue
             try:
-                await self._take(word.copy, word.commit_lsn)
+                await self._back_up_from_node(ack.node, ack.commit_lsn)
                 break
             except CompactedError as error:
-                gone = error
-            except node_client.Unreadable:
+                compacted_error = error
+            except node_client.READ_ERRORS:
                 continue  # try another node
         else:
-            if gone is not None and await self._begin_at_snapshot(gone.compacted_lsn):
+            if compacted_error is not None and await self._start_at_snapshot(compacted_error.compacted_lsn):
                 return await self.step()
-            if gone is not None:
+            if compacted_error is not None:
                 await self._release_former()  # keeping records cannot close this gap
-                raise OvertakenError(
+                raise RecordsDeletedError(
                     f"{self._archive.url}: the backup of volume {self._archive.volume} ends at LSN "
-                    f"{self._tail.last_lsn}, but no available copy has the next records any more ({gone}). "
+                    f"{self._tail.last_lsn}, but no available node has the next records any more ({compacted_error}). "
                     "The backup can still be restored, but it cannot continue, because it must have every "
                     "record. Start a new backup at another place (--to URL), and store a snapshot there"
                 )
-        quiet = chain.promise(words, membership=membership)
-        if self._empty and sum(not word.joining for word in words) >= quorum.FOUR_OF_SIX.write:
-            quiet = chain.Quiet(asked_ms - 1, 0)  # an empty volume's writer sends timestamps rarely
-        if self._is_same_volume and quiet is not None:
-            await asyncio.to_thread(self._archive.note, quiet)
+        idle_marker = chain.latest_idle_marker(acks, membership=membership)
+        if self._is_empty and sum(not ack.joining for ack in acks) >= quorum.FOUR_OF_SIX.write:
+            idle_marker = chain.IdleMarker(requested_at_ms - 1, 0)  # an empty volume's writer sends timestamps rarely
+        if self._is_same_volume and idle_marker is not None:
+            await asyncio.to_thread(self._archive.store_idle_marker, idle_marker)
         # After a move, the new place may lack these records, so the nodes must keep them.
-        if self._is_same_volume and self._is_continuous and not self._moved():
-            await self._tell(self._tail.last_lsn)
+        if self._is_same_volume and self._is_continuous and not self._has_moved():
+            await self._report_progress(self._tail.last_lsn)
             await self._trim()
         now = self._clock.monotonic()
         if now - self._compacted_at < self._settings.compact_every_s:
             return False
         self._compacted_at = now
-        return await self._compact(words)
+        return await self._compact(acks)
 
-    async def _compact(self, words: list[VolumeNodeAcknowledged]) -> bool:
+    async def _compact(self, acks: list[VolumeNodeAcknowledged]) -> bool:
         """Lists the backup's objects again and merges them. Returns False if they cannot be merged now.
 
-        Damaged objects are replaced if one of the nodes that sent `words` still has their records.
+        Damaged objects are replaced if one of the nodes that sent `acks` still has their records.
         """
         assert self._tail is not None
-        kept = self._archive
-        await asyncio.to_thread(kept.refresh)
-        if kept.timeline != self._timeline:
+        archive = self._archive
+        await asyncio.to_thread(archive.refresh)
+        if archive.timeline != self._timeline:
             return False  # the next step checks whether this volume is fenced off
-        if (last_lsn := max(kept.chain.last_lsn, kept.start_lsn)) < self._tail.last_lsn:
+        if (last_lsn := max(archive.chain.last_lsn, archive.start_lsn)) < self._tail.last_lsn:
             self._log.error(
                 "an object is missing; backing up its records again", action="volume.backup.damaged", after_lsn=last_lsn
             )
             self._tail = None
             return False
-        await asyncio.to_thread(kept.compact, retention_ms=self._settings.retention_ms)
-        for piece in list(kept.unmergeable):
-            for word in words:
-                with contextlib.suppress(*node_client.Unreadable):
-                    found = self._source.batches(word.copy, piece.first_lsn, min(piece.last_lsn, word.commit_lsn))
-                    batches = [chain.of_redo(batch) async for reply in found for batch in reply]
-                    if await asyncio.to_thread(kept.repair, piece, batches):
+        await asyncio.to_thread(archive.compact, retention_ms=self._settings.retention_ms)
+        for backup_object in list(archive.unmergeable):
+            for ack in acks:
+                with contextlib.suppress(*node_client.READ_ERRORS):
+                    replies = self._source.batches(
+                        ack.node, backup_object.first_lsn, min(backup_object.last_lsn, ack.commit_lsn)
+                    )
+                    batches = [chain.from_redo_batch(batch) async for reply in replies for batch in reply]
+                    if await asyncio.to_thread(archive.repair, backup_object, batches):
                         break
         return True
 
-    async def _of_this_timeline(self, words: list[VolumeNodeAcknowledged]) -> list[VolumeNodeAcknowledged]:
-        """Returns the acknowledgements of storage nodes in `words`, except those from before the volume's last restore.
+    async def _filter_current_timeline(self, acks: list[VolumeNodeAcknowledged]) -> list[VolumeNodeAcknowledged]:
+        """Returns the acknowledgements of storage nodes in `acks`, except those from before the volume's last restore.
 
         Also reads again where the backup ends, if that may have changed. Raises FencedError if all nodes still belong
         to the old volume that the restore replaced.
         """
-        kept, epoch = self._archive, max((word.epoch for word in words), default=self._epoch)
-        if self._tail is None or epoch != self._epoch or kept.timeline != self._timeline:
-            await asyncio.to_thread(kept.refresh)
-            self._tail = await asyncio.to_thread(kept.tail)
-            self._is_same_volume = self._is_same_volume and kept.timeline == self._timeline
-            self._epoch, self._timeline = epoch, kept.timeline
-        if 0 < epoch < kept.first_epoch:
-            raise FencedError(kept)
-        return [word for word in words if word.epoch >= kept.first_epoch]
+        archive, epoch = self._archive, max((ack.epoch for ack in acks), default=self._epoch)
+        if self._tail is None or epoch != self._epoch or archive.timeline != self._timeline:
+            await asyncio.to_thread(archive.refresh)
+            self._tail = await asyncio.to_thread(archive.read_tail)
+            self._is_same_volume = self._is_same_volume and archive.timeline == self._timeline
+            self._epoch, self._timeline = epoch, archive.timeline
+        if 0 < epoch < archive.first_epoch:
+            raise FencedError(archive)
+        return [ack for ack in acks if ack.epoch >= archive.first_epoch]
 
-    async def _begin_at_snapshot(self, compacted_lsn: int) -> bool:
+    async def _start_at_snapshot(self, compacted_lsn: int) -> bool:
         """Lets an empty backup start at a snapshot, because the storage nodes have deleted the first records.
 
         `compacted_lsn` is the last deleted LSN. The oldest snapshot after that LSN is used. Returns False if there is
         no such snapshot, or if the backup already has records.
         """
-        kept = self._archive
+        archive = self._archive
         if self._tail != chain.Tail():
             return False
-        await asyncio.to_thread(kept.refresh)
-        fitting = [each for each in await asyncio.to_thread(snapshots.listed, kept) if each.first_lsn > compacted_lsn]
-        if not fitting or kept.stored:
+        await asyncio.to_thread(archive.refresh)
+        candidates = [
+            snapshot
+            for snapshot in await asyncio.to_thread(snapshots.list_snapshots, archive)
+            if snapshot.first_lsn > compacted_lsn
+        ]
+        if not candidates or archive.stored:
             return False
-        await asyncio.to_thread(kept.begin_after, fitting[0].first_lsn - 1, self._settings.retention_ms)
-        self._tail = chain.Tail(fitting[0].first_lsn - 1, fitting[0].backlink_epoch)
+        await asyncio.to_thread(archive.mark_log_start, candidates[0].first_lsn - 1, self._settings.retention_ms)
+        self._tail = chain.Tail(candidates[0].first_lsn - 1, candidates[0].backlink_epoch)
         return True
 
     async def _trim(self) -> None:
         """Allows the storage nodes to delete the records that are older than the backup's oldest snapshot."""
-        number, lsn = self._keeper.trimmable
+        number, lsn = self._maintenance.trimmable
         if number == self._timeline and lsn > self._trimmed_lsn:
             await trim(self._bus, self._archive.volume, lsn, clock=self._clock)
             self._trimmed_lsn = lsn
 
-    async def _tell(self, last_lsn: int) -> None:
+    async def _report_progress(self, last_lsn: int) -> None:
         """Reports up to which LSN the backup has all records, so that the nodes can delete older ones."""
         now = self._clock.monotonic()
-        if last_lsn == self._told[0] and now - self._told[1] < TELL_S:
+        if last_lsn == self._last_report[0] and now - self._last_report[1] < REPORT_INTERVAL_S:
             return
-        await report(self._bus, self._archive.volume, self._archive.url, last_lsn, clock=self._clock)
+        await report_progress(self._bus, self._archive.volume, self._archive.url, last_lsn, clock=self._clock)
         await self._release_former()
-        self._told = last_lsn, now
+        self._last_report = last_lsn, now
 
     async def _release_former(self) -> None:
         """Tells the nodes to keep no more records for the backup's earlier locations."""
-        for url in self._former:
-            await report(self._bus, self._archive.volume, url, topics.ABANDONED_LSN, clock=self._clock)
-        self._former = ()
+        for url in self._former_urls:
+            await report_progress(self._bus, self._archive.volume, url, topics.ABANDONED_LSN, clock=self._clock)
+        self._former_urls = ()
 
-    async def _compare(self, word: VolumeNodeAcknowledged, lsn: int) -> bool:
+    async def _compare(self, ack: VolumeNodeAcknowledged, lsn: int) -> bool:
         """Returns whether the backup and a storage node have the same record at `lsn`.
 
-        `word` is an acknowledgement from that node. Raises OtherVolumeError if the records differ. Returns False if
+        `ack` is an acknowledgement from that node. Raises OtherVolumeError if the records differ. Returns False if
         they cannot be compared now.
         """
         assert self._tail is not None
         if not lsn:
             return not self._tail.last_lsn
-        same: bool | None = None
+        is_same: bool | None = None
         try:
-            async for found in self._source.batches(word.copy, lsn, lsn):
-                same = await self._is_the_same(found[0], lsn)
+            async for node_batches in self._source.batches(ack.node, lsn, lsn):
+                is_same = await self._is_same_batch(node_batches[0], lsn)
                 break
         except CompactedError:
             # The node may have deleted what the backup has. The next record, if there is one, shows whether it
             # continues the backup.
             if lsn == self._tail.last_lsn:
-                same = word.consistent_lsn != lsn or word.consistent_epoch == self._tail.origin_epoch
-        except node_client.Unreadable:
+                is_same = ack.consistent_lsn != lsn or ack.consistent_epoch == self._tail.origin_epoch
+        except node_client.READ_ERRORS:
             return False
-        if same is False:
+        if is_same is False:
             raise OtherVolumeError(
                 f"{self._archive.url} has a backup of another volume named {self._archive.volume}: the "
                 f"records at LSN {lsn} differ. Use another place for this volume (--to URL), or move the old "
                 "backup"
             )
-        return bool(same)
+        return bool(is_same)
 
-    async def _is_the_same(self, found: VolumeRedoBatch, lsn: int) -> bool:
-        """Returns whether a storage node and the backup have the same batch at `lsn`. `found` is the node's batch."""
-        kept = await asyncio.to_thread(self._archive.batch, lsn)
-        its = (kept.first_lsn, kept.origin_epoch, kept.committed_at_ms, kept.payloads)
-        return its == (found.first_lsn, found.origin_epoch, found.committed_at_ms, found.payloads)
+    async def _is_same_batch(self, node_batch: VolumeRedoBatch, lsn: int) -> bool:
+        """Returns whether a storage node and the backup have the same batch at `lsn`. `node_batch` is the node's batch."""
+        stored_batch = await asyncio.to_thread(self._archive.read_batch, lsn)
+        stored_fields = (
+            stored_batch.first_lsn,
+            stored_batch.origin_epoch,
+            stored_batch.committed_at_ms,
+            stored_batch.payloads,
+        )
+        return stored_fields == (
+            node_batch.first_lsn,
+            node_batch.origin_epoch,
+            node_batch.committed_at_ms,
+            node_batch.payloads,
+        )
 
-    async def _take(self, copy: str, commit_lsn: int) -> None:
+    async def _back_up_from_node(self, node: str, commit_lsn: int) -> None:
         assert self._tail is not None
-        gathered: list[chain.Batch] = []
+        pending_batches: list[chain.BackupBatch] = []
         size = 0
         first_lsn = self._tail.last_lsn + 1
-        async for found in self._source.batches(copy, first_lsn, commit_lsn):
-            for batch in self._taken(found, gathered, commit_lsn):
-                gathered.append(batch)
+        async for node_batches in self._source.batches(node, first_lsn, commit_lsn):
+            for batch in self._select_next_batches(node_batches, pending_batches, commit_lsn):
+                pending_batches.append(batch)
                 size += sum(map(len, batch.payloads))
-            if size >= archive.TAKEN_BYTES_MAX:
-                await self._keep(gathered)
-                gathered, size = [], 0
-        await self._keep(gathered)
+            if size >= OBJECT_BYTES_MAX:
+                await self._upload(pending_batches)
+                pending_batches, size = [], 0
+        await self._upload(pending_batches)
 
-    def _taken(self, found: list[VolumeRedoBatch], gathered: list[chain.Batch], commit_lsn: int) -> list[chain.Batch]:
+    def _select_next_batches(
+        self, node_batches: list[VolumeRedoBatch], pending_batches: list[chain.BackupBatch], commit_lsn: int
+    ) -> list[chain.BackupBatch]:
         tail = self._tail
         assert tail is not None
-        if gathered:
-            last = gathered[-1]
+        if pending_batches:
+            last = pending_batches[-1]
             tail = chain.Tail(last.last_lsn, last.origin_epoch, last.committed_at_ms)
         try:
-            return list(tail.taken(found, commit_lsn))
+            return list(tail.next_batches(node_batches, commit_lsn))
         except chain.HistoryError as error:
             raise OtherVolumeError(
                 f"{self._archive.url}: cannot continue the backup of volume {self._archive.volume}: {error}. "
                 "Move the old backup, or use another place for this volume (--to URL)"
             ) from error
 
-    async def _keep(self, batches: list[chain.Batch]) -> None:
+    async def _upload(self, batches: list[chain.BackupBatch]) -> None:
         if batches:
             await asyncio.to_thread(self._archive.add, batches)
             last = batches[-1]
             self._tail = chain.Tail(last.last_lsn, last.origin_epoch, last.committed_at_ms)
-            self._log.debug("backed up", action="volume.backup.taken", last_lsn=last.last_lsn)
+            self._log.debug("backed up", action="volume.backup.uploaded", last_lsn=last.last_lsn)
 
 
-async def report(bus: Bus, volume: str, url: str, last_lsn: int, *, clock: clocks.Clock) -> None:
+async def report_progress(bus: Bus, volume: str, url: str, last_lsn: int, *, clock: clocks.Clock) -> None:
     """Tells the volume's writers that the backup at `url` does not need the records up to `last_lsn` any more."""
     event = VolumeBackupAdvanced(volume=volume, backup=url, last_lsn=last_lsn)
     topic = placement.topics(volume).retention
-    record = publisher.record_of(event, source=f"/volumes/{volume}/backup", clock=clock, partition=0, topic=topic)
+    record = publisher.create_record(event, source=f"/volumes/{volume}/backup", clock=clock, partition=0, topic=topic)
     await bus.publish([record])
 
 
-def service_of(process: Process, kept: archive.Archive, chosen: settings.BackupSettings) -> BackupService:
-    """Creates the service that keeps the backup `kept` up to date."""
-    return BackupService(process.require_bus(), kept, registry=process.registry, clock=process.clock, chosen=chosen)
+def create_service(process: Process, archive: Archive, backup_settings: settings.BackupSettings) -> BackupService:
+    """Creates the service that keeps the backup `archive` up to date."""
+    return BackupService(
+        process.require_bus(), archive, registry=process.registry, clock=process.clock, backup_settings=backup_settings
+    )

@@ -58,30 +58,30 @@ def append(
 
     Example:  sixfold volume append --data "hello"
     """
-    what = "record" if file is None else "line"
+    unit = "record" if file is None else "line"
     try:
-        records = record_commands.checked(_records(data, file, count, size), what)
+        records = record_commands.validate_sizes(_load_records(data, file, count, size), unit)
     except errors.UsageError as error:
         output.fail(error)
     if skip >= len(records):
         output.fail(errors.UsageError(f"--skip {skip} skips all {len(records)} records"))
-    done, seconds = base.run(_append(ctx, volume, record_commands.parts(records, skip=skip), timeout))
-    if as_json or not done.error:
+    appended, seconds = base.run(_append(ctx, volume, record_commands.split_into_parts(records, skip=skip), timeout))
+    if as_json or not appended.error:
         output.show(
-            {**msgspec.structs.asdict(done), "seconds": seconds},
+            {**msgspec.structs.asdict(appended), "seconds": seconds},
             as_json=as_json,
             render=lambda: (
-                f"{done.records} record{'s'[: done.records != 1]} durable, "
-                f"LSN {done.first_lsn} to {done.last_lsn}, in {seconds:.2f} s"
+                f"{appended.records} record{'s'[: appended.records != 1]} durable, "
+                f"LSN {appended.first_lsn} to {appended.last_lsn}, in {seconds:.2f} s"
             ),
         )
-    if done.error:
-        output.say(record_commands.ended(done, len(records), what, volume))
-        raise typer.Exit(130 if done.error == record_commands.INTERRUPTED else 1)
+    if appended.error:
+        output.print_error(record_commands.interrupted_error(appended, len(records), unit, volume))
+        raise typer.Exit(130 if appended.error == record_commands.INTERRUPTED else 1)
 
 
-def _records(data: str | None, file: Path | None, count: int | None, size: int) -> Iterable[bytes]:
-    if sum(given is not None for given in (data, file, count)) != 1:
+def _load_records(data: str | None, file: Path | None, count: int | None, size: int) -> Iterable[bytes]:
+    if sum(option is not None for option in (data, file, count)) != 1:
         output.fail(errors.UsageError("use one of --data TEXT, --file FILE, or --count N (with --size BYTES)"))
     if data is not None:
         return [data.encode()]
@@ -89,8 +89,8 @@ def _records(data: str | None, file: Path | None, count: int | None, size: int) 
         return (f"{number:020d} ".encode().ljust(size, b".")[:size] for number in range(count))
     assert file is not None
     try:
-        with progress.reporting(), base.standard_input() if str(file) == "-" else file.open("rb") as opened:
-            raw = opened.read()
+        with progress.reporting(), base.standard_input() if str(file) == "-" else file.open("rb") as stream:
+            raw = stream.read()
     except OSError as error:
         output.fail(errors.UsageError(f"cannot read {file}: {error.strerror}"))
     lines = raw.splitlines()
@@ -99,21 +99,21 @@ def _records(data: str | None, file: Path | None, count: int | None, size: int) 
     return lines
 
 
-def _interrupted() -> asyncio.Event:
+def _watch_interrupt() -> asyncio.Event:
     """Returns an asyncio event that is set by the first Ctrl-C. A second Ctrl-C stops the command at once."""
-    loop, asked = asyncio.get_running_loop(), asyncio.Event()
+    loop, interrupted = asyncio.get_running_loop(), asyncio.Event()
 
-    def ask() -> None:
-        asked.set()
+    def on_interrupt() -> None:
+        interrupted.set()
         loop.remove_signal_handler(signal.SIGINT)
 
-    loop.add_signal_handler(signal.SIGINT, ask)
-    return asked
+    loop.add_signal_handler(signal.SIGINT, on_interrupt)
+    return interrupted
 
 
 async def _append(
-    ctx: typer.Context, name: str, parts: list[record_commands.Part], timeout_s: float
-) -> tuple[record_commands.Appended, float]:
+    ctx: typer.Context, name: str, parts: list[record_commands.InputSlice], timeout_s: float
+) -> tuple[record_commands.AppendReport, float]:
     total = sum(len(part.records) for part in parts)
     async with base.process(ctx) as process:
         bus = process.require_bus()
@@ -121,14 +121,14 @@ async def _append(
         counts: list[int] = []
         with Wait(f"appending to volume {name}", lambda: f"{sum(counts):,} of {total:,} records are durable"):
             async with client.VolumeClient(bus, registry=process.registry, clock=process.clock, volume=name) as volume:
-                done = await record_commands.append(
+                appended = await record_commands.append(
                     volume,
                     parts,
                     timeout_s=timeout_s,
                     progress=counts.append,
-                    stopping=_interrupted(),
+                    stopping=_watch_interrupt(),
                 )
-        return done, process.clock.monotonic() - started
+        return appended, process.clock.monotonic() - started
 
 
 @app.command()
@@ -136,31 +136,33 @@ def read(
     ctx: typer.Context,
     start: Annotated[int, typer.Option("--from", min=1, help="LSN of the first record.")] = 1,
     count: Annotated[int, typer.Option("--count", min=1, max=1_000_000, help="Maximum number of records.")] = 10,
-    copy: Annotated[str | None, typer.Option("--copy", help="Read from this copy, for example a1.")] = None,
+    node: Annotated[str | None, typer.Option("--node", help="Read from this node, for example a1.")] = None,
     volume: VolumeOption = placement.DEFAULT_VOLUME,
     as_json: output.JsonOption = False,
 ) -> None:
-    """Read durable records. This needs one copy, not a quorum.
+    """Read durable records. This needs one node, not a quorum.
 
     Example:  sixfold volume read --from 1 --count 3
     """
-    found = base.run(_read(ctx, volume, start, count, copy))
+    result = base.run(_read(ctx, volume, start, count, node))
     data = {
-        "copy": found.copy,
-        "records": [{"lsn": found.first_lsn + index, "data": each} for index, each in enumerate(found.payloads)],
+        "node": result.node,
+        "records": [
+            {"lsn": result.first_lsn + index, "data": payload} for index, payload in enumerate(result.payloads)
+        ],
     }
-    if not as_json and len(found.payloads) > status.TABLE_ROWS_MAX:
-        for page in status.pages(found):
+    if not as_json and len(result.payloads) > status.TABLE_ROWS_MAX:
+        for page in status.format_pages(result):
             output.console.out(page, highlight=False)
         return
-    output.show(data, as_json=as_json, render=lambda: status.records(found))
+    output.show(data, as_json=as_json, render=lambda: status.render_records(result))
 
 
-async def _read(ctx: typer.Context, name: str, start: int, count: int, copy: str | None) -> client.ReadResult:
+async def _read(ctx: typer.Context, name: str, start: int, count: int, node: str | None) -> client.ReadResult:
     async with base.process(ctx) as process:
         bus = process.require_bus()
         async with client.VolumeClient(bus, registry=process.registry, clock=process.clock, volume=name) as volume:
-            return await volume.read(start, count, copy=copy)
+            return await volume.read(start, count, node=node)
 
 
 app.command()(records.follow)
@@ -174,8 +176,8 @@ def show_status(
 
     Example:  sixfold volume status
     """
-    found = base.run(_status(ctx, volume))
-    output.show(found, as_json=as_json, render=lambda: status.volume(found))
+    state = base.run(_status(ctx, volume))
+    output.show(state, as_json=as_json, render=lambda: status.render_volume(state))
 
 
 async def _status(ctx: typer.Context, name: str) -> VolumeState:
@@ -197,90 +199,92 @@ app.command()(delete)
 @app.command()
 def replace(
     ctx: typer.Context,
-    copy: Annotated[str, typer.Argument(help="The copy to replace, for example a2.", metavar="COPY")],
-    undo: Annotated[bool, typer.Option("--undo", help="Keep COPY, whose replacement is not complete yet.")] = False,
+    node: Annotated[str, typer.Argument(help="The node to replace, for example a2.", metavar="NODE")],
+    undo: Annotated[bool, typer.Option("--undo", help="Keep NODE, whose replacement is not complete yet.")] = False,
     timeout: Annotated[float, typer.Option("--timeout", min=0.1, help="Seconds to wait for the writer.")] = 10.0,
     no_wait: Annotated[bool, typer.Option("--no-wait", help="Return as soon as the replacement has started.")] = False,
     volume: VolumeOption = placement.DEFAULT_VOLUME,
     as_json: output.JsonOption = False,
 ) -> None:
-    """Replace a copy by a new one in its zone, without interrupting appends.
+    """Replace a node by a new one in its zone, without interrupting appends.
 
-    The new copy counts once it has caught up. Then COPY is removed. Until then two sets of six copies count, and --undo
-    keeps COPY. Ctrl-C does not stop the replacement.
+    The new node counts once it has caught up. Then NODE is removed. Until then two sets of six copies count, and --undo
+    keeps NODE. Ctrl-C does not stop the replacement.
 
     Example:  sixfold volume replace a2
     """
-    done, note = base.run(_replace(ctx, volume, copy, undo=undo, timeout_s=timeout, wait=not no_wait))
+    replacement, note = base.run(_replace(ctx, volume, node, undo=undo, timeout_s=timeout, wait=not no_wait))
     if note and not as_json:
         output.errors.print(note)
-    output.show(done, as_json=as_json, render=lambda: _replaced(done))
+    output.show(replacement, as_json=as_json, render=lambda: _format_replacement(replacement))
 
 
-def _replaced(done: nodes.Replaced) -> str:
-    if done.undone:
-        return f"{done.copy} stays, {done.replacement} {'was' if done.complete else 'will be'} removed"
-    if done.complete:
-        return f"{done.copy} was replaced by {done.replacement}; the copies are {', '.join(done.members)}"
-    which = "" if done.volume == placement.DEFAULT_VOLUME else f" --volume {done.volume}"
+def _format_replacement(replacement: nodes.Replacement) -> str:
+    if replacement.undone:
+        return f"{replacement.node} stays, {replacement.replacement} {'was' if replacement.complete else 'will be'} removed"
+    if replacement.complete:
+        return f"{replacement.node} was replaced by {replacement.replacement}; the nodes are {', '.join(replacement.members)}"
+    volume_option = "" if replacement.volume == placement.DEFAULT_VOLUME else f" --volume {replacement.volume}"
     return (
-        f"{done.replacement} will replace {done.copy}, without further action; to see the progress: sixfold "
-        f"volume status{which}. To keep {done.copy}: sixfold volume replace {done.copy} --undo{which}"
+        f"{replacement.replacement} will replace {replacement.node}, without further action; to see the progress: sixfold "
+        f"volume status{volume_option}. To keep {replacement.node}: sixfold volume replace {replacement.node} --undo{volume_option}"
     )
 
 
 async def _replace(
-    ctx: typer.Context, name: str, copy: str, *, undo: bool, timeout_s: float, wait: bool
-) -> tuple[nodes.Replaced, str]:
+    ctx: typer.Context, name: str, node: str, *, undo: bool, timeout_s: float, wait: bool
+) -> tuple[nodes.Replacement, str]:
     async with base.process(ctx) as process:
         bus = process.require_bus()
         async with client.VolumeClient(bus, registry=process.registry, clock=process.clock, volume=name) as volume:
-            begun = await nodes.begin(volume, copy, undo=undo, timeout_s=timeout_s)
-            note = "" if undo else await _start_process(ctx, name, begun.replacement)
+            replacement = await nodes.start_replacement(volume, node, undo=undo, timeout_s=timeout_s)
+            note = "" if undo else await _start_process(ctx, name, replacement.replacement)
             if not wait:
-                return begun, note
+                return replacement, note
             if note:
                 output.errors.print(note)
             with Wait(
-                f"filling {begun.replacement}", outcome=_replaced(begun), needs=_node_process(name, begun)
-            ) as filling:
+                f"filling {replacement.replacement}",
+                outcome=_format_replacement(replacement),
+                needs=_node_process(name, replacement),
+            ) as catch_up:
 
-                def look(state: VolumeState) -> None:
-                    held = {each.copy: each.complete_lsn for each in state.copies}
-                    filling.count(held.get(begun.replacement, 0), state.durable_lsn, "records")
+                def show_progress(state: VolumeState) -> None:
+                    complete_lsns = {node.node: node.complete_lsn for node in state.nodes}
+                    catch_up.count(complete_lsns.get(replacement.replacement, 0), state.durable_lsn, "records")
 
                 try:
-                    return await nodes.watch(volume, begun, clock=process.clock, progress=look), ""
+                    return await nodes.watch(volume, replacement, clock=process.clock, progress=show_progress), ""
                 except asyncio.CancelledError:  # Ctrl-C
-                    output.errors.print(_replaced(begun))
+                    output.errors.print(_format_replacement(replacement))
                     raise
 
 
-def _node_process(name: str, begun: nodes.Replaced) -> str:
+def _node_process(name: str, replacement: nodes.Replacement) -> str:
     """Returns the supervised process that a replacement needs; empty if that is not known."""
-    is_known = name == placement.DEFAULT_VOLUME and not begun.undone
-    return f"{STORAGE}{begun.replacement}" if is_known else ""
+    is_known = name == placement.DEFAULT_VOLUME and not replacement.undone
+    return f"{STORAGE}{replacement.replacement}" if is_known else ""
 
 
-async def _start_process(ctx: typer.Context, name: str, copy: str) -> str:
-    """Asks the running system to start the storage node `copy`.
+async def _start_process(ctx: typer.Context, name: str, node: str) -> str:
+    """Asks the running system to start the storage node `node`.
 
     Returns an empty string on success, and otherwise a message that tells the user what to do.
     """
-    which = "" if name == placement.DEFAULT_VOLUME else f" --volume {name}"
-    there = f"start the new copy on its machine: sixfold run volume.storage --copy {copy}{which}"
-    if which:  # the running system only has the default volume
-        return there
+    volume_option = "" if name == placement.DEFAULT_VOLUME else f" --volume {name}"
+    manual_hint = f"start the new node on its machine: sixfold run volume.storage --node {node}{volume_option}"
+    if volume_option:  # the running system only has the default volume
+        return manual_hint
     try:
-        await control.request(base.settings(ctx).data_dir, "start", [f"{STORAGE}{copy}"])
+        await control.request(base.settings(ctx).data_dir, "start", [f"{STORAGE}{node}"])
     except control.ControlError as error:
         return str(error)
     except errors.SixfoldError:
-        return there
+        return manual_hint
     return ""
 
 
-Names = Annotated[list[str], typer.Argument(help="Zones (a, b, c), copies (a1 … c2) or all.", metavar="ZONE|COPY…")]
+Names = Annotated[list[str], typer.Argument(help="Zones (a, b, c), nodes (a1 … c2) or all.", metavar="ZONE|NODE…")]
 
 
 @app.command()
@@ -302,20 +306,25 @@ def start(ctx: typer.Context, names: Names, as_json: output.JsonOption = False) 
 
 
 def _control(ctx: typer.Context, action: control.Action, names: list[str], *, as_json: bool) -> None:
-    states: dict[str, Any] = base.run(_controlled(ctx, action, names))
+    states: dict[str, Any] = base.run(_send_control_request(ctx, action, names))
     output.show(states, as_json=as_json, render=lambda: "\n".join(f"{name}: {state}" for name, state in states.items()))
 
 
-async def _controlled(ctx: typer.Context, action: control.Action, names: list[str]) -> dict[str, Any]:
-    processes = [f"{STORAGE}{copy}" for copy in discovery.named(names, await _places(ctx))]
+async def _send_control_request(ctx: typer.Context, action: control.Action, names: list[str]) -> dict[str, Any]:
+    processes = [f"{STORAGE}{node}" for node in discovery.select_nodes(names, await _load_placements(ctx))]
     return await control.request(base.settings(ctx).data_dir, action, processes)
 
 
-async def _places(ctx: typer.Context) -> tuple[placement.Place, ...]:
+async def _load_placements(ctx: typer.Context) -> tuple[placement.NodePlacement, ...]:
     """Returns the storage nodes that the running system manages; the six initial nodes if no system runs."""
     try:
-        found = await control.ask(base.settings(ctx).data_dir, "status")
+        system_status = await control.send_request(base.settings(ctx).data_dir, "status")
     except control.NoSystemError:
-        return placement.PLACES
-    copies = [each.name.removeprefix(STORAGE) for each in found.processes if each.name.startswith(STORAGE)]
-    return tuple(placement.Place(copy, copy[:1], number) for number, copy in enumerate(copies)) or placement.PLACES
+        return placement.INITIAL_PLACEMENTS
+    nodes = [
+        process.name.removeprefix(STORAGE) for process in system_status.processes if process.name.startswith(STORAGE)
+    ]
+    return (
+        tuple(placement.NodePlacement(node, node[:1], partition) for partition, node in enumerate(nodes))
+        or placement.INITIAL_PLACEMENTS
+    )

@@ -20,7 +20,7 @@ from sixfold.waits import Wait
 from sixfold_functions.volume import discovery, settings
 from sixfold_functions.volume.backup import archive, keys, object_format, restore, snapshots, uploader
 from sixfold_functions.volume.backup import verify as backup_verify
-from sixfold_functions.volume.backup.chain import Piece
+from sixfold_functions.volume.backup.chain import BackupObject
 from sixfold_functions.volume.encryption.keyring import KeyMissingError
 from sixfold_functions.volume.encryption.settings import read
 from sixfold_functions.volume.node_client import NodeClient
@@ -32,7 +32,7 @@ From = Annotated[
     str | None,
     typer.Option(
         "--from",
-        help="Place of the backups: a folder, s3://…, gs://… or az://…; by default where the system backs up.",
+        help="Place of the backups: a directory, s3://…, gs://… or az://…; by default where the system backs up.",
         metavar="URL",
     ),
 ]
@@ -40,12 +40,12 @@ Source = Annotated[str, typer.Option("--volume", help="The volume that was backe
 New = Annotated[str, typer.Argument(help="Name of the new volume.", metavar="NEW")]
 
 
-def url(ctx: typer.Context, given: str | None) -> str:
+def resolve_url(ctx: typer.Context, option: str | None) -> str:
     """Returns the backup URL that the user has given, or else the one to which the system backs up."""
-    return given or settings.backup_urls(base.settings(ctx).data_dir)[-1]
+    return option or settings.backup_urls(base.settings(ctx).data_dir)[-1]
 
 
-class Backup(msgspec.Struct, frozen=True, kw_only=True):
+class BackupSummary(msgspec.Struct, frozen=True, kw_only=True):
     """Summary of one volume's backup for `sixfold volume backups`: its restorable times, its size and its clones."""
 
     volume: str
@@ -77,43 +77,51 @@ def backups(
 
     Example:  sixfold volume backups --from s3://bucket/sixfold
     """
-    found = _backups(url(ctx, source), name)
-    output.show(found, as_json=as_json, render=lambda: _table(found) if found else f"no backups in {url(ctx, source)}")
+    summaries = _list_backups(resolve_url(ctx, source), name)
+    output.show(
+        summaries,
+        as_json=as_json,
+        render=lambda: _build_table(summaries) if summaries else f"no backups in {resolve_url(ctx, source)}",
+    )
 
 
-def _backups(url: str, name: str | None) -> list[Backup]:
+def _list_backups(url: str, name: str | None) -> list[BackupSummary]:
     now_ms = clocks.now_ms(clocks.SystemClock())
     try:
-        opened = object_store.open_store(url)
-        there = archive.volumes(opened)
-        if name is not None and name not in there:
+        store = object_store.open_store(url)
+        volume_names = archive.list_volumes(store)
+        if name is not None and name not in volume_names:
             raise archive.BackupError(
-                f"{opened.url} has no backup of volume {name}; existing backups: {', '.join(there) or 'none'}"
+                f"{store.url} has no backup of volume {name}; existing backups: {', '.join(volume_names) or 'none'}"
             )
-        return [_backup(archive.Archive(opened, volume), now_ms) for volume in there if name in (None, volume)]
+        return [
+            _summarize_backup(archive.Archive(store, volume), now_ms)
+            for volume in volume_names
+            if name in (None, volume)
+        ]
     except errors.SixfoldError as error:
         output.fail(error)
 
 
-def _backup(kept: archive.Archive, now_ms: int) -> Backup:
-    kept.refresh()
-    levels = [piece.level for piece in kept.pieces]
-    return Backup(
-        volume=kept.volume,
-        earliest=clock.text(restore.earliest_ms(kept)),
-        latest=clock.text(kept.latest_ms),
-        latest_ms=kept.latest_ms,
-        behind_s=max(now_ms - kept.latest_ms, 0) / 1000,
-        last_lsn=kept.chain.last_lsn,
-        objects=len(kept.pieces),
-        bytes=sum(piece.size for piece in kept.pieces),
+def _summarize_backup(backup: archive.Archive, now_ms: int) -> BackupSummary:
+    backup.refresh()
+    levels = [backup_object.level for backup_object in backup.backup_objects]
+    return BackupSummary(
+        volume=backup.volume,
+        earliest=clock.format_ms(restore.earliest_ms(backup)),
+        latest=clock.format_ms(backup.latest_ms),
+        latest_ms=backup.latest_ms,
+        behind_s=max(now_ms - backup.latest_ms, 0) / 1000,
+        last_lsn=backup.chain.last_lsn,
+        objects=len(backup.backup_objects),
+        bytes=sum(backup_object.size for backup_object in backup.backup_objects),
         levels={str(level): levels.count(level) for level in sorted(set(levels))},
-        clones=sorted(archive.clones(kept)),
-        gap=bool(kept.chain.beyond),
+        clones=sorted(archive.list_clones(backup)),
+        gap=bool(backup.chain.after_gap),
     )
 
 
-def _table(found: list[Backup]) -> Table:
+def _build_table(summaries: list[BackupSummary]) -> Table:
     table = Table(
         "volume",
         Column("restorable from", no_wrap=True),
@@ -126,18 +134,18 @@ def _table(found: list[Backup]) -> Table:
         "clones",
         "",
     )
-    for each in found:
+    for summary in summaries:
         table.add_row(
-            each.volume,
-            each.earliest,
-            each.latest,
-            f"{each.behind_s:.0f} s",
-            f"{each.last_lsn:,}",
-            f"{each.objects:,}",
-            f"{each.bytes / 1e6:,.1f}",
-            ", ".join(f"{count} on {level}" for level, count in each.levels.items()),
-            ", ".join(each.clones),
-            "[red]objects are missing; see sixfold volume verify[/red]" if each.gap else "",
+            summary.volume,
+            summary.earliest,
+            summary.latest,
+            f"{summary.behind_s:.0f} s",
+            f"{summary.last_lsn:,}",
+            f"{summary.objects:,}",
+            f"{summary.bytes / 1e6:,.1f}",
+            ", ".join(f"{count} on {level}" for level, count in summary.levels.items()),
+            ", ".join(summary.clones),
+            "[red]objects are missing; see sixfold volume verify[/red]" if summary.gap else "",
         )
     return output.fit(table, "levels", "objects", "MB", "last LSN", "clones")
 
@@ -146,7 +154,7 @@ def verify(
     ctx: typer.Context,
     source: From = None,
     volume: Source = placement.DEFAULT_VOLUME,
-    deep: Annotated[bool, typer.Option("--deep", help="Also compare with the copies of the running volume.")] = False,
+    deep: Annotated[bool, typer.Option("--deep", help="Also compare with the nodes of the running volume.")] = False,
     as_json: output.JsonOption = False,
 ) -> None:
     """Read a whole backup with its snapshots, and check all checksums, LSNs, epochs and times.
@@ -155,66 +163,72 @@ def verify(
 
     Example:  sixfold volume verify --deep
     """
-    found = base.run(_verify(ctx, url(ctx, source), volume, deep=deep))
-    output.show(found, as_json=as_json, render=lambda: _verified(found))
-    if found.findings:
+    report = base.run(_verify(ctx, resolve_url(ctx, source), volume, deep=deep))
+    output.show(report, as_json=as_json, render=lambda: _format_report(report))
+    if report.findings:
         raise typer.Exit(1)
 
 
-async def _verify(ctx: typer.Context, url: str, volume: str, *, deep: bool) -> backup_verify.Verified:
-    kept = archive.Archive(object_store.open_store(url), volume)
-    locked = bool(await asyncio.to_thread(kept.store.names, archive.KEYS))
+async def _verify(ctx: typer.Context, url: str, volume: str, *, deep: bool) -> backup_verify.VerificationReport:
+    backup = archive.Archive(object_store.open_store(url), volume)
+    is_encrypted = bool(await asyncio.to_thread(backup.store.names, archive.KEYS))
     async with contextlib.AsyncExitStack() as stack:
-        process = await stack.enter_async_context(base.process(ctx)) if deep or locked else None
+        process = await stack.enter_async_context(base.process(ctx)) if deep or is_encrypted else None
         if process is not None:
-            await keys.unlock(process, kept, read({}, os.environ))
-        found = await asyncio.to_thread(backup_verify.verify, kept)
-        if not found.objects:
-            there = ", ".join(archive.volumes(kept.whole_store)) or "none"
-            raise archive.BackupError(f"{kept.url} has no backup of volume {volume}; existing backups: {there}")
+            await keys.unlock(process, backup, read({}, os.environ))
+        report = await asyncio.to_thread(backup_verify.verify, backup)
+        if not report.objects:
+            volume_names = ", ".join(archive.list_volumes(backup.root_store)) or "none"
+            raise archive.BackupError(
+                f"{backup.url} has no backup of volume {volume}; existing backups: {volume_names}"
+            )
         if not deep or process is None:
-            return found
-        copies, findings = await _compared(process, kept)
-    return msgspec.structs.replace(found, copies=copies, findings=[*found.findings, *findings])
+            return report
+        nodes, findings = await _compare_with_nodes(process, backup)
+    return msgspec.structs.replace(report, nodes=nodes, findings=[*report.findings, *findings])
 
 
-async def _compared(process: Process, kept: archive.Archive) -> tuple[list[str], list[backup_verify.Finding]]:
+async def _compare_with_nodes(
+    process: Process, backup: archive.Archive
+) -> tuple[list[str], list[backup_verify.Finding]]:
     """Compares the backup with all storage nodes. Returns the nodes that replied, and the differences."""
     bus, registry = process.require_bus(), process.registry
-    async with NodeClient(bus, registry=registry, clock=process.clock, volume=kept.volume) as reader:
-        members = (await discovery.load(bus, registry, kept.volume))[0].membership
-        reader.use(members)
+    async with NodeClient(bus, registry=registry, clock=process.clock, volume=backup.volume) as client:
+        members = (await discovery.load(bus, registry, backup.volume))[0].membership
+        client.set_membership(members)
         with Wait("comparing the backup with the storage nodes") as wait:
 
-            def moved(copy: str, lsn: int, last_lsn: int) -> None:
-                wait.count(lsn, last_lsn, f"records of {copy}")
+            def on_progress(node: str, lsn: int, last_lsn: int) -> None:
+                wait.count(lsn, last_lsn, f"records of {node}")
 
-            compared, findings = await backup_verify.compare(bus, kept, members.members, reader, registry, moved)
+            compared, findings = await backup_verify.compare(
+                bus, backup, members.members, client, registry, on_progress
+            )
     if not compared:
         findings = [
-            backup_verify.Finding("", f"no copy of volume {kept.volume} responds, so nothing could be compared")
+            backup_verify.Finding("", f"no node of volume {backup.volume} responds, so nothing could be compared")
         ]
     return compared, findings
 
 
-def _verified(found: backup_verify.Verified) -> str:
-    lines = [f"{each.object or f'volume {found.volume}'}: {each.problem}" for each in found.findings]
-    compared = f", the same as in {', '.join(found.copies)}" if found.copies and not found.findings else ""
-    snapshot = f" and {found.snapshots} snapshot{'s'[: found.snapshots != 1]}" if found.snapshots else ""
-    sound = (
-        f"{found.objects:,} objects, {found.bytes / 1e6:,.1f} MB: LSN {found.first_lsn:,} to {found.last_lsn:,}{snapshot} "
-        f"are valid{compared}; latest restorable time {clock.text(found.latest_ms)}"
+def _format_report(report: backup_verify.VerificationReport) -> str:
+    lines = [f"{finding.object or f'volume {report.volume}'}: {finding.problem}" for finding in report.findings]
+    compared = f", the same as in {', '.join(report.nodes)}" if report.nodes and not report.findings else ""
+    snapshot = f" and {report.snapshots} snapshot{'s'[: report.snapshots != 1]}" if report.snapshots else ""
+    summary = (
+        f"{report.objects:,} objects, {report.bytes / 1e6:,.1f} MB: LSN {report.first_lsn:,} to {report.last_lsn:,}{snapshot} "
+        f"are valid{compared}; latest restorable time {clock.format_ms(report.latest_ms)}"
     )
-    return "\n".join([*lines, sound])
+    return "\n".join([*lines, summary])
 
 
 # `sixfold volume rotate-backup-key`: sets a new data key for a backup, and re-encrypts older objects.
 
-HEARD_S = 1.5 * keys.FOLLOW_S
+KEY_PROPAGATION_S = 1.5 * keys.POLL_INTERVAL_S
 """After this time, all running processes that read the backup have loaded the new data key."""
 
 
-class Rotated(msgspec.Struct, frozen=True, kw_only=True):
+class RotationResult(msgspec.Struct, frozen=True, kw_only=True):
     """Result of `sixfold volume rotate-backup-key`."""
 
     volume: str
@@ -240,65 +254,65 @@ def rotate(
 
     Example:  sixfold volume rotate-backup-key --reencrypt
     """
-    done = base.run(_rotate(ctx, url(ctx, source), volume, reencrypt=reencrypt))
-    output.show(done, as_json=as_json, render=lambda: _said(done, reencrypt=reencrypt))
-    if done.left:
+    rotation = base.run(_rotate(ctx, resolve_url(ctx, source), volume, reencrypt=reencrypt))
+    output.show(rotation, as_json=as_json, render=lambda: _format_rotation(rotation, reencrypt=reencrypt))
+    if rotation.left:
         raise typer.Exit(1)
 
 
-async def _rotate(ctx: typer.Context, url: str, volume: str, *, reencrypt: bool) -> Rotated:
-    kept = archive.Archive(object_store.open_store(url), volume)
-    await asyncio.to_thread(kept.refresh)
-    if not kept.chain.last_lsn:
-        there = ", ".join(archive.volumes(kept.whole_store)) or "none"
-        raise archive.BackupError(f"{kept.url} has no backup of volume {volume}; existing backups: {there}")
-    chosen = read({}, os.environ)
+async def _rotate(ctx: typer.Context, url: str, volume: str, *, reencrypt: bool) -> RotationResult:
+    backup = archive.Archive(object_store.open_store(url), volume)
+    await asyncio.to_thread(backup.refresh)
+    if not backup.chain.last_lsn:
+        volume_names = ", ".join(archive.list_volumes(backup.root_store)) or "none"
+        raise archive.BackupError(f"{backup.url} has no backup of volume {volume}; existing backups: {volume_names}")
+    key_settings = read({}, os.environ)
     async with base.process(ctx) as process:
-        await keys.unlock(process, kept, chosen)
-        key = await keys.rotate(process, kept, chosen, reencrypt=reencrypt)
-        rewritten, left = await _rewrite(process, kept) if reencrypt else (0, [])
-    return Rotated(
+        await keys.unlock(process, backup, key_settings)
+        key = await keys.rotate(process, backup, key_settings, reencrypt=reencrypt)
+        rewritten, failures = await _rewrite(process, backup) if reencrypt else (0, [])
+    return RotationResult(
         volume=volume,
-        url=kept.url,
+        url=backup.url,
         data_key=key.id,
         kms_key=key.kms_key,
         rewritten=rewritten,
-        left=left,
+        left=failures,
     )
 
 
-async def _rewrite(process: Process, kept: archive.Archive) -> tuple[int, list[str]]:
-    rewritten, left = 0, list[str]()
+async def _rewrite(process: Process, backup: archive.Archive) -> tuple[int, list[str]]:
+    rewritten, failures = 0, list[str]()
     with Wait("re-encrypting the backup", "waiting until all processes have loaded the key") as wait:
-        await process.clock.sleep(HEARD_S)
-        stale = await asyncio.to_thread(_stale, kept)
-        for done, piece in enumerate(stale):
-            wait.count(done, len(stale), "objects")
+        await process.clock.sleep(KEY_PROPAGATION_S)
+        stale = await asyncio.to_thread(_find_stale_objects, backup)
+        for index, backup_object in enumerate(stale):
+            wait.count(index, len(stale), "objects")
             try:
-                await asyncio.to_thread(uploader.rewrite, kept, piece)
+                await asyncio.to_thread(uploader.reencrypt_object, backup, backup_object)
                 rewritten += 1
             except (object_format.ObjectDamagedError, KeyMissingError, object_store.StoreError) as error:
-                left.append(f"{kept.volume}/{piece.name}: {error}")
+                failures.append(f"{backup.volume}/{backup_object.name}: {error}")
         wait.update("snapshots")
-        for snapshot in (await asyncio.to_thread(snapshots.catalog, kept)).snapshots:
+        for snapshot in (await asyncio.to_thread(snapshots.read_catalog, backup)).snapshots:
             try:
-                rewritten += await asyncio.to_thread(_rewrite_snapshot, kept, snapshot)
+                rewritten += await asyncio.to_thread(_rewrite_snapshot, backup, snapshot)
             except (object_format.ObjectDamagedError, KeyMissingError, object_store.StoreError) as error:
-                left.append(f"{kept.volume}/{snapshot.name}: {error}")
-    return rewritten, left
+                failures.append(f"{backup.volume}/{snapshot.name}: {error}")
+    return rewritten, failures
 
 
-def _rewrite_snapshot(kept: archive.Archive, snapshot: snapshots.Snapshot) -> int:
-    return sum(snapshots.reencrypt(kept, snapshot))
+def _rewrite_snapshot(backup: archive.Archive, snapshot: snapshots.Snapshot) -> int:
+    return sum(snapshots.reencrypt(backup, snapshot))
 
 
-def _stale(kept: archive.Archive) -> list[Piece]:
-    kept.refresh()
-    return list(uploader.stale_pieces(kept))
+def _find_stale_objects(backup: archive.Archive) -> list[BackupObject]:
+    backup.refresh()
+    return list(uploader.find_stale_objects(backup))
 
 
-def _said(done: Rotated, *, reencrypt: bool) -> str:
-    said = f"the backup of volume {done.volume} now uses data key {done.data_key} of {done.kms_key}"
+def _format_rotation(rotation: RotationResult, *, reencrypt: bool) -> str:
+    message = f"the backup of volume {rotation.volume} now uses data key {rotation.data_key} of {rotation.kms_key}"
     if reencrypt:
-        said += f"; {done.rewritten} objects were re-encrypted, {len(done.left)} were not"
-    return "\n".join([said, *done.left])
+        message += f"; {rotation.rewritten} objects were re-encrypted, {len(rotation.left)} were not"
+    return "\n".join([message, *rotation.left])

@@ -22,19 +22,19 @@ from sixfold_functions.volume.errors import VolumeError
 from sixfold_functions.volume.node_client import NodeClient, NodeUnavailableError
 from sixfold_functions.volume.protocol import placement
 
-ROTATE_S = 25.0
+ROTATE_TIMEOUT_S = 25.0
 """Timeout for the rotation of a node's data key. The node requests a session and a key, and each may take ten
 seconds."""
-LOOK_S = 0.5
+POLL_INTERVAL_S = 0.5
 
-Names = Annotated[list[str] | None, typer.Argument(help="Zones or copies, for example a or b1; by default all.")]
+Names = Annotated[list[str] | None, typer.Argument(help="Zones or nodes, for example a or b1; by default all.")]
 
 
-class CopyKeys(msgspec.Struct, frozen=True, kw_only=True):
+class NodeKeys(msgspec.Struct, frozen=True, kw_only=True):
     """Data keys of one storage node, as `--json` prints them."""
 
-    copy: str
-    answers: bool
+    node: str
+    responds: bool
     state: VolumeKeysReplied | None = None
     error: str = ""
 
@@ -51,12 +51,12 @@ def show(
     volume: Annotated[str, typer.Option("--volume", help="Name of the volume.")] = placement.DEFAULT_VOLUME,
     as_json: output.JsonOption = False,
 ) -> None:
-    """Show the data keys of each copy's files, and the progress of re-encryption.
+    """Show the data keys of each node's files, and the progress of re-encryption.
 
     Example:  sixfold volume keys
     """
-    found = base.run(_ask(ctx, volume, names, rotate=False, reencrypt=False, wait=False))
-    output.show(found, as_json=as_json, render=lambda: _drawn(found))
+    reports = base.run(_request_keys(ctx, volume, names, rotate=False, reencrypt=False, wait=False))
+    output.show(reports, as_json=as_json, render=lambda: _render(reports))
 
 
 def rotate(
@@ -71,24 +71,28 @@ def rotate(
     volume: Annotated[str, typer.Option("--volume", help="Name of the volume.")] = placement.DEFAULT_VOLUME,
     as_json: output.JsonOption = False,
 ) -> None:
-    """Create a new data key for each copy, for everything that it writes from now on.
+    """Create a new data key for each node, for everything that it writes from now on.
 
     Example:  sixfold volume rotate-key --reencrypt
     """
-    found = base.run(_ask(ctx, volume, names, rotate=True, reencrypt=reencrypt, wait=wait and reencrypt))
-    output.show(found, as_json=as_json, render=lambda: _drawn(found))
-    failed = [each for each in found if each.error or (wait and reencrypt and each.state and each.state.left_files)]
+    reports = base.run(_request_keys(ctx, volume, names, rotate=True, reencrypt=reencrypt, wait=wait and reencrypt))
+    output.show(reports, as_json=as_json, render=lambda: _render(reports))
+    failed = [
+        report
+        for report in reports
+        if report.error or (wait and reencrypt and report.state and report.state.left_files)
+    ]
     if failed:
-        texts = dict.fromkeys(each.error or (each.state.problem if each.state else "") for each in failed)
+        texts = dict.fromkeys(report.error or (report.state.problem if report.state else "") for report in failed)
         output.fail(
             VolumeError(
-                f"{len(found) - len(failed)} of {len(found)} copies have a new data key; failed for "
-                f"{', '.join(each.copy for each in failed)}: {' | '.join(texts)}"
+                f"{len(reports) - len(failed)} of {len(reports)} nodes have a new data key; failed for "
+                f"{', '.join(report.node for report in failed)}: {' | '.join(texts)}"
             )
         )
 
 
-async def _ask(
+async def _request_keys(
     ctx: typer.Context,
     volume: str,
     names: Sequence[str] | None,
@@ -96,66 +100,74 @@ async def _ask(
     rotate: bool,
     reencrypt: bool,
     wait: bool,
-) -> list[CopyKeys]:
+) -> list[NodeKeys]:
     async with base.process(ctx) as process:
         bus = process.require_bus()
         await bus.create_topics(topics.specs(volume))
-        reader = NodeClient(bus, registry=process.registry, clock=process.clock, volume=volume)
+        client = NodeClient(bus, registry=process.registry, clock=process.clock, volume=volume)
         members = (await discovery.load(bus, process.registry, volume))[0].membership
-        reader.use(members)
-        copies = discovery.named(names or ["all"], members.member_places)
-        async with reader:
-            asked = (_one(reader, copy, rotate=rotate, reencrypt=reencrypt) for copy in copies)
-            found = list(await asyncio.gather(*asked))
-            return await _finished(process, reader, found) if wait else found
+        client.set_membership(members)
+        nodes = discovery.select_nodes(names or ["all"], members.member_placements)
+        async with client:
+            requests = (_request_node_keys(client, node, rotate=rotate, reencrypt=reencrypt) for node in nodes)
+            reports = list(await asyncio.gather(*requests))
+            return await _wait_for_reencryption(process, client, reports) if wait else reports
 
 
-async def _one(reader: NodeClient, copy: str, *, rotate: bool = False, reencrypt: bool = False) -> CopyKeys:
+async def _request_node_keys(
+    client: NodeClient, node: str, *, rotate: bool = False, reencrypt: bool = False
+) -> NodeKeys:
     try:
-        state = await reader.keys(copy, rotate=rotate, reencrypt=reencrypt, timeout_s=ROTATE_S if rotate else 3.0)
+        state = await client.request_keys(
+            node, rotate=rotate, reencrypt=reencrypt, timeout_s=ROTATE_TIMEOUT_S if rotate else 3.0
+        )
     except NodeUnavailableError as error:
-        return CopyKeys(copy=copy, answers=False, error=f"{error}; its log shows whether it is waiting for KMS")
-    return CopyKeys(copy=copy, answers=True, state=state, error=state.error)
+        return NodeKeys(node=node, responds=False, error=f"{error}; its log shows whether it is waiting for KMS")
+    return NodeKeys(node=node, responds=True, state=state, error=state.error)
 
 
-async def _finished(process: Process, reader: NodeClient, found: list[CopyKeys]) -> list[CopyKeys]:
-    """Waits until each storage node in `found` has re-encrypted its files or reports a problem.
+async def _wait_for_reencryption(process: Process, client: NodeClient, reports: list[NodeKeys]) -> list[NodeKeys]:
+    """Waits until each storage node in `reports` has re-encrypted its files or reports a problem.
 
     Returns their states.
     """
-    total = _left(found)
+    total = _remaining_bytes(reports)
     with Wait("re-encrypting") as wait:
-        while any(map(_is_reencrypting, found)):
-            await process.clock.sleep(LOOK_S)
-            found = [each if each.error else await _one(reader, each.copy) for each in found]
-            wait.count(max(total - _left(found), 0), total, "bytes")
-    return found
+        while any(map(_is_reencrypting, reports)):
+            await process.clock.sleep(POLL_INTERVAL_S)
+            reports = [report if report.error else await _request_node_keys(client, report.node) for report in reports]
+            wait.count(max(total - _remaining_bytes(reports), 0), total, "bytes")
+    return reports
 
 
-def _is_reencrypting(copy: CopyKeys) -> bool:
-    return not copy.error and copy.state is not None and copy.state.left_files > 0 and not copy.state.problem
+def _is_reencrypting(report: NodeKeys) -> bool:
+    return not report.error and report.state is not None and report.state.left_files > 0 and not report.state.problem
 
 
-def _left(found: Sequence[CopyKeys]) -> int:
-    return sum(each.state.left_bytes for each in found if each.state is not None)
+def _remaining_bytes(reports: Sequence[NodeKeys]) -> int:
+    return sum(report.state.left_bytes for report in reports if report.state is not None)
 
 
-def _drawn(found: Sequence[CopyKeys]) -> RenderableType:
+def _render(reports: Sequence[NodeKeys]) -> RenderableType:
     table = Table(box=None)
-    for column in ("copy", "data key", "KMS key", "files", "on disk", ""):
+    for column in ("node", "data key", "KMS key", "files", "on disk", ""):
         table.add_column(column, no_wrap=column != "KMS key", overflow="fold")
     notes: list[Text] = []
-    for each in found:
-        if each.state is None:
-            table.add_row(each.copy, "-", "", "", "", Text("does not respond", style="red"))
+    for report in reports:
+        if report.state is None:
+            table.add_row(report.node, "-", "", "", "", Text("does not respond", style="red"))
             continue
-        for use in each.state.keys:
+        for use in report.state.keys:
             state = Text("current", style="green") if use.current else Text("old", style="yellow")
             if not use.data_key:
                 state = Text("not encrypted", style="yellow")
-            row = each.copy, use.data_key or "-", use.kms_key, str(use.files), decimal(use.bytes)
+            row = report.node, use.data_key or "-", use.kms_key, str(use.files), decimal(use.bytes)
             table.add_row(*row, state)
-        if each.state.left_files:
-            left = f"{each.state.left_files} files ({decimal(each.state.left_bytes)}) must still be re-encrypted"
-            notes.append(Text(f"{each.copy}: {left}{f': {each.state.problem}' if each.state.problem else ''}"))
+        if report.state.left_files:
+            remaining = (
+                f"{report.state.left_files} files ({decimal(report.state.left_bytes)}) must still be re-encrypted"
+            )
+            notes.append(
+                Text(f"{report.node}: {remaining}{f': {report.state.problem}' if report.state.problem else ''}")
+            )
     return Group(table, *notes)

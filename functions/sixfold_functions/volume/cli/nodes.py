@@ -28,18 +28,18 @@ from sixfold_functions.volume.status import VolumeState
 
 # Replacement of a node: checks before it starts, its progress and its result.
 
-LOOK_S = 0.5
+POLL_INTERVAL_S = 0.5
 
 
 class NotReplacedError(VolumeError):
     """The replacement of a storage node did not complete: it was undone, or a new writer did not know of it."""
 
 
-class Replaced(msgspec.Struct, frozen=True, kw_only=True):
+class Replacement(msgspec.Struct, frozen=True, kw_only=True):
     """The state of a storage node's replacement, as `sixfold volume replace` prints it."""
 
     volume: str
-    copy: str
+    node: str
     replacement: str
     undone: bool
     complete: bool
@@ -47,62 +47,68 @@ class Replaced(msgspec.Struct, frozen=True, kw_only=True):
     members: list[str]
 
 
-async def begin(volume: VolumeClient, copy: str, *, undo: bool, timeout_s: float) -> Replaced:
-    """Asks the volume's writer to replace the node `copy` or, with `undo`, to cancel its replacement.
+async def start_replacement(volume: VolumeClient, node: str, *, undo: bool, timeout_s: float) -> Replacement:
+    """Asks the volume's writer to replace the node `node` or, with `undo`, to cancel its replacement.
 
     Raises UsageError for an unknown node, QuorumLostError if the volume accepts no writes, and the errors of
     `VolumeClient.replace`.
     """
     members = volume.membership
-    if copy not in members.members:
-        raise errors.UsageError(f"{copy!r} is not a copy of volume {volume.volume}; expected one of {_names(members)}")
+    if node not in members.members:
+        raise errors.UsageError(
+            f"{node!r} is not a node of volume {volume.volume}; expected one of {_format_members(members)}"
+        )
     status = await volume.status()
     if not status.writable:
         raise QuorumLostError(
-            f"copy {copy} cannot be replaced",
-            [each.copy for each in status.copies if each.state != "down"],
+            f"node {node} cannot be replaced",
+            [node_state.node for node_state in status.nodes if node_state.state != "down"],
             volume=volume.volume,
             membership=members,
-            joining=[each.copy for each in status.copies if each.state == "joining"],
+            joining=[node_state.node for node_state in status.nodes if node_state.state == "joining"],
             outcome="Nothing was changed.",
         )
     replacement = members.change[1] if members.change is not None else ""
-    begun = await volume.replace(copy, undo=undo, timeout_s=timeout_s)
-    if begun.change is not None:
-        replacement = begun.change[1]
-    return _of(volume.volume, copy, replacement, begun, undo=undo, complete=False)
+    membership = await volume.replace(node, undo=undo, timeout_s=timeout_s)
+    if membership.change is not None:
+        replacement = membership.change[1]
+    return _build_replacement(volume.volume, node, replacement, membership, undo=undo, complete=False)
 
 
 async def watch(
     volume: VolumeClient,
-    begun: Replaced,
+    pending: Replacement,
     *,
     clock: clocks.Clock,
     progress: Callable[[VolumeState], None] = lambda state: None,
-) -> Replaced:
-    """Waits, without a timeout, until a storage node has been replaced. The argument `begun` describes the replacement.
+) -> Replacement:
+    """Waits, without a timeout, until a storage node has been replaced. The argument `pending` describes the replacement.
 
     Raises NotReplacedError if the replacement was cancelled.
     """
-    gone, stays = (begun.replacement, begun.copy) if begun.undone else (begun.copy, begun.replacement)
+    removed, retained = (pending.replacement, pending.node) if pending.undone else (pending.node, pending.replacement)
     while True:
         members = volume.membership
-        if members.settled and members.change is None and members.version >= begun.version:
-            if gone not in members.members and stays in members.members:
-                return _of(begun.volume, begun.copy, begun.replacement, members, undo=begun.undone, complete=True)
+        if members.is_committed and members.change is None and members.version >= pending.version:
+            if removed not in members.members and retained in members.members:
+                return _build_replacement(
+                    pending.volume, pending.node, pending.replacement, members, undo=pending.undone, complete=True
+                )
             raise NotReplacedError(
-                f"volume {begun.volume}: the replacement was cancelled, because a new writer did not know it "
-                f"or another request undid it. The copies are {_names(members)}; start the replacement again "
+                f"volume {pending.volume}: the replacement was cancelled, because a new writer did not know it "
+                f"or another request undid it. The nodes are {_format_members(members)}; start the replacement again "
                 "if you still need it"
             )
         progress(await volume.status())
-        await clock.sleep(LOOK_S)
+        await clock.sleep(POLL_INTERVAL_S)
 
 
-def _of(volume: str, copy: str, replacement: str, members: Membership, *, undo: bool, complete: bool) -> Replaced:
-    return Replaced(
+def _build_replacement(
+    volume: str, node: str, replacement: str, members: Membership, *, undo: bool, complete: bool
+) -> Replacement:
+    return Replacement(
         volume=volume,
-        copy=copy,
+        node=node,
         replacement=replacement,
         undone=undo,
         complete=complete,
@@ -111,7 +117,7 @@ def _of(volume: str, copy: str, replacement: str, members: Membership, *, undo: 
     )
 
 
-def _names(members: Membership) -> str:
+def _format_members(members: Membership) -> str:
     return ", ".join(members.members)
 
 
@@ -119,38 +125,40 @@ SILENCE_S = 10.0
 """Time without a report after which a node counts as not running."""
 
 
-class Result(msgspec.Struct, frozen=True, kw_only=True):
+class ScrubResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of checking one storage node's log for damage, as `sixfold volume scrub` prints it."""
 
-    copy: str
+    node: str
     state: str
-    """`whole`, `mended`, `damaged` or `no answer`."""
+    """`ok`, `repaired`, `damaged` or `no response`."""
     read_bytes: int = 0
     damaged: int = 0
     """Number of damaged places."""
-    mended: int = 0
+    repaired: int = 0
     error: str = ""
 
 
-class NotWholeError(errors.SixfoldError):
+class ScrubFailedError(errors.SixfoldError):
     """A storage node has damage that could not be repaired, or did not reply."""
 
 
-def result_of(copy: str, report: VolumeScrubReported | None, volume: str = placement.DEFAULT_VOLUME) -> Result:
-    """Builds the result of checking the storage node `copy` for damaged data.
+def build_scrub_result(
+    node: str, report: VolumeScrubReported | None, volume: str = placement.DEFAULT_VOLUME
+) -> ScrubResult:
+    """Builds the result of checking the storage node `node` for damaged data.
 
     `report` is the node's last report, or None if the node has sent none.
     """
     if report is None or not report.done:
-        start = placement.starting(volume, copy)
-        return Result(copy=copy, state="no answer", error=f"no report for {SILENCE_S:g} s: {start}")
-    state = "damaged" if report.mended < report.damaged or report.error else "mended" if report.mended else "whole"
-    return Result(
-        copy=copy,
+        start = placement.start_command(volume, node)
+        return ScrubResult(node=node, state="no response", error=f"no report for {SILENCE_S:g} s: {start}")
+    state = "damaged" if report.repaired < report.damaged or report.error else "repaired" if report.repaired else "ok"
+    return ScrubResult(
+        node=node,
         state=state,
         read_bytes=report.read_bytes,
         damaged=report.damaged,
-        mended=report.mended,
+        repaired=report.repaired,
         error=report.error,
     )
 
@@ -159,112 +167,117 @@ def scrub(
     ctx: typer.Context,
     names: Annotated[
         list[str] | None,
-        typer.Argument(help="Zones (a, b, c) or copies, for example a1; by default all.", metavar="[COPY…]"),
+        typer.Argument(help="Zones (a, b, c) or nodes, for example a1; by default all.", metavar="[NODE…]"),
     ] = None,
     volume: Annotated[str, typer.Option("--volume", help="Name of the volume.")] = placement.DEFAULT_VOLUME,
     as_json: output.JsonOption = False,
 ) -> None:
-    """Check the complete logs of copies now, and repair damage from the other copies.
+    """Check the complete logs of nodes now, and repair damage from the other nodes.
 
-    Exit code 1 if some damage could not be repaired or a copy does not respond.
+    Exit code 1 if some damage could not be repaired or a node does not respond.
 
     Example:  sixfold volume scrub a1
     """
     results = base_module.run(_scrub(ctx, volume, names or ["all"]))
     output.show(results, as_json=as_json, render=lambda: _table(results))
-    bad = [result for result in results if result.state in ("damaged", "no answer")]
-    if bad:
-        output.fail(NotWholeError("; ".join(f"copy {result.copy}: {result.error or result.state}" for result in bad)))
+    failures = [result for result in results if result.state in ("damaged", "no response")]
+    if failures:
+        output.fail(
+            ScrubFailedError("; ".join(f"node {result.node}: {result.error or result.state}" for result in failures))
+        )
 
 
-def _table(results: list[Result]) -> Table:
+def _table(results: list[ScrubResult]) -> Table:
     table = Table(box=None)
-    for name in ("Copy", "State", "Read", "Damaged", "Mended"):
+    for name in ("Node", "State", "Read", "Damaged", "Repaired"):
         table.add_column(name)
     for result in results:
         size = f"{result.read_bytes / 1_000_000:,.1f} MB"
-        table.add_row(result.copy, result.state, size, str(result.damaged), str(result.mended))
+        table.add_row(result.node, result.state, size, str(result.damaged), str(result.repaired))
     return table
 
 
-async def _scrub(ctx: typer.Context, volume: str, names: list[str]) -> list[Result]:
+async def _scrub(ctx: typer.Context, volume: str, names: list[str]) -> list[ScrubResult]:
     async with base_module.process(ctx) as process:
-        members = await _members(process, volume)
-        copies = discovery.named(names, members.member_places)
-        with Wait(f"scrubbing {', '.join(copies)}", "no node has replied yet") as wait:
+        members = await _load_membership(process, volume)
+        nodes = discovery.select_nodes(names, members.member_placements)
+        with Wait(f"scrubbing {', '.join(nodes)}", "no node has replied yet") as wait:
 
-            def moved(report: VolumeScrubReported) -> None:
-                wait.count(report.read_bytes, report.total_bytes, f"bytes of {report.copy}")
+            def on_report(report: VolumeScrubReported) -> None:
+                wait.count(report.read_bytes, report.total_bytes, f"bytes of {report.node}")
 
-            said = await ask(process, copies, moved, volume=volume)
-    return [result_of(copy, said.get(copy), volume) for copy in copies]
+            reports = await request_scrub(process, nodes, on_report, volume=volume)
+    return [build_scrub_result(node, reports.get(node), volume) for node in nodes]
 
 
-async def _members(process: Process, volume: str) -> Membership:
+async def _load_membership(process: Process, volume: str) -> Membership:
     bus = process.require_bus()
     await bus.create_topics(topics.specs(volume))
     return (await discovery.load(bus, process.registry, volume))[0].membership
 
 
-async def ask(
+async def request_scrub(
     process: Process,
-    copies: list[str],
-    moved: Callable[[VolumeScrubReported], None],
+    nodes: list[str],
+    on_report: Callable[[VolumeScrubReported], None],
     *,
     volume: str = placement.DEFAULT_VOLUME,
     silence_s: float = SILENCE_S,
 ) -> dict[str, VolumeScrubReported]:
-    """Asks the storage nodes named in `copies` to check their logs for damage, and waits until they finish.
+    """Asks the storage nodes named in `nodes` to check their logs for damage, and waits until they finish.
 
-    Returns the last report of each node. The callback `moved` gets every report. Stops waiting if no node sends a
+    Returns the last report of each node. The callback `on_report` gets every report. Stops waiting if no node sends a
     report for `silence_s` seconds.
     """
     bus, names = process.require_bus(), placement.topics(volume)
     results = TopicPartition(names.node_replies, 0)
-    partitions = {place.copy: place.partition for place in (await _members(process, volume)).places}
-    requests = {copy: VolumeScrubRequested(volume=volume, copy=copy, request_id=uuid.uuid4().hex) for copy in copies}
+    partitions = {
+        node_placement.node: node_placement.partition
+        for node_placement in (await _load_membership(process, volume)).placements
+    }
+    requests = {node: VolumeScrubRequested(volume=volume, node=node, request_id=uuid.uuid4().hex) for node in nodes}
     waiting = {request.request_id for request in requests.values()}
-    said: dict[str, VolumeScrubReported] = {}
+    reports: dict[str, VolumeScrubReported] = {}
     async with bus.assign([results], start=LATEST) as consumer:
         await consumer.seek(results, (await bus.offsets(results)).end)
-        for copy, request in requests.items():
-            record = publisher.record_of(
+        for node, request in requests.items():
+            record = publisher.create_record(
                 request,
                 source="/volumes/scrub",
                 clock=process.clock,
-                partition=partitions[copy],
+                partition=partitions[node],
                 topic=names.node_requests,
             )
             await bus.publish([record])
-        heard = topics.follow(consumer, process.clock)
+        stream = topics.follow(consumer, process.clock)
         try:
             while waiting:
                 async with asyncio.timeout(silence_s):
-                    for report in await _reports(process, heard, waiting):
-                        said[report.copy] = report
-                        moved(report)
+                    for report in await _receive_reports(process, stream, waiting):
+                        reports[report.node] = report
+                        on_report(report)
                         if report.done:
                             waiting.discard(report.request_id)
         except TimeoutError:
             pass
-    return said
+    return reports
 
 
-async def _reports(
-    process: Process, heard: AsyncIterator[Sequence[Record]], waiting: set[str]
+async def _receive_reports(
+    process: Process, stream: AsyncIterator[Sequence[Record]], waiting: set[str]
 ) -> list[VolumeScrubReported]:
     """Waits for the next progress reports from storage nodes that are checking their logs, and returns them.
 
-    Reads records from `heard`, and keeps only the reports whose request id is in `waiting`.
+    Reads records from `stream`, and keeps only the reports whose request id is in `waiting`.
     """
     while True:
-        found = []
-        for record in await anext(heard):
+        reports = []
+        for record in await anext(stream):
             try:
                 event = process.registry.decode(record.value, record.headers)
             except ValueError:
                 continue
             if isinstance(event, VolumeScrubReported) and event.request_id in waiting:
-                found.append(event)
-        if found:
-            return found
+                reports.append(event)
+        if reports:
+            return reports

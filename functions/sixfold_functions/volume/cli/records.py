@@ -31,14 +31,14 @@ INTERRUPTED = "interrupted"
 """Error text of an append that the user has interrupted."""
 
 
-class Takes(Protocol):
+class Appender(Protocol):
     """The one method of `VolumeClient` that `sixfold volume append` needs, so that tests can pass a fake client."""
 
     async def append(self, records: Sequence[bytes], *, timeout_s: float = 10.0) -> client.AppendResult:
         """Appends `records` as one unit through the volume's writer."""
 
 
-class Part(NamedTuple):
+class InputSlice(NamedTuple):
     """A slice of the command's input records that is sent in one append request."""
 
     first: int
@@ -50,7 +50,7 @@ class Part(NamedTuple):
         return self.first + len(self.records) - 1
 
 
-class Durable(msgspec.Struct, frozen=True, kw_only=True):
+class DurableRange(msgspec.Struct, frozen=True, kw_only=True):
     """Consecutive input records that were appended successfully, with the consecutive LSNs that they got."""
 
     first_record: int
@@ -60,14 +60,14 @@ class Durable(msgspec.Struct, frozen=True, kw_only=True):
     last_lsn: int
 
 
-class Unknown(msgspec.Struct, frozen=True, kw_only=True):
+class UnknownRange(msgspec.Struct, frozen=True, kw_only=True):
     """Records that were not acknowledged but may still become durable."""
 
     first_record: int
     last_record: int
 
 
-class Appended(msgspec.Struct, frozen=True, kw_only=True):
+class AppendReport(msgspec.Struct, frozen=True, kw_only=True):
     """The result of `sixfold volume append`: which input records are durable, and which have an unknown outcome."""
 
     records: int
@@ -75,63 +75,63 @@ class Appended(msgspec.Struct, frozen=True, kw_only=True):
     first_lsn: int
     """Lowest and highest LSN of the acknowledged records; 0 if there are none."""
     last_lsn: int
-    acknowledged: list[Durable]
-    unknown: list[Unknown]
+    acknowledged: list[DurableRange]
+    unknown: list[UnknownRange]
     skip: int
     """All records of the input up to this number are durable. Another run can continue after them."""
     error: str = ""
     """Why the append stopped before the last record; empty if it did not."""
 
 
-def checked(records: Iterable[bytes], what: str, limits: sequencer.Limits | None = None) -> list[bytes]:
+def validate_sizes(records: Iterable[bytes], unit: str, limits: sequencer.WriterLimits | None = None) -> list[bytes]:
     """Checks the size of each record, and returns `records` as a list.
 
-    Raises VolumeLimitError for the first record that is too large. The error message names it by the noun `what` and
+    Raises VolumeLimitError for the first record that is too large. The error message names it by the noun `unit` and
     its number.
     """
-    limits = limits or sequencer.Limits()
-    found = list(records)
-    for number, record in enumerate(found, 1):
+    limits = limits or sequencer.WriterLimits()
+    validated = list(records)
+    for number, record in enumerate(validated, 1):
         if len(record) > limits.record_bytes_max:
             raise errors.VolumeLimitError(
-                f"{what} {number} has {len(record)} bytes; the maximum is {limits.record_bytes_max}. Nothing "
+                f"{unit} {number} has {len(record)} bytes; the maximum is {limits.record_bytes_max}. Nothing "
                 "was appended"
             )
-    return found
+    return validated
 
 
-def parts(records: Sequence[bytes], *, skip: int = 0) -> list[Part]:
+def split_into_parts(records: Sequence[bytes], *, skip: int = 0) -> list[InputSlice]:
     """Splits `records` into slices that each fit into one append request. Leaves out the first `skip` records."""
-    found: list[Part] = []
+    slices: list[InputSlice] = []
     size = 0
     for number in range(skip, len(records)):
         record = records[number]
-        full = found and (len(found[-1].records) == PART_RECORDS_MAX or size + len(record) > PART_BYTES_MAX)
-        if full or not found:
-            found.append(Part(number + 1, []))
+        full = slices and (len(slices[-1].records) == PART_RECORDS_MAX or size + len(record) > PART_BYTES_MAX)
+        if full or not slices:
+            slices.append(InputSlice(number + 1, []))
             size = 0
-        found[-1].records.append(record)
+        slices[-1].records.append(record)
         size += len(record)
-    return found
+    return slices
 
 
 async def append(
-    volume: Takes,
-    parts: Sequence[Part],
+    volume: Appender,
+    parts: Sequence[InputSlice],
     *,
     timeout_s: float,
     progress: Callable[[int], None] = lambda count: None,
     stopping: asyncio.Event | None = None,
-) -> Appended:
+) -> AppendReport:
     """Appends `parts` in order, until one fails or `stopping` is set. Then waits for the requests in flight.
 
     A failure is in the result and is never raised.
     """
     outcomes: dict[int, client.AppendResult | SixfoldError] = {}
     failed: list[SixfoldError] = []
-    places = asyncio.Semaphore(REQUESTS_MAX)
+    slots = asyncio.Semaphore(REQUESTS_MAX)
 
-    async def one(number: int) -> None:
+    async def append_part(number: int) -> None:
         part = parts[number]
         try:
             outcomes[number] = await volume.append(part.records, timeout_s=timeout_s)
@@ -140,32 +140,32 @@ async def append(
             outcomes[number] = error
             failed.append(error)
         finally:
-            places.release()
+            slots.release()
 
     async with asyncio.TaskGroup() as group:
         for number in range(len(parts)):
-            await places.acquire()
+            await slots.acquire()
             if stopping is not None and stopping.is_set():
                 failed.append(errors.PartlyAppendedError(INTERRUPTED))
             if failed:
                 break
-            group.create_task(one(number))
-    return _report(parts, outcomes, failed)
+            group.create_task(append_part(number))
+    return _build_report(parts, outcomes, failed)
 
 
-def _report(
-    parts: Sequence[Part],
+def _build_report(
+    parts: Sequence[InputSlice],
     outcomes: dict[int, client.AppendResult | SixfoldError],
     failed: list[SixfoldError],
-) -> Appended:
-    durable: list[Durable] = []
-    unknown: list[Unknown] = []
+) -> AppendReport:
+    durable: list[DurableRange] = []
+    unknown: list[UnknownRange] = []
     skip = parts[0].first - 1
     for number, outcome in sorted(outcomes.items()):
         part = parts[number]
         if isinstance(outcome, client.AppendResult):
             durable.append(
-                Durable(
+                DurableRange(
                     first_record=part.first,
                     last_record=part.last,
                     first_lsn=outcome.first_lsn,
@@ -173,55 +173,66 @@ def _report(
                 )
             )
             skip = part.last if skip == part.first - 1 else skip
-        elif not isinstance(outcome, errors.RequestRefusedError | errors.VolumeLimitError):
-            unknown.append(Unknown(first_record=part.first, last_record=part.last))
-    return Appended(
-        records=sum(each.last_record - each.first_record + 1 for each in durable),
-        first_lsn=min((each.first_lsn for each in durable), default=0),
-        last_lsn=max((each.last_lsn for each in durable), default=0),
-        acknowledged=_merged(durable),
+        elif not isinstance(outcome, errors.RequestRejectedError | errors.VolumeLimitError):
+            unknown.append(UnknownRange(first_record=part.first, last_record=part.last))
+    return AppendReport(
+        records=sum(record_range.last_record - record_range.first_record + 1 for record_range in durable),
+        first_lsn=min((record_range.first_lsn for record_range in durable), default=0),
+        last_lsn=max((record_range.last_lsn for record_range in durable), default=0),
+        acknowledged=_merge_ranges(durable),
         unknown=unknown,
         skip=skip,
         error=str(failed[0]) if failed else "",
     )
 
 
-def _merged(ranges: list[Durable]) -> list[Durable]:
-    merged: list[Durable] = []
-    for each in ranges:
+def _merge_ranges(ranges: list[DurableRange]) -> list[DurableRange]:
+    merged: list[DurableRange] = []
+    for record_range in ranges:
         before = merged[-1] if merged else None
-        if before and (before.last_record + 1, before.last_lsn + 1) == (each.first_record, each.first_lsn):
-            merged[-1] = msgspec.structs.replace(before, last_record=each.last_record, last_lsn=each.last_lsn)
+        if before and (before.last_record + 1, before.last_lsn + 1) == (
+            record_range.first_record,
+            record_range.first_lsn,
+        ):
+            merged[-1] = msgspec.structs.replace(
+                before, last_record=record_range.last_record, last_lsn=record_range.last_lsn
+            )
         else:
-            merged.append(each)
+            merged.append(record_range)
     return merged
 
 
-def ended(done: Appended, total: int, what: str, volume: str = placement.DEFAULT_VOLUME) -> errors.PartlyAppendedError:
-    """Creates the error for an append that stopped early. `done` is its result, and `total` its number of records.
+def interrupted_error(
+    report: AppendReport, total: int, unit: str, volume: str = placement.DEFAULT_VOLUME
+) -> errors.PartlyAppendedError:
+    """Creates the error for an append that stopped early. `report` is its result, and `total` its number of records.
 
-    `what` is the word that the error message uses for a record: "line" or "record".
+    `unit` is the word that the error message uses for a record: "line" or "record".
     """
-    if not done.acknowledged and len(done.unknown) <= 1:
-        return errors.PartlyAppendedError(done.error)  # it was the first part, so its error is sufficient
+    if not report.acknowledged and len(report.unknown) <= 1:
+        return errors.PartlyAppendedError(report.error)  # it was the first part, so its error is sufficient
     ranges = "; ".join(
-        f"{what}s {each.first_record} to {each.last_record} at LSN {each.first_lsn} to {each.last_lsn}"
-        for each in done.acknowledged
+        f"{unit}s {record_range.first_record} to {record_range.last_record} at LSN {record_range.first_lsn} to {record_range.last_lsn}"
+        for record_range in report.acknowledged
     )
-    text = f"{done.records} of {total} records were acknowledged{f': {ranges}' if ranges else ''}. Then: {done.error}"
-    if done.unknown:
-        unknown = ", ".join(f"{each.first_record} to {each.last_record}" for each in done.unknown)
+    text = (
+        f"{report.records} of {total} records were acknowledged{f': {ranges}' if ranges else ''}. Then: {report.error}"
+    )
+    if report.unknown:
+        unknown = ", ".join(
+            f"{record_range.first_record} to {record_range.last_record}" for record_range in report.unknown
+        )
         text += (
-            f"\nNot acknowledged, but perhaps durable: {what}s {unknown}. Before you append them again, check the "
+            f"\nNot acknowledged, but perhaps durable: {unit}s {unknown}. Before you append them again, check the "
             "newest records: "
         )
-        which = "" if volume == placement.DEFAULT_VOLUME else f" --volume {volume}"
-        if done.last_lsn:
-            text += f"sixfold volume read --from {done.last_lsn + 1}{which}"
+        volume_option = "" if volume == placement.DEFAULT_VOLUME else f" --volume {volume}"
+        if report.last_lsn:
+            text += f"sixfold volume read --from {report.last_lsn + 1}{volume_option}"
         else:
-            text += f"sixfold volume status{which} shows the last LSN"
+            text += f"sixfold volume status{volume_option} shows the last LSN"
     return errors.PartlyAppendedError(
-        f"{text}\nTo continue after {what} {done.skip}, run the same command with --skip {done.skip}"
+        f"{text}\nTo continue after {unit} {report.skip}, run the same command with --skip {report.skip}"
     )
 
 
@@ -248,19 +259,19 @@ def follow(
 
 async def _follow(ctx: typer.Context, volume: str, start: int | None, count: int | None, *, as_json: bool) -> None:
     enough = asyncio.Event()
-    left = count
+    remaining = count
 
     def show(point: ConsistencyPoint) -> None:
-        nonlocal left
+        nonlocal remaining
         for lsn, record in enumerate(point.records, point.first_lsn):
-            if left == 0:
+            if remaining == 0:
                 break
-            left = None if left is None else left - 1
+            remaining = None if remaining is None else remaining - 1
             if as_json:
-                output.line({"lsn": lsn, "data": record})
+                output.print_json({"lsn": lsn, "data": record})
             else:
-                output.console.out(status.line(lsn, record), highlight=False)
-        if left == 0:
+                output.console.out(status.format_line(lsn, record), highlight=False)
+        if remaining == 0:
             enough.set()
 
     async with base.process(ctx) as process:
@@ -273,18 +284,18 @@ async def _follow(ctx: typer.Context, volume: str, start: int | None, count: int
             start_lsn=None if start is None else start - 1,
         )
         async with replica:
-            if not replica.answering:
+            if not replica.responding_nodes:
                 output.errors.print(
-                    "none of the six copies responds, so nothing is shown until they do; start them: "
-                    f"{placement.starting(volume)} (or the system: sixfold up)"
+                    "none of the six nodes responds, so nothing is shown until they do; start them: "
+                    f"{placement.start_command(volume)} (or the system: sixfold up)"
                 )
             with Wait("waiting for new records; stop with Ctrl-C", is_endless=True):
-                await _until(replica, enough)
+                await _wait_for_stop(replica, enough)
 
 
-async def _until(replica: VolumeReplica, stopping: asyncio.Event) -> None:
+async def _wait_for_stop(replica: VolumeReplica, stopping: asyncio.Event) -> None:
     """Waits until `stopping` is set. If `replica` fails first, raises its error."""
-    ended, stopped = asyncio.create_task(replica.ended()), asyncio.create_task(stopping.wait())
+    ended, stopped = asyncio.create_task(replica.wait_closed()), asyncio.create_task(stopping.wait())
     try:
         await asyncio.wait([ended, stopped], return_when=asyncio.FIRST_COMPLETED)
         if ended.done():

@@ -25,11 +25,11 @@ from sixfold_functions.volume.node_client import NodeClient
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.snapshot_client import Backup
 
-ANSWER_S = 2.0
+REPLY_TIMEOUT_S = 2.0
 """A storage node that does not reply within this time counts as stopped."""
 
 
-class Made(msgspec.Struct, frozen=True, kw_only=True):
+class CreatedVolume(msgspec.Struct, frozen=True, kw_only=True):
     """A volume that was created by `restore` or `clone`."""
 
     volume: str
@@ -41,8 +41,8 @@ class Made(msgspec.Struct, frozen=True, kw_only=True):
     """First LSN of its log. A snapshot stands for the records before."""
     last_lsn: int
     shared: bool
-    folders: list[str]
-    """Folders of the nodes' logs that were created here; empty if each node creates its own."""
+    directories: list[str]
+    """Directories of the nodes' logs that were created here; empty if each node creates its own."""
     seconds: float
 
 
@@ -73,27 +73,27 @@ def restore(
     Example:  sixfold volume restore yesterday --to 2026-11-25T12:00:03Z
     """
     if new != volume:
-        _new(ctx, new, to, lsn, source, volume, shared=False, as_json=as_json)
+        _run_create(ctx, new, to, lsn, source, volume, shared=False, as_json=as_json)
         return
-    back = base_module.run(_bring_back(ctx, volume, to, lsn, backups.url(ctx, source)))
+    restored = base_module.run(_restore_in_place(ctx, volume, to, lsn, backups.resolve_url(ctx, source)))
     run = "sixfold up" if volume == placement.DEFAULT_VOLUME else f"sixfold volume serve {volume}"
-    state = "comes back at its next start, when KMS runs," if back.last_lsn is None else "is back"
-    said = f"volume {volume} {state} as of {clock.text(back.at_ms)}. Run it with: {run}"
-    output.show(back, as_json=as_json, render=lambda: said)
+    state = "comes back at its next start, when KMS runs," if restored.last_lsn is None else "is back"
+    message = f"volume {volume} {state} as of {clock.format_ms(restored.at_ms)}. Run it with: {run}"
+    output.show(restored, as_json=as_json, render=lambda: message)
 
 
-async def _bring_back(
+async def _restore_in_place(
     ctx: typer.Context, volume: str, to: str | None, lsn: int | None, url: str
 ) -> system.RestoredVolume:
     topics.check_name(volume)
     if lsn is not None:
         raise errors.UsageError("a volume comes back under its own name only to a time; use --to, or another name")
-    at_ms = clock.ms(to) if to is not None else None
-    kept = archive.Archive(object_store.open_store(url), volume)
+    at_ms = clock.parse_ms(to) if to is not None else None
+    backup = archive.Archive(object_store.open_store(url), volume)
     async with base_module.process(ctx) as process:
         with Wait(f"restoring volume {volume}") as wait:
             return await system.restore_volume(
-                process, kept, at_ms, progress=lambda _, done, last: wait.count(done, last, "records")
+                process, backup, at_ms, progress=lambda _, done, last: wait.count(done, last, "records")
             )
 
 
@@ -104,9 +104,9 @@ def delete(
     force: Annotated[bool, typer.Option("--force", help="Delete it although no backup has its records.")] = False,
     as_json: output.JsonOption = False,
 ) -> None:
-    """Delete the topics of a stopped volume, and its copies in this data directory. Its backup stays.
+    """Delete the topics of a stopped volume, and its nodes in this data directory. Its backup stays.
 
-    Copies on other machines keep their folders; delete those before they start again.
+    Nodes on other machines keep their directories; delete those before they start again.
 
     Example:  sixfold volume delete yesterday --force
     """
@@ -114,8 +114,8 @@ def delete(
         output.fail(errors.UsageError("nothing was deleted"))
     base_module.run(_delete(ctx, volume, force=force))
     hint = "" if force else f" To bring it back from its backup: sixfold volume restore {volume} --volume {volume}"
-    said = f"volume {volume} is deleted.{hint}"
-    output.show({"deleted": volume}, as_json=as_json, render=lambda: said)
+    message = f"volume {volume} is deleted.{hint}"
+    output.show({"deleted": volume}, as_json=as_json, render=lambda: message)
 
 
 async def _delete(ctx: typer.Context, volume: str, *, force: bool) -> None:
@@ -123,20 +123,22 @@ async def _delete(ctx: typer.Context, volume: str, *, force: bool) -> None:
     async with base_module.process(ctx) as process:
         bus, data_dir = process.require_bus(), process.data_dir
         existing = await bus.topics()
-        if not any(spec.name in existing for spec in specs) and not disk.folder_of(data_dir, volume, "").exists():
+        if not any(spec.name in existing for spec in specs) and not disk.node_directory(data_dir, volume, "").exists():
             raise errors.UsageError(f"there is no volume {volume}; check its name, --data-dir and --bus")
-        if placement.belongs_to_system(volume) and system_file.running(data_dir):
+        if placement.belongs_to_system(volume) and system_file.read_if_running(data_dir):
             raise errors.UsageError(f"the running system uses volume {volume}; stop it first: sixfold down")
         await bus.create_topics(specs)  # an interrupted run has left only some
-        async with NodeClient(bus, registry=process.registry, clock=process.clock, volume=volume) as nodes:
-            nodes.use((await discovery.load(bus, process.registry, volume))[0].membership)
-            if running := await nodes.ask_all(timeout_s=ANSWER_S):
-                raise errors.UsageError(f"copies {', '.join(running)} of volume {volume} are running; stop them first")
+        async with NodeClient(bus, registry=process.registry, clock=process.clock, volume=volume) as node_client:
+            node_client.set_membership((await discovery.load(bus, process.registry, volume))[0].membership)
+            if running := await node_client.request_all(timeout_s=REPLY_TIMEOUT_S):
+                raise errors.UsageError(f"nodes {', '.join(running)} of volume {volume} are running; stop them first")
         if not force:
-            kept = archive.Archive(object_store.open_store(backups.url(ctx, None)), volume)
-            await asyncio.to_thread(kept.refresh)
-            if not kept.chain.last_lsn:
-                raise errors.UsageError(f"{kept.url} has no records of volume {volume}; to lose them all, add --force")
+            backup = archive.Archive(object_store.open_store(backups.resolve_url(ctx, None)), volume)
+            await asyncio.to_thread(backup.refresh)
+            if not backup.chain.last_lsn:
+                raise errors.UsageError(
+                    f"{backup.url} has no records of volume {volume}; to lose them all, add --force"
+                )
         await client.delete_volume(bus, data_dir, volume)
 
 
@@ -158,10 +160,10 @@ def clone(
 
     Example:  sixfold volume clone experiment
     """
-    _new(ctx, new, to, lsn, source, volume, shared=True, as_json=as_json)
+    _run_create(ctx, new, to, lsn, source, volume, shared=True, as_json=as_json)
 
 
-def _new(
+def _run_create(
     ctx: typer.Context,
     new: str,
     to: str | None,
@@ -173,7 +175,7 @@ def _new(
     as_json: bool,
 ) -> None:
     try:
-        at_ms = clock.ms(to) if to is not None else None
+        at_ms = clock.parse_ms(to) if to is not None else None
         topics.check_name(new)
         if to is not None and lsn is not None:
             raise errors.UsageError("use either --to or --to-lsn")
@@ -181,20 +183,22 @@ def _new(
             raise errors.UsageError(f"{new} is the source volume; choose another name for the new one")
     except errors.UsageError as error:
         output.fail(error)
-    made = base_module.run(_make_whole(ctx, new, at_ms, lsn, backups.url(ctx, source), volume, shared=shared))
-    output.show(made, as_json=as_json, render=lambda: _said(made))
+    created = base_module.run(
+        _create_with_hint(ctx, new, at_ms, lsn, backups.resolve_url(ctx, source), volume, shared=shared)
+    )
+    output.show(created, as_json=as_json, render=lambda: _format_created(created))
 
 
-def _said(made: Made) -> str:
-    where = "" if made.folders else " Each copy creates its log when it starts."
-    first = "LSN 1" if made.first_lsn == 1 else f"a snapshot and LSN {made.first_lsn:,}"
+def _format_created(created: CreatedVolume) -> str:
+    where = "" if created.directories else " Each node creates its log when it starts."
+    first = "LSN 1" if created.first_lsn == 1 else f"a snapshot and LSN {created.first_lsn:,}"
     return (
-        f"volume {made.volume} begins with {made.source} as of {made.at}, {first} to {made.last_lsn:,}, in "
-        f"{made.seconds:.1f} s.{where} Run it with: sixfold volume serve {made.volume}"
+        f"volume {created.volume} begins with {created.source} as of {created.at}, {first} to {created.last_lsn:,}, in "
+        f"{created.seconds:.1f} s.{where} Run it with: sixfold volume serve {created.volume}"
     )
 
 
-async def _make_whole(
+async def _create_with_hint(
     ctx: typer.Context,
     new: str,
     at_ms: int | None,
@@ -203,15 +207,15 @@ async def _make_whole(
     volume: str,
     *,
     shared: bool,
-) -> Made:
+) -> CreatedVolume:
     try:
-        return await _make(ctx, new, at_ms, lsn, url, volume, shared=shared)
+        return await _create(ctx, new, at_ms, lsn, url, volume, shared=shared)
     except object_format.ObjectDamagedError as error:
-        which = f"--volume {volume} --from {url}"
-        raise RestoreError(f"{error}. For the restorable times, see: sixfold volume verify {which}") from error
+        options = f"--volume {volume} --from {url}"
+        raise RestoreError(f"{error}. For the restorable times, see: sixfold volume verify {options}") from error
 
 
-async def _make(
+async def _create(
     ctx: typer.Context,
     new: str,
     at_ms: int | None,
@@ -220,30 +224,30 @@ async def _make(
     volume: str,
     *,
     shared: bool,
-) -> Made:
+) -> CreatedVolume:
     async with base_module.process(ctx) as process:
         started = process.clock.monotonic()
         backup = Backup(process, volume, url)
         if shared and at_ms is None:
             await backup.update()
         with Wait(f"restoring volume {new}") as wait:
-            made = await backup.restore(
+            restored = await backup.restore(
                 new,
                 at_ms,
                 shared=shared,
                 lsn=lsn,
                 progress=lambda done, last_lsn: wait.count(done, last_lsn, "records"),
             )
-        return Made(
+        return CreatedVolume(
             volume=new,
             source=volume,
-            url=made.origin.url,
-            at=clock.text(made.origin.at_ms),
-            at_ms=made.origin.at_ms,
-            first_lsn=made.origin.first_lsn,
-            last_lsn=made.origin.last_lsn,
+            url=restored.origin.url,
+            at=clock.format_ms(restored.origin.at_ms),
+            at_ms=restored.origin.at_ms,
+            first_lsn=restored.origin.first_lsn,
+            last_lsn=restored.origin.last_lsn,
             shared=shared,
-            folders=[str(folder) for folder in made.folders],
+            directories=[str(directory) for directory in restored.directories],
             seconds=process.clock.monotonic() - started,
         )
 
@@ -257,53 +261,53 @@ def serve(ctx: typer.Context, new: backups.New, as_json: output.JsonOption = Fal
 
 
 async def _serve(ctx: typer.Context, volume: str, *, as_json: bool) -> None:
-    chosen = base_module.settings(ctx)
+    settings = base_module.settings(ctx)
     if volume == placement.DEFAULT_VOLUME:
         raise errors.UsageError("the default volume runs with the whole system: sixfold up")
     topics.specs(volume)
-    chosen.data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
+    settings.data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
     stopping = asyncio.Event()
-    for number in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(number, stopping.set)
+    for signal_number in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(signal_number, stopping.set)
     async with base_module.process(ctx) as process:
-        new = "" if await _has_begun(process.require_bus(), volume) else ", new and empty"
-        copies = (await discovery.load(process.require_bus(), process.registry, volume))[0].membership.members
-    async with LocalCluster(chosen.data_dir, bus_url=chosen.bus_url, volume=volume, copies=copies) as fleet:
-        await fleet.start_writer()
-        await fleet.start_backup()
+        new = "" if await _has_started(process.require_bus(), volume) else ", new and empty"
+        nodes = (await discovery.load(process.require_bus(), process.registry, volume))[0].membership.members
+    async with LocalCluster(settings.data_dir, bus_url=settings.bus_url, volume=volume, nodes=nodes) as cluster:
+        await cluster.start_writer()
+        await cluster.start_backup()
         output.show(
-            {"volume": volume, "processes": {name: each.pid for name, each in fleet.processes.items()}},
+            {"volume": volume, "processes": {name: child.pid for name, child in cluster.processes.items()}},
             as_json=as_json,
             render=lambda: (
                 f"volume {volume} is running{new}; use it with --volume {volume}, for example: sixfold volume "
                 f"read --volume {volume}"
             ),
         )
-        ended = await _first_end(fleet, stopping)
+        ended = await _wait_for_first_exit(cluster, stopping)
         if ended is not None:
             raise errors.SixfoldError(
                 f"volume {volume}: its process {ended} stopped unexpectedly; last output: "
-                f"{_last_line(fleet.log_of(ended))}"
+                f"{_last_line(cluster.read_log(ended))}"
             )
 
 
-async def _has_begun(bus: Bus, volume: str) -> bool:
+async def _has_started(bus: Bus, volume: str) -> bool:
     """Whether `volume` is not new: it was restored from a backup, or a writer has run on it before."""
     await bus.create_topics(topics.specs(volume))
     return (await bus.offsets(TopicPartition(placement.topics(volume).redo, 0))).end > 0
 
 
-async def _first_end(fleet: LocalCluster, stopping: asyncio.Event) -> str | None:
+async def _wait_for_first_exit(cluster: LocalCluster, stopping: asyncio.Event) -> str | None:
     """Waits until a process ends unexpectedly or `stopping` is set. Returns the name of the process, else None.
 
     A storage node that exits with code 0 was replaced or asked to stop. The volume continues without it.
     """
 
     async def end(name: str) -> None:
-        if await fleet.processes[name].wait() == 0 and name not in ("writer", "backup"):
+        if await cluster.processes[name].wait() == 0 and name not in ("writer", "backup"):
             await stopping.wait()
 
-    waiting = {asyncio.create_task(end(name)): name for name in fleet.processes}
+    waiting = {asyncio.create_task(end(name)): name for name in cluster.processes}
     stop = asyncio.create_task(stopping.wait())
     try:
         done, _ = await asyncio.wait([stop, *waiting], return_when=asyncio.FIRST_COMPLETED)

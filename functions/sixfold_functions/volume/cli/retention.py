@@ -44,7 +44,7 @@ def retain(
     ] = None,
     size: Annotated[
         str | None,
-        typer.Option("--size", help="Maximum size of a copy's log: 10GiB.", metavar="SIZE"),
+        typer.Option("--size", help="Maximum size of a node's log: 10GiB.", metavar="SIZE"),
     ] = None,
     forever: Annotated[bool, typer.Option("--forever", help="Keep all records (the default).")] = False,
     volume: Annotated[str, typer.Option("--volume", help="Name of the volume.")] = placement.DEFAULT_VOLUME,
@@ -58,14 +58,14 @@ def retain(
     Example:  sixfold volume retain --age 7d --size 10GiB
     """
     try:
-        given = parsed(age, size, forever=forever)
+        limits = parse_options(age, size, forever=forever)
     except errors.UsageError as error:
         output.fail(error)
-    rule = base_module.run(_retain(ctx, volume, given))
-    output.show(rule, as_json=as_json, render=lambda: said(rule))
+    rule = base_module.run(_retain(ctx, volume, limits))
+    output.show(rule, as_json=as_json, render=lambda: format_rule(rule))
 
 
-def parsed(age: str | None, size: str | None, *, forever: bool) -> tuple[int, int] | None:
+def parse_options(age: str | None, size: str | None, *, forever: bool) -> tuple[int, int] | None:
     """Parses the command-line options for a volume's retention. Returns the age in milliseconds and the size in bytes.
 
     Returns None if no option is given. Raises UsageError.
@@ -76,43 +76,45 @@ def parsed(age: str | None, size: str | None, *, forever: bool) -> tuple[int, in
         return 0, 0
     if age is None and size is None:
         return None
-    age_ms = _amount(age, _AGE, _AGE_MS, "--age", "minutes, hours or days, for example 90m, 12h or 7d")
-    return age_ms, _amount(size, _SIZE, _SIZE_BYTES, "--size", "bytes, for example 512MiB, 10GiB or 1TiB")
+    age_ms = _parse_amount(age, _AGE, _AGE_MS, "--age", "minutes, hours or days, for example 90m, 12h or 7d")
+    return age_ms, _parse_amount(size, _SIZE, _SIZE_BYTES, "--size", "bytes, for example 512MiB, 10GiB or 1TiB")
 
 
-def _amount(text: str | None, pattern: re.Pattern[str], units: dict[str, int], option: str, expected: str) -> int:
+def _parse_amount(text: str | None, pattern: re.Pattern[str], units: dict[str, int], option: str, expected: str) -> int:
     if text is None:
         return 0
-    found = pattern.fullmatch(text)
-    if found is None or not int(found.group(1)):
+    match = pattern.fullmatch(text)
+    if match is None or not int(match.group(1)):
         raise errors.UsageError(f"{option} {text}: expected {expected}")
-    return int(found.group(1)) * units[found.group(2)]
+    return int(match.group(1)) * units[match.group(2)]
 
 
-async def _retain(ctx: typer.Context, volume: str, given: tuple[int, int] | None) -> Rule:
+async def _retain(ctx: typer.Context, volume: str, limits: tuple[int, int] | None) -> Rule:
     async with base_module.process(ctx) as process:
         bus, registry = process.require_bus(), process.registry
-        if given is not None:
-            await set_rule(bus, volume, *given, clock=process.clock)
-            return Rule(volume=volume, age_ms=given[0], bytes=given[1])
+        if limits is not None:
+            await set_rule(bus, volume, *limits, clock=process.clock)
+            return Rule(volume=volume, age_ms=limits[0], bytes=limits[1])
         await bus.create_topics(topics.specs(volume))
-        found = await retention.rule_of(bus, registry, volume)
-    return Rule(volume=volume, age_ms=found.age_ms if found else 0, bytes=found.bytes if found else 0)
+        stored_rule = await retention.read_rule(bus, registry, volume)
+    return Rule(
+        volume=volume, age_ms=stored_rule.age_ms if stored_rule else 0, bytes=stored_rule.bytes if stored_rule else 0
+    )
 
 
 async def set_rule(bus: Bus, volume: str, age_ms: int, bytes_max: int, *, clock: clocks.Clock) -> None:
     """Sets a volume's retention: the maximum age and total size of its records. 0 means no limit. Raises UsageError."""
     await bus.create_topics(topics.specs(volume))
     event = VolumeRetentionSet(volume=volume, age_ms=age_ms, bytes=bytes_max)
-    record = publisher.record_of(
+    record = publisher.create_record(
         event, source="/volumes/retain", clock=clock, partition=0, topic=placement.topics(volume).retention
     )
     await bus.publish([record])
 
 
-def said(rule: Rule) -> str:
+def format_rule(rule: Rule) -> str:
     """Formats a retention rule for users."""
-    age, size = f"the last {rule.age_ms / 3_600_000:g} h", f"the newest {rule.bytes / (1 << 30):g} GiB of a copy's log"
+    age, size = f"the last {rule.age_ms / 3_600_000:g} h", f"the newest {rule.bytes / (1 << 30):g} GiB of a node's log"
     limits = [text for text, limit in ((age, rule.age_ms), (size, rule.bytes)) if limit]
     if not limits:
         return f"volume {rule.volume} keeps all its records"
@@ -120,13 +122,12 @@ def said(rule: Rule) -> str:
 
 
 # `sixfold volume trim`: deletes the oldest records of a volume.
-#
 # The request is stored on the topic `volume.retention`, which is compacted, so each new writer knows it. Every batch
 # contains it, and the nodes delete the records once no reader and no backup needs them.
 
 
 class NotTrimmedError(VolumeError):
-    """A request to delete old records was refused, so nothing was deleted. The message says why."""
+    """A request to delete old records was rejected, so nothing was deleted. The message says why."""
 
 
 class Trimmed(msgspec.Struct, frozen=True, kw_only=True):
@@ -147,16 +148,16 @@ def trim(
 ) -> None:
     """Delete the oldest records of a volume permanently.
 
-    The copies delete them in segments of 64 MiB each, once no reader and no backup needs them.
+    The nodes delete them in segments of 64 MiB each, once no reader and no backup needs them.
 
     Example:  sixfold volume trim --before 2026-11-01T00:00:00Z
     """
-    done = base_module.run(_trim(ctx, volume, before))
+    trimmed = base_module.run(_trim(ctx, volume, before))
     output.show(
-        done,
+        trimmed,
         as_json=as_json,
         render=lambda: (
-            f"records from LSN {done.first_lsn} on are kept, {done.records} older ones will be deleted; to "
+            f"records from LSN {trimmed.first_lsn} on are kept, {trimmed.records} older ones will be deleted; to "
             "see the progress: sixfold volume status"
         ),
     )
@@ -164,35 +165,37 @@ def trim(
 
 async def _trim(ctx: typer.Context, volume: str, before: str) -> Trimmed:
     async with base_module.process(ctx) as process:
-        return await give_up(process.require_bus(), volume, before, registry=process.registry, clock=process.clock)
+        return await trim_log(process.require_bus(), volume, before, registry=process.registry, clock=process.clock)
 
 
-async def give_up(bus: Bus, volume: str, before: str, *, registry: TypeRegistry, clock: clocks.Clock) -> Trimmed:
+async def trim_log(bus: Bus, volume: str, before: str, *, registry: TypeRegistry, clock: clocks.Clock) -> Trimmed:
     """Allows the volume to delete its old records. `before` is the LSN or the time of the first record to keep.
 
     Raises UsageError, NotTrimmedError or NodeUnavailableError.
     """
     await bus.create_topics(topics.specs(volume))
-    reader = NodeClient(bus, registry=registry, clock=clock, volume=volume)
-    async with reader:
-        reader.use((await discovery.load(bus, registry, volume))[0].membership)
-        answers = (await reader.ask_all()).values()
-        if not answers:
-            raise NodeUnavailableError(f"volume {volume}: no copy responds; start them: {placement.starting(volume)}")
-        longest = max(answers, key=lambda answer: (answer.status.commit_lsn, -answer.compacted_lsn))
-        commit_lsn, compacted_lsn = longest.status.commit_lsn, min(answer.compacted_lsn for answer in answers)
+    client = NodeClient(bus, registry=registry, clock=clock, volume=volume)
+    async with client:
+        client.set_membership((await discovery.load(bus, registry, volume))[0].membership)
+        replies = (await client.request_all()).values()
+        if not replies:
+            raise NodeUnavailableError(
+                f"volume {volume}: no node responds; start them: {placement.start_command(volume)}"
+            )
+        longest = max(replies, key=lambda reply: (reply.status.commit_lsn, -reply.compacted_lsn))
+        commit_lsn, compacted_lsn = longest.status.commit_lsn, min(reply.compacted_lsn for reply in replies)
         if before.isdecimal():
             first_lsn = int(before)
         else:
-            first_lsn = await retention.first_since(reader, registry, longest, clocks.ms(before))
-    _check(volume, first_lsn, compacted_lsn + 1, commit_lsn)
+            first_lsn = await retention.find_first_lsn_since(client, registry, longest, clocks.parse_ms(before))
+    _check_trim_lsn(volume, first_lsn, compacted_lsn + 1, commit_lsn)
     await retention.trim(bus, volume, first_lsn - 1, clock=clock)
     return Trimmed(volume=volume, first_lsn=first_lsn, records=max(first_lsn - 1 - compacted_lsn, 0))
 
 
-def _check(volume: str, first_lsn: int, kept_lsn: int, durable_lsn: int) -> None:
+def _check_trim_lsn(volume: str, first_lsn: int, oldest_lsn: int, durable_lsn: int) -> None:
     if not 1 <= first_lsn <= durable_lsn + 1:
         raise NotTrimmedError(
-            f"volume {volume}: expected an LSN from {kept_lsn} to {durable_lsn + 1}, the end of the durable "
+            f"volume {volume}: expected an LSN from {oldest_lsn} to {durable_lsn + 1}, the end of the durable "
             f"records, found {first_lsn}; nothing was deleted"
         )

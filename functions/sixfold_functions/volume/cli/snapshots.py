@@ -54,9 +54,9 @@ def put(
 
     async def chunks() -> AsyncIterator[bytes]:
         try:
-            with await asyncio.to_thread(file.open, "rb") as opened, Wait(f"storing {file}") as wait:
-                stored_bytes, size_bytes = 0, os.fstat(opened.fileno()).st_size
-                while chunk := await asyncio.to_thread(opened.read, PART_BYTES):
+            with await asyncio.to_thread(file.open, "rb") as stream, Wait(f"storing {file}") as wait:
+                stored_bytes, size_bytes = 0, os.fstat(stream.fileno()).st_size
+                while chunk := await asyncio.to_thread(stream.read, PART_BYTES):
                     yield chunk
                     stored_bytes += len(chunk)
                     wait.count(stored_bytes, size_bytes, "bytes")
@@ -67,8 +67,10 @@ def put(
         async with _opened(ctx, volume, source) as snapshots:
             return await snapshots.save(lsn, chunks(), label=label)
 
-    made = base.run(work())
-    output.show(made, as_json=as_json, render=lambda: f"stored the snapshot at LSN {lsn}, {made.size_bytes:,} bytes")
+    snapshot = base.run(work())
+    output.show(
+        snapshot, as_json=as_json, render=lambda: f"stored the snapshot at LSN {lsn}, {snapshot.size_bytes:,} bytes"
+    )
 
 
 @app.command("list")
@@ -87,11 +89,16 @@ def list_all(
         async with _opened(ctx, volume, source) as snapshots:
             return await snapshots.all()
 
-    found = base.run(work())
+    stored = base.run(work())
     table = Table("LSN", Column("state of", no_wrap=True), "MB", "label")
-    for each in found:
-        table.add_row(str(each.lsn), clock.text(each.committed_ms), f"{each.size_bytes / 1e6:,.1f}", escape(each.label))
-    output.show(found, as_json=as_json, render=lambda: table if found else f"volume {volume} has no snapshots")
+    for snapshot in stored:
+        table.add_row(
+            str(snapshot.lsn),
+            clock.format_ms(snapshot.committed_ms),
+            f"{snapshot.size_bytes / 1e6:,.1f}",
+            escape(snapshot.label),
+        )
+    output.show(stored, as_json=as_json, render=lambda: table if stored else f"volume {volume} has no snapshots")
 
 
 @app.command()
@@ -110,18 +117,18 @@ def get(
 
     async def work() -> Snapshot:
         async with _opened(ctx, volume, source) as snapshots:
-            found = await snapshots.get(lsn)
-            with os.fdopen(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as opened:
+            snapshot = await snapshots.get(lsn)
+            with os.fdopen(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as stream:
                 with Wait("reading the snapshot") as wait:
-                    async for part in snapshots.read(found):
-                        await asyncio.to_thread(opened.write, part)
-                        wait.count(opened.tell(), found.size_bytes, "bytes")
-                opened.flush()
-                platform.sync_file(opened.fileno())
+                    async for part in snapshots.read(snapshot):
+                        await asyncio.to_thread(stream.write, part)
+                        wait.count(stream.tell(), snapshot.size_bytes, "bytes")
+                stream.flush()
+                platform.sync_file(stream.fileno())
             partial.rename(file)
-            return found
+            return snapshot
 
-    async def written() -> Snapshot:
+    async def download() -> Snapshot:
         try:
             return await work()
         except OSError as error:
@@ -133,8 +140,10 @@ def get(
     if os.path.lexists(file):
         output.fail(errors.UsageError(f"{file} already exists; name a new file"))
     partial = file.with_name(f".{file.name}.{os.getpid()}")
-    found = base.run(written())
-    output.show(found, as_json=as_json, render=lambda: f"wrote the snapshot at LSN {lsn}, {found.size_bytes:,} bytes")
+    snapshot = base.run(download())
+    output.show(
+        snapshot, as_json=as_json, render=lambda: f"wrote the snapshot at LSN {lsn}, {snapshot.size_bytes:,} bytes"
+    )
 
 
 @app.command()

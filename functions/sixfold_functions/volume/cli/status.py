@@ -1,4 +1,4 @@
-"""Output of `sixfold volume status` and `read`: copies in their zones, durable LSN, records."""
+"""Output of `sixfold volume status` and `read`: nodes in their zones, durable LSN, records."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from rich.table import Table
 from rich.text import Text
 
 from sixfold.cli import output
-from sixfold.cli.functions import seconds
+from sixfold.cli.functions import format_duration
 from sixfold_functions.volume.client import ReadResult
 from sixfold_functions.volume.protocol import placement, quorum
-from sixfold_functions.volume.status import BackupState, CopyState, ReplicaState, VolumeState
+from sixfold_functions.volume.status import BackupState, NodeState, ReplicaState, VolumeState
 
 BAR_ROWS = 6
 ZONE_COLUMNS = 26
@@ -38,40 +38,45 @@ _COLOURS = {
 }
 
 
-def volume(state: VolumeState) -> RenderableType:
-    """Draws a volume: a bar for each copy with its LSN and lag. `━` marks the durable LSN."""
-    highest = max([state.durable_lsn, 1, *(copy.complete_lsn for copy in state.copies)])
+def render_volume(state: VolumeState) -> RenderableType:
+    """Draws a volume: a bar for each node with its LSN and lag. `━` marks the durable LSN."""
+    highest = max([state.durable_lsn, 1, *(node.complete_lsn for node in state.nodes)])
     zones = Table.grid(padding=(0, 1))
-    zones.add_row(*(_zone(zone, state, highest) for zone in placement.ZONES))
+    zones.add_row(*(_render_zone(zone, state, highest) for zone in placement.ZONES))
     line = Text.assemble(
-        ("━━ ", "bold cyan"), f"durable to LSN {state.durable_lsn}", f", epoch {state.epoch}: ", _verdict(state)
+        ("━━ ", "bold cyan"), f"durable to LSN {state.durable_lsn}", f", epoch {state.epoch}: ", _render_health(state)
     )
-    replicas = [_replica(replica) for replica in state.replicas]
-    backups = [_backup(backup) for backup in state.backups] or _lacks_backup(state)
-    lines = [line, *_room(state), *_kept(state), *_change(state), *replicas, *backups]
+    replicas = [_render_replica(replica) for replica in state.replicas]
+    backups = [_render_backup(backup) for backup in state.backups] or _render_missing_backup(state)
+    lines = [
+        line,
+        *_render_disk_warning(state),
+        *_render_retained(state),
+        *_render_replacement(state),
+        *replicas,
+        *backups,
+    ]
     return Group(Text(f"volume {state.volume}", style="bold"), zones, *lines)
 
 
-def _verdict(state: VolumeState) -> Text:
-    full = [copy.copy for copy in state.copies if copy.state == "full"]
+def _render_health(state: VolumeState) -> Text:
+    full = [node.node for node in state.nodes if node.state == "full"]
     if not state.writable and full:
-        text = (
-            f"no writes: the disks of {', '.join(full)} are full, and a write needs {quorum.FOUR_OF_SIX.write} copies"
-        )
+        text = f"no writes: the disks of {', '.join(full)} are full, and a write needs {quorum.FOUR_OF_SIX.write} nodes"
         return Text(text, style="red")
     if not state.writable:
         return Text(
-            f"no writes: {state.answering} of {len(state.copies)} copies respond{_joining(state)}, a write "
-            f"needs {quorum.FOUR_OF_SIX.write}; {placement.starting(state.volume)}",
+            f"no writes: {state.responding_nodes} of {len(state.nodes)} nodes respond{_format_joining(state)}, a write "
+            f"needs {quorum.FOUR_OF_SIX.write}; {placement.start_command(state.volume)}",
             style="red",
         )
-    if state.lacks_writer:
+    if state.has_no_writer:
         return Text(
-            f"no writes: the last batch of a writer came {seconds(state.writer_silent_s)} ago; check that one "
+            f"no writes: the last batch of a writer came {format_duration(state.writer_silent_s)} ago; check that one "
             "is running (volume.writer in sixfold status). Reads still work",
             style="red",
         )
-    down = [copy.copy for copy in state.copies if copy.state == "down"]
+    down = [node.node for node in state.nodes if node.state == "down"]
     return Text.assemble(
         ("writes and reads", "green"),
         (
@@ -81,10 +86,10 @@ def _verdict(state: VolumeState) -> Text:
     )
 
 
-def _room(state: VolumeState) -> list[Text]:
+def _render_disk_warning(state: VolumeState) -> list[Text]:
     """Returns a warning line if the disk of a storage node is nearly full; otherwise an empty list."""
-    known = {copy.copy: copy.free_bytes for copy in state.copies if copy.free_bytes is not None}
-    low = {copy: free for copy, free in known.items() if free < FREE_BYTES_LOW}
+    free_bytes = {node.node: node.free_bytes for node in state.nodes if node.free_bytes is not None}
+    low = {node: free for node, free in free_bytes.items() if free < FREE_BYTES_LOW}
     if not low:
         return []
     text = (
@@ -94,57 +99,61 @@ def _room(state: VolumeState) -> list[Text]:
     return [Text.assemble(("▤  ", "bold red"), (text, "yellow"))]
 
 
-def _backup(backup: BackupState) -> Text:
+def _render_backup(backup: BackupState) -> Text:
     text = f"backup {backup.url}: has all records up to LSN {backup.last_lsn}, "
     if backup.silent_s <= BACKUP_SILENT_S:
-        return Text.assemble(("▣  ", "bold blue"), text, f"reported {seconds(backup.silent_s)} ago")
-    wrong = f"no report for {seconds(backup.silent_s)}; see its log (volume.backup in sixfold status)"
-    return Text.assemble(("▣  ", "bold blue"), text, (wrong, "red"))
+        return Text.assemble(("▣  ", "bold blue"), text, f"reported {format_duration(backup.silent_s)} ago")
+    warning = f"no report for {format_duration(backup.silent_s)}; see its log (volume.backup in sixfold status)"
+    return Text.assemble(("▣  ", "bold blue"), text, (warning, "red"))
 
 
-def _lacks_backup(state: VolumeState) -> list[Text]:
+def _render_missing_backup(state: VolumeState) -> list[Text]:
     if not state.durable_lsn:
         return []
     text = "no backup has reported any of these records; check that one is running (volume.backup in sixfold status)"
     return [Text.assemble(("▣  ", "bold blue"), (text, "yellow"))]
 
 
-def _kept(state: VolumeState) -> list[Text]:
+def _render_retained(state: VolumeState) -> list[Text]:
     """Returns a list with one status line, which shows the oldest LSN that the volume keeps and the size of its log.
 
     The list is empty if no records were deleted.
     """
-    sizes = [copy.log_bytes for copy in state.copies if copy.log_bytes is not None]
-    firsts = [copy.first_lsn for copy in state.copies if copy.first_lsn is not None]
+    sizes = [node.log_bytes for node in state.nodes if node.log_bytes is not None]
+    firsts = [node.first_lsn for node in state.nodes if node.first_lsn is not None]
     if max(firsts, default=1) == 1:
         return []
-    text = f"records are kept from LSN {min(firsts)} on, by all copies from {max(firsts)} on; a copy's log takes "
+    text = f"records are kept from LSN {min(firsts)} on, by all nodes from {max(firsts)} on; a node's log takes "
     return [Text.assemble(("▤  ", "bold blue"), text, f"{max(sizes) / 1_000_000:,.1f} MB at most")]
 
 
-def _change(state: VolumeState) -> list[Text]:
+def _render_replacement(state: VolumeState) -> list[Text]:
     """Describes a running replacement of a storage node, or a change of nodes that still waits for a write quorum."""
     if not state.replaced:
-        return [] if state.settled else [Text("⇄  a change of the copies waits for a write quorum", style="yellow")]
-    (new,) = (copy for copy in state.copies if copy.copy == state.replacement)
+        return (
+            []
+            if state.is_membership_committed
+            else [Text("⇄  a change of the nodes waits for a write quorum", style="yellow")]
+        )
+    (new,) = (node for node in state.nodes if node.node == state.replacement)
     percent = 100 * min(new.complete_lsn, state.durable_lsn) // max(state.durable_lsn, 1)
     text = (
         f"{state.replacement} is replacing {state.replaced}: it has {percent} % of the records; both sets of six "
-        "copies count"
+        "nodes count"
     )
     return [Text.assemble(("⇄  ", "bold yellow"), text)]
 
 
-def _replica(replica: ReplicaState) -> Text:
+def _render_replica(replica: ReplicaState) -> Text:
     lag = "lag not measured yet" if replica.lag_ms is None else f"lag {replica.lag_ms:.1f} ms"
     behind = f"{replica.lag} records behind" if replica.lag else "level"
     where = f" in zone {replica.zone}" if replica.zone else ""
-    text = f"replica {replica.replica}{where}: at LSN {replica.applied_lsn}, {behind}, {lag}, reads from {replica.copy}"
+    text = f"replica {replica.replica}{where}: at LSN {replica.applied_lsn}, {behind}, {lag}, reads from {replica.node}"
     return Text.assemble(("◇  ", "bold magenta"), text)
 
 
-def _joining(state: VolumeState) -> str:
-    names = [copy.copy for copy in state.copies if copy.state == "joining"]
+def _format_joining(state: VolumeState) -> str:
+    names = [node.node for node in state.nodes if node.state == "joining"]
     return (
         f" ({', '.join(names)} {'are new or ' if state.replaced else ''}lost their logs and do not count "
         "until they have caught up)"
@@ -153,60 +162,60 @@ def _joining(state: VolumeState) -> str:
     )
 
 
-def _zone(zone: str, state: VolumeState, highest: int) -> RenderableType:
-    copies = Table.grid(padding=(0, 1))
-    copies.add_row(*(_copy(copy, state.durable_lsn, highest) for copy in state.copies if copy.zone == zone))
+def _render_zone(zone: str, state: VolumeState, highest: int) -> RenderableType:
+    nodes = Table.grid(padding=(0, 1))
+    nodes.add_row(*(_render_node(node, state.durable_lsn, highest) for node in state.nodes if node.zone == zone))
     widths = (ZONE_COLUMNS, ZONE_COLUMNS) if not state.replaced else (NARROW_COLUMNS, WIDE_COLUMNS)
-    width = widths[len(copies.columns) > 2]
-    return Panel(copies, title=f"zone {zone}", border_style="dim", padding=0, width=width)
+    width = widths[len(nodes.columns) > 2]
+    return Panel(nodes, title=f"zone {zone}", border_style="dim", padding=0, width=width)
 
 
-def _copy(copy: CopyState, durable_lsn: int, highest: int) -> RenderableType:
-    colour = _COLOURS.get(copy.state, "white")
-    filled = 0 if not copy.complete_lsn else max(1, round(copy.complete_lsn / highest * BAR_ROWS))
+def _render_node(node: NodeState, durable_lsn: int, highest: int) -> RenderableType:
+    colour = _COLOURS.get(node.state, "white")
+    filled = 0 if not node.complete_lsn else max(1, round(node.complete_lsn / highest * BAR_ROWS))
     durable = 0 if not durable_lsn else max(1, round(durable_lsn / highest * BAR_ROWS))
-    rows: list[Text] = [Text(copy.copy, style="bold")]
+    rows: list[Text] = [Text(node.node, style="bold")]
     for row in range(BAR_ROWS, 0, -1):
         block = "████" if row <= filled else "░░░░"
         edge = Text("━━", style="bold cyan") if row == durable else Text("  ")
         rows.append(Text.assemble(edge, (block, colour if row <= filled else "dim"), edge))
-    rows.append(Text(copy.state, style=colour))
-    rows.append(Text(f"{copy.complete_lsn}"))
-    rows.append(Text(f"-{copy.lag}" if copy.lag else "", style="yellow"))
+    rows.append(Text(node.state, style=colour))
+    rows.append(Text(f"{node.complete_lsn}"))
+    rows.append(Text(f"-{node.lag}" if node.lag else "", style="yellow"))
     return Group(*rows)
 
 
-def records(found: ReadResult) -> RenderableType:
+def render_records(result: ReadResult) -> RenderableType:
     """Draws a table of records with their LSNs. A record that is not UTF-8 is shown as a Python bytes literal."""
-    if not found.payloads:
-        return Text(f"no durable records from LSN {found.first_lsn} on")
-    table = Table(title=f"from copy {found.copy}", title_justify="left", box=None)
+    if not result.payloads:
+        return Text(f"no durable records from LSN {result.first_lsn} on")
+    table = Table(title=f"from node {result.node}", title_justify="left", box=None)
     table.add_column("LSN", no_wrap=True)
     table.add_column("Record", overflow="fold")
-    for index, payload in enumerate(found.payloads):
-        table.add_row(str(found.first_lsn + index), Text(_text(payload)))
+    for index, payload in enumerate(result.payloads):
+        table.add_row(str(result.first_lsn + index), Text(_format_payload(payload)))
     return table
 
 
-def pages(found: ReadResult) -> Iterator[str]:
-    """Formats the records in `found` as plain text, one line each. Yields a few thousand lines at a time.
+def format_pages(result: ReadResult) -> Iterator[str]:
+    """Formats the records in `result` as plain text, one line each. Yields a few thousand lines at a time.
 
     It uses no table, because formatting a table of a million rows would take minutes.
     """
-    yield f"from copy {found.copy}"
-    for start in range(0, len(found.payloads), PAGE_ROWS):
-        page = found.payloads[start : start + PAGE_ROWS]
-        yield "\n".join(line(found.first_lsn + start + index, each) for index, each in enumerate(page))
+    yield f"from node {result.node}"
+    for start in range(0, len(result.payloads), PAGE_ROWS):
+        page = result.payloads[start : start + PAGE_ROWS]
+        yield "\n".join(format_line(result.first_lsn + start + index, payload) for index, payload in enumerate(page))
 
 
-def line(lsn: int, record: bytes) -> str:
+def format_line(lsn: int, record: bytes) -> str:
     """Formats a record with its LSN."""
-    return f"{lsn:>9}  {_text(record)}"
+    return f"{lsn:>9}  {_format_payload(record)}"
 
 
-def _text(payload: bytes) -> str:
+def _format_payload(payload: bytes) -> str:
     try:
         text = payload.decode()
     except UnicodeDecodeError:
         return repr(payload)
-    return text if text.isprintable() else output.plain(text)
+    return text if text.isprintable() else output.escape_control(text)

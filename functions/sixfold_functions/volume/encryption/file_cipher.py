@@ -32,10 +32,10 @@ SALT_BYTES = 16
 IV_BYTES = 12
 TAG_BYTES = 16
 _COUNTER = struct.Struct(">I")
-_BOUND = struct.Struct(">IQQ")
+_ASSOCIATED_DATA = struct.Struct(">IQQ")
 OVERHEAD_BYTES = SALT_BYTES + _COUNTER.size + TAG_BYTES
 """Bytes that encryption adds to a frame's entries or to a chunk."""
-COUNTS_MAX = 1 << 32
+MESSAGES_PER_SESSION_MAX = 1 << 32
 """Maximum number of messages per session key. After that, a new one is used."""
 SESSIONS_MAX = 64
 """Session keys kept in memory per open file: that of the writer and the last used ones for reading."""
@@ -56,10 +56,10 @@ class DataKey:
     @property
     def id(self) -> str:
         """Short id for messages and object names. It is a hash of the encrypted data key."""
-        return id_of(self.blob)
+        return compute_key_id(self.blob)
 
 
-def id_of(blob: bytes) -> str:
+def compute_key_id(blob: bytes) -> str:
     """Short id of the data key whose encrypted form is `blob`."""
     return hashlib.sha256(blob).hexdigest()[:12]
 
@@ -76,7 +76,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def data_key_id(self) -> str:
-        return id_of(self.data_key)
+        return compute_key_id(self.data_key)
 
 
 def seal_file_key(data_key: DataKey, name: str, entropy: Entropy) -> tuple[Envelope, FileCipher]:
@@ -85,7 +85,7 @@ def seal_file_key(data_key: DataKey, name: str, entropy: Entropy) -> tuple[Envel
     Returns the new key, encrypted with `data_key`, and a cipher that uses the new key.
     """
     file_key, iv = entropy(KEY_BYTES), entropy(IV_BYTES)
-    wrapped = AESGCM(data_key.plaintext).encrypt(iv, file_key, _of_file(data_key.kms_key, name))
+    wrapped = AESGCM(data_key.plaintext).encrypt(iv, file_key, _file_key_associated_data(data_key.kms_key, name))
     envelope = Envelope(kms_key=data_key.kms_key, data_key=data_key.blob, iv=iv, file_key=wrapped)
     return envelope, FileCipher(file_key, name, entropy)
 
@@ -96,13 +96,15 @@ def open_file_key(data_key: DataKey, envelope: Envelope, name: str, entropy: Ent
     Returns None if the header was changed, or belongs to another file or another data key.
     """
     try:
-        file_key = AESGCM(data_key.plaintext).decrypt(envelope.iv, envelope.file_key, _of_file(envelope.kms_key, name))
+        file_key = AESGCM(data_key.plaintext).decrypt(
+            envelope.iv, envelope.file_key, _file_key_associated_data(envelope.kms_key, name)
+        )
     except (InvalidTag, ValueError):
         return None
     return FileCipher(file_key, name, entropy)
 
 
-def _of_file(kms_key: str, name: str) -> bytes:
+def _file_key_associated_data(kms_key: str, name: str) -> bytes:
     return _FILE_KEY + len(kms_key.encode()).to_bytes(4, "big") + kms_key.encode() + name.encode()
 
 
@@ -119,19 +121,19 @@ class FileCipher:
         self._entropy = entropy
         self._sessions: dict[bytes, AESGCM] = {}
         self._salt = b""
-        self._count = COUNTS_MAX
+        self._count = MESSAGES_PER_SESSION_MAX
 
     def seal(self, purpose: bytes, position: int, number: int, size: int, plaintext: bytes) -> bytes:
         """Encrypts `plaintext` with AES-GCM. Returns salt (16 bytes), counter (4), ciphertext and tag (16), joined.
 
         The other arguments are authenticated but not stored. To decrypt, pass the same values to the method `open`.
         """
-        if self._count == COUNTS_MAX:
+        if self._count == MESSAGES_PER_SESSION_MAX:
             self._salt, self._count = self._entropy(SALT_BYTES), 0
         counter = _COUNTER.pack(self._count)
         self._count += 1
-        bound = self._bound(purpose, position, number, size)
-        return self._salt + counter + self._session(self._salt).encrypt(_nonce(counter), plaintext, bound)
+        associated_data = self._associated_data(purpose, position, number, size)
+        return self._salt + counter + self._session(self._salt).encrypt(_nonce(counter), plaintext, associated_data)
 
     def open(self, purpose: bytes, position: int, number: int, size: int, sealed: bytes) -> bytes | None:
         """Decrypts `sealed`, a part of the file that the method `seal` encrypted.
@@ -142,14 +144,14 @@ class FileCipher:
         if len(sealed) < OVERHEAD_BYTES:
             return None
         salt, counter = sealed[:SALT_BYTES], sealed[SALT_BYTES : SALT_BYTES + _COUNTER.size]
-        bound = self._bound(purpose, position, number, size)
+        associated_data = self._associated_data(purpose, position, number, size)
         try:
-            return self._session(salt).decrypt(_nonce(counter), sealed[SALT_BYTES + _COUNTER.size :], bound)
+            return self._session(salt).decrypt(_nonce(counter), sealed[SALT_BYTES + _COUNTER.size :], associated_data)
         except InvalidTag:
             return None
 
-    def _bound(self, purpose: bytes, position: int, number: int, size: int) -> bytes:
-        return purpose + _BOUND.pack(len(self._name), position, number) + size.to_bytes(8, "big") + self._name
+    def _associated_data(self, purpose: bytes, position: int, number: int, size: int) -> bytes:
+        return purpose + _ASSOCIATED_DATA.pack(len(self._name), position, number) + size.to_bytes(8, "big") + self._name
 
     def _session(self, salt: bytes) -> AESGCM:
         session = self._sessions.pop(salt, None)

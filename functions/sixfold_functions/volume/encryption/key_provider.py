@@ -22,10 +22,10 @@ from sixfold_functions.volume.encryption.settings import KeySettings
 T = TypeVar("T")
 
 
-def of_copy(process: Process, settings: KeySettings, volume: str, copy: str) -> KeyProvider:
-    """Creates the object that requests the data keys of the storage node `copy` from KMS."""
-    label = f"copy {copy} of volume {volume}"
-    return KeyProvider(process, settings, label=label, context={"volume": volume, "copy": copy})
+def create_for_node(process: Process, settings: KeySettings, volume: str, node: str) -> KeyProvider:
+    """Creates the object that requests the data keys of the storage node `node` from KMS."""
+    label = f"node {node} of volume {volume}"
+    return KeyProvider(process, settings, label=label, context={"volume": volume, "node": node})
 
 
 RETRY_S = 0.5
@@ -47,7 +47,9 @@ class KeyProvider:
         self._context = context
         self._log = structlog.get_logger().bind(**context)
 
-    async def keyring(self, envelopes: Sequence[Envelope], *, current: Envelope | None, reencrypt: bool) -> Keyring:
+    async def load_keyring(
+        self, envelopes: Sequence[Envelope], *, current: Envelope | None, reencrypt: bool
+    ) -> Keyring:
         """Returns a keyring with the data keys of the file headers `envelopes`, decrypted by KMS.
 
         New files use the data key of `current`. If `current` is None, they use a new data key if a KMS key is
@@ -56,15 +58,15 @@ class KeyProvider:
         keys: list[DataKey] = []
         for envelope in envelopes:
             blob, kms_key = envelope.data_key, envelope.kms_key
-            plaintext = await self.patiently(lambda: self.decrypt(blob))  # noqa: B023 (awaited at once)
+            plaintext = await self.with_retries(lambda: self.decrypt(blob))  # noqa: B023 (awaited at once)
             keys.append(DataKey(kms_key, blob, plaintext))
         if current is not None:
             newest = next(key for key in keys if key.blob == current.data_key)
             return Keyring(keys, current=newest, reencrypt=reencrypt)
         kms_key = self._settings.kms_key
-        return Keyring(keys, current=await self.patiently(lambda: self.generate(kms_key)) if kms_key else None)
+        return Keyring(keys, current=await self.with_retries(lambda: self.generate(kms_key)) if kms_key else None)
 
-    async def fresh(self, keyring: Keyring) -> DataKey:
+    async def generate_next(self, keyring: Keyring) -> DataKey:
         """Creates a new data key for a running node or backup.
 
         Raises KeyServiceUnavailableError or KeyAccessDeniedError.
@@ -82,22 +84,22 @@ class KeyProvider:
         # The clients of KMS and the gateway take nine megabytes, which an unencrypted node does not need.
         from sixfold_functions.volume.encryption import kms_session
 
-        async with kms_session.client(self._process, self._settings, self._label) as kms:
+        async with kms_session.open_client(self._process, self._settings, self._label) as kms:
             return await kms.decrypt(blob, self._context)
 
     async def generate(self, kms_key: str) -> DataKey:
         from sixfold_functions.volume.encryption import kms_session
 
-        async with kms_session.client(self._process, self._settings, self._label) as kms:
-            made = await kms.generate_data_key(kms_key, self._context)
-        key = DataKey(made.key_id, made.ciphertext_blob, made.plaintext)
-        self._log.info("data key created", action="volume.key.made", kms_key=key.kms_key, data_key=key.id)
+        async with kms_session.open_client(self._process, self._settings, self._label) as kms:
+            response = await kms.generate_data_key(kms_key, self._context)
+        key = DataKey(response.key_id, response.ciphertext_blob, response.plaintext)
+        self._log.info("data key created", action="volume.key.created", kms_key=key.kms_key, data_key=key.id)
         return key
 
-    async def patiently(self, ask: Callable[[], Awaitable[T]]) -> T:
+    async def with_retries(self, operation: Callable[[], Awaitable[T]]) -> T:
         for attempt in itertools.count():
             try:
-                return await ask()
+                return await operation()
             except KeyServiceUnavailableError as error:
                 wait_s = min(RETRY_S * 2.0 ** min(attempt, 10), RETRY_MAX_S)
                 self._log.warning(
@@ -113,11 +115,11 @@ class KeyProvider:
 
 async def unless_stopped(process: Process, work: Coroutine[Any, Any, T]) -> T | None:
     """Returns the result of `work`, or cancels it and returns None if the process is asked to stop first."""
-    working, stopping = asyncio.ensure_future(work), asyncio.ensure_future(process.stopping.wait())
+    work_task, stop_task = asyncio.ensure_future(work), asyncio.ensure_future(process.stopping.wait())
     try:
-        await asyncio.wait([working, stopping], return_when=asyncio.FIRST_COMPLETED)
-        return working.result() if working.done() else None
+        await asyncio.wait([work_task, stop_task], return_when=asyncio.FIRST_COMPLETED)
+        return work_task.result() if work_task.done() else None
     finally:
-        for task in (working, stopping):
+        for task in (work_task, stop_task):
             task.cancel()
-        await asyncio.gather(working, stopping, return_exceptions=True)
+        await asyncio.gather(work_task, stop_task, return_exceptions=True)

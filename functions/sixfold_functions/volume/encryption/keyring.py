@@ -24,7 +24,7 @@ class KeyMissingError(disk.LogError):
     """A file is encrypted under a data key that this process does not have."""
 
 
-class KeyWrongError(disk.LogDamagedError):
+class WrongKeyError(disk.LogDamagedError):
     """A file's key cannot be decrypted with its data key: the key header was changed or belongs to another file."""
 
 
@@ -60,7 +60,7 @@ class Keyring:
         self._keys[key.blob] = key
         self.current, self.reencrypt = key, reencrypt
 
-    def begin(self, name: str) -> tuple[Envelope, FileCipher] | None:
+    def create_file_key(self, name: str) -> tuple[Envelope, FileCipher] | None:
         """Creates a key for the new file `name`. Returns the key header to store in the file, and the cipher.
 
         Returns None if the keyring has no current data key, so that the file stays unencrypted.
@@ -70,17 +70,17 @@ class Keyring:
     def open(self, envelope: Envelope, name: str) -> FileCipher:
         """Returns the cipher for the existing file `name`. `envelope` holds the file's encrypted key.
 
-        Raises KeyMissingError or KeyWrongError.
+        Raises KeyMissingError or WrongKeyError.
         """
         key = self._keys.get(envelope.data_key)
         if key is None:
             raise KeyMissingError(
                 f"{name} is encrypted under data key {envelope.data_key_id} of {envelope.kms_key or 'KMS'}, "
-                "which this process does not have; start the copy when KMS is available, and check its log"
+                "which this process does not have; start the node when KMS is available, and check its log"
             )
         cipher = open_file_key(key, envelope, name, self._entropy)
         if cipher is None:
-            raise KeyWrongError(
+            raise WrongKeyError(
                 f"{name}: cannot decrypt its envelope with data key {key.id}; the envelope was changed or "
                 "copied from another file"
             )

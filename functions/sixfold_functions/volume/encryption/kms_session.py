@@ -21,17 +21,17 @@ from sixfold_functions.kms import client as kms
 from sixfold_functions.volume.encryption.keyring import KeyAccessDeniedError, KeyServiceUnavailableError
 from sixfold_functions.volume.encryption.settings import KeySettings
 
-ANSWER_S = 10.0
+RESPONSE_TIMEOUT_S = 10.0
 """Timeout of a request. KMS normally replies within milliseconds."""
 SESSION_S = 900
 """Duration of a session: the shortest possible one. Each client creates a new session."""
-_AWAY = ("KMSInternalException", "ThrottlingException", "InternalFailure", "ServiceUnavailable")
+_TRANSIENT_ERROR_CODES = ("KMSInternalException", "ThrottlingException", "InternalFailure", "ServiceUnavailable")
 """Error codes that do not depend on the request, so that a retry can help."""
 _UNUSABLE = "enable the key or cancel its deletion (EnableKey, CancelKeyDeletion, with any AWS KMS client)"
 _REMEDIES = {
     "DisabledException": _UNUSABLE,
     "KMSInvalidStateException": _UNUSABLE,
-    "InvalidCiphertextException": "the files in its folder are damaged or belong to another copy; check that this is the right folder",
+    "InvalidCiphertextException": "the files in its directory are damaged or belong to another node; check that this is the right directory",
 }
 _NO_KEY = (
     "create the key (sixfold kms create-key --alias alias/volume), or allow the role to use it "
@@ -40,50 +40,52 @@ _NO_KEY = (
 
 
 @contextlib.asynccontextmanager
-async def client(process: Process, settings: KeySettings, label: str) -> AsyncIterator[kms.KmsClient]:
+async def open_client(process: Process, settings: KeySettings, label: str) -> AsyncIterator[kms.KmsClient]:
     """Opens a KMS client for the duration of a `with` block. `label` names the caller in error messages.
 
     Errors of KMS, also those inside the block, are raised as KeyServiceUnavailableError or KeyAccessDeniedError.
     """
     try:
-        session = await _session(process, settings, label)
-        async with kms.KmsClient(process.require_bus(), session, clock=process.clock, timeout_s=ANSWER_S) as made:
-            yield made
-    except (kms.NoAnswerError, BusError, httpx.TransportError) as error:
-        raise _away(label, error) from error
+        session = await _create_session(process, settings, label)
+        async with kms.KmsClient(
+            process.require_bus(), session, clock=process.clock, timeout_s=RESPONSE_TIMEOUT_S
+        ) as kms_client:
+            yield kms_client
+    except (kms.ReplyTimeoutError, BusError, httpx.TransportError) as error:
+        raise _unavailable_error(label, error) from error
     except (kms.KmsError, StsError) as error:
-        if error.code in _AWAY or error.code.startswith("HTTP 5"):
-            raise _away(label, error) from error
+        if error.code in _TRANSIENT_ERROR_CODES or error.code.startswith("HTTP 5"):
+            raise _unavailable_error(label, error) from error
         remedy = _REMEDIES.get(error.code, _NO_KEY)
         raise KeyAccessDeniedError(f"{label}: KMS denied access to a data key ({error}); {remedy}") from error
     except errors.UsageError as error:
         raise KeyAccessDeniedError(f"{label}: cannot request a data key: {error}") from error
 
 
-def _away(label: str, error: Exception) -> KeyServiceUnavailableError:
+def _unavailable_error(label: str, error: Exception) -> KeyServiceUnavailableError:
     return KeyServiceUnavailableError(
         f"{label}: KMS does not respond ({str(error) or type(error).__name__}); check that its functions and the "
         "gateway are running (sixfold status) and that it is unsealed (sixfold kms status)"
     )
 
 
-async def _session(process: Process, settings: KeySettings, label: str) -> Credentials:
-    recorded = system_file.read(process.data_dir)
-    url = settings.gateway_url or (recorded.gateway_url if recorded is not None else "")
+async def _create_session(process: Process, settings: KeySettings, label: str) -> Credentials:
+    system = system_file.read(process.data_dir)
+    url = settings.gateway_url or (system.gateway_url if system is not None else "")
     if not url:
         raise KeyServiceUnavailableError(
             f"{label}: no gateway runs on {process.data_dir}, but a data key needs a session that a gateway "
             "issues; start one with sixfold up, or set its URL: SIXFOLD_VOLUME_GATEWAY_URL=http://HOST:6480"
         )
-    async with httpx.AsyncClient(base_url=url, trust_env=False, timeout=ANSWER_S) as http:
+    async with httpx.AsyncClient(base_url=url, trust_env=False, timeout=RESPONSE_TIMEOUT_S) as http:
         if settings.token_file is not None:
-            token = _token(settings, label)
+            token = _read_token(settings, label)
             return await assume_role(http, role=settings.role, token=token, duration_s=SESSION_S)
         http.auth = OperatorSignature(process.data_dir, process.clock)
         return await operator_credentials(http)
 
 
-def _token(settings: KeySettings, label: str) -> str:
+def _read_token(settings: KeySettings, label: str) -> str:
     assert settings.token_file is not None
     try:
         return settings.token_file.read_text().strip()

@@ -12,9 +12,9 @@ PREFIX = "SIXFOLD_VOLUME_"
 VARIABLES = {
     "KMS_KEY": "Id, ARN or alias of the KMS key that new data keys are made under. Without it a new volume is not encrypted, "
     "and an encrypted one keeps the key that it has.",
-    "KMS_ROLE": "Role that requests the data keys. Without it the operator does, with the credential in the data folder.",
+    "KMS_ROLE": "Role that requests the data keys. Without it the operator does, with the credential in the data directory.",
     "KMS_TOKEN_FILE": "File that holds the web identity token for that role. It is read each time, so it can be replaced.",
-    "GATEWAY_URL": "URL of the gateway that issues sessions. Without it the gateway of the data folder.",
+    "GATEWAY_URL": "URL of the gateway that issues sessions. Without it the gateway of the data directory.",
 }
 """Variables that stand for options of a service (`KMS_KEY` for `--kms-key`), with descriptions for the documentation."""
 
@@ -34,18 +34,18 @@ def read(options: Mapping[str, str], environment: Mapping[str, str]) -> KeySetti
 
     Raises UsageError if only one of role and token file is set.
     """
-    found = {
+    values = {
         name: options.get(name.lower().replace("_", "-")) or environment.get(PREFIX + name, "") for name in VARIABLES
     }
-    role, token_file = found["KMS_ROLE"], found["KMS_TOKEN_FILE"]
+    role, token_file = values["KMS_ROLE"], values["KMS_TOKEN_FILE"]
     if bool(role) != bool(token_file):
         raise errors.UsageError(
             "--kms-role and --kms-token-file must be used together, because the token proves who may assume "
             f"the role; found only {'a role' if role else 'a token file'}"
         )
     return KeySettings(
-        kms_key=found["KMS_KEY"],
+        kms_key=values["KMS_KEY"],
         role=role,
         token_file=Path(token_file) if token_file else None,
-        gateway_url=found["GATEWAY_URL"],
+        gateway_url=values["GATEWAY_URL"],
     )

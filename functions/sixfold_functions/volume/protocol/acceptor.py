@@ -7,7 +7,7 @@ recoveries. Comparing only the epoch of the last record would not be safe: a rec
 newer epoch but lacks durable records (see Raft and Neon).
 
 A node that lost its log may have acknowledged records that it no longer has, so a recovery must not rely on it. Such a
-node is `joining`: it copies all records from the other nodes, and its acknowledgements do not count. They count again
+node is `joining`: it fetches all records from the other nodes, and its acknowledgements do not count. They count again
 once the writer has told it the last LSN of the volume (`VolumeNodeAdmitted`) and it holds all records up to there.
 
 Every event that changes the node's state is stored first. On start, the stored events are replayed through the same
@@ -29,8 +29,8 @@ from sixfold_events.types.volume import (
     VolumeRedoBatch,
     VolumeRestored,
 )
-from sixfold_functions.volume.protocol.log import End, Entry, Prefix, PrefixState
-from sixfold_functions.volume.protocol.membership import FIRST, of_event
+from sixfold_functions.volume.protocol.log import ContiguousLog, LogEnd, LogEntry, PrefixState
+from sixfold_functions.volume.protocol.membership import INITIAL, from_event
 
 P = TypeVar("P")
 
@@ -43,15 +43,15 @@ class NodeState(msgspec.Struct, Generic[P], frozen=True):
     writer: str
     log_epoch: int
     durable_lsn: int
-    heard_durable_lsn: int
-    began_at: int | None
+    reported_durable_lsn: int
+    epoch_start_lsn: int | None
     joining: int
     admitted_lsn: int | None
     prefix: PrefixState[P]
     clock_ms: int = 0
-    heard_ms: int = 0
+    last_batch_ms: int = 0
     origin: VolumeRestored | None = None
-    beginning: VolumeLogTruncated | None = None
+    epoch_start: VolumeLogTruncated | None = None
     low_water_lsn: int = 0
     membership: VolumeMembershipChanged | None = None
     backup_lsn: int = 0
@@ -68,43 +68,43 @@ Redo = (
 )
 
 
-def entry_of(event: VolumeRedoBatch, place: P) -> Entry[P]:
-    """Returns the log entry for the batch `event`: its LSNs and epochs, and `place`, the batch's location on disk."""
-    return Entry(
+def to_entry(event: VolumeRedoBatch, location: P) -> LogEntry[P]:
+    """Returns the log entry for the batch `event`: its LSNs and epochs, and `location`, the batch's location on disk."""
+    return LogEntry(
         first_lsn=event.first_lsn,
         last_lsn=event.first_lsn + len(event.payloads) - 1,
         backlink_epoch=event.backlink_epoch,
         origin_epoch=event.origin_epoch,
         consistent_lsn=event.consistency_points[-1] if event.consistency_points else 0,
         append_offset=max(event.request_offsets) + 1 if event.request_offsets else 0,
-        place=place,
+        location=location,
     )
 
 
 class Acceptor(Generic[P]):
     """State machine of one storage node.
 
-    The method `take` applies an event from the writer, and returns whether the event must be stored on disk. The method
+    The method `apply` applies an event from the writer, and returns whether the event must be stored on disk. The method
     `acknowledgement` returns the message that the node must send to the writer.
     """
 
-    def __init__(self, volume: str, copy: str) -> None:
+    def __init__(self, volume: str, node: str) -> None:
         self.volume = volume
-        self.copy = copy
+        self.node = node
         self.incarnation = 0
         self._ack_sequence = 0
         self.epoch = 0
         self.writer = ""
         self.log_epoch = 0
-        self.prefix: Prefix[P] = Prefix()
-        self.annulled: VolumeLogTruncated | None = None
+        self.prefix: ContiguousLog[P] = ContiguousLog()
+        self.last_truncation: VolumeLogTruncated | None = None
         """A truncation that the node rejected, because it would remove records that the node knows to be durable; None
         if there was none. This happens only if more nodes were lost than the quorum tolerates."""
         self._durable_lsn = 0
-        self._heard_durable_lsn = 0
-        self._began_at: int | None = None
+        self._reported_durable_lsn = 0
+        self._epoch_start_lsn: int | None = None
         """Last LSN that `epoch` took over from earlier epochs; None until the epoch's truncation was read."""
-        self.beginning: VolumeLogTruncated | None = None
+        self.epoch_start: VolumeLogTruncated | None = None
         """The truncation that began `epoch`, to send to nodes that did not receive it. None until it was read."""
         self._joining = 0
         """Incarnation in which the node started without a log; 0 if its acknowledgements count."""
@@ -116,18 +116,18 @@ class Acceptor(Generic[P]):
         them to be durable."""
         self.backup_lsn = self.trimmed_lsn = 0
         """Last LSN that every backup has, and last LSN that the user allowed to delete."""
-        self._heard_ms = 0
+        self._last_batch_ms = 0
         """Highest timestamp from the writer of `epoch`. The clock of an earlier writer may have been ahead."""
         self.origin: VolumeRestored | None = None
         """The event that says from which backup the volume was restored or cloned; None if it was not."""
-        self.membership = FIRST
+        self.membership = INITIAL
         self.membership_event: VolumeMembershipChanged | None = None
         """Event that set `membership`; None if no writer has published a membership yet."""
 
     @property
-    def removed(self) -> bool:
+    def is_removed(self) -> bool:
         """Whether the node was replaced and is no longer a member."""
-        return self.membership.is_removed(self.copy)
+        return self.membership.is_removed(self.node)
 
     @property
     def commit_lsn(self) -> int:
@@ -158,27 +158,32 @@ class Acceptor(Generic[P]):
         """
         self._joining = self.incarnation
 
-    def take(self, event: Redo, place: P) -> bool:
+    def apply(self, event: Redo, location: P) -> bool:
         """Applies an event that the writer sent to this node. Returns True if the node's state changed.
 
-        `place` is the event's position on disk. If the result is True, the caller must store the event there.
+        `location` is the event's position on disk. If the result is True, the caller must store the event there.
         """
         if event.volume != self.volume or event.epoch < self.epoch:
             return False  # another volume, or the writer of an older epoch
         if isinstance(event, VolumeRestored) and self.epoch:
             return False  # only a new volume can begin from a backup
         changed = event.epoch > self.epoch
-        if isinstance(event, VolumeLogTruncated) and self._annuls(event):
-            self.annulled = event
+        if isinstance(event, VolumeLogTruncated) and self._removes_durable_records(event):
+            self.last_truncation = event
             return False
         if changed:
             self.epoch, self.writer = event.epoch, ""
-            self._began_at, self._heard_durable_lsn, self._admitted_lsn, self._heard_ms = None, 0, None, 0
-            self.beginning = None
-            self.prefix.forget_islands()
+            self._epoch_start_lsn, self._reported_durable_lsn, self._admitted_lsn, self._last_batch_ms = (
+                None,
+                0,
+                None,
+                0,
+            )
+            self.epoch_start = None
+            self.prefix.drop_out_of_order()
         match event:  # most events are batches
             case VolumeRedoBatch():
-                changed = self._batch(event, place) or changed
+                changed = self._apply_batch(event, location) or changed
             case VolumeEpochStarted():
                 changed = changed or self.writer != event.writer
                 self.writer = event.writer
@@ -187,21 +192,21 @@ class Acceptor(Generic[P]):
             case VolumeNodeAdmitted():
                 changed = self._admit(event) or changed
             case VolumeRestored():
-                changed = self._begin_restored(event) or changed
+                changed = self._start_restored(event) or changed
             case VolumeMembershipChanged():
-                changed = self._members(event) or changed
+                changed = self._update_membership(event) or changed
         return changed
 
-    def _annuls(self, event: VolumeLogTruncated) -> bool:
-        news = event.epoch > self.epoch or self._began_at is None
-        return news and event.durable_lsn < self.prefix.compacted_lsn
+    def _removes_durable_records(self, event: VolumeLogTruncated) -> bool:
+        is_new = event.epoch > self.epoch or self._epoch_start_lsn is None
+        return is_new and event.durable_lsn < self.prefix.compacted_lsn
 
     def _truncate(self, event: VolumeLogTruncated) -> bool:
-        if self._began_at is not None:
+        if self._epoch_start_lsn is not None:
             return False
-        self._began_at, self.beginning = event.durable_lsn, event
+        self._epoch_start_lsn, self.epoch_start = event.durable_lsn, event
         if self.log_epoch == event.source_epoch:
-            self.prefix.cut(event.durable_lsn)  # both logs are prefixes of the same log
+            self.prefix.truncate(event.durable_lsn)  # both logs are prefixes of the same log
         else:
             # Only durable records are certain to match the new epoch's log. The others stay until they can be replaced:
             # they may be durable without this node knowing it, and another recovery may need them before this node is
@@ -210,17 +215,17 @@ class Acceptor(Generic[P]):
         self._connect()
         return True
 
-    def _begin_restored(self, event: VolumeRestored) -> bool:
+    def _start_restored(self, event: VolumeRestored) -> bool:
         self.origin = event
         self.clock_ms = max(self.clock_ms, event.at_ms)
-        self._began_at = 0
+        self._epoch_start_lsn = 0
         if event.shared:
-            self._began_at = self._durable_lsn = event.last_lsn
-            self.prefix.begin(End(event.last_lsn, event.last_epoch, event.last_lsn, event.last_epoch))
+            self._epoch_start_lsn = self._durable_lsn = event.last_lsn
+            self.prefix.start_after(LogEnd(event.last_lsn, event.last_epoch, event.last_lsn, event.last_epoch))
         self._connect()
         return True
 
-    def begin_at(self, end: End, clock_ms: int) -> bool:
+    def reset_to(self, end: LogEnd, clock_ms: int) -> bool:
         """Replaces the node's log by an empty one that continues after `end`, a position in another node's log.
 
         All records up to `end` must be durable, and this node must be in an epoch in which they were known to be
@@ -234,49 +239,49 @@ class Acceptor(Generic[P]):
             return False
         self.clock_ms = max(self.clock_ms, clock_ms)
         self._durable_lsn = max(self._durable_lsn, end.last_lsn)
-        self.prefix.begin_at(end)
+        self.prefix.reset_to(end)
         self._connect()
         return True
 
     def _admit(self, event: VolumeNodeAdmitted) -> bool:
-        if event.copy != self.copy or not self._joining or event.incarnation < self._joining:
+        if event.node != self.node or not self._joining or event.incarnation < self._joining:
             return False
         self._admitted_lsn = event.last_lsn
         self.prefix.seen_lsn = max(self.prefix.seen_lsn, event.last_lsn)
         self._connect()
         return True
 
-    def _members(self, event: VolumeMembershipChanged) -> bool:
-        told = of_event(event)
-        if told.key <= self.membership.key:
+    def _update_membership(self, event: VolumeMembershipChanged) -> bool:
+        membership = from_event(event)
+        if membership.key <= self.membership.key:
             return False
-        self.membership, self.membership_event = told, event
+        self.membership, self.membership_event = membership, event
         return True
 
-    def _batch(self, event: VolumeRedoBatch, place: P) -> bool:
-        before = self._heard_durable_lsn, self._durable_lsn
-        settled_before = self.commit_lsn
-        self._heard_durable_lsn = max(self._heard_durable_lsn, event.durable_lsn)
-        entry = entry_of(event, place)
+    def _apply_batch(self, event: VolumeRedoBatch, location: P) -> bool:
+        before = self._reported_durable_lsn, self._durable_lsn
+        commit_lsn_before = self.commit_lsn
+        self._reported_durable_lsn = max(self._reported_durable_lsn, event.durable_lsn)
+        entry = to_entry(event, location)
         if self.log_epoch != self.epoch:
-            self._agree(event)
+            self._confirm_prefix(event)
         self.prefix.seen_lsn = max(self.prefix.seen_lsn, entry.last_lsn)
-        held = bool(event.payloads) and not self.prefix.knows(entry) and self.prefix.hold(entry)
+        is_buffered = bool(event.payloads) and not self.prefix.contains(entry) and self.prefix.buffer(entry)
         self._connect()
-        told = not event.payloads and event.committed_at_ms > self._heard_ms
-        if held or told:
-            self._heard_ms = max(self._heard_ms, event.committed_at_ms)
+        is_heartbeat = not event.payloads and event.committed_at_ms > self._last_batch_ms
+        if is_buffered or is_heartbeat:
+            self._last_batch_ms = max(self._last_batch_ms, event.committed_at_ms)
             self.clock_ms = max(self.clock_ms, event.committed_at_ms)
-        if held or told or self.commit_lsn > settled_before:
+        if is_buffered or is_heartbeat or self.commit_lsn > commit_lsn_before:
             self.low_water_lsn = max(self.low_water_lsn, event.low_water_lsn)
             self.backup_lsn = max(self.backup_lsn, event.backup_lsn)
             self.trimmed_lsn = max(self.trimmed_lsn, event.trimmed_lsn)
             return True
         # A batch that is not stored must not change the state. Otherwise the state would differ after a restart.
-        self._heard_durable_lsn, self._durable_lsn = before
+        self._reported_durable_lsn, self._durable_lsn = before
         return False
 
-    def _agree(self, event: VolumeRedoBatch) -> None:
+    def _confirm_prefix(self, event: VolumeRedoBatch) -> None:
         """Marks this node's records before the batch `event` as durable, if they match the writer's log.
 
         Each batch names the record that precedes it. The logs match if this node has that record. Nothing is marked
@@ -285,41 +290,41 @@ class Acceptor(Generic[P]):
         lsn = event.backlink_lsn
         if self.commit_lsn < lsn <= event.durable_lsn and self.prefix.has(lsn, event.backlink_epoch):
             self._durable_lsn = lsn
-            self.prefix.agree(lsn)
+            self.prefix.confirm_prefix(lsn)
             self.prefix.release(lsn)
 
     def _connect(self) -> None:
         if self.log_epoch != self.epoch:
-            if self._began_at is None:
+            if self._epoch_start_lsn is None:
                 return
-            if self.prefix.chained_lsn < self._began_at:
+            if self.prefix.chained_lsn < self._epoch_start_lsn:
                 # Far behind: add the durable records to the prefix now, so that they do not stay in memory until the
                 # rest arrives.
-                if self.prefix.connect_durable(self._heard_durable_lsn):
+                if self.prefix.connect_durable(self._reported_durable_lsn):
                     self._durable_lsn = max(self._durable_lsn, self.prefix.complete_lsn)
                     self.prefix.release(self.commit_lsn)
                 return
             self.log_epoch = self.epoch
         self.prefix.connect()
-        self._durable_lsn = max(self._durable_lsn, self._heard_durable_lsn)
+        self._durable_lsn = max(self._durable_lsn, self._reported_durable_lsn)
         self.prefix.release(self.commit_lsn)
         if self._admitted_lsn is not None and self.prefix.complete_lsn >= self._admitted_lsn:
             self._joining, self._admitted_lsn = 0, None
 
     @property
-    def begun(self) -> bool:
+    def knows_epoch_start(self) -> bool:
         """Whether the node knows at which LSN its current epoch began.
 
         Until the node knows this LSN, the gaps in its log cannot be repaired.
         """
-        return self._began_at is not None or self.log_epoch == self.epoch
+        return self._epoch_start_lsn is not None or self.log_epoch == self.epoch
 
-    def missing(self) -> tuple[int, int]:
+    def first_gap(self) -> tuple[int, int]:
         """First and last LSN of the first gap in the node's log; (0, 0) if there is none.
 
         Also (0, 0) during a recovery, which will decide which records belong there.
         """
-        return self.prefix.missing(self._began_at or 0) if self.begun else (0, 0)
+        return self.prefix.first_gap(self._epoch_start_lsn or 0) if self.knows_epoch_start else (0, 0)
 
     def acknowledgement(self) -> VolumeNodeAcknowledged:
         """Creates the message that tells the writer which records this node has.
@@ -327,11 +332,11 @@ class Acceptor(Generic[P]):
         Send it only after all events that the node has accepted are synced to disk.
         """
         self._ack_sequence += 1
-        missing_first, missing_last = self.missing()
+        missing_first, missing_last = self.first_gap()
         end = self.prefix.end
         return VolumeNodeAcknowledged(
             volume=self.volume,
-            copy=self.copy,
+            node=self.node,
             incarnation=self.incarnation,
             sequence=self._ack_sequence,
             epoch=self.epoch,
@@ -346,10 +351,10 @@ class Acceptor(Generic[P]):
             append_offset=end.append_offset,
             joining=self.joining,
             clock_ms=self.clock_ms,
-            heard_ms=self._heard_ms,
+            last_batch_ms=self._last_batch_ms,
             membership_version=self.membership.version,
             membership_epoch=self.membership.epoch,
-            membership_settled=self.membership.settled,
+            membership_committed=self.membership.is_committed,
         )
 
     def readable_lsn(self, epoch: int, durable_lsn: int) -> int:
@@ -357,8 +362,8 @@ class Acceptor(Generic[P]):
 
         The reader knows that all records up to `durable_lsn` are durable in `epoch`.
         """
-        agreed = min(durable_lsn, self.prefix.complete_lsn) if self.log_epoch >= epoch else 0
-        return max(agreed, self.commit_lsn)
+        matching_lsn = min(durable_lsn, self.prefix.complete_lsn) if self.log_epoch >= epoch else 0
+        return max(matching_lsn, self.commit_lsn)
 
     def state(self) -> NodeState[P]:
         """Returns the storage node's protocol state for a checkpoint. The method `restore` loads this state."""
@@ -368,15 +373,15 @@ class Acceptor(Generic[P]):
             writer=self.writer,
             log_epoch=self.log_epoch,
             durable_lsn=self._durable_lsn,
-            heard_durable_lsn=self._heard_durable_lsn,
-            began_at=self._began_at,
+            reported_durable_lsn=self._reported_durable_lsn,
+            epoch_start_lsn=self._epoch_start_lsn,
             joining=self._joining,
             admitted_lsn=self._admitted_lsn,
             prefix=self.prefix.state(),
             clock_ms=self.clock_ms,
-            beginning=self.beginning,
+            epoch_start=self.epoch_start,
             low_water_lsn=self.low_water_lsn,
-            heard_ms=self._heard_ms,
+            last_batch_ms=self._last_batch_ms,
             origin=self.origin,
             membership=self.membership_event,
             backup_lsn=self.backup_lsn,
@@ -386,12 +391,12 @@ class Acceptor(Generic[P]):
     def restore(self, state: NodeState[P]) -> None:
         """Sets the storage node's state to `state`, which comes from a checkpoint."""
         self.incarnation, self.epoch, self.writer = state.incarnation, state.epoch, state.writer
-        self.log_epoch, self._began_at = state.log_epoch, state.began_at
-        self._durable_lsn, self._heard_durable_lsn = state.durable_lsn, state.heard_durable_lsn
+        self.log_epoch, self._epoch_start_lsn = state.log_epoch, state.epoch_start_lsn
+        self._durable_lsn, self._reported_durable_lsn = state.durable_lsn, state.reported_durable_lsn
         self._joining, self._admitted_lsn = state.joining, state.admitted_lsn
         self.clock_ms, self.low_water_lsn = state.clock_ms, state.low_water_lsn
         self.backup_lsn, self.trimmed_lsn = state.backup_lsn, state.trimmed_lsn
-        self.beginning, self.origin, self._heard_ms = state.beginning, state.origin, state.heard_ms
+        self.epoch_start, self.origin, self._last_batch_ms = state.epoch_start, state.origin, state.last_batch_ms
         self.membership_event = state.membership
-        self.membership = FIRST if state.membership is None else of_event(state.membership)
+        self.membership = INITIAL if state.membership is None else from_event(state.membership)
         self.prefix.restore(state.prefix)

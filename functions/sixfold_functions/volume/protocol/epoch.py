@@ -11,19 +11,19 @@ NONE = 0
 """Epoch of a volume that has had no writer."""
 
 
-def make(counter: int, tag: int) -> int:
+def make_epoch(counter: int, tag: int) -> int:
     """Builds an epoch number: `counter` in the upper 32 bits, and the writer's random `tag` in the lower 32."""
     assert counter >= 1, counter
     assert 0 <= tag < 1 << TAG_BITS, tag
     return counter << TAG_BITS | tag
 
 
-def after(epoch: int, tag: int) -> int:
+def next_epoch(epoch: int, tag: int) -> int:
     """Returns the epoch that follows `epoch`, for a new writer.
 
     An epoch consists of a counter, which grows by one, and `tag`, a random number that the new writer has chosen.
     """
-    return make(counter(epoch) + 1, tag)
+    return make_epoch(counter(epoch) + 1, tag)
 
 
 def counter(epoch: int) -> int:
@@ -31,6 +31,6 @@ def counter(epoch: int) -> int:
     return epoch >> TAG_BITS
 
 
-def text(epoch: int) -> str:
+def format_epoch(epoch: int) -> str:
     """Formats an epoch as its counter, a dot and its random tag in hex: `7.00c0ffee`. Epoch 0 is `none`."""
     return f"{counter(epoch)}.{epoch & (1 << TAG_BITS) - 1:08x}" if epoch else "none"

@@ -26,7 +26,7 @@ ISLANDS_MAX = 4096
 """Maximum number of islands. Further ones are dropped and repaired later like any other gap."""
 
 
-class Entry(NamedTuple, Generic[P]):
+class LogEntry(NamedTuple, Generic[P]):
     """Describes one batch in a storage node's log: its LSNs, its epochs and where it is stored. Has no records."""
 
     first_lsn: int
@@ -37,11 +37,11 @@ class Entry(NamedTuple, Generic[P]):
     """Last consistency point in the batch; 0 if it has none."""
     append_offset: int
     """Offset in the topic `volume.append` after the last append request in the batch; 0 if the batch has none."""
-    place: P
+    location: P
     """Where the caller stored the batch."""
 
 
-class End(NamedTuple):
+class LogEnd(NamedTuple):
     """The end of a log after some batch: the last LSN, and the state that a node needs to append further batches."""
 
     last_lsn: int = 0
@@ -51,9 +51,9 @@ class End(NamedTuple):
     consistent_epoch: int = 0
     append_offset: int = 0
 
-    def after(self, entry: Entry[P]) -> End:
+    def after(self, entry: LogEntry[P]) -> LogEnd:
         """Returns the end position of the log after the batch `entry` is appended to it."""
-        return End(
+        return LogEnd(
             entry.last_lsn,
             entry.origin_epoch,
             entry.consistent_lsn or self.consistent_lsn,
@@ -63,42 +63,42 @@ class End(NamedTuple):
 
 
 class PrefixState(msgspec.Struct, Generic[P], frozen=True):
-    """The part of a node's log that is still in memory (`Prefix`), in the form that a checkpoint stores."""
+    """The part of a node's log that is still in memory (`ContiguousLog`), in the form that a checkpoint stores."""
 
-    floor: End
-    entries: list[Entry[P]]
-    staged: list[Entry[P]]
-    islands: list[Entry[P]]
+    floor: LogEnd
+    entries: list[LogEntry[P]]
+    staged: list[LogEntry[P]]
+    out_of_order: list[LogEntry[P]]
     base: int | None
     seen_lsn: int
 
 
-class Prefix(Generic[P]):
+class ContiguousLog(Generic[P]):
     """Tracks which batches a storage node has.
 
     The prefix is the batches from LSN 1 up to the first gap. Batches after a gap wait until the gap is filled.
     """
 
     def __init__(self) -> None:
-        self._floor = End()
+        self._floor = LogEnd()
         """Position after the last released batch."""
-        self._entries: list[Entry[P]] = []
-        self._ends: list[End] = []
-        self._staged: list[Entry[P]] = []
-        self._islands: dict[int, Entry[P]] = {}
+        self._entries: list[LogEntry[P]] = []
+        self._ends: list[LogEnd] = []
+        self._staged: list[LogEntry[P]] = []
+        self._islands: dict[int, LogEntry[P]] = {}
         self._base: int | None = None
-        self._released: list[Entry[P]] = []
-        self.end = End()
+        self._released: list[LogEntry[P]] = []
+        self.end = LogEnd()
         """Position at the SCL."""
         self.seen_lsn = 0
         """Highest LSN known to exist after the prefix."""
 
-    def begin(self, floor: End) -> None:
+    def start_after(self, floor: LogEnd) -> None:
         """Makes an empty log start after the position `floor`. The records up to that position are in a backup."""
         assert not self._entries, self._entries
         self._floor = self.end = floor
 
-    def begin_at(self, floor: End) -> None:
+    def reset_to(self, floor: LogEnd) -> None:
         """Replaces the whole log by an empty one that continues after the position `floor`.
 
         All records up to `floor` must be durable. Batches after a gap are dropped too, and are fetched again later.
@@ -141,11 +141,11 @@ class Prefix(Generic[P]):
                 return end.origin_epoch
         return next((entry.origin_epoch for entry in self.between(lsn, lsn)), 0)
 
-    def knows(self, entry: Entry[P]) -> bool:
+    def contains(self, entry: LogEntry[P]) -> bool:
         """Whether the log already has the batch `entry`. A batch that is stored after a gap in the log also counts."""
         return entry.first_lsn <= self.chained_lsn or entry.first_lsn in self._islands
 
-    def hold(self, entry: Entry[P]) -> bool:
+    def buffer(self, entry: LogEntry[P]) -> bool:
         """Keeps a new batch until the method `connect` adds it to the log.
 
         Returns False, and does not keep the batch, if too many batches already wait for missing earlier records.
@@ -159,7 +159,7 @@ class Prefix(Generic[P]):
             self._islands[entry.first_lsn] = entry
         return True
 
-    def _follow(self, entry: Entry[P] | None) -> None:
+    def _follow(self, entry: LogEntry[P] | None) -> None:
         """Queues the batch `entry` for the log, and also batches that arrived early and continue it without a gap."""
         while entry is not None and entry.backlink_epoch == self._chained_epoch():
             self._staged.append(entry)
@@ -206,7 +206,7 @@ class Prefix(Generic[P]):
     def release(self, commit_lsn: int) -> None:
         """Marks the batches up to `commit_lsn` as final: they can no longer change.
 
-        The caller can get these batches from the method `take_released`.
+        The caller can get these batches from the method `pop_final`.
         """
         if self._entries and self._entries[0].last_lsn <= commit_lsn:
             count = bisect.bisect_right(self._entries, commit_lsn, key=lambda entry: entry.last_lsn)
@@ -214,7 +214,7 @@ class Prefix(Generic[P]):
             self._released.extend(self._entries[:count])
             del self._entries[:count], self._ends[:count]
 
-    def take_released(self) -> list[Entry[P]]:
+    def pop_final(self) -> list[LogEntry[P]]:
         """Returns the batches that can no longer change, in LSN order, and removes them from memory.
 
         The caller must add them to the storage node's index on disk.
@@ -222,7 +222,7 @@ class Prefix(Generic[P]):
         released, self._released = self._released, []
         return released
 
-    def forget_islands(self) -> None:
+    def drop_out_of_order(self) -> None:
         """Drops all batches that are not part of the gap-free log yet, such as those that arrived after a gap.
 
         Also cancels the effect of the method `branch`, which lets new batches continue the log from an earlier LSN.
@@ -232,7 +232,7 @@ class Prefix(Generic[P]):
         self._base = None
         self.seen_lsn = 0
 
-    def cut(self, last_lsn: int) -> None:
+    def truncate(self, last_lsn: int) -> None:
         """Removes each batch with a record above `last_lsn` from the log. Batches that wait to be added are kept."""
         self._unstage()
         self._drop_above(last_lsn)
@@ -266,12 +266,12 @@ class Prefix(Generic[P]):
         """
         return any((entry.last_lsn, entry.origin_epoch) == (lsn, origin_epoch) for entry in self.between(lsn, lsn))
 
-    def agree(self, last_lsn: int) -> None:
+    def confirm_prefix(self, last_lsn: int) -> None:
         """Notes that this log matches the new writer's log up to `last_lsn`, so these records need not be replaced."""
         if self._base is not None and self._base < last_lsn:
             self.branch(last_lsn)
 
-    def missing(self, known_lsn: int) -> tuple[int, int]:
+    def first_gap(self, known_lsn: int) -> tuple[int, int]:
         """Returns the first and last LSN of the first range of records that this node lacks; (0, 0) if it lacks none.
 
         `known_lsn` is the highest LSN that the caller knows to exist.
@@ -282,7 +282,7 @@ class Prefix(Generic[P]):
             last = min(self._islands) - 1
         return (first, last) if last >= first else (0, 0)
 
-    def between(self, first_lsn: int, last_lsn: int) -> Iterator[Entry[P]]:
+    def between(self, first_lsn: int, last_lsn: int) -> Iterator[LogEntry[P]]:
         """Yields the batches in memory that have records from `first_lsn` to `last_lsn`, in order."""
         index = bisect.bisect_left(self._entries, first_lsn, key=lambda entry: entry.last_lsn)
         while index < len(self._entries) and self._entries[index].first_lsn <= last_lsn:
@@ -292,7 +292,7 @@ class Prefix(Generic[P]):
     def state(self) -> PrefixState[P]:
         """Returns the batches in memory and the log's position, to be saved in a checkpoint.
 
-        Call the method `take_released` first: the result does not include the batches that it returns.
+        Call the method `pop_final` first: the result does not include the batches that it returns.
         """
         assert not self._released, self._released
         islands = list(self._islands.values())
@@ -303,7 +303,7 @@ class Prefix(Generic[P]):
         self._floor, self._base, self.seen_lsn = state.floor, state.base, state.seen_lsn
         self.end = self._floor
         self._entries, self._staged = list(state.entries), list(state.staged)
-        self._islands = {entry.first_lsn: entry for entry in state.islands}
+        self._islands = {entry.first_lsn: entry for entry in state.out_of_order}
         self._ends = []
         for entry in self._entries:
             self.end = self.end.after(entry)

@@ -11,28 +11,28 @@ from typing import NamedTuple
 DEFAULT_VOLUME = "default"
 
 
-class Place(NamedTuple):
+class NodePlacement(NamedTuple):
     """Name, zone and partition of a storage node."""
 
-    copy: str
+    node: str
     zone: str
     partition: int
     """Partition of `volume.redo` and `volume.node.requests`."""
 
 
-PLACES = (
+INITIAL_PLACEMENTS = (
     # The six nodes of a new volume. `membership.py` has the replacements.
-    Place("a1", "a", 0),
-    Place("a2", "a", 1),
-    Place("b1", "b", 2),
-    Place("b2", "b", 3),
-    Place("c1", "c", 4),
-    Place("c2", "c", 5),
+    NodePlacement("a1", "a", 0),
+    NodePlacement("a2", "a", 1),
+    NodePlacement("b1", "b", 2),
+    NodePlacement("b2", "b", 3),
+    NodePlacement("c1", "c", 4),
+    NodePlacement("c2", "c", 5),
 )
-COPIES = tuple(place.copy for place in PLACES)
-ZONES = tuple(dict.fromkeys(place.zone for place in PLACES))
-PARTITION = {place.copy: place.partition for place in PLACES}
-Places = Sequence[Place]
+NODES = tuple(placement.node for placement in INITIAL_PLACEMENTS)
+ZONES = tuple(dict.fromkeys(placement.zone for placement in INITIAL_PLACEMENTS))
+PARTITION = {placement.node: placement.partition for placement in INITIAL_PLACEMENTS}
+Placements = Sequence[NodePlacement]
 
 
 class Topics(NamedTuple):
@@ -59,49 +59,54 @@ def topics(volume: str) -> Topics:
     return Topics(*(f"volume.{name.replace('_', '.')}{suffix}" for name in Topics._fields))
 
 
-def _database_of(volume: str) -> str:
+def _parse_database(volume: str) -> str:
     owner, _, database = volume.partition("-")
     return database if owner.rstrip("0123456789") == "mysql" else ""
 
 
 def belongs_to_system(volume: str) -> bool:
     """Whether `sixfold up` runs `volume`: the default volume and those of databases. `volume serve` runs any other."""
-    return volume == DEFAULT_VOLUME or bool(_database_of(volume))
+    return volume == DEFAULT_VOLUME or bool(_parse_database(volume))
 
 
-def starting(volume: str, copies: str = "all") -> str:
+def start_command(volume: str, nodes: str = "all") -> str:
     """Returns the shell command that starts a volume's storage nodes, as a hint for error messages.
 
-    `copies` has the names of the nodes, or is "all".
+    `nodes` has the names of the nodes, or is "all".
     """
-    if database := _database_of(volume):
+    if database := _parse_database(volume):
         return f"sixfold start mysql.storage.{database}"
-    return f"sixfold volume start {copies}" if volume == DEFAULT_VOLUME else f"sixfold volume serve {volume}"
+    return f"sixfold volume start {nodes}" if volume == DEFAULT_VOLUME else f"sixfold volume serve {volume}"
 
 
-def by_zone(copies: Iterable[str], places: Places = PLACES) -> dict[str, list[str]]:
+def group_by_zone(nodes: Iterable[str], placements: Placements = INITIAL_PLACEMENTS) -> dict[str, list[str]]:
     """Groups nodes by zone. Zones without a node are included."""
-    given = set(copies)
-    return {zone: [place.copy for place in places if place.zone == zone and place.copy in given] for zone in ZONES}
+    selected = set(nodes)
+    return {
+        zone: [placement.node for placement in placements if placement.zone == zone and placement.node in selected]
+        for zone in ZONES
+    }
 
 
-def expand(name: str, places: Places = PLACES) -> tuple[str, ...]:
+def expand(name: str, placements: Placements = INITIAL_PLACEMENTS) -> tuple[str, ...]:
     """Returns the storage nodes that `name` selects. It can be a node's name, a zone, or the word "all".
 
     An unknown name selects no node.
     """
-    return tuple(place.copy for place in places if name in (place.copy, place.zone, "all"))
+    return tuple(placement.node for placement in placements if name in (placement.node, placement.zone, "all"))
 
 
-def describe(copies: Iterable[str], places: Places = PLACES) -> str:
+def describe(nodes: Iterable[str], placements: Placements = INITIAL_PLACEMENTS) -> str:
     """Formats nodes by zone: `zone a: a1, a2; zone b: b1; zone c: none`."""
-    return "; ".join(f"zone {zone}: {', '.join(names) or 'none'}" for zone, names in by_zone(copies, places).items())
+    return "; ".join(
+        f"zone {zone}: {', '.join(names) or 'none'}" for zone, names in group_by_zone(nodes, placements).items()
+    )
 
 
-def following(zone: str, places: Places) -> Place:
+def next_placement(zone: str, placements: Placements) -> NodePlacement:
     """Returns the name, zone and partition for a new storage node in `zone`.
 
-    `places` lists the known nodes. The new name and partition differ from all of theirs.
+    `placements` lists the known nodes. The new name and partition differ from all of theirs.
     """
-    number = max(int(place.copy[len(zone) :]) for place in places if place.zone == zone) + 1
-    return Place(f"{zone}{number}", zone, max(place.partition for place in places) + 1)
+    number = max(int(placement.node[len(zone) :]) for placement in placements if placement.zone == zone) + 1
+    return NodePlacement(f"{zone}{number}", zone, max(placement.partition for placement in placements) + 1)

@@ -14,16 +14,16 @@ from dataclasses import dataclass
 
 from sixfold_functions.volume.protocol import placement
 
-Sets = Sequence[Sequence[str]]
+NodeSets = Sequence[Sequence[str]]
 """Sets of six nodes that count: one, or two while a node is being replaced."""
 
 
-class Power(enum.Enum):
+class Availability(enum.Enum):
     """Which operations (writes, reads, recovery) a volume supports with the storage nodes that are available."""
 
     WRITE = "writes and reads"
     READ = "reads and recovery of all durable records; no writes"
-    PARTIAL = "reads of records on the available copies; no recovery"
+    PARTIAL = "reads of records on the available nodes; no recovery"
     NONE = "nothing"
 
 
@@ -31,13 +31,13 @@ class Power(enum.Enum):
 class Quorum:
     """Number of nodes that make a write durable, and number of nodes that a recovery needs."""
 
-    copies: int = 6
+    nodes: int = 6
     write: int = 4
     read: int = 3
 
     def is_safe(self) -> bool:
         """Whether every recovery sees all durable writes, and two writers can never both write."""
-        return self.write + self.read > self.copies and 2 * self.write > self.copies
+        return self.write + self.read > self.nodes and 2 * self.write > self.nodes
 
     def durable_lsn(self, lsns: Iterable[int]) -> int:
         """Returns the highest LSN that a write quorum (by default four nodes) has. `lsns` has one LSN per node.
@@ -47,36 +47,40 @@ class Quorum:
         ranked = sorted(lsns, reverse=True)
         return ranked[self.write - 1] if len(ranked) >= self.write else 0
 
-    def joint_durable_lsn(self, lsns: Mapping[str, int], sets: Sets) -> int:
+    def joint_durable_lsn(self, lsns: Mapping[str, int], sets: NodeSets) -> int:
         """Returns the highest LSN that a write quorum holds in each of the node sets `sets`.
 
         `lsns` maps the name of a node to its last LSN. There are two sets while a node is being replaced.
         """
-        return min(self.durable_lsn(lsns[copy] for copy in members if copy in lsns) for members in sets)
+        return min(self.durable_lsn(lsns[node] for node in members if node in lsns) for members in sets)
 
-    def writes(self, copies: Collection[str], sets: Sets) -> bool:
-        """Whether the nodes `copies` are enough for a write: a write quorum in each of the node sets `sets`."""
-        return all(sum(copy in copies for copy in members) >= self.write for members in sets)
+    def is_write_quorum(self, nodes: Collection[str], sets: NodeSets) -> bool:
+        """Whether the nodes `nodes` are enough for a write: a write quorum in each of the node sets `sets`."""
+        return all(sum(node in nodes for node in members) >= self.write for members in sets)
 
-    def lacks(self, copies: Collection[str], sets: Sets) -> int:
-        """Returns how many more storage nodes are needed for a write quorum, in addition to those in `copies`.
+    def missing_count(self, nodes: Collection[str], sets: NodeSets) -> int:
+        """Returns how many more storage nodes are needed for a write quorum, in addition to those in `nodes`.
 
         `sets` lists sets of nodes, each of which needs its own quorum. The result is the highest number that any set
         lacks. It is negative if each set has more than a quorum.
         """
-        return max(self.write - sum(copy in copies for copy in members) for members in sets)
+        return max(self.write - sum(node in nodes for node in members) for members in sets)
 
-    def reads(self, copies: Collection[str], sets: Sets) -> bool:
-        """Whether the nodes `copies` are enough for a recovery: a read quorum in each of the node sets `sets`."""
-        return all(sum(copy in copies for copy in members) >= self.read for members in sets)
+    def is_read_quorum(self, nodes: Collection[str], sets: NodeSets) -> bool:
+        """Whether the nodes `nodes` are enough for a recovery: a read quorum in each of the node sets `sets`."""
+        return all(sum(node in nodes for node in members) >= self.read for members in sets)
 
-    def power(self, answering: Collection[str], sets: Sets = (placement.COPIES,)) -> Power:
-        """Returns which operations (write, read, recovery) are possible if only the nodes `answering` are available."""
-        if self.writes(answering, sets):
-            return Power.WRITE
-        if self.reads(answering, sets):
-            return Power.READ
-        return Power.PARTIAL if any(copy in answering for members in sets for copy in members) else Power.NONE
+    def availability(self, responding: Collection[str], sets: NodeSets = (placement.NODES,)) -> Availability:
+        """Returns which operations (write, read, recovery) are possible if only the nodes `responding` are available."""
+        if self.is_write_quorum(responding, sets):
+            return Availability.WRITE
+        if self.is_read_quorum(responding, sets):
+            return Availability.READ
+        return (
+            Availability.PARTIAL
+            if any(node in responding for members in sets for node in members)
+            else Availability.NONE
+        )
 
 
 FOUR_OF_SIX = Quorum()

@@ -30,43 +30,43 @@ _LOWER = [bytes((number << 1 | 0x80,)) for number in range(64)]
 """First byte of an encoded number that has more bytes, by the lowest six bits of the number."""
 
 
-def _plain(left: int) -> bytes:
+def _encode_varint(remaining: int) -> bytes:
     """Encodes a non-negative number as a varint: seven bits per byte, the lowest bits first."""
     data = bytearray()
-    while left > 0x7F:
-        data.append(left & 0x7F | 0x80)
-        left >>= 7
-    data.append(left)
+    while remaining > 0x7F:
+        data.append(remaining & 0x7F | 0x80)
+        remaining >>= 7
+    data.append(remaining)
     return bytes(data)
 
 
-def _long(number: int) -> bytes:
-    return _plain(number << 1 if number >= 0 else (-number << 1) - 1)
+def _encode_long(number: int) -> bytes:
+    return _encode_varint(number << 1 if number >= 0 else (-number << 1) - 1)
 
 
-_repeated_long = functools.lru_cache(maxsize=64)(_long)
+_encode_long_cached = functools.lru_cache(maxsize=64)(_encode_long)
 
 
 @functools.lru_cache(maxsize=16)
-def _repeated_text(text: str) -> bytes:
+def _encode_text_cached(text: str) -> bytes:
     data = text.encode()
-    return _long(len(data)) + data
+    return _encode_long(len(data)) + data
 
 
-def _array(count: int, block: bytes) -> bytes:
+def _encode_array(count: int, block: bytes) -> bytes:
     """Builds an Avro array from `count` encoded items in `block`. It states its size, so that readers can skip it."""
-    return b"".join((_long(-count), _long(len(block)), block, _EMPTY)) if count else _EMPTY
+    return b"".join((_encode_long(-count), _encode_long(len(block)), block, _EMPTY)) if count else _EMPTY
 
 
-def _texts(items: Sequence[bytes]) -> bytes:
+def _encode_bytes_array(items: Sequence[bytes]) -> bytes:
     """Encodes `items` as an Avro array of `bytes` or `string`."""
-    heads = {size: _long(size) for size in set(map(len, items))}
-    headed = zip(map(heads.__getitem__, map(len, items)), items, strict=True)
-    return _array(len(items), b"".join(itertools.chain.from_iterable(headed)))
+    prefixes = {size: _encode_long(size) for size in set(map(len, items))}
+    prefixed = zip(map(prefixes.__getitem__, map(len, items)), items, strict=True)
+    return _encode_array(len(items), b"".join(itertools.chain.from_iterable(prefixed)))
 
 
-def _longs(numbers: Sequence[int]) -> bytes:
-    """Encodes `numbers` as an Avro array of `long` (zigzag varints).
+def _encode_long_array(numbers: Sequence[int]) -> bytes:
+    """Encodes `numbers` as an Avro array of `read_long` (zigzag varints).
 
     A range such as 128, 129, 130, … takes a fast path. The varints of 64 numbers in a row, from a multiple of 64 on,
     differ only in their first byte. So the other bytes are computed once for all 64.
@@ -75,13 +75,13 @@ def _longs(numbers: Sequence[int]) -> bytes:
         return _EMPTY
     number, last = numbers[0], numbers[-1]
     if number < 64 or last - number != len(numbers) - 1 or numbers != list(range(number, last + 1)):
-        return _array(len(numbers), b"".join(map(_long, numbers)))
+        return _encode_array(len(numbers), b"".join(map(_encode_long, numbers)))
     parts: list[bytes] = []
     while number <= last:
-        upper, end = _plain(number >> 6), min(last, number | 63)
+        upper, end = _encode_varint(number >> 6), min(last, number | 63)
         parts += upper.join(_LOWER[number & 63 : (end & 63) + 1]), upper
         number = end + 1
-    return _array(len(numbers), b"".join(parts))
+    return _encode_array(len(numbers), b"".join(parts))
 
 
 def encode(batch: VolumeRedoBatch) -> bytes:
@@ -89,23 +89,23 @@ def encode(batch: VolumeRedoBatch) -> bytes:
 
     Unlike the general Avro encoder, it writes the size in bytes of each array, so that readers can skip the array.
     """
-    long = _repeated_long
+    long = _encode_long_cached
     requests: tuple[bytes, ...] = (_EMPTY,) * 4
     if batch.request_ids:
         texts = [request.encode() for request in batch.request_ids]
         numbers = batch.request_last_lsns, batch.request_sizes, batch.request_offsets
-        requests = (_texts(texts), *map(_longs, numbers))
+        requests = (_encode_bytes_array(texts), *map(_encode_long_array, numbers))
     return b"".join(
         (
             _PREFIX,
-            _repeated_text(batch.volume),
+            _encode_text_cached(batch.volume),
             long(batch.epoch),
             long(batch.origin_epoch),
             long(batch.first_lsn),
             long(batch.backlink_lsn),
             long(batch.backlink_epoch),
-            _texts(batch.payloads),
-            _longs(batch.consistency_points),
+            _encode_bytes_array(batch.payloads),
+            _encode_long_array(batch.consistency_points),
             long(batch.durable_lsn),
             *requests,
             long(batch.committed_at_ms),
@@ -122,12 +122,12 @@ def encode_ack(ack: VolumeNodeAcknowledged) -> bytes:
 
     The result is the same as from Sixfold's general Avro encoder, but the bytes of repeated field values are cached.
     """
-    long, text = _repeated_long, _repeated_text
+    long, text = _encode_long_cached, _encode_text_cached
     return b"".join(
         (
             _ACK_CODEC.prefix,
             text(ack.volume),
-            text(ack.copy),
+            text(ack.node),
             long(ack.incarnation),
             long(ack.sequence),
             long(ack.epoch),
@@ -142,64 +142,64 @@ def encode_ack(ack: VolumeNodeAcknowledged) -> bytes:
             long(ack.append_offset),
             _FLAGS[ack.joining],
             long(ack.clock_ms),
-            long(ack.heard_ms),
+            long(ack.last_batch_ms),
             long(ack.membership_version),
             long(ack.membership_epoch),
-            _FLAGS[ack.membership_settled],
+            _FLAGS[ack.membership_committed],
         )
     )
 
 
-class _Skimmer:
+class _AvroCursor:
     """Reads Avro values one after the other from `data`. Raises IndexError at the end of the data."""
 
-    __slots__ = ("at", "data")
+    __slots__ = ("data", "position")
 
-    def __init__(self, data: bytes, at: int) -> None:
+    def __init__(self, data: bytes, position: int) -> None:
         self.data = data
-        self.at = at
+        self.position = position
 
-    def long(self) -> int:
-        data, at = self.data, self.at
-        byte = data[at]
-        at += 1
+    def read_long(self) -> int:
+        data, position = self.data, self.position
+        byte = data[position]
+        position += 1
         number, shift = byte & 0x7F, 7
         while byte & 0x80:
-            byte = data[at]
-            at += 1
+            byte = data[position]
+            position += 1
             number |= (byte & 0x7F) << shift
             shift += 7
-        self.at = at
+        self.position = position
         return number >> 1 ^ -(number & 1)
 
-    def text(self) -> str:
-        size = self.long()
-        self.at += size
-        return self.data[self.at - size : self.at].decode()
+    def read_text(self) -> str:
+        size = self.read_long()
+        self.position += size
+        return self.data[self.position - size : self.position].decode()
 
-    def block(self) -> tuple[int, int]:
+    def skip_array(self) -> tuple[int, int]:
         """Skips an Avro array. Returns its number of items and the position at which the items end.
 
         Raises ValueError unless the array is empty or is a single block that states its size in bytes.
         """
-        count = self.long()
+        count = self.read_long()
         if not count:
-            return 0, self.at
+            return 0, self.position
         if count > 0:
             raise ValueError("the array does not state its size")
-        size = self.long()
-        end = self.at + size
-        self.at = end + 1
+        size = self.read_long()
+        end = self.position + size
+        self.position = end + 1
         if self.data[end] or -count > size:  # an item has at least one byte
             raise ValueError("the array has more than one block, or it is damaged")
         return -count, end
 
-    def last(self, end: int) -> int:
+    def read_last_long(self, end: int) -> int:
         """Decodes the last number of an Avro array of integers. `end` is the byte position at which its items end."""
         start = end - 1
         while self.data[start - 1] & 0x80:
             start -= 1
-        return _Skimmer(self.data, start).long()
+        return _AvroCursor(self.data, start).read_long()
 
 
 def decode_header(data: bytes) -> VolumeRedoBatch | None:
@@ -211,18 +211,18 @@ def decode_header(data: bytes) -> VolumeRedoBatch | None:
     """
     if not data.startswith(_PREFIX):
         return None
-    skimmer = _Skimmer(data, len(_PREFIX))
-    long = skimmer.long
+    cursor = _AvroCursor(data, len(_PREFIX))
+    long = cursor.read_long
     try:
-        volume = skimmer.text()
+        volume = cursor.read_text()
         epoch, origin_epoch, first_lsn, backlink_lsn, backlink_epoch = long(), long(), long(), long(), long()
-        count, _ = skimmer.block()
-        points, end = skimmer.block()
-        last = [skimmer.last(end)] if points else []
+        count, _ = cursor.skip_array()
+        points, end = cursor.skip_array()
+        last = [cursor.read_last_long(end)] if points else []
         durable_lsn = long()
-        if data[skimmer.at : skimmer.at + 4] != _EMPTY * 4:
+        if data[cursor.position : cursor.position + 4] != _EMPTY * 4:
             return None
-        skimmer.at += 4
+        cursor.position += 4
         batch = VolumeRedoBatch(
             volume=volume,
             epoch=epoch,
@@ -241,7 +241,7 @@ def decode_header(data: bytes) -> VolumeRedoBatch | None:
         )
     except (IndexError, ValueError):
         return None
-    return batch if skimmer.at == len(data) else None
+    return batch if cursor.position == len(data) else None
 
 
 class AckDecoder:
@@ -259,15 +259,20 @@ class AckDecoder:
         """Decodes an acknowledgement. Returns None if `data` has another event type or version, or is damaged."""
         if not data.startswith(_ACK_CODEC.prefix):
             return None
-        skimmer = _Skimmer(data, len(_ACK_CODEC.prefix))
+        cursor = _AvroCursor(data, len(_ACK_CODEC.prefix))
         try:
-            volume, copy, incarnation, sequence = skimmer.text(), skimmer.text(), skimmer.long(), skimmer.long()
-            rest = data[skimmer.at :]
+            volume, node, incarnation, sequence = (
+                cursor.read_text(),
+                cursor.read_text(),
+                cursor.read_long(),
+                cursor.read_long(),
+            )
+            rest = data[cursor.position :]
             if self._last is not None and rest == self._rest:
                 return msgspec.structs.replace(
-                    self._last, volume=volume, copy=copy, incarnation=incarnation, sequence=sequence
+                    self._last, volume=volume, node=node, incarnation=incarnation, sequence=sequence
                 )
-            ack = _ACK_CODEC.decode_own(data)
+            ack = _ACK_CODEC.decode_current(data)
         except (IndexError, ValueError):
             return None
         assert isinstance(ack, VolumeNodeAcknowledged)

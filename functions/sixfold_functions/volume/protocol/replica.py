@@ -11,7 +11,7 @@ can remove those. When a newer epoch begins, all batches that are not covered ye
 have removed them. (The new epoch's truncation says which batches stay, but not that they are durable: the recovery may
 not complete.)
 
-Records that are missing below the durable LSN must be read from a storage node (`missing`, `on_answer`). Source:
+Records that are missing below the durable LSN must be read from a storage node (`first_gap`, `on_reply`). Source:
 Verbitski et al., "Amazon Aurora", SIGMOD 2017, section 4.2.4.
 """
 
@@ -53,7 +53,7 @@ class LagMeter:
         self.last_ms: float | None = None
         """Lag of the last measured record."""
 
-    def durable(self, lsn: int, at_ms: int) -> None:
+    def on_durable(self, lsn: int, at_ms: int) -> None:
         """Notes that all records up to `lsn` became durable at `at_ms` (0 if unknown)."""
         if not at_ms or lsn <= self._newest_lsn:
             return
@@ -62,7 +62,7 @@ class LagMeter:
         self._newest_lsn = lsn
         self._waiting.append((lsn, at_ms))
 
-    def applied(self, lsn: int, now_ms: float) -> None:
+    def on_applied(self, lsn: int, now_ms: float) -> None:
         """Notes that the replica has applied all records up to `lsn` at the time `now_ms`, and measures their lag."""
         while self._waiting and self._waiting[0][0] <= lsn:
             self.last_ms = max(now_ms - self._waiting.popleft()[1], 0.0)
@@ -75,10 +75,10 @@ class LagMeter:
         return max(now_ms - self._waiting[0][1], 0.0) if self._waiting else self.last_ms
 
 
-HELD_RECORDS_MAX = 200_000
-HELD_BYTES_MAX = 134_217_728
+BUFFERED_RECORDS_MAX = 200_000
+BUFFERED_BYTES_MAX = 134_217_728
 """Maximum number of records and bytes that a replica holds until they can be applied. It is twice what a writer has in
-flight at most (`Limits.ahead_records_max`, `window_bytes_max`). One half is for records above the writer's durable LSN.
+flight at most (`WriterLimits.ahead_records_max`, `window_bytes_max`). One half is for records above the writer's durable LSN.
 The other half is for durable records that wait for an announcement or for a missing batch."""
 
 
@@ -97,7 +97,7 @@ class ConsistencyPoint(NamedTuple):
 class Replica:
     """Decides which records a read replica may apply. It does no I/O.
 
-    The caller passes in the writer's batches and the announcements of the durable LSN. The method `take_points` returns
+    The caller passes in the writer's batches and the announcements of the durable LSN. The method `pop_applicable` returns
     the durable records in order, each of them once.
     """
 
@@ -106,40 +106,40 @@ class Replica:
         volume: str,
         *,
         start_lsn: int = 0,
-        held_records_max: int = HELD_RECORDS_MAX,
-        held_bytes_max: int = HELD_BYTES_MAX,
+        buffered_records_max: int = BUFFERED_RECORDS_MAX,
+        buffered_bytes_max: int = BUFFERED_BYTES_MAX,
     ) -> None:
         """Creates the protocol's state for a replica that has already applied all records up to `start_lsn`.
 
         If `start_lsn` is in the middle of an append, the replica begins with the remaining records of that append.
-        `held_records_max` and `held_bytes_max` limit the records that wait in memory until they can be applied.
+        `buffered_records_max` and `buffered_bytes_max` limit the records that wait in memory until they can be applied.
         """
         self.volume = volume
         self.epoch = 0
         self.durable_lsn = start_lsn
         """Highest LSN known to be durable."""
-        self.heard_lsn = start_lsn
+        self.received_lsn = start_lsn
         """Highest LSN seen in the partition in this epoch."""
         self.low_water_lsn = 0
         """The writer knows of no reader that reads below this LSN, so the volume may delete older states."""
-        self.given_lsn = start_lsn
-        """LSN of the last consistency point that `take_points` returned."""
+        self.delivered_lsn = start_lsn
+        """LSN of the last consistency point that `pop_applicable` returned."""
         self.lag = LagMeter()
         self.diverged = ""
         """Why no more records are returned: the volume's log does not match the records returned so far. Empty if it
         does."""
-        self._held_records_max = held_records_max
-        self._held_bytes_max = held_bytes_max
-        self._held: dict[int, VolumeRedoBatch] = {}
+        self._buffered_records_max = buffered_records_max
+        self._buffered_bytes_max = buffered_bytes_max
+        self._buffered: dict[int, VolumeRedoBatch] = {}
         """Batches by first LSN. Each belongs to the log of `epoch` or is durable."""
-        self._held_records = self._held_bytes = 0
+        self._buffered_records = self._buffered_bytes = 0
         self._start_lsn = self._end_lsn = start_lsn
         """`_end_lsn` is the last LSN that was taken from the held batches. At first, it is the LSN after which the
         replica starts."""
         self._end_origin = None if start_lsn else 0
         """Epoch in which the record at `_end_lsn` was first written; None if unknown."""
         self._open: list[bytes] = []
-        """Records after `given_lsn` that wait for their consistency point."""
+        """Records after `delivered_lsn` that wait for their consistency point."""
         self._points: list[ConsistencyPoint] = []
 
     # -- input -----------------------------------------------------------------------------------------------------
@@ -150,12 +150,12 @@ class Replica:
             return
         match event:
             case VolumeRedoBatch():
-                self._claim(event.epoch, event.durable_lsn, event.durable_at_ms)
-                self._move(event.epoch)
+                self._raise_durable_lsn(event.epoch, event.durable_lsn, event.durable_at_ms)
+                self._enter_epoch(event.epoch)
                 if event.epoch == self.epoch:
                     self.low_water_lsn = max(self.low_water_lsn, event.low_water_lsn)
-                    self.heard_lsn = max(self.heard_lsn, event.first_lsn + len(event.payloads) - 1)
-                    self._hold(event)
+                    self.received_lsn = max(self.received_lsn, event.first_lsn + len(event.payloads) - 1)
+                    self._buffer_batch(event)
             case VolumeLogTruncated():
                 self._truncate(event)
             case VolumeEpochStarted() | VolumeNodeAdmitted() | VolumeMembershipChanged() | VolumeRestored():
@@ -165,122 +165,122 @@ class Replica:
     def on_announcement(self, event: VolumeDurableAdvanced) -> None:
         """Handles the writer's announcement that all records up to an LSN are durable."""
         if event.volume == self.volume:
-            self._claim(event.epoch, event.durable_lsn, event.durable_at_ms)
+            self._raise_durable_lsn(event.epoch, event.durable_lsn, event.durable_at_ms)
             self._advance()
 
-    def on_answer(self, status: VolumeNodeAcknowledged, batches: Iterable[VolumeRedoBatch] = ()) -> None:
+    def on_reply(self, status: VolumeNodeAcknowledged, batches: Iterable[VolumeRedoBatch] = ()) -> None:
         """Handles a storage node's reply to a read: `batches` from its log, and its `status` during the read."""
         if status.volume != self.volume:
             return
-        self._claim(status.epoch, status.commit_lsn, 0)
-        self._move(status.log_epoch)
+        self._raise_durable_lsn(status.epoch, status.commit_lsn, 0)
+        self._enter_epoch(status.log_epoch)
         for batch in batches:
-            settled = batch.first_lsn + len(batch.payloads) - 1 <= status.commit_lsn
-            if settled or status.log_epoch == self.epoch:
-                self._hold(batch)
+            is_committed = batch.first_lsn + len(batch.payloads) - 1 <= status.commit_lsn
+            if is_committed or status.log_epoch == self.epoch:
+                self._buffer_batch(batch)
                 self._advance()
         self._advance()
 
-    def _claim(self, epoch: int, durable_lsn: int, at_ms: int) -> None:
+    def _raise_durable_lsn(self, epoch: int, durable_lsn: int, at_ms: int) -> None:
         if durable_lsn > self.durable_lsn:
-            self._move(epoch)  # first, because this announcement does not cover batches of an older epoch
+            self._enter_epoch(epoch)  # first, because this announcement does not cover batches of an older epoch
             self.durable_lsn = durable_lsn
-        self.lag.durable(durable_lsn, at_ms)
+        self.lag.on_durable(durable_lsn, at_ms)
 
-    def _move(self, epoch: int, kept_lsn: int = 0) -> None:
+    def _enter_epoch(self, epoch: int, retained_lsn: int = 0) -> None:
         """Switches to `epoch` if it is newer than the replica's epoch.
 
         The switch drops the batches that are not applied yet. It keeps those that are durable, and those that end at or
-        before `kept_lsn`.
+        before `retained_lsn`.
         """
         if epoch <= self.epoch:
             return
-        self.epoch, self.heard_lsn = epoch, self.durable_lsn
-        kept_lsn = max(kept_lsn, self.durable_lsn)
-        held, self._held, self._held_records, self._held_bytes = self._held, {}, 0, 0
-        for batch in held.values():
-            if batch.first_lsn + len(batch.payloads) - 1 <= kept_lsn:
-                self._keep(batch)
+        self.epoch, self.received_lsn = epoch, self.durable_lsn
+        retained_lsn = max(retained_lsn, self.durable_lsn)
+        buffered, self._buffered, self._buffered_records, self._buffered_bytes = self._buffered, {}, 0, 0
+        for batch in buffered.values():
+            if batch.first_lsn + len(batch.payloads) - 1 <= retained_lsn:
+                self._store_batch(batch)
 
     def _truncate(self, event: VolumeLogTruncated) -> None:
         if event.epoch <= self.epoch:
             return
-        taken = self._end_lsn > self._start_lsn  # then they were durable in our epoch or an older one
-        if taken and event.durable_lsn < self._end_lsn:
+        has_delivered = self._end_lsn > self._start_lsn  # then they were durable in our epoch or an older one
+        if has_delivered and event.durable_lsn < self._end_lsn:
             self.diverged = (
                 f"a writer began an epoch at LSN {event.durable_lsn}, but records up to LSN {self._end_lsn} were "
                 "already durable"
             )
             return
         # If the recovery took its records from a node of our epoch, both logs are prefixes of the same log.
-        self._move(event.epoch, event.durable_lsn if event.source_epoch == self.epoch else 0)
+        self._enter_epoch(event.epoch, event.durable_lsn if event.source_epoch == self.epoch else 0)
 
-    def _hold(self, batch: VolumeRedoBatch) -> None:
+    def _buffer_batch(self, batch: VolumeRedoBatch) -> None:
         last_lsn = batch.first_lsn + len(batch.payloads) - 1
         if last_lsn <= self._end_lsn or not batch.payloads:
             return
         if batch.first_lsn <= self._end_lsn:  # only if the replica starts in the middle of a batch
-            done = self._end_lsn + 1 - batch.first_lsn
+            skip_count = self._end_lsn + 1 - batch.first_lsn
             batch = msgspec.structs.replace(
                 batch,
                 first_lsn=self._end_lsn + 1,
-                payloads=batch.payloads[done:],
+                payloads=batch.payloads[skip_count:],
                 backlink_epoch=self._end_origin or 0,
                 consistency_points=[point for point in batch.consistency_points if point > self._end_lsn],
             )
-        if batch.first_lsn in self._held:
+        if batch.first_lsn in self._buffered:
             return
-        full = self._held_records >= self._held_records_max or self._held_bytes >= self._held_bytes_max
+        full = self._buffered_records >= self._buffered_records_max or self._buffered_bytes >= self._buffered_bytes_max
         if not full or batch.first_lsn == self._end_lsn + 1:
-            self._keep(batch)
+            self._store_batch(batch)
 
-    def _keep(self, batch: VolumeRedoBatch) -> None:
-        self._held[batch.first_lsn] = batch
-        self._held_records += len(batch.payloads)
-        self._held_bytes += sum(map(len, batch.payloads))
+    def _store_batch(self, batch: VolumeRedoBatch) -> None:
+        self._buffered[batch.first_lsn] = batch
+        self._buffered_records += len(batch.payloads)
+        self._buffered_bytes += sum(map(len, batch.payloads))
 
     # -- output ----------------------------------------------------------------------------------------------------
 
     def _advance(self) -> None:
-        while (batch := self._held.get(self._end_lsn + 1)) is not None and not self.diverged:
+        while (batch := self._buffered.get(self._end_lsn + 1)) is not None and not self.diverged:
             last_lsn = batch.first_lsn + len(batch.payloads) - 1
             if last_lsn > self.durable_lsn:
                 return
-            del self._held[batch.first_lsn]
-            self._held_records -= len(batch.payloads)
-            self._held_bytes -= sum(map(len, batch.payloads))
+            del self._buffered[batch.first_lsn]
+            self._buffered_records -= len(batch.payloads)
+            self._buffered_bytes -= sum(map(len, batch.payloads))
             if self._end_origin is not None and batch.backlink_epoch != self._end_origin:
                 self.diverged = (
                     f"the durable record at LSN {batch.first_lsn} does not continue the durable record at LSN "
                     f"{self._end_lsn}"
                 )
                 return
-            self._give(batch)
+            self._deliver(batch)
             self._end_lsn, self._end_origin = last_lsn, batch.origin_epoch
 
-    def _give(self, batch: VolumeRedoBatch) -> None:
-        taken = 0
+    def _deliver(self, batch: VolumeRedoBatch) -> None:
+        start = 0
         for point in batch.consistency_points:
             count = point - batch.first_lsn + 1
-            self._open.extend(batch.payloads[taken:count])
-            self._points.append(ConsistencyPoint(self.given_lsn + 1, self._open))
-            self.given_lsn, self._open, taken = point, [], count
-        self._open.extend(batch.payloads[taken:])
+            self._open.extend(batch.payloads[start:count])
+            self._points.append(ConsistencyPoint(self.delivered_lsn + 1, self._open))
+            self.delivered_lsn, self._open, start = point, [], count
+        self._open.extend(batch.payloads[start:])
 
-    def take_points(self) -> list[ConsistencyPoint]:
+    def pop_applicable(self) -> list[ConsistencyPoint]:
         """Returns the records that may now be applied, grouped by append, in order.
 
-        Call it after each call of the methods `on_redo`, `on_announcement` and `on_answer`.
+        Call it after each call of the methods `on_redo`, `on_announcement` and `on_reply`.
         """
         points, self._points = self._points, []
         return points
 
-    def missing(self) -> tuple[int, int]:
+    def first_gap(self) -> tuple[int, int]:
         """First and last LSN of the first gap below the durable LSN; (0, 0) if there is none."""
-        if self._end_lsn >= self.durable_lsn or self._end_lsn + 1 in self._held:
+        if self._end_lsn >= self.durable_lsn or self._end_lsn + 1 in self._buffered:
             return 0, 0
-        return self._end_lsn + 1, min([self.durable_lsn, *(first - 1 for first in self._held)])
+        return self._end_lsn + 1, min([self.durable_lsn, *(first - 1 for first in self._buffered)])
 
-    def held(self) -> tuple[int, int]:
+    def buffered(self) -> tuple[int, int]:
         """Number of records that the replica holds until they can be applied, and their bytes."""
-        return self._held_records, self._held_bytes
+        return self._buffered_records, self._buffered_bytes

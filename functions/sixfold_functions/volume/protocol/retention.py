@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from sixfold_functions.volume.protocol.log import PrefixState
 
 
-class Needs(NamedTuple):
+class RetentionLimits(NamedTuple):
     """Four LSNs that each limit the deletion of old records. A node may delete its records up to the lowest one."""
 
     commit_lsn: int
@@ -28,14 +28,14 @@ class Needs(NamedTuple):
     """The user allowed to delete all records up to here."""
 
 
-def collectable_lsn(needs: Needs) -> int:
+def collectable_lsn(limits: RetentionLimits) -> int:
     """Returns the LSN up to which a storage node may delete its records.
 
     A record may be deleted when it is durable (so no recovery needs it), the user has allowed its deletion, no reader
     needs it, and every backup has it. A backup cannot leave out records. Source: Verbitski et al., "Amazon Aurora",
     SIGMOD 2017, section 4.2.3.
     """
-    return min(needs)
+    return min(limits)
 
 
 def highest_lsn(state: PrefixState[Any]) -> int:
@@ -43,29 +43,29 @@ def highest_lsn(state: PrefixState[Any]) -> int:
 
     Records after a gap in the node's log are included.
     """
-    waiting = (entry.last_lsn for entry in (*state.entries, *state.staged, *state.islands))
+    waiting = (entry.last_lsn for entry in (*state.entries, *state.staged, *state.out_of_order))
     return max([state.floor.last_lsn, *waiting])
 
 
-def first_kept(first: int, newest: int, lsn: int, highest: Callable[[int], int | None]) -> int:
+def oldest_needed_segment(first: int, newest: int, lsn: int, highest: Callable[[int], int | None]) -> int:
     """Returns the oldest log segment that must be kept if the records up to `lsn` may be deleted.
 
     The segments are numbered from `first` to `newest`. `highest(n)` returns the highest LSN in all segments before `n`,
     or None if that is unknown. Only the oldest segments are deleted, so the log never gets a gap.
     """
-    kept = first
+    oldest_needed = first
     for segment in range(first + 1, newest + 1):
-        known = highest(segment)
-        if known is not None:
-            if known > lsn:
+        highest_before = highest(segment)
+        if highest_before is not None:
+            if highest_before > lsn:
                 break
-            kept = segment
-    return kept
+            oldest_needed = segment
+    return oldest_needed
 
 
-class _Holder(NamedTuple):
+class _BackupPosition(NamedTuple):
     lsn: int
-    heard_at: float
+    reported_at: float
 
 
 class BackupPositions:
@@ -76,18 +76,18 @@ class BackupPositions:
     are seconds of one monotonic clock.
     """
 
-    def __init__(self, patience_s: float = math.inf) -> None:
-        """Starts with no known backups. A backup that does not report its position for `patience_s` is forgotten."""
-        self._patience_s = patience_s
-        self._holders: dict[str, _Holder] = {}
+    def __init__(self, timeout_s: float = math.inf) -> None:
+        """Starts with no known backups. A backup that does not report its position for `timeout_s` is forgotten."""
+        self._timeout_s = timeout_s
+        self._positions: dict[str, _BackupPosition] = {}
         self.trimmed_lsn = 0
         """Last LSN that the user allowed to delete."""
-        self.known = False
+        self.is_loaded = False
         """Whether all earlier reports of backups have been read. Until then all records are kept."""
 
-    def hold(self, backup: str, lsn: int, heard_at: float) -> None:
-        """Notes that the backup named `backup` has all records up to `lsn`. `heard_at` is the time of its report."""
-        self._holders[backup] = _Holder(lsn, heard_at)
+    def update(self, backup: str, lsn: int, reported_at: float) -> None:
+        """Notes that the backup named `backup` has all records up to `lsn`. `reported_at` is the time of its report."""
+        self._positions[backup] = _BackupPosition(lsn, reported_at)
 
     def trim(self, lsn: int) -> None:
         """Notes that the user allowed to delete all records up to `lsn`. This cannot be taken back."""
@@ -97,17 +97,17 @@ class BackupPositions:
         """Returns the highest LSN that all backups have stored, and the names of the backups that this call dropped.
 
         A backup is dropped if it has not reported its position for too long. The LSN is at most `low_water_lsn`, the
-        LSN below which no reader reads. It is 0 until the attribute `known` is true.
+        LSN below which no reader reads. It is 0 until the attribute `is_loaded` is true.
         """
-        lost = [name for name, holder in self._holders.items() if now - holder.heard_at > self._patience_s]
-        for name in lost:
-            del self._holders[name]
-        if not self.known:
-            return 0, lost
-        return min([low_water_lsn, *(holder.lsn for holder in self._holders.values())]), lost
+        expired = [name for name, position in self._positions.items() if now - position.reported_at > self._timeout_s]
+        for name in expired:
+            del self._positions[name]
+        if not self.is_loaded:
+            return 0, expired
+        return min([low_water_lsn, *(position.lsn for position in self._positions.values())]), expired
 
 
-PATIENCE_S = 10.0
+READER_TIMEOUT_S = 10.0
 """Time without a report after which a reader is dropped. Readers report once a second, so ten reports were lost or the
 reader has stopped."""
 SAMPLES = 20
@@ -115,9 +115,9 @@ SAMPLES = 20
 
 
 @dataclass
-class _Reader:
+class _ReaderPosition:
     lsn: int
-    heard_at: float | None
+    reported_at: float | None
     """None for a reader in the writer's process, which never times out."""
 
 
@@ -127,30 +127,30 @@ class ReadPoints:
     Times are seconds of one monotonic clock.
     """
 
-    def __init__(self, patience_s: float = PATIENCE_S) -> None:
-        self._patience_s = patience_s
-        self._readers: dict[str, _Reader] = {}
+    def __init__(self, timeout_s: float = READER_TIMEOUT_S) -> None:
+        self._timeout_s = timeout_s
+        self._readers: dict[str, _ReaderPosition] = {}
         self._durable: collections.deque[tuple[float, int]] = collections.deque()
         self.mark = 0
         """The low-water mark that was last returned."""
 
-    def hold(self, reader: str, lsn: int, now: float) -> bool:
+    def update(self, reader: str, lsn: int, now: float) -> bool:
         """Notes that `reader` reads at `lsn`. Returns False if that LSN is too old: its data may already be deleted."""
-        return self._hold(reader, _Reader(lsn, now))
+        return self._update(reader, _ReaderPosition(lsn, now))
 
-    def hold_here(self, reader: str, lsn: int) -> bool:
+    def update_local(self, reader: str, lsn: int) -> bool:
         """Notes that `reader`, which runs in the writer's own process, reads at `lsn`.
 
         The position is kept, with no timeout, until the method `release` is called. Returns False if the LSN is so old
         that its data may already be deleted.
         """
-        return self._hold(reader, _Reader(lsn, None))
+        return self._update(reader, _ReaderPosition(lsn, None))
 
-    def _hold(self, reader: str, held: _Reader) -> bool:
-        if held.lsn < self.mark:
+    def _update(self, reader: str, position: _ReaderPosition) -> bool:
+        if position.lsn < self.mark:
             self._readers.pop(reader, None)
             return False
-        self._readers[reader] = held
+        self._readers[reader] = position
         return True
 
     def release(self, reader: str) -> None:
@@ -162,22 +162,22 @@ class ReadPoints:
 
         A reader is dropped if it has not reported its position for too long.
         """
-        lost = [
+        expired = [
             name
             for name, reader in self._readers.items()
-            if reader.heard_at is not None and now - reader.heard_at > self._patience_s
+            if reader.reported_at is not None and now - reader.reported_at > self._timeout_s
         ]
-        for name in lost:
+        for name in expired:
             del self._readers[name]
-        if not self._durable or now - self._durable[-1][0] >= self._patience_s / SAMPLES:
+        if not self._durable or now - self._durable[-1][0] >= self._timeout_s / SAMPLES:
             self._durable.append((now, durable_lsn))
-        while len(self._durable) > 1 and now - self._durable[1][0] >= self._patience_s:
+        while len(self._durable) > 1 and now - self._durable[1][0] >= self._timeout_s:
             self._durable.popleft()
-        noted_at, noted_lsn = self._durable[0]
-        settled = noted_lsn if now - noted_at >= self._patience_s else 0
-        lowest = min([settled, *(reader.lsn for reader in self._readers.values())])
+        sampled_at, sampled_lsn = self._durable[0]
+        aged_lsn = sampled_lsn if now - sampled_at >= self._timeout_s else 0
+        lowest = min([aged_lsn, *(reader.lsn for reader in self._readers.values())])
         self.mark = max(self.mark, lowest)
-        return self.mark, lost
+        return self.mark, expired
 
     def readers(self) -> dict[str, int]:
         """The LSN at which each reader reads."""

@@ -19,7 +19,7 @@ cost of one more batch on all nodes matters little."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Limits:
+class WriterLimits:
     """Size limits for a writer's records and batches, and for the data that is sent but not durable yet."""
 
     batch_records_max: int = 2048
@@ -33,7 +33,7 @@ class Limits:
     window_bytes_max: int = 67_108_864
     """Payload bytes sent but not durable yet. They stay in memory so that they can be sent again."""
 
-    def refusal(self, records: Sequence[bytes]) -> str:
+    def rejection_reason(self, records: Sequence[bytes]) -> str:
         """Why `records` cannot be appended; empty if they can."""
         if not records:
             return "an append needs at least one record"
@@ -51,7 +51,7 @@ class Limits:
         return ""
 
 
-class Request(NamedTuple):
+class AppendRequestRef(NamedTuple):
     """Identifies the append request of another process: its id, and its offset in the topic `volume.append`."""
 
     request_id: str
@@ -64,9 +64,9 @@ class Append(Generic[T]):
 
     records: Sequence[bytes]
     waiter: T
-    request: Request | None = None
+    request: AppendRequestRef | None = None
     first_lsn: int = 0
-    taken: int = 0
+    batched_count: int = 0
     """Number of its records that are in batches."""
     payload_bytes: int = field(init=False)
 
@@ -78,14 +78,14 @@ class Append(Generic[T]):
         return self.first_lsn + len(self.records) - 1
 
 
-class Batch(NamedTuple):
+class RedoBatch(NamedTuple):
     """Records with their LSNs, ready to be sent to every node."""
 
     first_lsn: int
     backlink_epoch: int
     payloads: list[bytes]
     consistency_points: list[int]
-    requests: list[tuple[Request, int, int]]
+    requests: list[tuple[AppendRequestRef, int, int]]
     """Requests whose last record is in this batch, each with its last LSN and its number of records."""
     payload_bytes: int
     committed_at_ms: int = 0
@@ -98,16 +98,16 @@ class Batch(NamedTuple):
 class Sequencer(Generic[T]):
     """Assigns LSNs to appended records, and groups the records into batches.
 
-    Call the method `begin` first. The method `next_batch` returns the next batch to send, unless a limit is reached.
+    Call the method `start` first. The method `next_batch` returns the next batch to send, unless a limit is reached.
     The method `on_durable` returns the appends that have become durable.
     """
 
-    def __init__(self, limits: Limits) -> None:
+    def __init__(self, limits: WriterLimits) -> None:
         self._limits = limits
         self._waiting: collections.deque[Append[T]] = collections.deque()
         self._waiting_bytes = 0
         self._sent: collections.deque[Append[T]] = collections.deque()
-        self._window: collections.deque[Batch] = collections.deque()
+        self._window: collections.deque[RedoBatch] = collections.deque()
         self._window_bytes = 0
         self._epoch = 0
         self._last_origin = 0
@@ -116,7 +116,7 @@ class Sequencer(Generic[T]):
         self.durable_lsn = 0
         self._clock_ms = 0
 
-    def begin(self, epoch: int, durable_lsn: int, last_origin_epoch: int, clock_ms: int = 0) -> None:
+    def start(self, epoch: int, durable_lsn: int, last_origin_epoch: int, clock_ms: int = 0) -> None:
         """Starts to assign LSNs for the writer of `epoch`. The first new record follows `durable_lsn`.
 
         `last_origin_epoch` is the epoch in which the record at `durable_lsn` was first written. `clock_ms` is the
@@ -135,14 +135,14 @@ class Sequencer(Generic[T]):
         """The lowest timestamp that a later batch can get, in Unix milliseconds."""
         return self._clock_ms
 
-    def stamp(self, now_ms: int) -> int:
+    def next_timestamp(self, now_ms: int) -> int:
         """Timestamp for records sent at `now_ms`. It never decreases, even if the clock is set back."""
         self._clock_ms = max(self._clock_ms, now_ms)
         return self._clock_ms
 
-    def promise(self, now_ms: int) -> int:
+    def heartbeat_timestamp(self, now_ms: int) -> int:
         """Returns the timestamp for a heartbeat, and guarantees that all later records get a higher timestamp."""
-        stamp = self.stamp(now_ms)
+        stamp = self.next_timestamp(now_ms)
         self._clock_ms = stamp + 1
         return stamp
 
@@ -155,7 +155,7 @@ class Sequencer(Generic[T]):
         """Number of appends that do not have all of their LSNs yet, and the bytes of their records."""
         return len(self._waiting), self._waiting_bytes
 
-    def _half(self) -> int:
+    def _half_backlog(self) -> int:
         """Returns half the number of appends that are not durable yet; 0 if that half is below the constant `HALF_MIN`.
 
         Under high load, the result is the size limit of a batch, so that two batches are being sent at the same time.
@@ -163,7 +163,7 @@ class Sequencer(Generic[T]):
         half = (len(self._waiting) + len(self._sent)) // 2
         return half if half >= HALF_MIN else 0
 
-    def gathers(self) -> bool:
+    def should_linger(self) -> bool:
         """Whether the writer should delay the next batch to collect more appends.
 
         It should if a batch is in flight and the waiting appends do not fill another one. Clients append again as soon
@@ -174,40 +174,40 @@ class Sequencer(Generic[T]):
         limits = self._limits
         appends_max = min(limits.batch_appends_max, limits.batch_records_max)
         full = self._waiting_bytes >= limits.batch_bytes_max or len(self._waiting) >= appends_max
-        half = self._half()
+        half = self._half_backlog()
         return bool(self._window) and not full and not (half and len(self._waiting) >= half // 2)
 
-    def next_batch(self, now_ms: int = 0) -> Batch | None:
+    def next_batch(self, now_ms: int = 0) -> RedoBatch | None:
         """Builds the next batch from the waiting appends. `now_ms` is the current time, used for the batch's timestamp.
 
         Returns None if no append waits, or if too many records or bytes are not yet durable.
         """
         limits = self._limits
-        room = limits.ahead_records_max - (self.last_lsn - self.durable_lsn)
-        if not self._waiting or room <= 0 or self._window_bytes >= limits.window_bytes_max:
+        free_records = limits.ahead_records_max - (self.last_lsn - self.durable_lsn)
+        if not self._waiting or free_records <= 0 or self._window_bytes >= limits.window_bytes_max:
             return None
         payloads: list[bytes] = []
         points: list[int] = []
-        requests: list[tuple[Request, int, int]] = []
-        first_lsn, records_max = self.last_lsn + 1, min(limits.batch_records_max, room)
-        count_max = min(records_max, limits.batch_appends_max, self._half() or records_max)
+        requests: list[tuple[AppendRequestRef, int, int]] = []
+        first_lsn, records_max = self.last_lsn + 1, min(limits.batch_records_max, free_records)
+        count_max = min(records_max, limits.batch_appends_max, self._half_backlog() or records_max)
         size = self._take_single(payloads, requests, count_max)
         points.extend(range(first_lsn, first_lsn + len(payloads)))
         while self._waiting and len(points) < count_max:
             append = self._waiting[0]
-            rest = append.records[append.taken :] if append.taken else append.records
-            rest_bytes = sum(map(len, rest)) if append.taken else append.payload_bytes
+            rest = append.records[append.batched_count :] if append.batched_count else append.records
+            rest_bytes = sum(map(len, rest)) if append.batched_count else append.payload_bytes
             if len(payloads) + len(rest) <= records_max and size + rest_bytes <= limits.batch_bytes_max:
                 payloads.extend(rest)
                 size += rest_bytes
             elif payloads:
                 break  # this append gets its own batch
             else:
-                size = self._cut(append, rest, payloads, records_max)
-            if not append.taken:
+                size = self._take_part(append, rest, payloads, records_max)
+            if not append.batched_count:
                 append.first_lsn = first_lsn + len(payloads) - min(len(rest), len(payloads))
-            append.taken = first_lsn + len(payloads) - append.first_lsn
-            if append.taken < len(append.records):
+            append.batched_count = first_lsn + len(payloads) - append.first_lsn
+            if append.batched_count < len(append.records):
                 break
             self._waiting.popleft()
             self._waiting_bytes -= append.payload_bytes
@@ -215,13 +215,15 @@ class Sequencer(Generic[T]):
             points.append(append.last_lsn)
             if append.request:
                 requests.append((append.request, append.last_lsn, len(append.records)))
-        batch = Batch(first_lsn, self._last_origin, payloads, points, requests, size, self.stamp(now_ms))
+        batch = RedoBatch(first_lsn, self._last_origin, payloads, points, requests, size, self.next_timestamp(now_ms))
         self.last_lsn, self._last_origin = batch.last_lsn, self._epoch
         self._window.append(batch)
         self._window_bytes += size
         return batch
 
-    def _take_single(self, payloads: list[bytes], requests: list[tuple[Request, int, int]], count_max: int) -> int:
+    def _take_single(
+        self, payloads: list[bytes], requests: list[tuple[AppendRequestRef, int, int]], count_max: int
+    ) -> int:
         """Moves the payloads of waiting appends to `payloads`, as long as each append has only one record.
 
         Returns the bytes moved. This fast path handles most appends; a batch has about a thousand of them.
@@ -232,7 +234,7 @@ class Sequencer(Generic[T]):
             if len(append.records) > 1 or size + append.payload_bytes > size_max:
                 break
             lsn += 1
-            append.first_lsn, append.taken = lsn, 1
+            append.first_lsn, append.batched_count = lsn, 1
             size += append.payload_bytes
             payloads.append(append.records[0])
             if append.request is not None:
@@ -241,7 +243,7 @@ class Sequencer(Generic[T]):
         self._waiting_bytes -= size
         return size
 
-    def _cut(self, append: Append[T], rest: Sequence[bytes], payloads: list[bytes], records_max: int) -> int:
+    def _take_part(self, append: Append[T], rest: Sequence[bytes], payloads: list[bytes], records_max: int) -> int:
         size = 0
         for record in rest[:records_max]:
             if payloads and size + len(record) > self._limits.batch_bytes_max:
@@ -255,12 +257,12 @@ class Sequencer(Generic[T]):
         self.durable_lsn = max(self.durable_lsn, durable_lsn)
         while self._window and self._window[0].last_lsn <= self.durable_lsn:
             self._window_bytes -= self._window.popleft().payload_bytes
-        done, sent, durable_lsn = [], self._sent, self.durable_lsn
+        durable_appends, sent, durable_lsn = [], self._sent, self.durable_lsn
         while sent and sent[0].first_lsn + len(sent[0].records) <= durable_lsn + 1:
-            done.append(sent.popleft())
-        return done
+            durable_appends.append(sent.popleft())
+        return durable_appends
 
-    def window(self, first_lsn: int, last_lsn: int) -> list[Batch]:
+    def window(self, first_lsn: int, last_lsn: int) -> list[RedoBatch]:
         """Batches in memory that have records in `first_lsn` … `last_lsn`."""
         return [batch for batch in self._window if batch.last_lsn >= first_lsn and batch.first_lsn <= last_lsn]
 
@@ -278,7 +280,7 @@ class Sequencer(Generic[T]):
 
     def withdraw(self, append: Append[T]) -> bool:
         """Cancels an append that is not sent yet. Returns False if it already has an LSN and may become durable."""
-        if append.taken or append not in self._waiting:
+        if append.batched_count or append not in self._waiting:
             return False
         self._waiting.remove(append)
         self._waiting_bytes -= append.payload_bytes

@@ -17,8 +17,8 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from sixfold_events.types.volume import VolumeNodeAcknowledged
-from sixfold_functions.volume.protocol.membership import FIRST, Membership
-from sixfold_functions.volume.protocol.quorum import FOUR_OF_SIX, Quorum, Sets
+from sixfold_functions.volume.protocol.membership import INITIAL, Membership
+from sixfold_functions.volume.protocol.quorum import FOUR_OF_SIX, NodeSets, Quorum
 
 
 class NodeProgress(enum.Enum):
@@ -31,7 +31,7 @@ class NodeProgress(enum.Enum):
     AHEAD = "in a newer epoch"
 
 
-def standing(ack: VolumeNodeAcknowledged | None, epoch: int) -> NodeProgress:
+def node_progress(ack: VolumeNodeAcknowledged | None, epoch: int) -> NodeProgress:
     """Compares the state of the node that sent `ack` with the writer's `epoch`.
 
     The node is in an older epoch, in a newer one, or in the same one. In the same epoch, it is either still catching up
@@ -47,72 +47,70 @@ def standing(ack: VolumeNodeAcknowledged | None, epoch: int) -> NodeProgress:
 class QuorumTracker:
     """Keeps the newest acknowledgement of each node and computes the durable LSN from them."""
 
-    def __init__(self, quorum: Quorum = FOUR_OF_SIX, epoch: int = 0, membership: Membership = FIRST) -> None:
+    def __init__(self, quorum: Quorum = FOUR_OF_SIX, epoch: int = 0, membership: Membership = INITIAL) -> None:
         self.quorum = quorum
         self.epoch = epoch
         self.durable_lsn = 0
         """The durable LSN (VDL). It never decreases within an epoch."""
         self._before_lsn = 0
         """The durable LSN before its last change."""
-        self.copies: dict[str, VolumeNodeAcknowledged] = {}
+        self.acks: dict[str, VolumeNodeAcknowledged] = {}
         """Newest acknowledgement of each member."""
-        self.use(membership)
+        self.set_membership(membership)
 
-    def use(self, membership: Membership) -> None:
+    def set_membership(self, membership: Membership) -> None:
         """Counts only the acknowledgements of the nodes in `membership` from now on."""
         self.membership = membership
-        self._sets = membership.counting
+        self._sets = membership.quorum_sets
         self._members = frozenset(membership.members)
-        self.copies = {copy: ack for copy, ack in self.copies.items() if copy in self._members}
+        self.acks = {node: ack for node, ack in self.acks.items() if node in self._members}
 
-    def begin(self, epoch: int) -> None:
+    def start_epoch(self, epoch: int) -> None:
         """Starts `epoch`. From now on, only acknowledgements from this epoch make records durable."""
         self.epoch, self.durable_lsn, self._before_lsn = epoch, 0, 0
 
     def on_ack(self, ack: VolumeNodeAcknowledged) -> bool:
         """Handles an acknowledgement. Returns True if the durable LSN increased."""
-        if ack.copy not in self._members or self.is_outdated(ack):
+        if ack.node not in self._members or self.is_outdated(ack):
             return False
-        self.copies[ack.copy] = ack
+        self.acks[ack.node] = ack
         return self.advance()
 
     def is_outdated(self, ack: VolumeNodeAcknowledged) -> bool:
         """Whether the tracker has a newer acknowledgement of the same node."""
-        known = self.copies.get(ack.copy)
-        return known is not None and (ack.incarnation, ack.sequence) < (known.incarnation, known.sequence)
+        previous = self.acks.get(ack.node)
+        return previous is not None and (ack.incarnation, ack.sequence) < (previous.incarnation, previous.sequence)
 
     def advance(self) -> bool:
         """Computes the durable LSN again. Returns True if it increased."""
-        ahead = [ack for ack in self.copies.values() if ack.consistent_lsn > self.durable_lsn]
+        ahead = [ack for ack in self.acks.values() if ack.consistent_lsn > self.durable_lsn]
         if len(ahead) < self.quorum.write:
             return False  # saves the rest for five of six acknowledgements
-        lsns = {copy: ack.consistent_lsn for copy, ack in self.counted().items()}
+        lsns = {node: ack.consistent_lsn for node, ack in self.voting_acks().items()}
         durable = self.quorum.joint_durable_lsn(lsns, self._sets)
         if durable <= self.durable_lsn:
             return False
         self._before_lsn, self.durable_lsn = self.durable_lsn, durable
         return True
 
-    def counted(self) -> dict[str, VolumeNodeAcknowledged]:
+    def voting_acks(self) -> dict[str, VolumeNodeAcknowledged]:
         """Returns the newest acknowledgement of each node that counts for the quorum.
 
         A node counts once it has caught up with the current epoch.
         """
         return {
-            copy: ack
-            for copy, ack in self.copies.items()
-            if ack.epoch == self.epoch == ack.log_epoch and not ack.joining
+            node: ack for node, ack in self.acks.items() if ack.epoch == self.epoch == ack.log_epoch and not ack.joining
         }
 
-    def holds_all(self, copies: Collection[str], sets: Sets | None = None) -> bool:
-        """Returns whether enough of the nodes named in `copies` have all durable records to form a write quorum.
+    def has_caught_up_quorum(self, nodes: Collection[str], sets: NodeSets | None = None) -> bool:
+        """Returns whether enough of the nodes named in `nodes` have all durable records to form a write quorum.
 
         `sets` lists the sets of nodes that must each have such a quorum. The default is the sets of the current
         membership.
         """
-        counted = self.counted()
-        level = [copy for copy in copies if copy in counted and counted[copy].consistent_lsn >= self.durable_lsn]
-        return self.quorum.writes(level, self._sets if sets is None else sets)
+        voting = self.voting_acks()
+        caught_up = [node for node in nodes if node in voting and voting[node].consistent_lsn >= self.durable_lsn]
+        return self.quorum.is_write_quorum(caught_up, self._sets if sets is None else sets)
 
     def expected_acks(self, lsn: int) -> int:
         """Estimates how many more acknowledgements will arrive until all records up to `lsn` are durable.
@@ -121,86 +119,90 @@ class QuorumTracker:
         batch, which arrive first. Nodes that are more than one batch behind may be down, so they are not counted as
         late.
         """
-        counted = self.counted()
-        level = [copy for copy, ack in counted.items() if ack.consistent_lsn >= lsn]
-        late = sum(self._before_lsn <= ack.consistent_lsn < self.durable_lsn for ack in counted.values())
-        return self.quorum.lacks(level, self._sets) + late
+        voting = self.voting_acks()
+        caught_up = [node for node, ack in voting.items() if ack.consistent_lsn >= lsn]
+        late = sum(self._before_lsn <= ack.consistent_lsn < self.durable_lsn for ack in voting.values())
+        return self.quorum.missing_count(caught_up, self._sets) + late
 
     def restore(self, acks: list[VolumeNodeAcknowledged], durable_lsn: int) -> None:
         """Restores acknowledgements and the durable LSN that the caller has stored."""
-        self.copies = {ack.copy: ack for ack in acks}
+        self.acks = {ack.node: ack for ack in acks}
         self.durable_lsn = durable_lsn
 
-    def current(self) -> list[str]:
+    def current_nodes(self) -> list[str]:
         """Returns the storage nodes that have caught up with the current epoch. Only their acknowledgements count."""
-        return sorted(self.counted())
+        return sorted(self.voting_acks())
 
-    def joining(self) -> list[str]:
+    def joining_nodes(self) -> list[str]:
         """Returns the storage nodes that do not count toward a quorum yet, because they are new or lost their log."""
-        return sorted(copy for copy, ack in self.copies.items() if ack.joining)
+        return sorted(node for node, ack in self.acks.items() if ack.joining)
 
-    def established(self) -> bool:
+    def is_established(self) -> bool:
         """Whether appends can begin: a write quorum has all records that the writer took over from earlier epochs."""
-        return self.quorum.writes(self.counted(), self._sets)
+        return self.quorum.is_write_quorum(self.voting_acks(), self._sets)
 
-    def newest(self) -> VolumeNodeAcknowledged | None:
+    def newest_ack(self) -> VolumeNodeAcknowledged | None:
         """Among the storage nodes' acknowledgements, the one with the highest epoch; None if there are none."""
-        return max(self.copies.values(), key=lambda ack: ack.epoch, default=None)
+        return max(self.acks.values(), key=lambda ack: ack.epoch, default=None)
 
 
-# What a writer does about the membership: settle a version, start the next one, inform nodes.
+# What a writer does about the membership: commit a version, start the next one, inform nodes.
 
 
-def lacks(ack: VolumeNodeAcknowledged, membership: Membership) -> bool:
+def needs_membership(ack: VolumeNodeAcknowledged, membership: Membership) -> bool:
     """Whether the storage node that sent `ack` has a different membership, and must be sent `membership`."""
     if membership.version == ack.membership_version == 0:
         return False  # the six initial nodes know it already
-    return (ack.membership_epoch, ack.membership_version, ack.membership_settled) != membership.key
+    return (ack.membership_epoch, ack.membership_version, ack.membership_committed) != membership.key
 
 
-def has(ack: VolumeNodeAcknowledged, membership: Membership) -> bool:
+def has_membership(ack: VolumeNodeAcknowledged, membership: Membership) -> bool:
     """Whether the storage node that sent `ack` has stored `membership`, with the same epoch and version."""
     return (ack.membership_epoch, ack.membership_version) == (membership.epoch, membership.version)
 
 
 def is_newer(ack: VolumeNodeAcknowledged, membership: Membership) -> bool:
     """Whether the node that sent `ack` has a newer membership than `membership`."""
-    return (ack.membership_epoch, ack.membership_version, ack.membership_settled) > membership.key
+    return (ack.membership_epoch, ack.membership_version, ack.membership_committed) > membership.key
 
 
 def nodes_to_notify(membership: Membership) -> list[str]:
     """Nodes to inform of a new membership: the members, and removed nodes, which must stop."""
     members = membership.members
-    return [copy for copy, _, _ in membership.places if copy in members or membership.is_removed(copy)]
+    return [node for node, _, _ in membership.placements if node in members or membership.is_removed(node)]
 
 
-def following(tracker: QuorumTracker) -> Membership | None:
+def next_membership(tracker: QuorumTracker) -> Membership | None:
     """Returns the next step of a membership change, which the writer must publish; None if no step is due.
 
-    There are two such steps. When a write quorum has stored a new membership, it is marked as confirmed ("settled").
+    There are two such steps. When a write quorum has stored a new membership, it is marked as committed.
     When a new node has caught up, the node that it replaces is removed.
     """
     membership = tracker.membership
-    if not membership.settled:
-        stored = [copy for copy, ack in tracker.counted().items() if has(ack, membership)]
-        return membership.settle() if tracker.holds_all(stored) else None
-    if membership.change is not None and membership.change[1] in tracker.counted():
+    if not membership.is_committed:
+        stored = [node for node, ack in tracker.voting_acks().items() if has_membership(ack, membership)]
+        return membership.commit() if tracker.has_caught_up_quorum(stored) else None
+    if membership.change is not None and membership.change[1] in tracker.voting_acks():
         # The new node was admitted, so it held all records that existed at that time.
-        return membership.replaced() if tracker.holds_all(tracker.counted(), membership.sets[1:]) else None
+        return (
+            membership.finish_replacement()
+            if tracker.has_caught_up_quorum(tracker.voting_acks(), membership.sets[1:])
+            else None
+        )
     return None
 
 
-OTHERS_TOLD_MAX = 8
+REMOVAL_NOTIFICATIONS_MAX = 8
 """How many times a removed node that sends nothing is informed of its removal, within about four minutes. If it sends
 an acknowledgement again, it is informed again."""
 
 
 class _Notification(NamedTuple):
     key: tuple[int, int, bool]
-    at: float
-    said: tuple[int, int]
+    sent_at: float
+    ack_id: tuple[int, int]
     """Incarnation and sequence number of the node's last acknowledgement at that time."""
-    silent: int
+    attempts: int
     """How many times the node was informed since that acknowledgement."""
 
 
@@ -214,35 +216,39 @@ class MembershipNotifier:
     def __init__(self, *, retry_s: float = 1.0, silence_s_max: float = 60.0) -> None:
         self._retry_s = retry_s
         self._silence_s_max = silence_s_max
-        self._told: dict[str, _Notification] = {}
-        self._others: dict[str, VolumeNodeAcknowledged] = {}
+        self._notifications: dict[str, _Notification] = {}
+        self._non_member_acks: dict[str, VolumeNodeAcknowledged] = {}
         """Last acknowledgements of nodes that are not members."""
 
-    def on_other(self, ack: VolumeNodeAcknowledged) -> None:
+    def on_non_member_ack(self, ack: VolumeNodeAcknowledged) -> None:
         """Stores the latest acknowledgement of a node that is not a member of the volume, or was just removed."""
-        self._others[ack.copy] = ack
+        self._non_member_acks[ack.node] = ack
 
     def due(self, tracker: QuorumTracker, now: float) -> list[str]:
         """Returns the storage nodes to which the volume's current list of members must be sent now."""
         membership, epoch = tracker.membership, tracker.epoch
-        due = [ack.copy for ack in tracker.copies.values() if ack.epoch == epoch and self._tell(ack, membership, now)]
-        for copy, ack in list(self._others.items()):
-            if membership.place(copy) is None or not membership.is_removed(copy):
+        due = [
+            ack.node
+            for ack in tracker.acks.values()
+            if ack.epoch == epoch and self._claim_notification(ack, membership, now)
+        ]
+        for node, ack in list(self._non_member_acks.items()):
+            if membership.get_placement(node) is None or not membership.is_removed(node):
                 continue  # it may be about to become a member
-            if self._tell(ack, membership, now):
-                due.append(copy)
-                if self._told[copy].silent >= OTHERS_TOLD_MAX:
-                    del self._others[copy]
+            if self._claim_notification(ack, membership, now):
+                due.append(node)
+                if self._notifications[node].attempts >= REMOVAL_NOTIFICATIONS_MAX:
+                    del self._non_member_acks[node]
         return due
 
-    def _tell(self, ack: VolumeNodeAcknowledged, membership: Membership, now: float) -> bool:
-        if not lacks(ack, membership):
+    def _claim_notification(self, ack: VolumeNodeAcknowledged, membership: Membership, now: float) -> bool:
+        if not needs_membership(ack, membership):
             return False
-        said, silent = (ack.incarnation, ack.sequence), 0
-        told = self._told.get(ack.copy)
-        if told is not None and told.key == membership.key:
-            silent = told.silent if told.said == said else 0
-            if now - told.at < min(self._retry_s * 2 ** min(silent, 30), self._silence_s_max):
+        ack_id, attempts = (ack.incarnation, ack.sequence), 0
+        notification = self._notifications.get(ack.node)
+        if notification is not None and notification.key == membership.key:
+            attempts = notification.attempts if notification.ack_id == ack_id else 0
+            if now - notification.sent_at < min(self._retry_s * 2 ** min(attempts, 30), self._silence_s_max):
                 return False
-        self._told[ack.copy] = _Notification(membership.key, now, said, silent + 1)
+        self._notifications[ack.node] = _Notification(membership.key, now, ack_id, attempts + 1)
         return True

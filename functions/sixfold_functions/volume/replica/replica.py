@@ -30,27 +30,27 @@ from sixfold_functions.volume.errors import ReadPointLostError
 from sixfold_functions.volume.node_client import CompactedError, CorruptLogError, NodeClient, NodeUnavailableError
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.protocol.acceptor import Redo
-from sixfold_functions.volume.protocol.membership import FIRST, Membership
+from sixfold_functions.volume.protocol.membership import INITIAL, Membership
 from sixfold_functions.volume.protocol.replica import ConsistencyPoint, Replica
 
 # Missing records, read from a node's log: those from before the replica's start, and those lost in its partition.
 
-PATIENCE_S = 0.03
+CATCH_UP_DELAY_S = 0.03
 """Time for which a replica waits for missing records before it reads them from a storage node. An announcement may
 arrive before the redo that it covers."""
 RETRY_S = 0.2
 """Delay before missing records are requested again, after no node could return them."""
 
 
-class ReplicaOvertakenError(errors.VolumeError):
+class RecordsDeletedError(errors.VolumeError):
     """The storage nodes have deleted the records that the replica needs next."""
 
-    def __init__(self, volume: str, replica: str, first_lsn: int, gone: CompactedError) -> None:
+    def __init__(self, volume: str, replica: str, first_lsn: int, error: CompactedError) -> None:
         self.first_lsn = first_lsn
-        self.compacted_lsn = gone.compacted_lsn
+        self.compacted_lsn = error.compacted_lsn
         super().__init__(
-            f"volume {volume}: {replica} needs LSN {first_lsn}, but the available copies only have records "
-            f"from LSN {gone.compacted_lsn + 1} on. Start again at a snapshot (Snapshots.replica), with a state at "
+            f"volume {volume}: {replica} needs LSN {first_lsn}, but the available nodes only have records "
+            f"from LSN {error.compacted_lsn + 1} on. Start again at a snapshot (Snapshots.replica), with a state at "
             "that LSN, or with new records only (start_lsn=None)"
         )
 
@@ -58,70 +58,70 @@ class ReplicaOvertakenError(errors.VolumeError):
 class CatchUp:
     """Reads records that a read replica has missed from the storage nodes' logs.
 
-    The replica starts the method `run` as a task. After each event, it calls the method `look` to check for gaps.
+    The replica starts the method `run` as a task. After each event, it calls the method `check` to check for gaps.
     """
 
     def __init__(self, replica: VolumeReplica) -> None:
         self._replica = replica
-        self._lacking = asyncio.Event()
+        self._has_gap = asyncio.Event()
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Starts to fetch records from the storage nodes if the replica is missing some."""
-        if self._replica.core.missing()[1]:
-            self._lacking.set()
+        if self._replica.core.first_gap()[1]:
+            self._has_gap.set()
 
     async def run(self) -> None:
         """Fetches the records that the replica has missed from the storage nodes. Runs until it is cancelled."""
         replica = self._replica
         while True:
-            await self._lacking.wait()
-            first_lsn, _ = replica.core.missing()
-            await replica.clock.sleep(PATIENCE_S)
-            while replica.core.missing()[0] == first_lsn != 0:
+            await self._has_gap.wait()
+            first_lsn, _ = replica.core.first_gap()
+            await replica.clock.sleep(CATCH_UP_DELAY_S)
+            while replica.core.first_gap()[0] == first_lsn != 0:
                 if not await self._fill():
                     await replica.clock.sleep(RETRY_S)
-                first_lsn, _ = replica.core.missing()
-            self._lacking.clear()
-            self.look()
+                first_lsn, _ = replica.core.first_gap()
+            self._has_gap.clear()
+            self.check()
 
     async def _fill(self) -> bool:
         """Reads some of the missing records from the nearest node that has them. Returns False if none has.
 
-        Raises ReplicaOvertakenError if all nodes that reply have deleted them.
+        Raises RecordsDeletedError if all nodes that reply have deleted them.
         """
         replica = self._replica
-        gone: CompactedError | None = None
+        compacted: CompactedError | None = None
         others = False
-        for copy in replica.copies:
-            first_lsn, last_lsn = replica.core.missing()
+        for node in replica.nodes:
+            first_lsn, last_lsn = replica.core.first_gap()
             if not last_lsn:
                 return True
             try:
-                answer = await replica.reader.ask(
-                    copy, from_lsn=first_lsn, count=last_lsn - first_lsn + 1, whole_batches=True
+                reply = await replica.node_client.request(
+                    node, from_lsn=first_lsn, count=last_lsn - first_lsn + 1, raw_batches=True
                 )
-                batches = [replica.registry.decode_as(VolumeRedoBatch, value) for value in answer.batches]
+                batches = [replica.registry.decode_as(VolumeRedoBatch, value) for value in reply.batches]
             except CompactedError as error:
-                gone = error if gone is None or error.compacted_lsn < gone.compacted_lsn else gone
+                compacted = error if compacted is None or error.compacted_lsn < compacted.compacted_lsn else compacted
                 continue
             except (NodeUnavailableError, CorruptLogError, BusError, avro.DecodeError) as error:
                 others = others or not isinstance(error, NodeUnavailableError)
                 structlog.get_logger().warning(
-                    "cannot read from a copy",
+                    "cannot read from a node",
                     action="volume.replica.unserved",
                     volume=replica.volume,
                     replica=replica.name,
-                    copy=copy,
+                    node=node,
                     error=str(error),
                 )
                 continue
-            replica.core.on_answer(answer.status, [each for each in batches if isinstance(each, VolumeRedoBatch)])
+            replica.core.on_reply(reply.status, [batch for batch in batches if isinstance(batch, VolumeRedoBatch)])
             await replica.apply()
-            if replica.core.missing()[0] != first_lsn:
+            if replica.core.first_gap()[0] != first_lsn:
                 return True
             others = True
-        if gone is not None and not others:
-            raise ReplicaOvertakenError(replica.volume, replica.name, replica.core.missing()[0], gone)
+        if compacted is not None and not others:
+            raise RecordsDeletedError(replica.volume, replica.name, replica.core.first_gap()[0], compacted)
         return False
 
 
@@ -136,39 +136,39 @@ class NodeSelector:
         """The node whose partition is read; empty at first."""
         self._zone = zone
         self._redo = placement.topics(volume).redo
-        self.use(FIRST)
+        self.set_membership(INITIAL)
 
-    def use(self, membership: Membership) -> None:
+    def set_membership(self, membership: Membership) -> None:
         """Sets the storage nodes to choose from. The node that the replica reads now stays first if it is a member."""
-        self._partitions = {place.copy: place.partition for place in membership.places}
+        self._partitions = {node_placement.node: node_placement.partition for node_placement in membership.placements}
 
-        def order(place: placement.Place) -> tuple[bool, bool, str]:
-            return place.copy != self.followed, place.zone != self._zone, place.copy
+        def order(node_placement: placement.NodePlacement) -> tuple[bool, bool, str]:
+            return node_placement.node != self.followed, node_placement.zone != self._zone, node_placement.node
 
-        self.copies = [place.copy for place in sorted(membership.member_places, key=order)]
+        self.nodes = [node_placement.node for node_placement in sorted(membership.member_placements, key=order)]
 
     @property
-    def is_left(self) -> bool:
+    def is_followed_node_removed(self) -> bool:
         """Whether the storage node that the replica reads from is no longer a member of the volume."""
-        return self.followed not in self.copies
+        return self.followed not in self.nodes
 
-    def prefer(self, answering: Container[str]) -> None:
-        """Moves the storage nodes in `answering` to the front of the list of nodes to read from."""
-        self.copies.sort(key=lambda copy: copy not in answering)
+    def prefer(self, responding: Container[str]) -> None:
+        """Moves the storage nodes in `responding` to the front of the list of nodes to read from."""
+        self.nodes.sort(key=lambda node: node not in responding)
 
     def put_last(self) -> None:
         """Moves the preferred storage node to the end of the order. Call it when that node's partition lags behind."""
-        self.copies.append(self.copies.pop(0))
+        self.nodes.append(self.nodes.pop(0))
 
     def follow(self) -> TopicPartition:
         """Switches the replica to the preferred storage node. Returns that node's bus partition for reading."""
-        self.followed = self.copies[0]
+        self.followed = self.nodes[0]
         return TopicPartition(self._redo, self._partitions[self.followed])
 
 
 # Report of a replica's read point and lag, once a second. The writer uses it for the low-water mark.
 
-EVERY_S = 1.0
+REPORT_INTERVAL_S = 1.0
 RELEASE_S = 2.0
 
 
@@ -179,24 +179,24 @@ async def report(replica: VolumeReplica, bus: Bus) -> None:
     """
     while True:
         with contextlib.suppress(BusError):
-            await bus.publish([_record(replica)])
-        await replica.clock.sleep(EVERY_S)
+            await bus.publish([_build_report(replica)])
+        await replica.clock.sleep(REPORT_INTERVAL_S)
 
 
 async def release(replica: VolumeReplica, bus: Bus) -> None:
     """Tells the volume's writer that the replica has stopped reading, so old data need not be kept for it."""
     with contextlib.suppress(BusError, TimeoutError):
         async with asyncio.timeout(RELEASE_S):
-            await bus.publish([_record(replica, released=True)])
+            await bus.publish([_build_report(replica, released=True)])
 
 
-def _record(replica: VolumeReplica, *, released: bool = False) -> NewRecord:
+def _build_report(replica: VolumeReplica, *, released: bool = False) -> NewRecord:
     seconds = replica.lag.seconds
     event = VolumeReadPointReported(
         volume=replica.volume,
         reader=replica.name,
         zone=replica.zone,
-        copy=replica.copy,
+        node=replica.node,
         lsn=replica.oldest_read_lsn,
         applied_lsn=replica.read_point,
         durable_lsn=replica.core.durable_lsn,
@@ -204,7 +204,7 @@ def _record(replica: VolumeReplica, *, released: bool = False) -> NewRecord:
         released=released,
     )
     source = f"/volumes/{replica.volume}/replicas/{replica.name}"
-    return publisher.record_of(
+    return publisher.create_record(
         event, source=source, clock=replica.clock, partition=0, topic=placement.topics(replica.volume).read_points
     )
 
@@ -270,39 +270,41 @@ class VolumeReplica:
         self.registry = registry
         self.failure: Exception | None = None
         """The error that stopped the replica."""
-        self.answering = 0
+        self.responding_nodes = 0
         """Number of storage nodes that replied when the replica started."""
         self._bus = bus
         self._apply = apply
         self._start_lsn = start_lsn
         self._topics = placement.topics(volume)
-        self.reader = NodeClient(bus, registry=registry, clock=self.clock, volume=volume)
-        self._members = discovery.Listener(bus, registry=registry, clock=self.clock, volume=volume, use=self._use)
-        self._nearest = NodeSelector(volume, self.zone)
+        self.node_client = NodeClient(bus, registry=registry, clock=self.clock, volume=volume)
+        self._members = discovery.MembershipListener(
+            bus, registry=registry, clock=self.clock, volume=volume, on_change=self._set_membership
+        )
+        self._selector = NodeSelector(volume, self.zone)
         self.core = Replica(volume, start_lsn=start_lsn or 0)
-        self._applied_lsn = self.core.given_lsn
+        self._applied_lsn = self.core.delivered_lsn
         self._applying = asyncio.Lock()
         self._changed = asyncio.Event()
-        self._held: dict[object, int] = {}
+        self._read_points: dict[object, int] = {}
         self._tasks: list[asyncio.Task[None]] = []
         self._redo: asyncio.Task[None] | None = None
-        self._filler = CatchUp(self)
+        self._catch_up = CatchUp(self)
         self._log = structlog.get_logger().bind(volume=volume, replica=self.name)
 
     # -- state and reads-------------------------------------------------------------------------------------------
 
     @property
-    def copy(self) -> str:
+    def node(self) -> str:
         """The name of the storage node whose stream of log records this replica reads.
 
         That stream is the node's partition of the volume's redo topic.
         """
-        return self._nearest.copies[0]
+        return self._selector.nodes[0]
 
     @property
-    def copies(self) -> list[str]:
+    def nodes(self) -> list[str]:
         """All storage nodes, the nearest first. Nodes that recently did not work are last."""
-        return list(self._nearest.copies)
+        return list(self._selector.nodes)
 
     @property
     def read_point(self) -> int:
@@ -322,7 +324,7 @@ class VolumeReplica:
     @property
     def oldest_read_lsn(self) -> int:
         """The lowest LSN that a reader of this replica still uses; the last applied LSN if there is no reader."""
-        return min(self._held.values(), default=self._applied_lsn)
+        return min(self._read_points.values(), default=self._applied_lsn)
 
     async def reached(self, lsn: int, *, timeout_s: float = 10.0) -> int:
         """Waits until all records up to `lsn` are applied, so that clients can read their own writes.
@@ -339,12 +341,12 @@ class VolumeReplica:
             raise ReplicaBehindError(
                 f"volume {self.volume}: {self.name} has applied LSN {self._applied_lsn} but not LSN {lsn} "
                 f"after {timeout_s:g} s (known durable LSN: {self.core.durable_lsn}). Check that the writer "
-                "and the copies are running: sixfold volume status"
+                "and the nodes are running: sixfold volume status"
             ) from None
         self._check_failure()
         return self._applied_lsn
 
-    async def ended(self) -> None:
+    async def wait_closed(self) -> None:
         """Waits until the replica stops, and raises the error that stopped it."""
         while True:
             self._check_failure()
@@ -358,7 +360,7 @@ class VolumeReplica:
         longer keeps the state.
         """
         key, lsn = object(), self._applied_lsn
-        self._held[key] = lsn
+        self._read_points[key] = lsn
 
         def point() -> int:
             self._check_failure()
@@ -369,21 +371,21 @@ class VolumeReplica:
         try:
             yield point
         finally:
-            del self._held[key]
+            del self._read_points[key]
 
     def _check_failure(self) -> None:
         if self.failure is not None:
             raise self.failure
 
-    def _use(self, membership: Membership) -> None:
-        self.reader.use(membership)
-        self._nearest.use(membership)
+    def _set_membership(self, membership: Membership) -> None:
+        self.node_client.set_membership(membership)
+        self._selector.set_membership(membership)
 
     # -- lifecycle-------------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
         await self._bus.create_topics(topics.specs(self.volume))
-        await self.reader.__aenter__()
+        await self.node_client.__aenter__()
         try:
             await self._members.__aenter__()
             await self._start()
@@ -403,46 +405,46 @@ class VolumeReplica:
         await durable.seek(self._durable, (await self._bus.offsets(self._durable)).end)
         self._start_task(self._listen_durable(durable), "durable")
         for record in await topics.last_records(self._bus, self._topics.durable, 1):
-            await self._hear(record)
-        answers = await self.reader.ask_all(timeout_s=START_TIMEOUT_S)
-        statuses = [answer.status for answer in answers.values()]
-        self.answering = len(statuses)
+            await self._on_record(record)
+        replies = await self.node_client.request_all(timeout_s=START_TIMEOUT_S)
+        statuses = [reply.status for reply in replies.values()]
+        self.responding_nodes = len(statuses)
         if self._start_lsn is None:
-            settled = max([self.core.durable_lsn, *(status.commit_lsn for status in statuses)])
-            self.core = Replica(self.volume, start_lsn=settled)
-            self._applied_lsn = self.core.given_lsn
+            committed_lsn = max([self.core.durable_lsn, *(status.commit_lsn for status in statuses)])
+            self.core = Replica(self.volume, start_lsn=committed_lsn)
+            self._applied_lsn = self.core.delivered_lsn
         for status in statuses:
-            self.core.on_answer(status)
-        self._nearest.prefer(answers)
+            self.core.on_reply(status)
+        self._selector.prefer(replies)
         await self._follow()
-        self._start_task(self._filler.run(), "filler")
+        self._start_task(self._catch_up.run(), "filler")
         self._start_task(self._watch(), "watch")
         self._start_task(report(self, self._bus), "report")
-        self._filler.look()
-        self._log.info("replica started", action="volume.replica.started", copy=self.copy, read_point=self._applied_lsn)
+        self._catch_up.check()
+        self._log.info("replica started", action="volume.replica.started", node=self.node, read_point=self._applied_lsn)
 
     @property
     def _durable(self) -> TopicPartition:
         return TopicPartition(self._topics.durable, 0)
 
-    def _start_task(self, work: Awaitable[None], what: str) -> asyncio.Task[None]:
+    def _start_task(self, work: Awaitable[None], name: str) -> asyncio.Task[None]:
         task = asyncio.ensure_future(work)
         assert isinstance(task, asyncio.Task)
-        task.set_name(f"volume-replica-{what}")
-        task.add_done_callback(self._task_done)
+        task.set_name(f"volume-replica-{name}")
+        task.add_done_callback(self._on_task_done)
         self._tasks.append(task)
         return task
 
-    def _task_done(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
             self._fail(error if isinstance(error, Exception) else errors.VolumeError(repr(error)))
 
     def _fail(self, error: Exception) -> None:
         if self.failure is None:
             self.failure = error
-        self._tell()
+        self._notify_changed()
 
-    def _tell(self) -> None:
+    def _notify_changed(self) -> None:
         self._changed.set()
         self._changed = asyncio.Event()
 
@@ -457,7 +459,7 @@ class VolumeReplica:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         await self._members.__aexit__(None, None, None)
-        await self.reader.__aexit__(None, None, None)
+        await self.node_client.__aexit__(None, None, None)
         self._fail(errors.VolumeError(f"volume {self.volume}: {self.name} was closed"))
 
     # -- input ----------------------------------------------------------------------------------------------------
@@ -466,7 +468,7 @@ class VolumeReplica:
         try:
             async for records in topics.follow(consumer, self.clock):
                 for record in records:
-                    await self._hear(record)
+                    await self._on_record(record)
         finally:
             await consumer.__aexit__(None, None, None)
 
@@ -477,8 +479,8 @@ class VolumeReplica:
                 self._redo.cancel()
             await asyncio.gather(self._redo, return_exceptions=True)
             self._tasks.remove(self._redo)
-        self.core.heard_lsn = self.core.durable_lsn  # records before the partition's end are not expected here
-        self._redo = self._start_task(self._listen_redo(self._nearest.follow()), "redo")
+        self.core.received_lsn = self.core.durable_lsn  # records before the partition's end are not expected here
+        self._redo = self._start_task(self._listen_redo(self._selector.follow()), "redo")
 
     async def _listen_redo(self, partition: TopicPartition) -> None:
         while True:
@@ -487,11 +489,11 @@ class VolumeReplica:
                     await consumer.seek(partition, (await self._bus.offsets(partition)).end)
                     async for records in topics.follow(consumer, self.clock):
                         for record in records:
-                            await self._hear(record)
+                            await self._on_record(record)
             except BusUnavailableError:
                 await self.clock.sleep(topics.BUS_RETRY_S)  # meanwhile `_watch` may switch to another node
 
-    async def _hear(self, record: Record) -> None:
+    async def _on_record(self, record: Record) -> None:
         event: Event | None
         try:
             event = self.registry.decode(record.value, record.headers)
@@ -502,7 +504,7 @@ class VolumeReplica:
         elif isinstance(event, Redo):
             self.core.on_redo(event)
         await self.apply()
-        self._filler.look()
+        self._catch_up.check()
 
     async def apply(self) -> None:
         """Passes the records that have become durable to the user's `apply` callback, one append at a time.
@@ -513,21 +515,21 @@ class VolumeReplica:
             self._check_failure()
             if self.core.diverged:
                 raise ReplicaDivergedError(
-                    f"volume {self.volume}: {self.name} cannot continue: {self.core.diverged}. More copies "
+                    f"volume {self.volume}: {self.name} cannot continue: {self.core.diverged}. More nodes "
                     "lost their logs than a quorum tolerates, or the volume was created again. Start the "
                     "replica from an empty state"
                 )
-            for point in self.core.take_points():
+            for point in self.core.pop_applicable():
                 try:
-                    done = self._apply(point)
-                    if inspect.isawaitable(done):
-                        await done
+                    outcome = self._apply(point)
+                    if inspect.isawaitable(outcome):
+                        await outcome
                 except Exception as error:
                     self._fail(error)  # at once, so that no other task goes on with later records
                     raise
                 self._applied_lsn = point.last_lsn
-                self.core.lag.applied(point.last_lsn, self.clock.now() * 1000)
-                self._tell()
+                self.core.lag.on_applied(point.last_lsn, self.clock.now() * 1000)
+                self._notify_changed()
 
     # -- change of node------------------------------------------------------------------------------------------------
 
@@ -539,20 +541,20 @@ class VolumeReplica:
         behind_since: float | None = None
         while True:
             await self.clock.sleep(WATCH_S)
-            if self._nearest.is_left:
+            if self._selector.is_followed_node_removed:
                 behind_since = None
-                await self._move(self._nearest.followed)
+                await self._switch_node(self._selector.followed)
                 continue
-            if self.core.heard_lsn >= self.core.durable_lsn:
+            if self.core.received_lsn >= self.core.durable_lsn:
                 behind_since = None
                 continue
             now = self.clock.monotonic()
             behind_since = now if behind_since is None else behind_since
             if now - behind_since >= BEHIND_S:
                 behind_since = None
-                self._nearest.put_last()
-                await self._move(self._nearest.followed)
+                self._selector.put_last()
+                await self._switch_node(self._selector.followed)
 
-    async def _move(self, left: str) -> None:
-        self._log.warning("reading from another copy", action="volume.replica.moved", left=left, copy=self.copy)
+    async def _switch_node(self, previous: str) -> None:
+        self._log.warning("reading from another node", action="volume.replica.moved", left=previous, node=self.node)
         await self._follow()

@@ -38,7 +38,7 @@ BODY_BYTES_MAX = 1 << 28
 storage node writes at once."""
 
 
-class Kind(enum.IntEnum):
+class EntryKind(enum.IntEnum):
     """What an entry in a storage node's log file contains. It is stored as the entry's first byte."""
 
     SEGMENT = 1
@@ -61,7 +61,7 @@ class Kind(enum.IntEnum):
     """The frame's entries, encrypted (`encryption/file_cipher.py`). Only SEGMENT and SEALED stay unencrypted."""
     PADDING = 12
     """Empty. It fills the space that encryption used, so that a rewritten frame keeps its position."""
-    MENDED = 13
+    REPAIRED = 13
     """A batch from another node that replaces a damaged one. Zeros may follow it."""
     LOST = 14
     """Zeros in place of a damaged entry that no reader needs."""
@@ -70,14 +70,14 @@ class Kind(enum.IntEnum):
     MEMBERSHIP = 16
 
 
-_KINDS = {kind.value: kind for kind in Kind}
-"""Kinds by value. A start looks up a kind for each record that it reads; `Kind(…)` takes several times as long."""
+_KINDS = {kind.value: kind for kind in EntryKind}
+"""Kinds by value. A start looks up a kind for each record that it reads; `EntryKind(…)` takes several times as long."""
 
 
-class Entry(NamedTuple):
+class FrameEntry(NamedTuple):
     """One item in a storage node's log file, for example a batch or a checkpoint."""
 
-    kind: Kind
+    kind: EntryKind
     offset: int
     """Offset in the node's partition; for POSITION the next offset to read."""
     data: bytes
@@ -87,17 +87,17 @@ class Frame(NamedTuple):
     """The entries that a storage node wrote to its log with one fsync, under one checksum and sequence number."""
 
     sequence: int
-    entries: list[Entry]
+    entries: list[FrameEntry]
     size: int
     """Bytes in the file, including the head."""
 
 
-def encode_entries(entries: Iterable[Entry]) -> bytes:
+def encode_entries(entries: Iterable[FrameEntry]) -> bytes:
     """Encodes `entries` as the body of one frame. Each entry is written as kind, bus offset, length and data."""
-    return b"".join(_parts(entries))
+    return b"".join(_encode_parts(entries))
 
 
-def _parts(entries: Iterable[Entry]) -> list[bytes]:
+def _encode_parts(entries: Iterable[FrameEntry]) -> list[bytes]:
     parts = []
     for kind, offset, data in entries:
         parts.append(_ENTRY.pack(kind, offset, len(data)))
@@ -105,35 +105,35 @@ def _parts(entries: Iterable[Entry]) -> list[bytes]:
     return parts
 
 
-def decode_entries(body: bytes) -> list[Entry]:
+def decode_entries(body: bytes) -> list[FrameEntry]:
     """Splits the body of a frame into its entries."""
     entries, position, end, unpack = [], 0, len(body), _ENTRY.unpack_from
     while position < end:
         kind, offset, size = unpack(body, position)
         position += ENTRY_HEAD_BYTES
-        entries.append(Entry(_KINDS[kind], offset, body[position : position + size]))
+        entries.append(FrameEntry(_KINDS[kind], offset, body[position : position + size]))
         position += size
     return entries
 
 
-def encode(sequence: int, entries: Iterable[Entry]) -> bytes:
+def encode(sequence: int, entries: Iterable[FrameEntry]) -> bytes:
     """Encodes `entries` as one frame of the log file: magic bytes, length, CRC-32, `sequence`, and the entries."""
-    parts = _parts(entries)  # joined once, with the head, because a frame may have megabytes
-    check = zlib.crc32(sequence.to_bytes(8, "big"))
+    parts = _encode_parts(entries)  # joined once, with the head, because a frame may have megabytes
+    checksum = zlib.crc32(sequence.to_bytes(8, "big"))
     for part in parts:
-        check = zlib.crc32(part, check)
-    return b"".join((_HEAD.pack(MAGIC, sum(map(len, parts)), check, sequence), *parts))
+        checksum = zlib.crc32(part, checksum)
+    return b"".join((_HEAD.pack(MAGIC, sum(map(len, parts)), checksum, sequence), *parts))
 
 
 def decode(data: bytes, start: int = 0) -> Frame | None:
     """The frame at `start`; None if there is no complete and valid one."""
     if len(data) < start + HEAD_BYTES:
         return None
-    magic, length, check, sequence = _HEAD.unpack_from(data, start)
+    magic, length, checksum, sequence = _HEAD.unpack_from(data, start)
     body = data[start + HEAD_BYTES : start + HEAD_BYTES + length]
     if magic != MAGIC or not 0 < length <= BODY_BYTES_MAX or len(body) < length:
         return None
-    if zlib.crc32(body, zlib.crc32(sequence.to_bytes(8, "big"))) != check:
+    if zlib.crc32(body, zlib.crc32(sequence.to_bytes(8, "big"))) != checksum:
         return None
     return Frame(sequence, decode_entries(body), HEAD_BYTES + length)
 
@@ -146,7 +146,7 @@ def length_at(head: bytes) -> int:
     return HEAD_BYTES + int(length) if magic == MAGIC and length <= BODY_BYTES_MAX else 0
 
 
-def valid_after(data: bytes, start: int) -> int | None:
+def find_next_frame(data: bytes, start: int) -> int | None:
     """Position of the first valid frame after `start`, or None."""
     position = data.find(MAGIC, start + 1)
     while position >= 0:
@@ -157,12 +157,12 @@ def valid_after(data: bytes, start: int) -> int | None:
     return None
 
 
-def seal(position: int) -> Entry:
+def seal(position: int) -> FrameEntry:
     """Creates the entry that marks the end of a full segment file.
 
     `position` is the byte offset in the file of the frame that will contain this entry.
     """
-    return Entry(Kind.SEALED, -1, position.to_bytes(8, "big"))
+    return FrameEntry(EntryKind.SEALED, -1, position.to_bytes(8, "big"))
 
 
 SEAL_BYTES = len(encode(0, [seal(0)]))
@@ -170,24 +170,24 @@ SEAL_BYTES = len(encode(0, [seal(0)]))
 
 # Event types of the entries.
 
-CLASS: dict[Kind, type[Event]] = {
-    Kind.BATCH: VolumeRedoBatch,
-    Kind.BUMP: VolumeEpochStarted,
-    Kind.TRUNCATION: VolumeLogTruncated,
-    Kind.ADMISSION: VolumeNodeAdmitted,
-    Kind.RESTORED: VolumeRestored,
-    Kind.MEMBERSHIP: VolumeMembershipChanged,
+EVENT_TYPES: dict[EntryKind, type[Event]] = {
+    EntryKind.BATCH: VolumeRedoBatch,
+    EntryKind.BUMP: VolumeEpochStarted,
+    EntryKind.TRUNCATION: VolumeLogTruncated,
+    EntryKind.ADMISSION: VolumeNodeAdmitted,
+    EntryKind.RESTORED: VolumeRestored,
+    EntryKind.MEMBERSHIP: VolumeMembershipChanged,
 }
 """Event types of the records in a node's partition, by the kind of their log entries."""
-READ: dict[Kind, type[Event]] = {**CLASS, Kind.MENDED: VolumeRedoBatch}
+REPLAYED_TYPES: dict[EntryKind, type[Event]] = {**EVENT_TYPES, EntryKind.REPAIRED: VolumeRedoBatch}
 """Event types of the log entries that a node reads at its start, by kind."""
-KIND = {cls.__event__.type.encode(): kind for kind, cls in CLASS.items()}
-KIND_OF = {cls: kind for kind, cls in CLASS.items()}
+KIND_BY_TYPE_NAME = {cls.__event__.type.encode(): kind for kind, cls in EVENT_TYPES.items()}
+KIND_BY_CLASS = {cls: kind for kind, cls in EVENT_TYPES.items()}
 
 
-def of(headers: Iterable[tuple[str, bytes | None]]) -> Kind | None:
+def kind_from_headers(headers: Iterable[tuple[str, bytes | None]]) -> EntryKind | None:
     """Returns the kind of log entry for a bus record with these `headers`; None if nodes do not store such events."""
     for name, value in headers:
         if name == "ce_type":
-            return KIND.get(value) if value is not None else None
+            return KIND_BY_TYPE_NAME.get(value) if value is not None else None
     return None

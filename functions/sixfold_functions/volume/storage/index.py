@@ -37,19 +37,19 @@ _NEW = ".new"
 _COPY_BYTES = 256 * 1024
 
 
-class Place(NamedTuple):
+class BatchLocation(NamedTuple):
     """The location of a batch on disk: the frame of the log that contains it, and its number within that frame."""
 
-    frame: segment_log.Location
+    frame: segment_log.FrameLocation
     entry: int
 
 
-class Row(NamedTuple):
+class IndexRow(NamedTuple):
     """One row of the index: the first and last LSN of a durable batch, and where the batch is in the log files."""
 
     first_lsn: int
     last_lsn: int
-    place: Place
+    location: BatchLocation
 
 
 class Index:
@@ -58,23 +58,23 @@ class Index:
     It has one fixed-size row for each durable batch. Before use, call the methods `open` and `trim`, in this order.
     """
 
-    def __init__(self, disk: Disk, folder: Path, *, label: str) -> None:
+    def __init__(self, disk: Disk, directory: Path, *, label: str) -> None:
         self._disk = disk
-        self._folder = folder
-        self._path = folder / "index"
+        self._directory = directory
+        self._path = directory / "index"
         self._label = label
         self._file: File | None = None
         self._written = 0
-        self._tail: list[Row] = []
+        self._tail: list[IndexRow] = []
         self.base = 0
         """Number of the first row that exists."""
         self.base_lsn = 0
         """Last LSN of the row before `base`."""
         self._skip = 0
         """Bytes in the file before the row `base`."""
-        self.suspect = False
+        self.has_damage = False
         """Whether a reader found a damaged row. The scrubber resets it after the repair."""
-        self.begin_lsn = 0
+        self.start_lsn = 0
         """Last LSN that a clone shares with its source volume; 0 if the volume is not a clone. The first row follows
         it."""
         self._read = 0, 0
@@ -93,43 +93,43 @@ class Index:
             return self._tail[-1].last_lsn
         if self._written > self.base:
             return self._row(self._written - 1).last_lsn
-        return max(self.base_lsn, self.begin_lsn)
+        return max(self.base_lsn, self.start_lsn)
 
     def open(self) -> None:
         """Opens the file or creates it. Raises LogFailedError."""
         try:
             self._file = self._disk.open(self._path, create=True)
         except OSError as error:
-            raise disk.failure(error, self._folder, self._label) from error
-        self._learn()
+            raise disk.write_error(error, self._directory, self._label) from error
+        self._read_header()
 
-    def _learn(self) -> None:
+    def _read_header(self) -> None:
         """Reads the optional header of the index file, which says how many old rows were deleted."""
         self.base = self.base_lsn = self._skip = 0
         try:
-            head = self._decoded(disk.readable(self._opened(), 0, ROW_BYTES))
+            head = self._decode_row(disk.read_or_zeros(self._require_file(), 0, ROW_BYTES))
         except disk.LogDamagedError:
-            self.suspect = False
+            self.has_damage = False
             return
         if not head.first_lsn:
-            self.base, self.base_lsn, self._skip = head.place.frame.position, head.last_lsn, ROW_BYTES
+            self.base, self.base_lsn, self._skip = head.location.frame.position, head.last_lsn, ROW_BYTES
 
     def trim(self, rows: int, last_lsn: int) -> bool:
         """Removes the index rows from the row number `rows` on. The row before them must end at `last_lsn`.
 
         Returns False if the file does not have these rows. The caller must then empty the index (method `restart`).
         """
-        file, self._tail, self._written, self._read = self._opened(), [], rows, (0, 0)
+        file, self._tail, self._written, self._read = self._require_file(), [], rows, (0, 0)
         try:
-            good = rows >= self.base and file.size() >= self._position(rows) and self.last_lsn == last_lsn
+            is_valid = rows >= self.base and file.size() >= self._position(rows) and self.last_lsn == last_lsn
         except disk.LogDamagedError:
-            good = False
-        if not good:
+            is_valid = False
+        if not is_valid:
             return False
         try:
             file.truncate(self._position(rows))
         except OSError as error:
-            raise disk.failure(error, self._folder, self._label) from error
+            raise disk.write_error(error, self._directory, self._label) from error
         return True
 
     def restart(self, rows: int, last_lsn: int) -> None:
@@ -140,13 +140,13 @@ class Index:
         self._tail, self._written, self.base, self.base_lsn, self._read = [], rows, rows, last_lsn, (0, 0)
         self._skip = ROW_BYTES if rows or last_lsn else 0
         try:
-            self._opened().truncate(0)
+            self._require_file().truncate(0)
             if self._skip:
-                self._opened().append(_encoded(_head(rows, last_lsn)))
+                self._require_file().append(_encode_row(_header_row(rows, last_lsn)))
         except OSError as error:
-            raise disk.failure(error, self._folder, self._label) from error
+            raise disk.write_error(error, self._directory, self._label) from error
 
-    def let_go(self, rows: int, last_lsn: int) -> bool:
+    def truncate_prefix(self, rows: int, last_lsn: int) -> bool:
         """Deletes the first rows of the index, those with numbers below `rows`, by writing a new file.
 
         `last_lsn` is the last LSN of the deleted rows. Returns False, and changes nothing, if the disk is too full.
@@ -157,32 +157,32 @@ class Index:
         new = self._path.with_name(self._path.name + _NEW)
         try:
             with contextlib.ExitStack() as on_failure:
-                source, target = self._opened(), self._disk.open(new, create=True)
+                source, target = self._require_file(), self._disk.open(new, create=True)
                 on_failure.callback(target.close)
                 target.truncate(0)
-                target.append(_encoded(_head(rows, last_lsn)))
+                target.append(_encode_row(_header_row(rows, last_lsn)))
                 for position in range(self._position(rows), source.size(), _COPY_BYTES):
-                    target.append(disk.readable(source, position, min(_COPY_BYTES, source.size() - position)))
+                    target.append(disk.read_or_zeros(source, position, min(_COPY_BYTES, source.size() - position)))
                 target.fdatasync()
                 self._disk.rename(new, self._path)
                 on_failure.pop_all()
         except OSError as error:
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
                 return False
-            raise disk.failure(error, self._folder, self._label) from error
+            raise disk.write_error(error, self._directory, self._label) from error
         source.close()
         self._file, self.base, self.base_lsn, self._skip = target, rows, last_lsn, ROW_BYTES
         try:
-            self._disk.sync_folder(self._folder)
+            self._disk.sync_directory(self._directory)
         except OSError as error:
-            raise disk.failure(error, self._folder, self._label) from error
+            raise disk.write_error(error, self._directory, self._label) from error
         return True
 
     def _position(self, number: int) -> int:
         """Returns the byte position in the index file of the row with this number."""
         return self._skip + (number - self.base) * ROW_BYTES
 
-    def add(self, row: Row) -> None:
+    def add(self, row: IndexRow) -> None:
         """Appends the index row of the next durable batch. Raises LogFailedError."""
         self._tail.append(row)
         if len(self._tail) >= TAIL_ROWS_MAX:
@@ -191,23 +191,23 @@ class Index:
     def sync(self) -> None:
         """Writes all new index rows to the file and fsyncs it.
 
-        For a new file, the caller must also sync the folder.
+        For a new file, the caller must also sync the directory.
         """
         self._write()
         try:
-            self._opened().fdatasync()
+            self._require_file().fdatasync()
         except OSError as error:
-            raise disk.failure(error, self._folder, self._label) from error
+            raise disk.write_error(error, self._directory, self._label) from error
 
     def _write(self) -> None:
         try:
-            self._opened().append(b"".join(map(_encoded, self._tail)))
+            self._require_file().append(b"".join(map(_encode_row, self._tail)))
         except OSError as error:
-            raise disk.failure(error, self._folder, self._label) from error
+            raise disk.write_error(error, self._directory, self._label) from error
         self._written += len(self._tail)
         self._tail = []
 
-    def between(self, first_lsn: int, last_lsn: int) -> Iterator[Row]:
+    def between(self, first_lsn: int, last_lsn: int) -> Iterator[IndexRow]:
         """Yields the index row of each batch that has a record from `first_lsn` to `last_lsn`, in LSN order.
 
         A row says where its batch is stored in the log files. Raises LogDamagedError.
@@ -225,52 +225,52 @@ class Index:
                 self._read = row.last_lsn, number
                 yield row
 
-    def row(self, number: int) -> Row | None:
+    def row(self, number: int) -> IndexRow | None:
         """Returns the index row with this number; None if it is damaged. The volume's first batch has number 0."""
-        suspect = self.suspect
+        has_damage = self.has_damage
         try:
             return self._row(number)
         except disk.LogDamagedError:
-            self.suspect = suspect
+            self.has_damage = has_damage
             return None
 
-    def at(self, lsn: int) -> Row | None:
+    def find_row(self, lsn: int) -> IndexRow | None:
         """Returns the index row of the batch that contains `lsn`, or None. Raises LogDamagedError."""
         return next(self.between(lsn, lsn), None)
 
-    def mend(self, number: int, row: Row) -> None:
+    def repair(self, number: int, row: IndexRow) -> None:
         """Overwrites the damaged index row `number` with `row`. Raises LogFailedError."""
-        file, self._read = self._opened(), (0, 0)
+        file, self._read = self._require_file(), (0, 0)
         try:
-            file.write_at(self._position(number), _encoded(row))
+            file.write_at(self._position(number), _encode_row(row))
             file.fdatasync()
         except OSError as error:
-            raise disk.failure(error, self._folder, self._label) from error
+            raise disk.write_error(error, self._directory, self._label) from error
 
-    def _row(self, number: int) -> Row:
+    def _row(self, number: int) -> IndexRow:
         if number >= self._written:
             return self._tail[number - self._written]
-        return self._decoded(disk.readable(self._opened(), self._position(number), ROW_BYTES))
+        return self._decode_row(disk.read_or_zeros(self._require_file(), self._position(number), ROW_BYTES))
 
-    def _rows(self, number: int, count: int) -> Iterator[Row]:
+    def _rows(self, number: int, count: int) -> Iterator[IndexRow]:
         """Yields up to `count` index rows, starting at row `number`. Reads them together, and decodes them lazily."""
         count = min(count, self._written - number)
-        data = disk.readable(self._opened(), self._position(number), count * ROW_BYTES)
+        data = disk.read_or_zeros(self._require_file(), self._position(number), count * ROW_BYTES)
         for start in range(0, count * ROW_BYTES, ROW_BYTES):
-            yield self._decoded(data[start : start + ROW_BYTES])
+            yield self._decode_row(data[start : start + ROW_BYTES])
 
-    def _decoded(self, data: bytes) -> Row:
-        found = _CHECKED.unpack(data) if len(data) == ROW_BYTES else None
-        if found is None or found[-1] != zlib.crc32(data[: _ROW.size]):
-            self.suspect = True
+    def _decode_row(self, data: bytes) -> IndexRow:
+        fields = _CHECKED.unpack(data) if len(data) == ROW_BYTES else None
+        if fields is None or fields[-1] != zlib.crc32(data[: _ROW.size]):
+            self.has_damage = True
             raise disk.LogDamagedError(
                 f"{self._path} is damaged. Check the disk, then delete this file and start {self._label} "
                 "again; the file is rebuilt from the segments"
             )
-        first_lsn, last_lsn, segment, position, entry, _ = found
-        return Row(first_lsn, last_lsn, Place(segment_log.Location(segment, position), entry))
+        first_lsn, last_lsn, segment, position, entry, _ = fields
+        return IndexRow(first_lsn, last_lsn, BatchLocation(segment_log.FrameLocation(segment, position), entry))
 
-    def _opened(self) -> File:
+    def _require_file(self) -> File:
         assert self._file is not None, "call open first"
         return self._file
 
@@ -281,11 +281,11 @@ class Index:
             self._file = None
 
 
-def _head(rows: int, last_lsn: int) -> Row:
-    return Row(0, last_lsn, Place(segment_log.Location(0, rows), 0))
+def _header_row(rows: int, last_lsn: int) -> IndexRow:
+    return IndexRow(0, last_lsn, BatchLocation(segment_log.FrameLocation(0, rows), 0))
 
 
-def _encoded(row: Row) -> bytes:
-    location, entry = row.place
+def _encode_row(row: IndexRow) -> bytes:
+    location, entry = row.location
     data = _ROW.pack(row.first_lsn, row.last_lsn, location.segment, location.position, entry)
     return data + _CHECK.pack(zlib.crc32(data))

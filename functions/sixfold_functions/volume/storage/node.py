@@ -31,7 +31,7 @@ from sixfold_functions.volume.encryption.file_cipher import DataKey
 from sixfold_functions.volume.encryption.keyring import Keyring
 from sixfold_functions.volume.protocol import redo_codec, retention
 from sixfold_functions.volume.protocol.acceptor import Acceptor, Redo
-from sixfold_functions.volume.protocol.log import End
+from sixfold_functions.volume.protocol.log import LogEnd
 from sixfold_functions.volume.storage import (
     ancestor,
     control_files,
@@ -42,11 +42,10 @@ from sixfold_functions.volume.storage import (
     replay,
     segment_log,
 )
-from sixfold_functions.volume.storage.reencryption import Rewriter
+from sixfold_functions.volume.storage.reencryption import SegmentRewriter
 from sixfold_functions.volume.storage.segment_repair import SegmentRepair
 
 # Replies to reads: records for readers, or stored batches for recovery and repair.
-#
 # A reply is one record of a topic. It contains as many records as fit, and the client requests the rest.
 
 
@@ -55,7 +54,7 @@ def encoded_bytes(data: bytes) -> int:
     return len(data) + max((2 * len(data)).bit_length() + 6, 7) // 7
 
 
-def answer(
+def build_read_reply(
     request: VolumeReadRequested,
     status: VolumeNodeAcknowledged,
     values: Iterator[bytes],
@@ -68,28 +67,28 @@ def answer(
     request asks for whole batches. The first batch is always included. If a batch is damaged, the reply has an error
     instead of records.
     """
-    found = VolumeReadReplied(
+    reply = VolumeReadReplied(
         volume=request.volume,
-        copy=status.copy,
+        node=status.node,
         request_id=request.request_id,
         status=status,
         first_lsn=max(request.from_lsn, 1),
     )
-    parts = ([value] for value in values) if request.whole_batches else _records(batches, found.first_lsn, last_lsn)
+    parts = ([value] for value in values) if request.raw_batches else _records(batches, reply.first_lsn, last_lsn)
     fitting: list[bytes] = []
     size = 0
     try:
         for part in parts:
             step = sum(map(encoded_bytes, part))
-            if size and size + step > settings.ANSWER_BYTES_MAX:
+            if size and size + step > settings.REPLY_BYTES_MAX:
                 break
             size += step
             fitting += part
     except disk.LogDamagedError as damage:
-        return refused(found, str(damage))
-    if request.whole_batches:
-        return msgspec.structs.replace(found, batches=fitting)
-    return msgspec.structs.replace(found, payloads=fitting)
+        return error_reply(reply, str(damage))
+    if request.raw_batches:
+        return msgspec.structs.replace(reply, batches=fitting)
+    return msgspec.structs.replace(reply, payloads=fitting)
 
 
 def _records(batches: Iterator[VolumeRedoBatch], first_lsn: int, last_lsn: int) -> Iterator[list[bytes]]:
@@ -97,24 +96,24 @@ def _records(batches: Iterator[VolumeRedoBatch], first_lsn: int, last_lsn: int) 
         yield batch.payloads[max(first_lsn - batch.first_lsn, 0) : last_lsn - batch.first_lsn + 1]
 
 
-def with_beginning(found: VolumeReadReplied, beginning: VolumeLogTruncated | None) -> VolumeReadReplied:
-    """Adds to the read reply `found` the LSN at which the storage node's current epoch began.
+def with_epoch_start(reply: VolumeReadReplied, epoch_start: VolumeLogTruncated | None) -> VolumeReadReplied:
+    """Adds to the read reply `reply` the LSN at which the storage node's current epoch began.
 
-    The LSN comes from the event `beginning`. If that is None, the reply is returned unchanged.
+    The LSN comes from the event `epoch_start`. If that is None, the reply is returned unchanged.
     """
-    if beginning is None:
-        return found
+    if epoch_start is None:
+        return reply
     return msgspec.structs.replace(
-        found,
-        began_lsn=beginning.durable_lsn,
-        began_source_epoch=beginning.source_epoch,
-        began_upper_lsn=beginning.upper_lsn,
+        reply,
+        epoch_start_lsn=epoch_start.durable_lsn,
+        epoch_start_source=epoch_start.source_epoch,
+        epoch_start_upper_lsn=epoch_start.upper_lsn,
     )
 
 
-def refused(found: VolumeReadReplied, error: str) -> VolumeReadReplied:
-    """Returns a copy of the reply `found` that contains the message `error` and no records."""
-    return msgspec.structs.replace(found, payloads=[], batches=[], error=error)
+def error_reply(reply: VolumeReadReplied, error: str) -> VolumeReadReplied:
+    """Returns the reply `reply` with the message `error` and no records."""
+    return msgspec.structs.replace(reply, payloads=[], batches=[], error=error)
 
 
 AcknowledgedRecordsLostError = control_files.AcknowledgedRecordsLostError
@@ -122,11 +121,11 @@ CommittedRecordsLostError = control_files.CommittedRecordsLostError
 
 
 class NodeLockedError(errors.SixfoldError):
-    """Another process uses this node's folder."""
+    """Another process uses this node's directory."""
 
 
 class StorageNode:
-    """One storage node of a volume: it stores the writer's batches in a folder and answers read requests.
+    """One storage node of a volume: it stores the writer's batches in a directory and replies to read requests.
 
     It does not use the bus itself. After a LogError the process must stop, unless a read has only found damage.
     """
@@ -134,7 +133,7 @@ class StorageNode:
     def __init__(
         self,
         disk: Disk,
-        folder: Path,
+        directory: Path,
         *,
         volume: str,
         name: str,
@@ -142,101 +141,107 @@ class StorageNode:
         segment_bytes_max: int = segment_log.SEGMENT_BYTES_MAX,
         keyring: Keyring | None = None,
     ) -> None:
-        self._disk, self._folder, self._registry = disk, folder, registry
-        self._label = f"copy {name} of volume {volume}"
+        self._disk, self._directory, self._registry = disk, directory, registry
+        self._label = f"node {name} of volume {volume}"
         self.keyring = keyring or Keyring()
         """Data keys, in memory only."""
         self._log = segment_log.SegmentLog(
             disk,
-            folder,
+            directory,
             label=self._label,
-            checkpoint=self._checkpoint,
+            checkpoint=self._encode_checkpoint,
             segment_bytes_max=segment_bytes_max,
             keyring=self.keyring,
         )
-        self._index = index.Index(disk, folder, label=self._label)
-        self._frame: tuple[segment_log.Location, frames.Frame] | None = None
+        self._index = index.Index(disk, directory, label=self._label)
+        self._frame: tuple[segment_log.FrameLocation, frames.Frame] | None = None
         self._lock: File | None = None
-        self._promise = control_files.AcknowledgedFile(disk, folder, label=self._label)
-        self._floor = control_files.LogStartFile(disk, folder, label=self._label)
-        self._afresh = False
+        self._acknowledged = control_files.AcknowledgedFile(disk, directory, label=self._label)
+        self._log_start = control_files.LogStartFile(disk, directory, label=self._label)
+        self._is_reset = False
         """Whether the segment that is being started makes all earlier ones invalid."""
-        self.node: Acceptor[index.Place] = Acceptor(volume, name)
+        self.acceptor: Acceptor[index.BatchLocation] = Acceptor(volume, name)
         self.position = 0
         """Next offset to read from the node's partition."""
-        self.takes: Callable[[Redo], bool] = lambda _: True
+        self.event_filter: Callable[[Redo], bool] = lambda _: True
         """Filter for events. An event that it rejects is treated as lost by the bus."""
-        self.skimmed: Callable[[bytes], VolumeRedoBatch | None] = redo_codec.decode_header
+        self.decode_header: Callable[[bytes], VolumeRedoBatch | None] = redo_codec.decode_header
         """Decodes a stored batch without its records."""
-        self.shared = ancestor.AncestorLog(lambda: self.node, folder, self._label)
+        self.shared = ancestor.AncestorLog(lambda: self.acceptor, directory, self._label)
         self.collector = garbage_collector.GarbageCollector(
-            self._log, self._index, self._floor, volume=volume, copy=name, needs=self._needs, batch=self.batch
+            self._log,
+            self._index,
+            self._log_start,
+            volume=volume,
+            node=name,
+            retention_limits=self._retention_limits,
+            batch=self.read_batch,
         )
 
     # -- start -----------------------------------------------------------------------------------------------------
 
     def open(self, now_ms: int) -> None:
-        """Locks the folder, reads the log, and records this start in the log.
+        """Locks the directory, reads the log, and records this start in the log.
 
         After that the node may send acknowledgements. Each one has an id for this run of the node. The id is based on
-        the time `now_ms`, so it is higher than the ids of earlier runs even if the node has lost its folder.
+        the time `now_ms`, so it is higher than the ids of earlier runs even if the node has lost its directory.
         """
-        self._disk.make_folder(self._folder)
+        self._disk.make_directory(self._directory)
         try:
-            self._lock = self._disk.lock(self._folder / "lock")
+            self._lock = self._disk.lock(self._directory / "lock")
         except BlockingIOError:
             raise NodeLockedError(
-                f"{self._label}: another process uses {self._folder}; stop it first (sixfold volume stop)"
+                f"{self._label}: another process uses {self._directory}; stop it first (sixfold volume stop)"
             ) from None
-        self._floor.open()
-        self._log.first = self._floor.segment
+        self._log_start.open()
+        self._log.first = self._log_start.segment
         self._index.open()
-        if not self._replay(whole=False):
-            self.node = Acceptor(self.node.volume, self.node.copy)
-            self._replay(whole=True)
-        self._promise.check(self.node)
-        self._log.write_tail_again()
+        if not self._replay(from_start=False):
+            self.acceptor = Acceptor(self.acceptor.volume, self.acceptor.node)
+            self._replay(from_start=True)
+        self._acknowledged.check(self.acceptor)
+        self._log.rewrite_tail()
         self.collector.open()
-        self.node.start(max(self.node.incarnation + 1, now_ms))
-        self._note(frames.Kind.STARTED)
+        self.acceptor.start(max(self.acceptor.incarnation + 1, now_ms))
+        self._append_marker(frames.EntryKind.STARTED)
 
-    def _note(self, kind: frames.Kind) -> None:
+    def _append_marker(self, kind: frames.EntryKind) -> None:
         self._log.next_location()
-        self._log.append([frames.Entry(kind, self.position, self.node.incarnation.to_bytes(8, "big"))])
+        self._log.append([frames.FrameEntry(kind, self.position, self.acceptor.incarnation.to_bytes(8, "big"))])
 
-    def _replay(self, *, whole: bool) -> bool:
+    def _replay(self, *, from_start: bool) -> bool:
         return replay.Replay(
             self._log,
             self._index,
-            self.node,
+            self.acceptor,
             self.shared,
             decode=self._decode,
-            released=self._replayed,
-            remedy=lambda: disk.remedy(self._folder, self._label),
-        ).run(whole=whole)
+            on_frame=self._on_frame_replayed,
+            remedy=lambda: disk.repair_advice(self._directory, self._label),
+        ).run(from_start=from_start)
 
-    def _replayed(self, replay: replay.Replay) -> None:
+    def _on_frame_replayed(self, replay: replay.Replay) -> None:
         # After each frame, because the log may next rewrite the torn start of a segment, with a checkpoint of this
         # state.
         self.position = replay.position
         self._index_released()
 
-    def _checkpoint(self) -> bytes:
+    def _encode_checkpoint(self) -> bytes:
         """Encodes the node's state as JSON. Each new segment file begins with it, so a restart can skip older files."""
-        if not self.node.incarnation:
+        if not self.acceptor.incarnation:
             return b""  # the first segment has none
         self._index_released()
         self._index.sync()
-        known = replay.Checkpoint(self.node.state(), self.position, len(self._index), afresh=self._afresh)
-        return msgspec.json.encode(known)
+        checkpoint = replay.Checkpoint(self.acceptor.state(), self.position, len(self._index), is_reset=self._is_reset)
+        return msgspec.json.encode(checkpoint)
 
     def _index_released(self) -> None:
         """Moves final batches from memory to the index. A batch is final if no recovery can change it."""
-        for entry in self.node.prefix.take_released():
-            self._index.add(index.Row(entry.first_lsn, entry.last_lsn, entry.place))
+        for entry in self.acceptor.prefix.pop_final():
+            self._index.add(index.IndexRow(entry.first_lsn, entry.last_lsn, entry.location))
 
-    def _decode(self, entry: frames.Entry) -> Redo:
-        event = self._registry.decode_as(frames.READ[entry.kind], entry.data)
+    def _decode(self, entry: frames.FrameEntry) -> Redo:
+        event = self._registry.decode_as(frames.REPLAYED_TYPES[entry.kind], entry.data)
         assert isinstance(event, Redo)
         return event
 
@@ -245,8 +250,8 @@ class StorageNode:
 
         The node counts for the quorum only after it has fetched all records.
         """
-        self.node.join()
-        self._note(frames.Kind.JOINING)
+        self.acceptor.join()
+        self._append_marker(frames.EntryKind.JOINING)
 
     # -- running---------------------------------------------------------------------------------------------------
 
@@ -256,31 +261,31 @@ class StorageNode:
         Returns the acknowledgement to send.
         """
         location = self._log.next_location()
-        entries: list[frames.Entry] = []
+        entries: list[frames.FrameEntry] = []
         for record in records:
-            kind = frames.of(record.headers)
+            kind = frames.kind_from_headers(record.headers)
             if kind is not None and record.value is not None:
-                entry = frames.Entry(kind, record.offset, record.value)
+                entry = frames.FrameEntry(kind, record.offset, record.value)
                 try:
-                    event: Redo | None = self.skimmed(record.value) or self._decode(entry)
+                    event: Redo | None = self.decode_header(record.value) or self._decode(entry)
                 except avro.DecodeError:
                     event = None  # not a known event; if a batch is missing, the gap is filled
                 if isinstance(event, VolumeRestored):
                     self.shared.check(event)
-                place = index.Place(location, len(entries))
-                if event is not None and self.takes(event) and self.node.take(event, place):
+                batch_location = index.BatchLocation(location, len(entries))
+                if event is not None and self.event_filter(event) and self.acceptor.apply(event, batch_location):
                     entries.append(entry)
-                control_files.check_durable(self.node, self._folder, self._label)
+                control_files.check_durable(self.acceptor, self._directory, self._label)
             self.position = record.offset + 1
         if not entries or entries[-1].offset + 1 != self.position:
-            entries.append(frames.Entry(frames.Kind.POSITION, self.position, b""))
-        return self._keep(entries)
+            entries.append(frames.FrameEntry(frames.EntryKind.POSITION, self.position, b""))
+        return self._store(entries)
 
-    def _keep(self, entries: Sequence[frames.Entry]) -> VolumeNodeAcknowledged:
+    def _store(self, entries: Sequence[frames.FrameEntry]) -> VolumeNodeAcknowledged:
         self._log.append(entries)
-        self._promise.note(self.node.log_epoch, self.node.prefix.complete_lsn)
+        self._acknowledged.write(self.acceptor.log_epoch, self.acceptor.prefix.complete_lsn)
         self._index_released()
-        return self.node.acknowledgement()
+        return self.acceptor.acknowledgement()
 
     def apply_from_peer(self, events: Sequence[Redo], values: Sequence[bytes] = ()) -> VolumeNodeAcknowledged | None:
         """Stores events from another node or a backup, like events that the writer sent. Syncs the log once.
@@ -289,15 +294,15 @@ class StorageNode:
         changed.
         """
         location = self._log.next_location()
-        entries: list[frames.Entry] = []
-        for number, event in enumerate(events):
-            if self.takes(event) and self.node.take(event, index.Place(location, len(entries))):
-                value = values[number] if values else avro.codec(type(event)).encode(event)
-                entries.append(frames.Entry(frames.KIND_OF[type(event)], self.position - 1, value))
-            control_files.check_durable(self.node, self._folder, self._label)
-        return self._keep(entries) if entries else None
+        entries: list[frames.FrameEntry] = []
+        for event_index, event in enumerate(events):
+            if self.event_filter(event) and self.acceptor.apply(event, index.BatchLocation(location, len(entries))):
+                value = values[event_index] if values else avro.codec(type(event)).encode(event)
+                entries.append(frames.FrameEntry(frames.KIND_BY_CLASS[type(event)], self.position - 1, value))
+            control_files.check_durable(self.acceptor, self._directory, self._label)
+        return self._store(entries) if entries else None
 
-    def begin_afresh(self, events: Sequence[Redo], end: End, *, clock_ms: int) -> VolumeNodeAcknowledged | None:
+    def reset_log(self, events: Sequence[Redo], end: LogEnd, *, clock_ms: int) -> VolumeNodeAcknowledged | None:
         """Replaces this node's log by an empty one that starts after the position `end`, as another node's log does.
 
         First, this node applies `events` to enter the other node's epoch. Then it starts a new first segment, with the
@@ -306,157 +311,162 @@ class StorageNode:
         """
         self.apply_from_peer(events)
         self._index_released()
-        if not self.node.begin_at(end, clock_ms):
+        if not self.acceptor.reset_to(end, clock_ms):
             return None
         self._index.restart(len(self._index), end.last_lsn)
-        self._afresh = True
+        self._is_reset = True
         try:
             self._log.roll()
         finally:
-            self._afresh = False
-        self.collector.begin_with_newest()
-        return self.node.acknowledgement()
+            self._is_reset = False
+        self.collector.retain_newest()
+        return self.acceptor.acknowledgement()
 
-    def batches(self, answer: VolumeReadReplied) -> list[VolumeRedoBatch]:
+    def decode_batches(self, reply: VolumeReadReplied) -> list[VolumeRedoBatch]:
         """Decodes the batches in another node's reply. Raises avro.DecodeError."""
-        decoded = [self._registry.decode_as(VolumeRedoBatch, value) for value in answer.batches]
+        decoded = [self._registry.decode_as(VolumeRedoBatch, value) for value in reply.batches]
         return [batch for batch in decoded if isinstance(batch, VolumeRedoBatch)]
 
-    def answer(self, request: VolumeReadRequested) -> VolumeReadReplied:
+    def handle_read(self, request: VolumeReadRequested) -> VolumeReadReplied:
         """Creates the reply to a request for records or for the node's status."""
-        status = self.node.acknowledgement()
+        status = self.acceptor.acknowledgement()
         first_lsn = max(request.from_lsn, 1)
         last_lsn = (
-            status.complete_lsn if request.whole_batches else self.node.readable_lsn(request.epoch, request.durable_lsn)
+            status.complete_lsn
+            if request.raw_batches
+            else self.acceptor.readable_lsn(request.epoch, request.durable_lsn)
         )
         last_lsn = min(last_lsn, first_lsn + request.count - 1)
         # The reply contains the node's status even if the records are damaged.
-        gone = self._gone(first_lsn)
-        places = self.places(first_lsn, last_lsn) if request.count > 0 and not gone else iter(())
-        error = gone if request.count > 0 else ""
+        deleted_error = self._deleted_message(first_lsn)
+        locations = self.locations(first_lsn, last_lsn) if request.count > 0 and not deleted_error else iter(())
+        error = deleted_error if request.count > 0 else ""
         try:
-            first = next(places, None) if request.whole_batches else None
+            first = next(locations, None) if request.raw_batches else None
         except disk.LogDamagedError as damage:
-            first, places, error = None, iter(()), str(damage)
-        places = places if first is None else itertools.chain([first], places)
-        values, batches = map(self.value, places), map(self.batch, places)  # only one of the two is used
-        found = answer(request, status, values, batches, last_lsn)
-        found = refused(found, error) if error else found
-        found = msgspec.structs.replace(
-            found,
-            membership=self.node.membership_event,
+            first, locations, error = None, iter(()), str(damage)
+        locations = locations if first is None else itertools.chain([first], locations)
+        values, batches = (
+            map(self.read_encoded, locations),
+            map(self.read_batch, locations),
+        )  # only one of the two is used
+        reply = build_read_reply(request, status, values, batches, last_lsn)
+        reply = error_reply(reply, error) if error else reply
+        reply = msgspec.structs.replace(
+            reply,
+            membership=self.acceptor.membership_event,
             compacted_lsn=self.compacted_lsn,
             log_bytes=self._log.size,
-            behind_bytes=0 if first is None or gone else self._bytes_from(first),
+            behind_bytes=0 if first is None or deleted_error else self._bytes_from(first),
         )
-        if request.whole_batches:
-            found = with_beginning(found, self.node.beginning)
-            found = self._with_floor(found) if request.count > 0 and gone else found
-        return found
+        if request.raw_batches:
+            reply = with_epoch_start(reply, self.acceptor.epoch_start)
+            reply = self._with_floor(reply) if request.count > 0 and deleted_error else reply
+        return reply
 
-    def _gone(self, wanted_lsn: int) -> str:
-        """Returns an error message if the record at `wanted_lsn` was deleted; otherwise an empty string."""
-        if wanted_lsn > self.compacted_lsn:
+    def _deleted_message(self, requested_lsn: int) -> str:
+        """Returns an error message if the record at `requested_lsn` was deleted; otherwise an empty string."""
+        if requested_lsn > self.compacted_lsn:
             return ""
         return (
-            f"{self._label} has records from LSN {self.compacted_lsn + 1} on, but LSN {wanted_lsn} was "
+            f"{self._label} has records from LSN {self.compacted_lsn + 1} on, but LSN {requested_lsn} was "
             "requested: older ones were deleted (sixfold volume trim). Read from LSN "
             f"{self.compacted_lsn + 1} on, or restore the older ones from a backup: sixfold volume restore"
         )
 
-    def _with_floor(self, found: VolumeReadReplied) -> VolumeReadReplied:
-        """Returns the read reply `found` with added fields that say where this node's log begins.
+    def _with_floor(self, reply: VolumeReadReplied) -> VolumeReadReplied:
+        """Returns the read reply `reply` with added fields that say where this node's log begins.
 
         If the log is damaged at its beginning, returns the reply unchanged.
         """
         try:
             end = max(self.collector.end(), self.shared.start)
         except disk.LogDamagedError:
-            return found
+            return reply
         return msgspec.structs.replace(
-            found,
+            reply,
             floor_epoch=end.origin_epoch,
             floor_consistent_lsn=end.consistent_lsn,
             floor_consistent_epoch=end.consistent_epoch,
             floor_append_offset=end.append_offset,
         )
 
-    def _needs(self) -> retention.Needs:
+    def _retention_limits(self) -> retention.RetentionLimits:
         """Returns the LSNs that decide which old records this node may delete.
 
         There is one each for recovery, for readers, for backups, and for the user's requests to trim the log.
         """
-        node = self.node
-        return retention.Needs(
-            commit_lsn=node.commit_lsn,
-            low_water_lsn=node.low_water_lsn,
-            backup_lsn=node.backup_lsn,
-            trimmed_lsn=node.trimmed_lsn,
+        acceptor = self.acceptor
+        return retention.RetentionLimits(
+            commit_lsn=acceptor.commit_lsn,
+            low_water_lsn=acceptor.low_water_lsn,
+            backup_lsn=acceptor.backup_lsn,
+            trimmed_lsn=acceptor.trimmed_lsn,
         )
 
-    def _bytes_from(self, place: index.Place) -> int:
-        return self._log.size if ancestor.is_shared(place) else self._log.size_from(place.frame)
+    def _bytes_from(self, location: index.BatchLocation) -> int:
+        return self._log.size if ancestor.is_shared(location) else self._log.size_from(location.frame)
 
     def rotate(self, key: DataKey, *, reencrypt: bool) -> None:
         """Starts a new segment file, encrypted with `key`. With `reencrypt`, older files will be re-encrypted too."""
         self.keyring.use(key, reencrypt=reencrypt)
         self._log.roll()
 
-    def segments(self) -> list[reencryption.Held]:
+    def segments(self) -> list[reencryption.SegmentKey]:
         """The segment files of the node's log, and their data keys."""
-        return reencryption.segments(self._disk, self._folder)
+        return reencryption.segments(self._disk, self._directory)
 
-    def rewriter(self) -> Rewriter:
+    def rewriter(self) -> SegmentRewriter:
         """Creates the object that re-encrypts the node's segments."""
-        return Rewriter(self._disk, self._folder, self._log, label=self._label, keyring=self.keyring)
+        return SegmentRewriter(self._disk, self._directory, self._log, label=self._label, keyring=self.keyring)
 
-    def mender(self) -> SegmentRepair:
+    def segment_repair(self) -> SegmentRepair:
         """Creates the object that repairs the node's damaged segments."""
         return SegmentRepair(
-            self._disk, self._folder, self._log, self._index, self.node, decode=self._decode, label=self._label
+            self._disk, self._directory, self._log, self._index, self.acceptor, decode=self._decode, label=self._label
         )
 
-    def places(self, first_lsn: int, last_lsn: int) -> Iterator[index.Place]:
+    def locations(self, first_lsn: int, last_lsn: int) -> Iterator[index.BatchLocation]:
         """Yields where the batches with records from `first_lsn` to `last_lsn` are stored, up to the first gap.
 
         Raises LogDamagedError.
         """
-        released = (row.place for row in self._index.between(first_lsn, last_lsn))
-        waiting = (entry.place for entry in self.node.prefix.between(first_lsn, last_lsn))
-        return itertools.chain(self.shared.places(first_lsn, last_lsn), released, waiting)
+        released = (row.location for row in self._index.between(first_lsn, last_lsn))
+        waiting = (entry.location for entry in self.acceptor.prefix.between(first_lsn, last_lsn))
+        return itertools.chain(self.shared.locations(first_lsn, last_lsn), released, waiting)
 
     @property
     def compacted_lsn(self) -> int:
         """Last LSN that the node has deleted; 0 if it has deleted none."""
-        return max(self._floor.lsn, self.shared.start.last_lsn)
+        return max(self._log_start.lsn, self.shared.start.last_lsn)
 
-    def value(self, place: index.Place) -> bytes:
-        """Reads the batch that is stored at `place`, as Avro bytes. Raises LogDamagedError."""
-        if ancestor.is_shared(place):
-            return self.shared.value(self.shared.batch(place))
-        return self._stored(place).data
+    def read_encoded(self, location: index.BatchLocation) -> bytes:
+        """Reads the batch that is stored at `location`, as Avro bytes. Raises LogDamagedError."""
+        if ancestor.is_shared(location):
+            return self.shared.encode(self.shared.batch(location))
+        return self._read_entry(location).data
 
-    def batch(self, place: index.Place) -> VolumeRedoBatch:
-        """Reads and decodes the batch that is stored at `place`. Raises LogDamagedError."""
-        if ancestor.is_shared(place):
-            return self.shared.batch(place)
-        event = self._decode(self._stored(place))
+    def read_batch(self, location: index.BatchLocation) -> VolumeRedoBatch:
+        """Reads and decodes the batch that is stored at `location`. Raises LogDamagedError."""
+        if ancestor.is_shared(location):
+            return self.shared.batch(location)
+        event = self._decode(self._read_entry(location))
         assert isinstance(event, VolumeRedoBatch)
         return event
 
-    def _stored(self, place: index.Place) -> frames.Entry:
-        if self._frame is None or self._frame[0] != place.frame:
-            self._frame = place.frame, self._log.read(place.frame)
-        stored = self._frame[1].entries[place.entry]
-        if stored.kind is frames.Kind.LOST:
-            self._log.suspects.add(place.frame.segment)
-            raise disk.LogDamagedError(f"{self._log.path(place.frame.segment)}: a batch was damaged and is lost")
+    def _read_entry(self, location: index.BatchLocation) -> frames.FrameEntry:
+        if self._frame is None or self._frame[0] != location.frame:
+            self._frame = location.frame, self._log.read(location.frame)
+        stored = self._frame[1].entries[location.entry]
+        if stored.kind is frames.EntryKind.LOST:
+            self._log.suspects.add(location.frame.segment)
+            raise disk.LogDamagedError(f"{self._log.path(location.frame.segment)}: a batch was damaged and is lost")
         return stored
 
     def close(self) -> None:
-        """Closes the log and unlocks the folder."""
+        """Closes the log and unlocks the directory."""
         self._log.close()
         self._index.close()
-        self._promise.close()
+        self._acknowledged.close()
         if self._lock is not None:
             self._lock.close()

@@ -32,7 +32,7 @@ _CHUNK = b"chunk"
 _FRAME_BYTES = frames.HEAD_BYTES + frames.ENTRY_HEAD_BYTES + file_cipher.OVERHEAD_BYTES
 
 
-class About(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class SegmentHeader(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The unencrypted header of a segment file.
 
     It has the file's format, the name of the storage node, the segment's number, and the file's key in encrypted form.
@@ -51,7 +51,7 @@ class About(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Size of each chunk except the last."""
 
 
-def name_of(label: str, segment: int) -> str:
+def cipher_name(label: str, segment: int) -> str:
     """Returns the name under which the log segment with the number `segment` is encrypted.
 
     The encryption authenticates this name, so segment files cannot be swapped unnoticed.
@@ -59,12 +59,12 @@ def name_of(label: str, segment: int) -> str:
     return f"segment {segment} of {label}"
 
 
-def about_of(frame: frames.Frame | None) -> About | None:
+def decode_header(frame: frames.Frame | None) -> SegmentHeader | None:
     """Decodes the header of a segment file from `frame`, the file's first frame. Returns None if it has no header."""
-    if frame is None or not frame.entries or frame.entries[0].kind is not frames.Kind.SEGMENT:
+    if frame is None or not frame.entries or frame.entries[0].kind is not frames.EntryKind.SEGMENT:
         return None
     try:
-        return msgspec.json.decode(frame.entries[0].data, type=About)
+        return msgspec.json.decode(frame.entries[0].data, type=SegmentHeader)
     except (msgspec.DecodeError, UnicodeDecodeError):
         return None
 
@@ -72,39 +72,39 @@ def about_of(frame: frames.Frame | None) -> About | None:
 def first_frame(file: File) -> frames.Frame | None:
     """Reads the first frame of a segment file, which has the file's header; None if it is incomplete or damaged."""
     start = len(MAGIC) if is_chunked(file) else 0
-    length = frames.length_at(disk.readable(file, start, frames.HEAD_BYTES))
-    return frames.decode(disk.readable(file, start, length)) if length else None
+    length = frames.length_at(disk.read_or_zeros(file, start, frames.HEAD_BYTES))
+    return frames.decode(disk.read_or_zeros(file, start, length)) if length else None
 
 
 def is_chunked(file: File) -> bool:
     """Whether `file` is a re-encrypted segment. Such a file is encrypted in fixed-size chunks, not frame by frame."""
-    return disk.readable(file, 0, len(MAGIC)) == MAGIC
+    return disk.read_or_zeros(file, 0, len(MAGIC)) == MAGIC
 
 
-def opened(file: File, segment: int, label: str, keyring: Keyring) -> File:
+def open_decrypted(file: File, segment: int, label: str, keyring: Keyring) -> File:
     """Returns a decrypting view of `file` if it is a re-encrypted segment, and otherwise `file` itself.
 
-    Raises KeyMissingError or KeyWrongError.
+    Raises KeyMissingError or WrongKeyError.
     """
     if not is_chunked(file):
         return file
     head = first_frame(file)
-    about = about_of(head)
-    if head is None or about is None or about.envelope is None or about.chunk <= 0:
+    header = decode_header(head)
+    if head is None or header is None or header.envelope is None or header.chunk <= 0:
         return _DamagedFile(file)
-    cipher = keyring.open(about.envelope, name_of(label, segment))
-    return ChunkedFile(file, cipher, len(MAGIC) + head.size, about.size, about.chunk)
+    cipher = keyring.open(header.envelope, cipher_name(label, segment))
+    return ChunkedFile(file, cipher, len(MAGIC) + head.size, header.size, header.chunk)
 
 
-class Writer:
+class ChunkWriter:
     """Writes a re-encrypted segment file: a header, and then the content, encrypted in chunks of `chunk` bytes."""
 
     def __init__(self, file: File, segment: int, label: str, keyring: Keyring, size: int, chunk: int) -> None:
-        begun = keyring.begin(name_of(label, segment))
-        assert begun is not None, "a chunked file needs a current data key"
-        made, self._cipher = begun
-        about = About(format=3, label=label, segment=segment, envelope=made, size=size, chunk=chunk)
-        entry = frames.Entry(frames.Kind.SEGMENT, -1, msgspec.json.encode(about))
+        new_key = keyring.create_file_key(cipher_name(label, segment))
+        assert new_key is not None, "a chunked file needs a current data key"
+        envelope, self._cipher = new_key
+        header = SegmentHeader(format=3, label=label, segment=segment, envelope=envelope, size=size, chunk=chunk)
+        entry = frames.FrameEntry(frames.EntryKind.SEGMENT, -1, msgspec.json.encode(header))
         self._file = file
         self._size = size
         self._number = 0
@@ -116,7 +116,7 @@ class Writer:
 
         Only the last chunk may be shorter than the chunk size.
         """
-        self._file.append(_encoded(self._cipher, self._number, self._number * self._chunk, self._size, chunk))
+        self._file.append(_encode_chunk(self._cipher, self._number, self._number * self._chunk, self._size, chunk))
         self._number += 1
 
 
@@ -151,12 +151,12 @@ class ChunkedFile:
     def chunk(self, number: int) -> bytes | None:
         """Reads and decrypts one chunk of the file. Returns None if the chunk is damaged or was tampered with."""
         size = self._length(number)
-        frame = frames.decode(disk.readable(self._file, self._place(number), _FRAME_BYTES + size))
-        if frame is None or frame.sequence != number + 1 or frame.entries[0].kind is not frames.Kind.ENCRYPTED:
+        frame = frames.decode(disk.read_or_zeros(self._file, self._chunk_position(number), _FRAME_BYTES + size))
+        if frame is None or frame.sequence != number + 1 or frame.entries[0].kind is not frames.EntryKind.ENCRYPTED:
             return None
         return self._cipher.open(_CHUNK, number * self._chunk, number, self._size, frame.entries[0].data)
 
-    def opens(self, position: int, size: int) -> bool:
+    def is_readable(self, position: int, size: int) -> bool:
         """Whether the `size` bytes at `position` can be decrypted, that is, none of their chunks is damaged."""
         first, last = position // self._chunk, (min(position + size, self._size) - 1) // self._chunk
         return all(self.chunk(number) is not None for number in range(first, last + 1))
@@ -170,8 +170,8 @@ class ChunkedFile:
             old = self._read(number)
             part, data = data[: len(old) - offset], data[len(old) - offset :]
             new = old[:offset] + part + old[offset + len(part) :]
-            encoded = _encoded(self._cipher, number, number * self._chunk, self._size, new)
-            self._file.write_at(self._place(number), encoded)
+            encoded = _encode_chunk(self._cipher, number, number * self._chunk, self._size, new)
+            self._file.write_at(self._chunk_position(number), encoded)
             self._last = number, new
             position += len(part)
 
@@ -189,14 +189,14 @@ class ChunkedFile:
 
     def _read(self, number: int) -> bytes:
         if self._last[0] != number:
-            found = self.chunk(number)
-            self._last = number, bytes(self._length(number)) if found is None else found
+            chunk = self.chunk(number)
+            self._last = number, bytes(self._length(number)) if chunk is None else chunk
         return self._last[1]
 
     def _length(self, number: int) -> int:
         return min(self._chunk, self._size - number * self._chunk)
 
-    def _place(self, number: int) -> int:
+    def _chunk_position(self, number: int) -> int:
         return self._start + number * (_FRAME_BYTES + self._chunk)
 
 
@@ -228,16 +228,16 @@ class _DamagedFile:
         self._file.close()
 
 
-def _encoded(cipher: file_cipher.FileCipher, number: int, position: int, size: int, chunk: bytes) -> bytes:
+def _encode_chunk(cipher: file_cipher.FileCipher, number: int, position: int, size: int, chunk: bytes) -> bytes:
     data = cipher.seal(_CHUNK, position, number, size, chunk)
-    return frames.encode(number + 1, [frames.Entry(frames.Kind.ENCRYPTED, -1, data)])
+    return frames.encode(number + 1, [frames.FrameEntry(frames.EntryKind.ENCRYPTED, -1, data)])
 
 
 CIPHERS_MAX = disk.OPEN_MAX
 """Maximum number of segment ciphers in memory: as many as files that are open."""
 FORMAT_PLAIN, FORMAT_ENCRYPTED = 2, 3
 _FRAME = b"frame"
-_IN_CLEAR = (frames.Kind.SEGMENT, frames.Kind.SEALED)
+_IN_CLEAR = (frames.EntryKind.SEGMENT, frames.EntryKind.SEALED)
 OVERHEAD_BYTES = frames.ENTRY_HEAD_BYTES + file_cipher.OVERHEAD_BYTES
 """How many bytes longer an encrypted frame is than the unencrypted one."""
 
@@ -259,58 +259,58 @@ class SegmentCipher:
     def name(self, segment: int) -> str:
         """Returns the name that identifies a segment file in its encryption.
 
-        Decryption checks this name, so nobody can swap two files unnoticed.
+        Decryption checks this name, so two files cannot be swapped unnoticed.
         """
-        return name_of(self._label, segment)
+        return cipher_name(self._label, segment)
 
-    def wrapped(self, segment: int, file: File) -> File:
+    def wrap_file(self, segment: int, file: File) -> File:
         """Returns a decrypting view of `file` if it is a re-encrypted segment, and otherwise `file` itself."""
-        return opened(file, segment, self._label, self.keyring)
+        return open_decrypted(file, segment, self._label, self.keyring)
 
-    def about(self, segment: int) -> bytes:
+    def create_header(self, segment: int) -> bytes:
         """Creates the JSON header of a new segment file.
 
         If the node encrypts its log, the header contains a new key for this file, in encrypted form.
         """
-        begun = self.keyring.begin(self.name(segment))
-        made, cipher = begun if begun is not None else (None, None)
-        self._remember(segment, cipher)
+        new_key = self.keyring.create_file_key(self.name(segment))
+        envelope, cipher = new_key if new_key is not None else (None, None)
+        self._cache_cipher(segment, cipher)
         return msgspec.json.encode(
-            About(
-                format=FORMAT_PLAIN if made is None else FORMAT_ENCRYPTED,
+            SegmentHeader(
+                format=FORMAT_PLAIN if envelope is None else FORMAT_ENCRYPTED,
                 label=self._label,
                 segment=segment,
-                envelope=made,
-                reencrypt=self.keyring.reencrypt and made is not None,
+                envelope=envelope,
+                reencrypt=self.keyring.reencrypt and envelope is not None,
             )
         )
 
-    def sealed(
-        self, segment: int, file: File, sequence: int, entries: Sequence[frames.Entry]
-    ) -> Sequence[frames.Entry]:
+    def encrypt(
+        self, segment: int, file: File, sequence: int, entries: Sequence[frames.FrameEntry]
+    ) -> Sequence[frames.FrameEntry]:
         """Encrypts the `entries` of the next write to the segment file `file`.
 
         Returns them unchanged if the segment is not encrypted.
         """
         cipher = self._cipher(segment, file)
-        if cipher is None or entries[0].kind is frames.Kind.SEALED:
+        if cipher is None or entries[0].kind is frames.EntryKind.SEALED:
             return entries  # a seal contains only its position and is checked at a start without the segment's key
         clear = [entry for entry in entries if entry.kind in _IN_CLEAR]
         plaintext = frames.encode_entries(entry for entry in entries if entry.kind not in _IN_CLEAR)
         data = cipher.seal(_FRAME, file.size(), sequence, 0, plaintext)
-        return [*clear, frames.Entry(frames.Kind.ENCRYPTED, -1, data)]
+        return [*clear, frames.FrameEntry(frames.EntryKind.ENCRYPTED, -1, data)]
 
-    def opened(self, segment: int, file: File, position: int, frame: frames.Frame) -> frames.Frame | None:
+    def decrypt(self, segment: int, file: File, position: int, frame: frames.Frame) -> frames.Frame | None:
         """Decrypts a frame of `file`. Returns None if the frame was modified, or copied here from another position.
 
-        Raises KeyMissingError, KeyWrongError or LogForeignError.
+        Raises KeyMissingError, WrongKeyError or LogForeignError.
         """
-        cipher = self._learn(segment, frame) if position == 0 else self._cipher(segment, file)
-        encrypted = frame.entries[-1] if frame.entries[-1].kind is frames.Kind.ENCRYPTED else None
+        cipher = self._load_cipher(segment, frame) if position == 0 else self._cipher(segment, file)
+        encrypted = frame.entries[-1] if frame.entries[-1].kind is frames.EntryKind.ENCRYPTED else None
         if cipher is None:
             return frame if encrypted is None else None
         clear = frame.entries if encrypted is None else frame.entries[:-1]
-        allowed = frames.Kind.SEALED if encrypted is None else frames.Kind.SEGMENT
+        allowed = frames.EntryKind.SEALED if encrypted is None else frames.EntryKind.SEGMENT
         if any(entry.kind is not allowed for entry in clear):
             return None  # entries that must be encrypted in this segment are not
         if encrypted is None:
@@ -328,19 +328,21 @@ class SegmentCipher:
         if segment in self._ciphers:
             self._ciphers.move_to_end(segment)
             return self._ciphers[segment]
-        return self._learn(segment, first_frame(file))
+        return self._load_cipher(segment, first_frame(file))
 
-    def _learn(self, segment: int, head: frames.Frame | None) -> file_cipher.FileCipher | None:
-        about = about_of(head)
-        if about is not None and about.label != self._label:
+    def _load_cipher(self, segment: int, head: frames.Frame | None) -> file_cipher.FileCipher | None:
+        header = decode_header(head)
+        if header is not None and header.label != self._label:
             raise disk.LogForeignError(
-                f"{self.name(segment)}: the file belongs to {about.label}, expected {self._label}; use a "
-                "separate folder for each copy"
+                f"{self.name(segment)}: the file belongs to {header.label}, expected {self._label}; use a "
+                "separate directory for each node"
             )
-        made = about.envelope if about is not None else None
-        return self._remember(segment, None if made is None else self.keyring.open(made, self.name(segment)))
+        envelope = header.envelope if header is not None else None
+        return self._cache_cipher(
+            segment, None if envelope is None else self.keyring.open(envelope, self.name(segment))
+        )
 
-    def _remember(self, segment: int, cipher: file_cipher.FileCipher | None) -> file_cipher.FileCipher | None:
+    def _cache_cipher(self, segment: int, cipher: file_cipher.FileCipher | None) -> file_cipher.FileCipher | None:
         self._ciphers[segment] = cipher
         self._ciphers.move_to_end(segment)
         while len(self._ciphers) > CIPHERS_MAX:
@@ -348,7 +350,7 @@ class SegmentCipher:
         return cipher
 
 
-class _AnyAbout(msgspec.Struct):
+class _VersionHeader(msgspec.Struct):
     """A segment file's header, reduced to its format version. It can be decoded from files of any version."""
 
     format: int
@@ -359,12 +361,12 @@ def versions(data_dir: Path) -> Iterator[tuple[str, int]]:
 
     Damaged or empty files are skipped, because their node repairs them. Raises FormatError.
     """
-    for folder in sorted((data_dir / "volume").glob("*/*/")):
-        segments = sorted(folder.glob(f"*{frames.SUFFIX}"))
+    for directory in sorted((data_dir / "volume").glob("*/*/")):
+        segments = sorted(directory.glob(f"*{frames.SUFFIX}"))
         for path in dict.fromkeys([*segments[:1], *segments[-2:]]):
             with contextlib.suppress(FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError):
-                if (frame := _first_frame_in(path)) is not None and frame.entries[0].kind is frames.Kind.SEGMENT:
-                    yield str(path), msgspec.json.decode(frame.entries[0].data, type=_AnyAbout).format
+                if (frame := _first_frame_in(path)) is not None and frame.entries[0].kind is frames.EntryKind.SEGMENT:
+                    yield str(path), msgspec.json.decode(frame.entries[0].data, type=_VersionHeader).format
 
 
 def _first_frame_in(path: Path) -> frames.Frame | None:

@@ -24,12 +24,12 @@ from sixfold_functions.volume.storage.segment_cipher import SegmentCipher
 # Files of a segment log: their numbers and sizes, and the deletion of the oldest ones.
 
 
-class Segments:
-    """Keeps track of the paths and sizes of the segment files in `folder`, and deletes old ones."""
+class SegmentFiles:
+    """Keeps track of the paths and sizes of the segment files in `directory`, and deletes old ones."""
 
-    def __init__(self, disk: disks.Disk, folder: Path) -> None:
+    def __init__(self, disk: disks.Disk, directory: Path) -> None:
         self._disk = disk
-        self._folder = folder
+        self._directory = directory
         self._paths: dict[int, Path] = {}
         self._sizes: dict[int, int] = {}
         """Sizes of the segments that were read or sealed. The newest segment still grows."""
@@ -38,17 +38,17 @@ class Segments:
 
     def path(self, segment: int) -> Path:
         """Path of a segment's file."""
-        found = self._paths.get(segment)
-        if found is None:
-            found = self._paths[segment] = self._folder / f"{segment:08d}{SUFFIX}"
-        return found
+        path = self._paths.get(segment)
+        if path is None:
+            path = self._paths[segment] = self._directory / f"{segment:08d}{SUFFIX}"
+        return path
 
     def numbers(self) -> list[int]:
         """Numbers of the existing segments, in order. Raises OSError."""
-        stems = (name.removesuffix(SUFFIX) for name in self._disk.names(self._folder) if name.endswith(SUFFIX))
+        stems = (name.removesuffix(SUFFIX) for name in self._disk.names(self._directory) if name.endswith(SUFFIX))
         return [int(stem) for stem in stems if stem.isdecimal()]
 
-    def note(self, segment: int, size: int) -> None:
+    def set_size(self, segment: int, size: int) -> None:
         """Remembers the size in bytes of a segment file, so that totals need no disk access."""
         self._bytes += size - self._sizes.get(segment, 0)
         self._sizes[segment] = size
@@ -78,7 +78,7 @@ SEGMENT_BYTES_MAX = 64 * 1024 * 1024
 """Size after which a new segment is started. At 500 MB/s, such a file is read in an eighth of a second."""
 
 
-class Location(NamedTuple):
+class FrameLocation(NamedTuple):
     """Position of a frame: its segment and the byte in the segment's file."""
 
     segment: int
@@ -86,7 +86,7 @@ class Location(NamedTuple):
 
 
 class SegmentLog:
-    """The append-only log of a storage node, stored as numbered segment files in `folder`.
+    """The append-only log of a storage node, stored as numbered segment files in `directory`.
 
     Call `replay` once before anything else.
     """
@@ -94,7 +94,7 @@ class SegmentLog:
     def __init__(
         self,
         disk: disks.Disk,
-        folder: Path,
+        directory: Path,
         *,
         label: str,
         checkpoint: Callable[[], bytes] = bytes,
@@ -102,20 +102,20 @@ class SegmentLog:
         keyring: Keyring | None = None,
     ) -> None:
         self._disk = disk
-        self._folder = folder
+        self._directory = directory
         self._label = label
-        """Name of the node. A folder with another node's log is rejected."""
+        """Name of the node. A directory with another node's log is rejected."""
         self._checkpoint = checkpoint
         """Returns the complete state, for the start of a new segment. Empty for a log without checkpoints."""
         self._segment_bytes_max = segment_bytes_max
-        self.sealing = SegmentCipher(keyring or Keyring(), label)
-        self._names = Segments(disk, folder)
-        self.path = self._names.path
-        self._files = disks.Files(disk, self.path, self.sealing.wrapped)
+        self.cipher = SegmentCipher(keyring or Keyring(), label)
+        self._segments = SegmentFiles(disk, directory)
+        self.path = self._segments.path
+        self._files = disks.FileCache(disk, self.path, self.cipher.wrap_file)
         self.first = 1
         """First segment of the log. Set it before `replay` if earlier ones were deleted."""
         self._last = 0
-        self._tail: tuple[Location, int] | None = None
+        self._tail: tuple[FrameLocation, int] | None = None
         """Location and size of the last frame that was read when the log was opened."""
         self._sequence = 0
         self._failed = False
@@ -124,48 +124,50 @@ class SegmentLog:
 
     # -- start -----------------------------------------------------------------------------------------------------
 
-    def replay(self, *, whole: bool = False) -> Iterator[tuple[Location, frames.Frame]]:
-        """Yields the log's frames with their locations, from the newest checkpoint on, or all if `whole` is true.
+    def replay(self, *, from_start: bool = False) -> Iterator[tuple[FrameLocation, frames.Frame]]:
+        """Yields the log's frames with their locations, from the newest checkpoint on, or all if `from_start` is true.
 
-        Frames can be appended only after this replay. If the newest checkpoint is not usable, replay with `whole=True`.
+        Frames can be appended only after this replay. If the newest checkpoint is not usable, replay with `from_start=True`.
         """
-        self._disk.make_folder(self._folder)
-        numbers = [number for number in self._names.numbers() if number >= self.first]
+        self._disk.make_directory(self._directory)
+        numbers = [number for number in self._segments.numbers() if number >= self.first]
         end = self.first + len(numbers)
         if numbers != list(range(self.first, end)) or (self.first > 1 and not numbers):
             raise LogDamagedError(
-                f"{self._folder}: expected segments {self.first} to {max([self.first, *numbers])}, found "
+                f"{self._directory}: expected segments {self.first} to {max([self.first, *numbers])}, found "
                 f"{numbers}; a file is missing. {self._remedy()}"
             )
         self._last = end - 1
         if not numbers:
-            self._begin_segment()
+            self._start_segment()
             return
-        start = self.first if whole else self._newest_checkpoint()
+        start = self.first if from_start else self._newest_checkpoint()
         for segment in range(self.first, start):
             self._check_sealed(segment)
-        head = self._head(start)
+        head = self._read_first_frame(start)
         self._sequence = head.sequence - 1 if head is not None else 0
         for segment in range(start, self._last + 1):
             yield from self._read_segment(segment)
 
-    def checkpoint_of(self, segment: int) -> bytes | None:
+    def read_checkpoint(self, segment: int) -> bytes | None:
         """Returns the encoded node state with which `segment` begins; None if it has none or it is damaged."""
-        head = self._head(segment)
+        head = self._read_first_frame(segment)
         entries = head.entries if head is not None else ()
-        return next((entry.data for entry in entries if entry.kind is frames.Kind.CHECKPOINT), None)
+        return next((entry.data for entry in entries if entry.kind is frames.EntryKind.CHECKPOINT), None)
 
-    def _head(self, segment: int) -> frames.Frame | None:
+    def _read_first_frame(self, segment: int) -> frames.Frame | None:
         """A segment's first frame; None if it is incomplete."""
         file = self._files.get(segment)
-        length = frames.length_at(disks.readable(file, 0, frames.HEAD_BYTES))
-        frame = frames.decode(disks.readable(file, 0, length))
-        return None if frame is None else self.sealing.opened(segment, file, 0, frame)
+        length = frames.length_at(disks.read_or_zeros(file, 0, frames.HEAD_BYTES))
+        frame = frames.decode(disks.read_or_zeros(file, 0, length))
+        return None if frame is None else self.cipher.decrypt(segment, file, 0, frame)
 
     def _newest_checkpoint(self) -> int:
         """The newest segment with a checkpoint, or the first segment if there is none."""
-        found = (segment for segment in range(self._last, self.first, -1) if self.checkpoint_of(segment) is not None)
-        return next(found, self.first)
+        candidates = (
+            segment for segment in range(self._last, self.first, -1) if self.read_checkpoint(segment) is not None
+        )
+        return next(candidates, self.first)
 
     def _check_sealed(self, segment: int) -> None:
         """Checks that the file of the full segment `segment` was not cut short. Raises LogDamagedError if it was.
@@ -173,13 +175,13 @@ class SegmentLog:
         It reads only the file's end marker. If that marker is missing, it reads the whole file.
         """
         file = self._files.get(segment)
-        self._names.note(segment, file.size())
+        self._segments.set_size(segment, file.size())
         position = max(file.size() - frames.SEAL_BYTES, 0)
-        end = frames.decode(disks.readable(file, position, frames.SEAL_BYTES))
+        end = frames.decode(disks.read_or_zeros(file, position, frames.SEAL_BYTES))
         if end is not None and end.entries[0] == frames.seal(position):
             return
         # The segment was cut off or has no seal. Read it to find out.
-        head, following = self._head(segment), self._head(segment + 1)
+        head, following = self._read_first_frame(segment), self._read_first_frame(segment + 1)
         self._sequence = head.sequence - 1 if head is not None else 0
         for _ in self._read_segment(segment):
             pass
@@ -189,10 +191,10 @@ class SegmentLog:
                 f"there, so the end of this file is missing. {self._remedy()}"
             )
 
-    def _read_segment(self, segment: int) -> Iterator[tuple[Location, frames.Frame]]:
+    def _read_segment(self, segment: int) -> Iterator[tuple[FrameLocation, frames.Frame]]:
         file = self._files.get(segment)
-        data = disks.whole(file, self.path(segment), self._remedy())
-        self._names.note(segment, len(data))
+        data = disks.read_file(file, self.path(segment), self._remedy())
+        self._segments.set_size(segment, len(data))
         position = 0
         while position < len(data):
             frame = frames.decode(data, position)
@@ -202,9 +204,9 @@ class SegmentLog:
             if position == 0:
                 self._check_label(segment, frame)
             self._sequence = frame.sequence
-            location = Location(segment, position)
+            location = FrameLocation(segment, position)
             self._tail = location, frame.size
-            yield location, self._opened(location, file, frame)
+            yield location, self._decrypt(location, file, frame)
             position += frame.size
         if position == 0:
             # Only the last file can be empty, after a power loss between its creation and its first sync.
@@ -212,7 +214,7 @@ class SegmentLog:
 
     def _cut_torn_tail(self, segment: int, data: bytes, position: int) -> None:
         path = self.path(segment)
-        valid = position if frames.decode(data, position) else frames.valid_after(data, position)
+        valid = position if frames.decode(data, position) else frames.find_next_frame(data, position)
         if segment != self._last or valid is not None:
             raise LogDamagedError(
                 f"{path}: expected frame {self._sequence + 1} at byte {position}, found damaged "
@@ -223,10 +225,10 @@ class SegmentLog:
         try:
             file.truncate(position)
         except OSError as error:
-            raise self._failure(error) from error
+            raise self._write_error(error) from error
         self._sync(file)
 
-    def write_tail_again(self) -> None:
+    def rewrite_tail(self) -> None:
         """Writes the last frame again at its position and syncs it, so that everything read so far is on disk.
 
         If a process ends after a failed sync, its last frame may stay in the page cache: readable and marked clean, but
@@ -240,56 +242,56 @@ class SegmentLog:
         try:
             file.write_at(location.position, file.read_at(location.position, size))
         except OSError as error:
-            raise self._failure(error) from error
+            raise self._write_error(error) from error
         self._sync(file)
-        self._sync_folder()  # the same applies to the name of the newest file
+        self._sync_directory()  # the same applies to the name of the newest file
 
     def _remedy(self) -> str:
-        return disks.remedy(self._folder, self._label)
+        return disks.repair_advice(self._directory, self._label)
 
     def _check_label(self, segment: int, frame: frames.Frame) -> None:
         try:
             label = json.loads(frame.entries[0].data)["label"]
         except (ValueError, KeyError, IndexError) as error:
-            raise LogForeignError(f"{self.path(segment)} is not a segment of a volume's copy") from error
+            raise LogForeignError(f"{self.path(segment)} is not a segment of a volume's node") from error
         if label != self._label:
             raise LogForeignError(
-                f"{self.path(segment)} belongs to {label}, expected {self._label}; use a separate folder for each copy"
+                f"{self.path(segment)} belongs to {label}, expected {self._label}; use a separate directory for each node"
             )
 
     # -- writing ---------------------------------------------------------------------------------------------------
 
-    def _begin_segment(self) -> None:
+    def _start_segment(self) -> None:
         segment = self._last + 1
         try:
             self._files.create(segment)
         except OSError as error:
-            raise self._failure(error) from error
+            raise self._write_error(error) from error
         self._last = segment
         self._write_header(segment)
 
     def _write_header(self, segment: int) -> None:
-        entries = [frames.Entry(frames.Kind.SEGMENT, -1, self.sealing.about(segment))]
-        if known := self._checkpoint():
-            entries.append(frames.Entry(frames.Kind.CHECKPOINT, -1, known))
+        entries = [frames.FrameEntry(frames.EntryKind.SEGMENT, -1, self.cipher.create_header(segment))]
+        if checkpoint := self._checkpoint():
+            entries.append(frames.FrameEntry(frames.EntryKind.CHECKPOINT, -1, checkpoint))
         file = self._files.get(segment)
         self._write(file, entries)
         self._sync(file)
-        self._sync_folder()
+        self._sync_directory()
 
-    def _sync_folder(self) -> None:
+    def _sync_directory(self) -> None:
         try:
-            self._disk.sync_folder(self._folder)
+            self._disk.sync_directory(self._directory)
         except OSError as error:
-            raise self._failure(error) from error
+            raise self._write_error(error) from error
 
-    def next_location(self) -> Location:
+    def next_location(self) -> FrameLocation:
         """Returns where the next frame will be written. Starts a new segment file first if the current one is full."""
         file = self._files.get(self._last)
         if file.size() >= self._segment_bytes_max:
             self.roll()
             file = self._files.get(self._last)
-        return Location(self._last, file.size())
+        return FrameLocation(self._last, file.size())
 
     def roll(self) -> None:
         """Writes the end marker to the current segment file, full or not, and starts a new one.
@@ -299,38 +301,38 @@ class SegmentLog:
         file = self._files.get(self._last)
         self._write(file, [frames.seal(file.size())])
         self._sync(file)
-        self._names.note(self._last, file.size())
-        self._begin_segment()
+        self._segments.set_size(self._last, file.size())
+        self._start_segment()
 
-    def replaced(self, segment: int) -> None:
+    def reopen_segment(self, segment: int) -> None:
         """Closes the file of `segment` and forgets its cipher. Call it after the file was replaced on disk."""
-        self._files.forget(segment)
-        self.sealing.forget(segment)
+        self._files.evict(segment)
+        self.cipher.forget(segment)
 
     def missing(self) -> list[int]:
         """Segments whose files were deleted while the node runs.
 
         The node can still read such a file as long as it has it open.
         """
-        there = set(self._names.numbers())
-        return [segment for segment in range(self.first, self._last + 1) if segment not in there]
+        existing = set(self._segments.numbers())
+        return [segment for segment in range(self.first, self._last + 1) if segment not in existing]
 
-    def strays(self) -> bool:
+    def has_orphan_segments(self) -> bool:
         """Whether a crash has left behind segment files that are older than the log's first segment."""
-        return any(number < self.first for number in self._names.numbers())
+        return any(number < self.first for number in self._segments.numbers())
 
-    def begin_with(self, first: int) -> None:
+    def delete_before(self, first: int) -> None:
         """Deletes the segments with numbers below `first`. Raises LogFailedError if the disk operation fails."""
         try:
-            for segment in self._names.remove_before(first):
-                self.replaced(segment)
+            for segment in self._segments.remove_before(first):
+                self.reopen_segment(segment)
         except OSError as error:
-            raise self._failure(error) from error
+            raise self._write_error(error) from error
         self.first = first
         self.suspects = {segment for segment in self.suspects if segment >= first}
-        self._sync_folder()
+        self._sync_directory()
 
-    def append(self, entries: Sequence[frames.Entry]) -> None:
+    def append(self, entries: Sequence[frames.FrameEntry]) -> None:
         """Appends `entries` to the log as one frame, and fsyncs it.
 
         Raises LogFailedError. After that error the log cannot be used any more.
@@ -339,35 +341,39 @@ class SegmentLog:
         self._write(file, entries)
         self._sync(file)
 
-    def _write(self, file: disks.File, entries: Sequence[frames.Entry]) -> None:
+    def _write(self, file: disks.File, entries: Sequence[frames.FrameEntry]) -> None:
         if self._failed:
             raise LogFailedError(f"{self._label}: an earlier write failed; restart the process")
         self._sequence += 1
         try:
-            file.append(frames.encode(self._sequence, self.sealing.sealed(self._last, file, self._sequence, entries)))
+            file.append(frames.encode(self._sequence, self.cipher.encrypt(self._last, file, self._sequence, entries)))
         except OSError as error:
-            raise self._failure(error) from error
+            raise self._write_error(error) from error
 
     def _sync(self, file: disks.File) -> None:
         try:
             file.fdatasync()
         except OSError as error:
-            raise self._failure(error) from error
+            raise self._write_error(error) from error
 
-    def _failure(self, error: OSError) -> LogFailedError:
+    def _write_error(self, error: OSError) -> LogFailedError:
         self._failed = True
-        return disks.failure(error, self._folder, self._label)
+        return disks.write_error(error, self._directory, self._label)
 
     # -- reading ---------------------------------------------------------------------------------------------------
 
     @property
     def size(self) -> int:
         """Total size of all segments in bytes."""
-        return self._names.full_bytes(self._last) + self._files.get(self._last).size()
+        return self._segments.full_bytes(self._last) + self._files.get(self._last).size()
 
-    def size_from(self, place: Location) -> int:
-        """Returns the number of bytes from the position `place` to the end of the log."""
-        return self._names.bytes_between(place.segment, self._last) + self.file(self._last).size() - place.position
+    def size_from(self, location: FrameLocation) -> int:
+        """Returns the number of bytes from the position `location` to the end of the log."""
+        return (
+            self._segments.bytes_between(location.segment, self._last)
+            + self.file(self._last).size()
+            - location.position
+        )
 
     @property
     def newest(self) -> int:
@@ -378,14 +384,14 @@ class SegmentLog:
         """Opens the file of `segment`. A re-encrypted file is decrypted while it is read. Raises OSError."""
         return self._files.get(segment)
 
-    def frame_at(self, location: Location) -> frames.Frame | None:
+    def frame_at(self, location: FrameLocation) -> frames.Frame | None:
         """The frame at `location`; None if it is damaged."""
         try:
             return self._read(location)
         except LogDamagedError:
             return None
 
-    def read(self, location: Location) -> frames.Frame:
+    def read(self, location: FrameLocation) -> frames.Frame:
         """The frame at `location`. Raises LogDamagedError if it is damaged."""
         try:
             return self._read(location)
@@ -393,26 +399,26 @@ class SegmentLog:
             self.suspects.add(location.segment)
             raise
 
-    def _read(self, location: Location) -> frames.Frame:
+    def _read(self, location: FrameLocation) -> frames.Frame:
         if location.segment < self.first:
             raise LogDamagedError(f"{self.path(location.segment)} was deleted")
         file = self._files.get(location.segment)
-        size = frames.length_at(disks.readable(file, location.position, frames.HEAD_BYTES))
-        frame = frames.decode(disks.readable(file, location.position, size)) if size else None
+        size = frames.length_at(disks.read_or_zeros(file, location.position, frames.HEAD_BYTES))
+        frame = frames.decode(disks.read_or_zeros(file, location.position, size)) if size else None
         if frame is None:
             raise LogDamagedError(
                 f"{self.path(location.segment)}: the frame at byte {location.position} is damaged. {self._remedy()}"
             )
-        return self._opened(location, file, frame)
+        return self._decrypt(location, file, frame)
 
-    def _opened(self, location: Location, file: disks.File, frame: frames.Frame) -> frames.Frame:
-        opened = self.sealing.opened(location.segment, file, location.position, frame)
-        if opened is None:
+    def _decrypt(self, location: FrameLocation, file: disks.File, frame: frames.Frame) -> frames.Frame:
+        decrypted = self.cipher.decrypt(location.segment, file, location.position, frame)
+        if decrypted is None:
             raise LogDamagedError(
                 f"{self.path(location.segment)}: the frame at byte {location.position} was not written there "
                 f"with this segment's key, so it was changed or moved. {self._remedy()}"
             )
-        return opened
+        return decrypted
 
     def close(self) -> None:
         """Closes the files. All appended frames are already on disk."""

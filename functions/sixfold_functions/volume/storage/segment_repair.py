@@ -4,7 +4,7 @@ A damaged range lies between two valid frames. The index names its durable batch
 All nodes store the same bytes for the same batch. The batches are written into frames with the same positions, entries
 and sizes, so the index and the checkpoints stay valid. Readers do not need other entries, for example epoch starts and
 positions; they are replaced by LOST entries. The segment is copied to a new file with the repaired bytes, synced and
-renamed to the old name. Then the folder is synced. A crash leaves either the old or the new file.
+renamed to the old name. Then the directory is synced. A crash leaves either the old or the new file.
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ from sixfold_functions.volume import disk
 from sixfold_functions.volume.disk import Disk, File
 from sixfold_functions.volume.protocol.acceptor import Acceptor
 from sixfold_functions.volume.storage import frames, index, segment_log
-from sixfold_functions.volume.storage.segment_log import Location
+from sixfold_functions.volume.storage.segment_log import FrameLocation
 
-NEW = ".mended"
+TEMP_SUFFIX = ".repaired"
 STEP_BYTES = 262_144
 SYNC_BYTES = 4 * 1024 * 1024
 _ROWS = 256
-_BATCHES = (frames.Kind.BATCH, frames.Kind.MENDED)
+_BATCHES = (frames.EntryKind.BATCH, frames.EntryKind.REPAIRED)
 
 
-class NotMendedError(disk.LogError):
+class RepairFailedError(disk.LogError):
     """The damage could not be repaired. The message says why."""
 
 
@@ -51,7 +51,7 @@ class CorruptRange(NamedTuple):
 class MissingBatch(NamedTuple):
     """A batch in a damaged range, which must be fetched from another node."""
 
-    place: index.Place
+    location: index.BatchLocation
     first_lsn: int
     last_lsn: int
     origins: tuple[int, int] | None
@@ -82,26 +82,26 @@ class SegmentRepair:
     def __init__(
         self,
         disk: Disk,
-        folder: Path,
+        directory: Path,
         log: segment_log.SegmentLog,
         rows: index.Index,
-        node: Acceptor[index.Place],
+        acceptor: Acceptor[index.BatchLocation],
         *,
-        decode: Callable[[frames.Entry], Event],
+        decode: Callable[[frames.FrameEntry], Event],
         label: str,
     ) -> None:
         self.log = log
         self.rows = rows
-        self.node = node
+        self.acceptor = acceptor
         self.disk = disk
-        self.folder = folder
+        self.directory = directory
         self._decode = decode
         self._label = label
 
-    def batch_at(self, place: index.Place) -> VolumeRedoBatch | None:
-        """Returns the batch at the position `place` in the node's log; None if the batch is damaged or missing."""
-        frame = self.log.frame_at(place.frame)
-        return None if frame is None else self.batch(frame, place.entry)
+    def batch_at(self, location: index.BatchLocation) -> VolumeRedoBatch | None:
+        """Returns the batch at the position `location` in the node's log; None if the batch is damaged or missing."""
+        frame = self.log.frame_at(location.frame)
+        return None if frame is None else self.batch(frame, location.entry)
 
     def batch(self, frame: frames.Frame, number: int) -> VolumeRedoBatch | None:
         """Decodes entry `number` of `frame`. Returns None if it is not a batch."""
@@ -113,202 +113,214 @@ class SegmentRepair:
             return None
         return event if isinstance(event, VolumeRedoBatch) else None
 
-    def readable_frames(self) -> Iterator[tuple[Location, frames.Frame]]:
+    def readable_frames(self) -> Iterator[tuple[FrameLocation, frames.Frame]]:
         """Yields the frames of each segment, up to its first damage. Skips segments that are deleted meanwhile."""
         for segment in range(self.log.first, self.log.newest + 1):
             position, size = 0, self.log.file(segment).size() if segment >= self.log.first else 0
-            while position < size and (frame := self.log.frame_at(Location(segment, position))) is not None:
-                yield Location(segment, position), frame
+            while position < size and (frame := self.log.frame_at(FrameLocation(segment, position))) is not None:
+                yield FrameLocation(segment, position), frame
                 position += frame.size
 
     # -- damaged batches-------------------------------------------------------------------------------------------
 
-    def wanted(self, damage: CorruptRange) -> Iterator[list[MissingBatch]]:
+    def missing_batches(self, damage: CorruptRange) -> Iterator[list[MissingBatch]]:
         """Yields the batches that were stored in the damaged range, a few at a time, so that the caller can pause.
 
-        Raises LogDamagedError if a row of the index is damaged, and NotMendedError if no repair is possible.
+        Raises LogDamagedError if a row of the index is damaged, and RepairFailedError if no repair is possible.
         """
-        self._check_mendable(damage)
+        self._check_repairable(damage)
         for start in range(self.rows.base, len(self.rows), _ROWS):
-            found = []
+            missing = []
             for number in range(start, min(start + _ROWS, len(self.rows))):
                 row = self.rows.row(max(number, self.rows.base))
                 if row is None:
                     raise disk.LogDamagedError(f"{self._label}: row {number} of the index is damaged")
-                if _within(row.place, damage):
-                    found.append(MissingBatch(row.place, row.first_lsn, row.last_lsn, None))
-            yield found
-        state = self.node.prefix.state()
+                if _is_within(row.location, damage):
+                    missing.append(MissingBatch(row.location, row.first_lsn, row.last_lsn, None))
+            yield missing
+        state = self.acceptor.prefix.state()
         yield [
-            MissingBatch(entry.place, entry.first_lsn, entry.last_lsn, (entry.backlink_epoch, entry.origin_epoch))
-            for entry in (*state.entries, *state.staged, *state.islands)
-            if _within(entry.place, damage)
+            MissingBatch(entry.location, entry.first_lsn, entry.last_lsn, (entry.backlink_epoch, entry.origin_epoch))
+            for entry in (*state.entries, *state.staged, *state.out_of_order)
+            if _is_within(entry.location, damage)
         ]
 
-    def agrees(self, wanted: MissingBatch, answer: VolumeReadReplied, batch: VolumeRedoBatch) -> bool:
-        """Returns whether `batch`, which another node sent in `answer`, is the same batch that this node has lost.
+    def is_same_batch(self, missing: MissingBatch, reply: VolumeReadReplied, batch: VolumeRedoBatch) -> bool:
+        """Returns whether `batch`, which another node sent in `reply`, is the same batch that this node has lost.
 
-        `wanted` describes the lost batch.
+        `missing` describes the lost batch.
         """
         last_lsn = batch.first_lsn + len(batch.payloads) - 1
-        if (batch.first_lsn, last_lsn) != (wanted.first_lsn, wanted.last_lsn):
+        if (batch.first_lsn, last_lsn) != (missing.first_lsn, missing.last_lsn):
             return False
-        if wanted.origins is not None:
-            return (batch.backlink_epoch, batch.origin_epoch) == wanted.origins
-        before, after = self.rows.at(wanted.first_lsn - 1), self.rows.at(wanted.last_lsn + 1)
-        previous = self.batch_at(before.place) if before is not None else None
-        following = self.batch_at(after.place) if after is not None else None
+        if missing.origins is not None:
+            return (batch.backlink_epoch, batch.origin_epoch) == missing.origins
+        before, after = self.rows.find_row(missing.first_lsn - 1), self.rows.find_row(missing.last_lsn + 1)
+        previous = self.batch_at(before.location) if before is not None else None
+        following = self.batch_at(after.location) if after is not None else None
         return (
-            answer.status.commit_lsn >= last_lsn
+            reply.status.commit_lsn >= last_lsn
             and (previous is None or previous.origin_epoch == batch.backlink_epoch)
             and (following is None or following.backlink_epoch == batch.origin_epoch)
         )
 
     # -- replacement ----------------------------------------------------------------------------------------------
 
-    def replacement(self, damage: CorruptRange, batches: Mapping[index.Place, bytes]) -> bytes:
-        """Encodes the frames that replace the damaged bytes. Raises NotMendedError if they do not fit into that range.
+    def build_replacement(self, damage: CorruptRange, batches: Mapping[index.BatchLocation, bytes]) -> bytes:
+        """Encodes the frames that replace the damaged bytes. Raises RepairFailedError if they do not fit into that range.
 
         `batches` maps positions in this node's log to the encoded batches that other nodes have sent for them.
         """
-        self._check_mendable(damage)
-        smaller = {place: self._smallest(value) for place, value in batches.items()}
+        self._check_repairable(damage)
+        smaller = {batch_location: self._encode_smallest(value) for batch_location, value in batches.items()}
         for values in (batches, smaller):
-            if (data := self._frames(damage, values)) is not None:
+            if (data := self._encode_frames(damage, values)) is not None:
                 return data
-        raise NotMendedError(f"{self._label}: the batches of other copies do not fit into segment {damage.segment}")
+        raise RepairFailedError(f"{self._label}: the batches of other nodes do not fit into segment {damage.segment}")
 
-    def _smallest(self, value: bytes) -> bytes:
+    def _encode_smallest(self, value: bytes) -> bytes:
         """Encodes the batch in `value` again, in as few bytes as possible.
 
         To save bytes, two fields get smaller numbers: the epoch becomes the one in which the batch was first written,
         and the durable LSN becomes 0.
         """
-        event = self._decode(frames.Entry(frames.Kind.BATCH, -1, value))
+        event = self._decode(frames.FrameEntry(frames.EntryKind.BATCH, -1, value))
         assert isinstance(event, VolumeRedoBatch)
         event = msgspec.structs.replace(event, epoch=event.origin_epoch, durable_lsn=0)
         return avro.codec(VolumeRedoBatch).encode(event)
 
-    def _frames(self, damage: CorruptRange, batches: Mapping[index.Place, bytes]) -> bytes | None:
+    def _encode_frames(self, damage: CorruptRange, batches: Mapping[index.BatchLocation, bytes]) -> bytes | None:
         seal_at = self.log.file(damage.segment).size() - frames.SEAL_BYTES
-        starts = {damage.start, *(place.frame.position for place in batches)}
+        starts = {damage.start, *(batch_location.frame.position for batch_location in batches)}
         if damage.start <= seal_at < damage.end:
             starts.add(seal_at)
         fillers = damage.last_sequence - damage.first_sequence + 1 - len(starts)
         sequence, data = damage.first_sequence, b""
         bounds = [*sorted(starts), damage.end]
         for start, stop in itertools.pairwise(bounds):
-            location = Location(damage.segment, start)
-            entries = [frames.seal(start)] if start == seal_at else self._entries(location, batches)
-            room = stop - start - len(self._encoded(location, sequence, entries))
-            count = min(fillers, max(room, 0) // self._filler_bytes(location))
-            room -= count * self._filler_bytes(location)
-            if room < 0:
+            location = FrameLocation(damage.segment, start)
+            entries = [frames.seal(start)] if start == seal_at else self._build_entries(location, batches)
+            spare_bytes = stop - start - len(self._encode_frame(location, sequence, entries))
+            count = min(fillers, max(spare_bytes, 0) // self._filler_bytes(location))
+            spare_bytes -= count * self._filler_bytes(location)
+            if spare_bytes < 0:
                 return None
             for number in range(count + 1):
-                at = Location(damage.segment, damage.start + len(data))
-                frame = entries if not number else [frames.Entry(frames.Kind.LOST, -1, b"")]
-                data += self._encoded(at, sequence, frame if number else _padded(frame, room))
+                frame_location = FrameLocation(damage.segment, damage.start + len(data))
+                frame = entries if not number else [frames.FrameEntry(frames.EntryKind.LOST, -1, b"")]
+                data += self._encode_frame(
+                    frame_location, sequence, frame if number else _pad_entries(frame, spare_bytes)
+                )
                 sequence += 1
             fillers -= count
         return data if not fillers and len(data) == damage.end - damage.start else None
 
-    def _filler_bytes(self, location: Location) -> int:
-        return len(self._encoded(location, 0, [frames.Entry(frames.Kind.LOST, -1, b"")]))
+    def _filler_bytes(self, location: FrameLocation) -> int:
+        return len(self._encode_frame(location, 0, [frames.FrameEntry(frames.EntryKind.LOST, -1, b"")]))
 
-    def _entries(self, location: Location, batches: Mapping[index.Place, bytes]) -> list[frames.Entry]:
-        here = {place.entry: value for place, value in batches.items() if place.frame == location}
+    def _build_entries(
+        self, location: FrameLocation, batches: Mapping[index.BatchLocation, bytes]
+    ) -> list[frames.FrameEntry]:
+        values = {
+            batch_location.entry: value for batch_location, value in batches.items() if batch_location.frame == location
+        }
         entries = [
-            frames.Entry(frames.Kind.MENDED, -1, here[number])
-            if number in here
-            else frames.Entry(frames.Kind.LOST, -1, b"")
-            for number in range(max(here, default=0) + 1)
+            frames.FrameEntry(frames.EntryKind.REPAIRED, -1, values[number])
+            if number in values
+            else frames.FrameEntry(frames.EntryKind.LOST, -1, b"")
+            for number in range(max(values, default=0) + 1)
         ]
         if location.position == 0:
-            entries.insert(0, frames.Entry(frames.Kind.SEGMENT, -1, self.log.sealing.about(location.segment)))
+            entries.insert(
+                0, frames.FrameEntry(frames.EntryKind.SEGMENT, -1, self.log.cipher.create_header(location.segment))
+            )
         return entries
 
-    def _encoded(self, location: Location, sequence: int, entries: list[frames.Entry]) -> bytes:
-        at = _FileAtFrame(self.log.file(location.segment), location.position)
-        sealed = self.log.sealing.sealed(location.segment, at, sequence, entries)  # type: ignore[arg-type]
+    def _encode_frame(self, location: FrameLocation, sequence: int, entries: list[frames.FrameEntry]) -> bytes:
+        file = _FileAtFrame(self.log.file(location.segment), location.position)
+        sealed = self.log.cipher.encrypt(location.segment, file, sequence, entries)  # type: ignore[arg-type]
         return frames.encode(sequence, sealed)
 
-    def tidy(self) -> None:
+    def remove_temporary_files(self) -> None:
         """Deletes the temporary files that an interrupted repair has left. Raises LogFailedError."""
         try:
-            for name in self.disk.names(self.folder):
-                if name.endswith(NEW):
-                    self.disk.remove(self.folder / name)
+            for name in self.disk.names(self.directory):
+                if name.endswith(TEMP_SUFFIX):
+                    self.disk.remove(self.directory / name)
         except OSError as error:
-            raise disk.failure(error, self.folder, self._label) from error
+            raise disk.write_error(error, self.directory, self._label) from error
 
     # -- writing --------------------------------------------------------------------------------------------------
 
     def write(self, damage: CorruptRange, data: bytes) -> Iterator[int]:
         """Replaces the damaged bytes by `data`, in steps. Each step yields the number of bytes copied.
 
-        Raises NotMendedError (the segment is unchanged) or LogFailedError (the node must stop).
+        Raises RepairFailedError (the segment is unchanged) or LogFailedError (the node must stop).
         """
         path = self.log.path(damage.segment)
-        new = path.with_name(path.name + NEW)
-        self._check_kept(damage)
+        new = path.with_name(path.name + TEMP_SUFFIX)
+        self._check_not_deleted(damage)
         try:
             source, target = self.disk.open(path), self.disk.open(new, create=True)
             try:
                 target.truncate(0)
-                head = disk.readable(source, 0, STEP_BYTES)
+                head = disk.read_or_zeros(source, 0, STEP_BYTES)
                 for position in range(0, source.size(), STEP_BYTES):
-                    target.append(disk.readable(source, position, min(STEP_BYTES, source.size() - position)))
+                    target.append(disk.read_or_zeros(source, position, min(STEP_BYTES, source.size() - position)))
                     if position % SYNC_BYTES == 0:
                         target.fdatasync()
                     yield STEP_BYTES
-                self.log.sealing.wrapped(damage.segment, target).write_at(damage.start, data)
+                self.log.cipher.wrap_file(damage.segment, target).write_at(damage.start, data)
                 target.fdatasync()
-                self._check_kept(damage)
-                now = self.disk.open(path)
-                changed = disk.readable(now, 0, STEP_BYTES) != head or now.size() != source.size()
-                now.close()
+                self._check_not_deleted(damage)
+                current = self.disk.open(path)
+                changed = disk.read_or_zeros(current, 0, STEP_BYTES) != head or current.size() != source.size()
+                current.close()
             finally:
                 source.close()
                 target.close()
             if changed:
-                raise NotMendedError(f"{path} was replaced during the repair")
+                raise RepairFailedError(f"{path} was replaced during the repair")
             self.disk.rename(new, path)
-            self.disk.sync_folder(self.folder)
+            self.disk.sync_directory(self.directory)
         except OSError as error:
             if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EROFS):
-                raise NotMendedError(f"{self._label}: cannot rewrite {path}: {error.strerror}") from error
-            raise disk.failure(error, self.folder, self._label) from error
-        self.log.replaced(damage.segment)
+                raise RepairFailedError(f"{self._label}: cannot rewrite {path}: {error.strerror}") from error
+            raise disk.write_error(error, self.directory, self._label) from error
+        self.log.reopen_segment(damage.segment)
 
-    def _check_mendable(self, damage: CorruptRange) -> None:
-        self._check_kept(damage)
-        if damage.start == 0 and self.log.sealing.keyring.current is not None:
-            raise NotMendedError(
+    def _check_repairable(self, damage: CorruptRange) -> None:
+        self._check_not_deleted(damage)
+        if damage.start == 0 and self.log.cipher.keyring.current is not None:
+            raise RepairFailedError(
                 f"{self.log.path(damage.segment)}: its start is damaged, which contains the key for the "
-                f"rest. {disk.remedy(self.folder, self._label)}"
+                f"rest. {disk.repair_advice(self.directory, self._label)}"
             )
 
-    def _check_kept(self, damage: CorruptRange) -> None:
+    def _check_not_deleted(self, damage: CorruptRange) -> None:
         if damage.segment < self.log.first:
-            raise NotMendedError(f"{self.log.path(damage.segment)} was deleted")
+            raise RepairFailedError(f"{self.log.path(damage.segment)} was deleted")
 
 
-def _within(place: index.Place, damage: CorruptRange) -> bool:
-    return place.frame.segment == damage.segment and damage.start <= place.frame.position < damage.end
+def _is_within(location: index.BatchLocation, damage: CorruptRange) -> bool:
+    return location.frame.segment == damage.segment and damage.start <= location.frame.position < damage.end
 
 
-def _padded(entries: list[frames.Entry], room: int) -> list[frames.Entry]:
-    """Returns `entries` with `room` zero bytes appended to one entry, so that they fill a given space in the log.
+def _pad_entries(entries: list[frames.FrameEntry], spare_bytes: int) -> list[frames.FrameEntry]:
+    """Returns `entries` with `spare_bytes` zero bytes appended to one entry, so that they fill a given space in the log.
 
-    Only an entry that replaces a damaged one (kind LOST or MENDED) can be padded. If there is none, nothing is added.
+    Only an entry that replaces a damaged one (kind LOST or REPAIRED) can be padded. If there is none, nothing is added.
     """
-    if not room:
+    if not spare_bytes:
         return entries
-    able = [number for number, entry in enumerate(entries) if entry.kind in (frames.Kind.LOST, frames.Kind.MENDED)]
-    if not able:
+    paddable = [
+        number
+        for number, entry in enumerate(entries)
+        if entry.kind in (frames.EntryKind.LOST, frames.EntryKind.REPAIRED)
+    ]
+    if not paddable:
         return entries
-    number = min(able, key=lambda number: entries[number].kind is not frames.Kind.LOST)
+    number = min(paddable, key=lambda number: entries[number].kind is not frames.EntryKind.LOST)
     padded = list(entries)
-    padded[number] = entries[number]._replace(data=entries[number].data + bytes(room))
+    padded[number] = entries[number]._replace(data=entries[number].data + bytes(spare_bytes))
     return padded

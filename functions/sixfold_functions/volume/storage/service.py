@@ -40,11 +40,11 @@ from sixfold_events.types.volume import (
 )
 from sixfold_functions.volume import discovery, disk, topics
 from sixfold_functions.volume.encryption.key_provider import KeyProvider
-from sixfold_functions.volume.node_client import QUESTIONS_MAX, Request
+from sixfold_functions.volume.node_client import PREFETCHES_MAX, NodeRequest
 from sixfold_functions.volume.protocol import placement, redo_codec
 from sixfold_functions.volume.storage import garbage_collector, gossip, node, reencryption, scrub, state_sync
 from sixfold_functions.volume.storage.node import StorageNode
-from sixfold_functions.volume.storage.reencryption import NoRoomError
+from sixfold_functions.volume.storage.reencryption import DiskFullError
 
 REWRITE_BYTES_PER_S = 32 * 1024 * 1024
 """Rate of reading and writing during re-encryption. A full segment takes about four seconds. The node's own work has
@@ -59,64 +59,64 @@ RETRY_S = 60.0
 class KeyService:
     """Data keys of a running node: reports them, rotates them, and re-encrypts older segments."""
 
-    def __init__(self, copy: StorageNode, custodian: KeyProvider, *, clock: clocks.Clock) -> None:
-        self._copy = copy
-        self._custodian = custodian
+    def __init__(self, node: StorageNode, provider: KeyProvider, *, clock: clocks.Clock) -> None:
+        self._node = node
+        self._provider = provider
         self._clock = clock
-        self._rewriter = copy.rewriter()
+        self._rewriter = node.rewriter()
         self._due = asyncio.Event()
         self._due.set()
         self._problem = ""
-        self._log = structlog.get_logger().bind(volume=copy.node.volume, copy=copy.node.copy)
+        self._log = structlog.get_logger().bind(volume=node.acceptor.volume, node=node.acceptor.node)
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Prepares the storage node's files at its start.
 
         Deletes leftover temporary files. If the node has a key but its newest segment file is unencrypted, starts an
         encrypted one.
         """
-        self._rewriter.tidy()
-        keyring = self._copy.keyring
-        if keyring.current is not None and self._copy.segments()[-1].envelope is None:
-            self._copy.rotate(keyring.current, reencrypt=False)
+        self._rewriter.remove_temporary_files()
+        keyring = self._node.keyring
+        if keyring.current is not None and self._node.segments()[-1].envelope is None:
+            self._node.rotate(keyring.current, reencrypt=False)
 
-    async def answer(self, request: VolumeKeysRequested) -> VolumeKeysReplied:
+    async def reply(self, request: VolumeKeysRequested) -> VolumeKeysReplied:
         """Returns the ids of the data keys that the segments use. First rotates the key, if `request` asks for it."""
         error = ""
         if request.rotate:
             try:
-                key = await self._custodian.fresh(self._copy.keyring)
-                self._copy.rotate(key, reencrypt=request.reencrypt)
+                key = await self._provider.generate_next(self._node.keyring)
+                self._node.rotate(key, reencrypt=request.reencrypt)
                 self._due.set()
             except disk.LogError:
                 raise  # stops the node
-            except errors.SixfoldError as refused:
-                error = str(refused)
+            except errors.SixfoldError as rejection:
+                error = str(rejection)
         return msgspec.structs.replace(self.state(), request_id=request.request_id, error=error)
 
     def state(self) -> VolumeKeysReplied:
         """Returns the data keys that the segments use, and what is left to re-encrypt."""
-        current = self._copy.keyring.current
+        current = self._node.keyring.current
         uses: dict[str, KeyUse] = {}
-        for held in self._copy.segments():
-            name = held.envelope.data_key_id if held.envelope is not None else ""
+        for segment_key in self._node.segments():
+            name = segment_key.envelope.data_key_id if segment_key.envelope is not None else ""
             before = uses.get(name)
             uses[name] = KeyUse(
-                kms_key=held.envelope.kms_key if held.envelope is not None else "",
+                kms_key=segment_key.envelope.kms_key if segment_key.envelope is not None else "",
                 data_key=name,
                 files=1 + (before.files if before else 0),
-                bytes=held.size + (before.bytes if before else 0),
+                bytes=segment_key.size + (before.bytes if before else 0),
                 current=name == (current.id if current is not None else ""),
             )
-        left = self._rewriter.stale()
+        stale = self._rewriter.stale()
         return VolumeKeysReplied(
-            volume=self._copy.node.volume,
-            copy=self._copy.node.copy,
+            volume=self._node.acceptor.volume,
+            node=self._node.acceptor.node,
             request_id="",
             keys=list(uses.values()),
-            left_files=len(left),
-            left_bytes=sum(held.size for held in left),
-            problem=self._problem if left else "",
+            left_files=len(stale),
+            left_bytes=sum(segment_key.size for segment_key in stale),
+            problem=self._problem if stale else "",
         )
 
     async def run(self) -> None:
@@ -130,17 +130,17 @@ class KeyService:
             if stale := self._rewriter.stale():
                 await self._rewrite(stale)
 
-    async def _rewrite(self, stale: list[reencryption.Held]) -> None:
+    async def _rewrite(self, stale: list[reencryption.SegmentKey]) -> None:
         self._log.info("re-encryption of segments started", action="volume.reencryption.begins", segments=len(stale))
         failed = 0
-        for held in stale:
+        for segment_key in stale:
             try:
-                await self._rewrite_one(held.segment)
-            except NoRoomError as error:
-                self._note(error)
+                await self._rewrite_one(segment_key.segment)
+            except DiskFullError as error:
+                self._record_problem(error)
                 return
             except disk.LogDamagedError as error:
-                self._note(error)
+                self._record_problem(error)
                 failed += 1
         self._log.info(
             "re-encryption of segments finished",
@@ -149,19 +149,19 @@ class KeyService:
             failed=failed,
         )
 
-    def _note(self, error: errors.SixfoldError) -> None:
+    def _record_problem(self, error: errors.SixfoldError) -> None:
         self._problem = str(error)
         self._log.warning("cannot re-encrypt a segment", action="volume.reencryption.failed", error=str(error))
 
     async def _rewrite_one(self, segment: int) -> None:
-        worked = 0
+        pending_bytes = 0
         with contextlib.closing(self._rewriter.rewrite(segment)) as steps:
             for size in steps:
-                worked += size
-                if worked >= SLICE_BYTES:
-                    await self._clock.sleep(worked / REWRITE_BYTES_PER_S)
-                    worked = 0
-        await self._clock.sleep(worked / REWRITE_BYTES_PER_S)
+                pending_bytes += size
+                if pending_bytes >= SLICE_BYTES:
+                    await self._clock.sleep(pending_bytes / REWRITE_BYTES_PER_S)
+                    pending_bytes = 0
+        await self._clock.sleep(pending_bytes / REWRITE_BYTES_PER_S)
 
 
 # Groups of records from a node's partition. Each group becomes one frame of its log, with one fsync.
@@ -170,7 +170,7 @@ GROUP_BYTES_MAX = 8 * 1024 * 1024
 """Size at which a group ends. It also limits what a failed write can lose."""
 
 
-def grouped(records: Sequence[Record]) -> Iterator[list[Record]]:
+def group_records(records: Sequence[Record]) -> Iterator[list[Record]]:
     """Splits `records` into groups, in order. A group ends once it has `GROUP_BYTES_MAX` bytes."""
     group: list[Record] = []
     size = 0
@@ -185,12 +185,12 @@ def grouped(records: Sequence[Record]) -> Iterator[list[Record]]:
 
 
 FETCH_RECORDS_MAX = 500
-PEER_REPLIES_MAX = 2 * QUESTIONS_MAX
+PEER_REPLIES_MAX = 2 * PREFETCHES_MAX
 """Number of replies to one other node that may wait for its broker. Further ones are dropped."""
 
 
 class StorageService:
-    """Runs one storage node on the bus: stores the writer's batches, acknowledges them, and answers requests.
+    """Runs one storage node on the bus: stores the writer's batches, acknowledges them, and replies to requests.
 
     It also runs the node's background tasks, such as repair and garbage collection.
     """
@@ -198,47 +198,47 @@ class StorageService:
     def __init__(
         self,
         bus: Bus,
-        copy: StorageNode,
-        place: placement.Place,
+        node: StorageNode,
+        node_placement: placement.NodePlacement,
         *,
         registered: bool,
-        left: disk.FreeSpace,
+        free_space: disk.FreeSpace,
         keys: KeyService,
         registry: TypeRegistry,
         clock: clocks.Clock,
         pace: scrub.ScrubRate | None = None,
     ) -> None:
-        """Creates the service for the storage node `copy`.
+        """Creates the service for the storage node `node`.
 
         `registered` is True if the membership topic already records that this node has had a log.
         """
-        name, volume = copy.node.copy, copy.node.volume
+        name, volume = node.acceptor.node, node.acceptor.volume
         self._registered = registered
         self._bus = bus
-        self._copy, self._room = copy, left
+        self._node, self._free_space = node, free_space
         self._keys = keys
-        self._keys_asked: asyncio.Queue[VolumeKeysRequested] = asyncio.Queue()
+        self._key_requests: asyncio.Queue[VolumeKeysRequested] = asyncio.Queue()
         self._peer_replies: dict[asyncio.Task[None], int] = {}
         """Tasks that send replies to other nodes, with the partition of each."""
         self._registry = registry
         self._clock = clock
         self._topics = placement.topics(volume)
-        self._redo = TopicPartition(self._topics.redo, place.partition)
-        self._reads = TopicPartition(self._topics.node_requests, place.partition)
-        self._source = f"/volumes/{volume}/copies/{name}"
-        self._log = structlog.get_logger().bind(volume=volume, copy=name)
-        self._acks = publisher.Envelope(
+        self._redo = TopicPartition(self._topics.redo, node_placement.partition)
+        self._reads = TopicPartition(self._topics.node_requests, node_placement.partition)
+        self._source = f"/volumes/{volume}/nodes/{name}"
+        self._log = structlog.get_logger().bind(volume=volume, node=name)
+        self._acks = publisher.RecordEncoder(
             VolumeNodeAcknowledged, self._source, self._topics.acks, clock, encode=redo_codec.encode_ack
         )
         self._ack: VolumeNodeAcknowledged | None = None
         self._ack_due = asyncio.Event()
         self._gossip = gossip.Gossip(
-            copy, bus, registry=registry, clock=clock, partition=place.partition, acknowledge=self._acknowledge
+            node, bus, registry=registry, clock=clock, partition=node_placement.partition, acknowledge=self._acknowledge
         )
         self._state_sync = state_sync.StateSync(
-            copy, bus, registry=registry, clock=clock, acknowledge=self._acknowledge
+            node, bus, registry=registry, clock=clock, acknowledge=self._acknowledge
         )
-        self._scrubber = scrub.Scrubber(copy, bus, registry=registry, clock=clock, report=self._report, pace=pace)
+        self._scrubber = scrub.Scrubber(node, bus, registry=registry, clock=clock, report=self._report, pace=pace)
 
     async def run(self, stopping: asyncio.Event, ready: Callable[[], None] | None = None) -> None:
         """Runs the storage node until `stopping` is set or the node is no longer a member.
@@ -251,20 +251,20 @@ class StorageService:
             self._bus.assign([self._reads], start=LATEST) as reads,
         ):
             await reads.seek(self._reads, (await self._bus.offsets(self._reads)).end)
-            self._acknowledge(self._copy.node.acknowledgement())
+            self._acknowledge(self._node.acceptor.acknowledgement())
             if ready is not None:
                 ready()
-            self._log.info("copy started", action="volume.copy.started", position=start, **self._lsns())
+            self._log.info("node started", action="volume.node.started", position=start, **self._lsns())
             tasks = [
                 asyncio.create_task(work, name=name)
                 for name, work in (
                     ("redo", self._consume(redo)),
                     ("acks", self._send_acks(redo)),
-                    ("reads", self._answer(reads)),
+                    ("reads", self._serve_requests(reads)),
                     ("gossip", self._gossip.run()),
                     ("state sync", self._state_sync.run()),
-                    ("collection", garbage_collector.run(self._copy.collector, self._clock)),
-                    ("keys", self._answer_keys()),
+                    ("collection", garbage_collector.run(self._node.collector, self._clock)),
+                    ("keys", self._serve_key_requests()),
                     ("reencryption", self._keys.run()),
                     ("scrub", self._scrubber.run()),
                     ("stop", stopping.wait()),
@@ -279,11 +279,11 @@ class StorageService:
                 for task in tasks:
                     task.cancel()
                 await asyncio.gather(*tasks, return_exceptions=True)
-        self._log.info("copy stopped", action="volume.copy.stopped", **self._lsns())
+        self._log.info("node stopped", action="volume.node.stopped", **self._lsns())
 
     def _lsns(self) -> dict[str, int]:
-        node = self._copy.node
-        return {"complete_lsn": node.prefix.complete_lsn, "incarnation": node.incarnation}
+        acceptor = self._node.acceptor
+        return {"complete_lsn": acceptor.prefix.complete_lsn, "incarnation": acceptor.incarnation}
 
     async def _start_offset(self) -> int:
         """Returns the bus offset from which the node continues to read the writer's batches.
@@ -292,35 +292,35 @@ class StorageService:
         log, or cannot get all records from the bus, it is marked as joining: it must first get the records from other
         nodes.
         """
-        kept = await self._bus.offsets(self._redo)
-        position = self._copy.position
-        new = self._copy.node.copy not in placement.COPIES
-        lacks_first = position == 0 and not self._copy.node.epoch and (kept.start > 0 or new)
+        offsets = await self._bus.offsets(self._redo)
+        position = self._node.position
+        new = self._node.acceptor.node not in placement.NODES
+        lacks_first = position == 0 and not self._node.acceptor.epoch and (offsets.start > 0 or new)
         # Reading the whole partition again is not enough: it may lack records that the node had acknowledged.
-        lost_log = self._registered and not self._has_heard_writer()
+        lost_log = self._registered and not self._has_writer_epoch()
         if lacks_first or lost_log:
             self._log.warning(
-                "the copy is new or lost its log; it gets all records from the others before it counts",
-                action="volume.copy.joining",
-                partition_start=kept.start,
+                "the node is new or lost its log; it gets all records from the others before it counts",
+                action="volume.node.joining",
+                partition_start=offsets.start,
             )
-            self._copy.join()
-        if position > kept.end:
+            self._node.join()
+        if position > offsets.end:
             self._log.warning(
-                "the partition ends before the copy's position; the broker lost records",
+                "the partition ends before the node's position; the broker lost records",
                 action="volume.redo.shrunk",
-                end=kept.end,
+                end=offsets.end,
             )
-            return kept.start  # records read twice are detected by epoch and LSN
-        return max(position, kept.start)
+            return offsets.start  # records read twice are detected by epoch and LSN
+        return max(position, offsets.start)
 
-    def _has_heard_writer(self) -> bool:
+    def _has_writer_epoch(self) -> bool:
         """Whether this storage node has stored an epoch that it received from a writer.
 
         A restored volume starts with an epoch that was set by the restore, not by a writer. That epoch does not count.
         """
-        node = self._copy.node
-        return node.epoch > (node.origin.epoch if node.origin is not None else 0)
+        acceptor = self._node.acceptor
+        return acceptor.epoch > (acceptor.origin.epoch if acceptor.origin is not None else 0)
 
     async def _register(self) -> None:
         """Publishes an acknowledgement on the membership topic, as lasting proof that this node has had a log.
@@ -328,18 +328,18 @@ class StorageService:
         This happens only once, and only after the node has heard from a writer. Call this method before sending any
         acknowledgement.
         """
-        if not self._registered and self._has_heard_writer():
-            await self._publish(self._record(self._copy.node.acknowledgement(), self._topics.membership))
+        if not self._registered and self._has_writer_epoch():
+            await self._publish(self._record(self._node.acceptor.acknowledgement(), self._topics.membership))
             self._registered = True
 
     async def _consume(self, redo: Channel) -> None:
-        while not self._copy.node.removed:
+        while not self._node.acceptor.is_removed:
             wait_s = clocks.until_tick_s(self._clock.monotonic(), topics.RECEIVE_S)
-            for group in grouped(await topics.received(redo, self._clock, wait_s=wait_s)):
-                self._ack = self._copy.consume(group)  # replaces an older one that `_send_acks` has not sent yet
+            for group in group_records(await topics.receive(redo, self._clock, wait_s=wait_s)):
+                self._ack = self._node.consume(group)  # replaces an older one that `_send_acks` has not sent yet
                 await self._register()
                 await redo.send(self._acks.record(self._ack, 0))
-        discovery.log_removed(self._log, self._copy.node.membership)
+        discovery.log_removed(self._log, self._node.acceptor.membership)
 
     async def _fetch(self, consumer: Consumer) -> list[Record]:
         wait_s = clocks.until_tick_s(self._clock.monotonic(), topics.RECEIVE_S)
@@ -368,7 +368,7 @@ class StorageService:
                 await redo.send(self._acks.record(self._ack, 0))
 
     def _record(self, event: Event, topic: str, partition: int = 0) -> NewRecord:
-        return publisher.record_of(event, source=self._source, clock=self._clock, partition=partition, topic=topic)
+        return publisher.create_record(event, source=self._source, clock=self._clock, partition=partition, topic=topic)
 
     async def _publish(self, record: NewRecord) -> None:
         """Publishes `record`, and retries until it succeeds.
@@ -385,7 +385,7 @@ class StorageService:
                 self._log.warning("cannot publish; retrying", action="volume.bus.failed", error=str(error))
                 await self._clock.sleep(topics.BUS_RETRY_S)
 
-    async def _answer(self, consumer: Consumer) -> None:
+    async def _serve_requests(self, consumer: Consumer) -> None:
         while True:
             for record in await self._fetch(consumer):
                 try:
@@ -393,34 +393,34 @@ class StorageService:
                 except ValueError:
                     continue  # not a request
                 if isinstance(request, VolumeReadReplied):
-                    self._gossip.hear(request)  # a reply to this node's own request
-                if not isinstance(request, Request | VolumeScrubRequested):
+                    self._gossip.on_reply(request)  # a reply to this node's own request
+                if not isinstance(request, NodeRequest | VolumeScrubRequested):
                     continue
-                if request.copy != self._copy.node.copy:
+                if request.node != self._node.acceptor.node:
                     continue
                 if isinstance(request, VolumeScrubRequested):
                     self._scrubber.request(request)
                 elif isinstance(request, VolumeReadRequested):
-                    await self._copy.shared.prepare(request)
-                    answer, left = self._copy.answer(request), self._room.left_bytes()
-                    answer = msgspec.structs.replace(answer, damaged=self._scrubber.damaged, free_bytes=left)
-                    await self._reply(answer, request.answer_partition)
+                    await self._node.shared.prepare(request)
+                    reply, free_bytes = self._node.handle_read(request), self._free_space.available_bytes()
+                    reply = msgspec.structs.replace(reply, damaged=self._scrubber.damaged, free_bytes=free_bytes)
+                    await self._reply(reply, request.reply_partition)
                 else:
-                    self._keys_asked.put_nowait(request)
+                    self._key_requests.put_nowait(request)
 
-    async def _answer_keys(self) -> None:
-        """Answers requests about the node's data keys. Runs as a separate task, because KMS may be slow."""
+    async def _serve_key_requests(self) -> None:
+        """Replies to requests about the node's data keys. Runs as a separate task, because KMS may be slow."""
         while True:
-            request = await self._keys_asked.get()
-            answer = await self._keys.answer(request)
-            if request.rotate and not answer.error:  # new nodes take their KMS key from there
-                await self._publish(self._record(answer, self._topics.membership, 0))
-            await self._publish(self._record(answer, self._topics.node_replies))
+            request = await self._key_requests.get()
+            reply = await self._keys.reply(request)
+            if request.rotate and not reply.error:  # new nodes take their KMS key from there
+                await self._publish(self._record(reply, self._topics.membership, 0))
+            await self._publish(self._record(reply, self._topics.node_replies))
 
     async def _report(self, event: VolumeScrubReported) -> None:
         await self._publish(self._record(event, self._topics.node_replies))
 
-    async def _reply(self, answer: VolumeReadReplied, partition: int = -1) -> None:
+    async def _reply(self, reply: VolumeReadReplied, partition: int = -1) -> None:
         """Publishes the reply to a read request.
 
         A reply to another node goes to that node's `partition` of the request topic. With -1, it goes to the reply
@@ -431,28 +431,28 @@ class StorageService:
         """
         await self._register()  # a reply contains an acknowledgement
         if partition < 0:
-            await self._send_reply(answer, partition)
+            await self._send_reply(reply, partition)
         elif list(self._peer_replies.values()).count(partition) < PEER_REPLIES_MAX:
-            task = asyncio.create_task(self._reply_to_peer(answer, partition), name="volume-peer-reply")
+            task = asyncio.create_task(self._reply_to_peer(reply, partition), name="volume-peer-reply")
             self._peer_replies[task] = partition
             task.add_done_callback(self._peer_replies.pop)
 
-    async def _reply_to_peer(self, answer: VolumeReadReplied, partition: int) -> None:
+    async def _reply_to_peer(self, reply: VolumeReadReplied, partition: int) -> None:
         try:
-            async with asyncio.timeout(gossip.SEVERAL_TIMEOUT_S):
-                await self._send_reply(answer, partition)
+            async with asyncio.timeout(gossip.PARALLEL_TIMEOUT_S):
+                await self._send_reply(reply, partition)
         except (BusError, TimeoutError) as error:
-            self._log.warning("cannot reply to another copy", action="volume.answer.dropped", error=repr(error))
+            self._log.warning("cannot reply to another node", action="volume.reply.dropped", error=repr(error))
 
-    async def _send_reply(self, answer: VolumeReadReplied, partition: int) -> None:
+    async def _send_reply(self, reply: VolumeReadReplied, partition: int) -> None:
         try:
             if partition < 0:
-                await self._publish(self._record(answer, self._topics.node_replies))
+                await self._publish(self._record(reply, self._topics.node_replies))
             else:
-                await self._bus.publish([self._record(answer, self._topics.node_requests, partition)])
+                await self._bus.publish([self._record(reply, self._topics.node_requests, partition)])
         except RecordTooLargeError as error:
             # Do not retry: the node could not reply to later requests.
-            self._log.warning("a reply is too large to be published", action="volume.answer.dropped", error=str(error))
-            if not answer.error:
-                text = f"copy {answer.copy} cannot send its reply: {error}; request fewer records"
-                await self._send_reply(node.refused(answer, text), partition)
+            self._log.warning("a reply is too large to be published", action="volume.reply.dropped", error=str(error))
+            if not reply.error:
+                text = f"node {reply.node} cannot send its reply: {error}; request fewer records"
+                await self._send_reply(node.error_reply(reply, text), partition)

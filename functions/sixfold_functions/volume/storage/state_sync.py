@@ -1,7 +1,7 @@
 """Lets a storage node skip missing records that all other nodes have deleted ("state sync").
 
 The node continues at the oldest record of another node. `protocol/repair.py` decides when this is necessary. While the
-node copies the records from there on, it reports its read position. The writer honours that position only once it has
+node fetches the records from there on, it reports its read position. The writer honours that position only once it has
 reached the low-water mark. Until then the other nodes may delete what this node needs, and it skips ahead again.
 """
 
@@ -23,30 +23,33 @@ from sixfold_functions.volume.node_client import CompactedError, CorruptLogError
 from sixfold_functions.volume.protocol import placement, repair
 from sixfold_functions.volume.storage.node import StorageNode
 
-LOOK_S = 0.5
-IDLE_LOOK_S = 3.0
+POLL_INTERVAL_S = 0.5
+IDLE_POLL_INTERVAL_S = 3.0
 """The same while the node lacks nothing."""
-PATIENCE_S = 1.0
+SYNC_DELAY_S = 1.0
 """How long a node lacks records before it asks its peers. The writer repairs small gaps sooner."""
 RETRY_S, RETRY_S_MAX = 2.0, 60.0
 """Delay before the peers are asked again after none could help; doubled each time, up to the maximum."""
-HOLD_S = 1.0
+REPORT_INTERVAL_S = 1.0
 
 
-def begin(copy: StorageNode, answer: VolumeReadReplied) -> VolumeNodeAcknowledged | None:
+def skip_to_peer_start(node: StorageNode, reply: VolumeReadReplied) -> VolumeNodeAcknowledged | None:
     """Makes a storage node that is behind skip the records that a peer has already deleted.
 
-    `copy` is the node, and `answer` is the peer's reply to a read request. The node continues at the peer's oldest
+    `node` is the node, and `reply` is the peer's reply to a read request. The node continues at the peer's oldest
     record. It keeps its own log if it already has the record just before the peer's oldest. Returns the acknowledgement
     to send, or None if nothing changed.
     """
-    events, end = repair.leading(answer, repair.own(copy.node, copy.position)), repair.end_of(answer)
+    events, end = (
+        repair.epoch_change_events(reply, repair.summarize(node.acceptor, node.position)),
+        repair.get_log_floor(reply),
+    )
     if events is None or end is None:
         return None
-    if copy.node.prefix.has(end.last_lsn, end.origin_epoch):
-        epoch = max(copy.node.epoch, answer.status.epoch)
-        return copy.apply_from_peer([*events, repair.durable(answer.volume, end, epoch)])
-    return copy.begin_afresh(events, end, clock_ms=answer.status.clock_ms)
+    if node.acceptor.prefix.has(end.last_lsn, end.origin_epoch):
+        epoch = max(node.acceptor.epoch, reply.status.epoch)
+        return node.apply_from_peer([*events, repair.build_durable_marker(reply.volume, end, epoch)])
+    return node.reset_log(events, end, clock_ms=reply.status.clock_ms)
 
 
 class StateSync:
@@ -57,7 +60,7 @@ class StateSync:
 
     def __init__(
         self,
-        copy: StorageNode,
+        node: StorageNode,
         bus: Bus,
         *,
         registry: TypeRegistry,
@@ -65,117 +68,123 @@ class StateSync:
         acknowledge: Callable[[VolumeNodeAcknowledged], None],
         rng: random.Random | None = None,
     ) -> None:
-        self._copy = copy
+        self._node = node
         self._bus = bus
         self._registry = registry
         self._clock = clock
         self._acknowledge = acknowledge
         self._rng = rng or random.SystemRandom()
-        self._log = structlog.get_logger().bind(volume=copy.node.volume, copy=copy.node.copy)
-        self._holding = 0
+        self._log = structlog.get_logger().bind(volume=node.acceptor.volume, node=node.acceptor.node)
+        self._needed_lsn = 0
         """First LSN that the other nodes must keep for this one; 0 if there is none."""
-        self._needs = asyncio.Event()
+        self._report_due = asyncio.Event()
 
     async def run(self) -> None:
         """Regularly checks whether this node lacks records that all available nodes have deleted, and skips them.
 
         Runs until cancelled. An error in the node's log is raised, and stops the node.
         """
-        holding = asyncio.create_task(self._hold(), name="volume-state-sync-read-point")
+        report_task = asyncio.create_task(self._report_read_point(), name="volume-state-sync-read-point")
         try:
             await self._run()
         finally:
-            holding.cancel()
-            await asyncio.gather(holding, return_exceptions=True)
+            report_task.cancel()
+            await asyncio.gather(report_task, return_exceptions=True)
 
     async def _run(self) -> None:
-        before, failed, looked = self._own(), 0, False
-        due_at = self._clock.monotonic() + (0.0 if self._copy.node.joining else PATIENCE_S)
+        before, failed, has_checked = self._summarize_log(), 0, False
+        due_at = self._clock.monotonic() + (0.0 if self._node.acceptor.joining else SYNC_DELAY_S)
         while True:
-            idle_s = clocks.until_tick_s(self._clock.monotonic(), IDLE_LOOK_S)
-            await self._clock.sleep(LOOK_S if self._lacks() or self._holding or not looked else idle_s)
-            mine, now = self._own(), self._clock.monotonic()
-            if mine.progress() != before.progress():
-                failed, due_at = 0, now + PATIENCE_S
-            lacks = self._lacks()
-            if self._holding:
-                self._holding = max(self._holding, mine.reached_lsn) if lacks else 0
-            before = mine
-            if now >= due_at and (lacks or not looked):  # after a start, the node may lack records without knowing it
-                looked = True
+            idle_s = clocks.until_tick_s(self._clock.monotonic(), IDLE_POLL_INTERVAL_S)
+            await self._clock.sleep(
+                POLL_INTERVAL_S if self._is_missing_records() or self._needed_lsn or not has_checked else idle_s
+            )
+            summary, now = self._summarize_log(), self._clock.monotonic()
+            if summary.progress() != before.progress():
+                failed, due_at = 0, now + SYNC_DELAY_S
+            is_missing = self._is_missing_records()
+            if self._needed_lsn:
+                self._needed_lsn = max(self._needed_lsn, summary.reached_lsn) if is_missing else 0
+            before = summary
+            if now >= due_at and (
+                is_missing or not has_checked
+            ):  # after a start, the node may lack records without knowing it
+                has_checked = True
                 with contextlib.suppress(BusError):
-                    await self._look()
+                    await self._check_peers()
                 wait_s = min(RETRY_S * 2**failed, RETRY_S_MAX) * (1 + self._rng.random())
                 failed, due_at = min(failed + 1, 16), self._clock.monotonic() + wait_s
 
-    def _lacks(self) -> bool:
-        return self._own().lacks or self._copy.node.joining
+    def _is_missing_records(self) -> bool:
+        return self._summarize_log().has_gap or self._node.acceptor.joining
 
-    def _own(self) -> repair.Own:
-        return repair.own(self._copy.node, self._copy.position)
+    def _summarize_log(self) -> repair.LogSummary:
+        return repair.summarize(self._node.acceptor, self._node.position)
 
-    async def _look(self) -> None:
+    async def _check_peers(self) -> None:
         """Asks the other storage nodes which records they still have.
 
         If all of them have deleted the records that this node lacks, this node skips ahead to their oldest record.
         """
-        node = self._copy.node
-        async with NodeClient(self._bus, registry=self._registry, clock=self._clock, volume=node.volume) as reader:
-            reader.use(node.membership)
-            answers = await reader.ask_all([name for name in node.membership.members if name != node.copy])
-            for peer in repair.sources(self._own(), answers.values()):
-                if await self._begin(reader, peer):
+        acceptor = self._node.acceptor
+        async with NodeClient(self._bus, registry=self._registry, clock=self._clock, volume=acceptor.volume) as client:
+            client.set_membership(acceptor.membership)
+            replies = await client.request_all([name for name in acceptor.membership.members if name != acceptor.node])
+            for peer in repair.find_reset_sources(self._summarize_log(), replies.values()):
+                if await self._sync_from(client, peer):
                     return
 
-    async def _begin(self, reader: NodeClient, peer: str) -> bool:
+    async def _sync_from(self, client: NodeClient, peer: str) -> bool:
         try:
-            await reader.ask(peer, from_lsn=self._own().reached_lsn + 1, count=1, whole_batches=True)
-        except CompactedError as gone:
-            ack = begin(self._copy, gone.answer)
+            await client.request(peer, from_lsn=self._summarize_log().reached_lsn + 1, count=1, raw_batches=True)
+        except CompactedError as error:
+            ack = skip_to_peer_start(self._node, error.reply)
         except (NodeUnavailableError, CorruptLogError):
             return False
         else:
             return True  # the peer has the record after all, so gossip fetches it
         if ack is None:
             return False
-        self._holding = self._copy.compacted_lsn
-        self._needs.set()
+        self._needed_lsn = self._node.compacted_lsn
+        self._report_due.set()
         self._log.info(
-            "started anew from the log start of another copy",
-            action="volume.copy.began",
+            "reset the log to the log start of another node",
+            action="volume.node.log_reset",
             peer=peer,
-            first_lsn=self._copy.compacted_lsn + 1,
+            first_lsn=self._node.compacted_lsn + 1,
         )
         self._acknowledge(ack)
         return True
 
-    async def _hold(self) -> None:
+    async def _report_read_point(self) -> None:
         """Publishes this node's LSN every second while it catches up, as a reader of the volume does."""
-        told = 0
+        reported_lsn = 0
         while True:
-            await self._needs.wait()
-            await self._clock.sleep(HOLD_S)
-            if self._holding or told:
+            await self._report_due.wait()
+            await self._clock.sleep(REPORT_INTERVAL_S)
+            if self._needed_lsn or reported_lsn:
                 with contextlib.suppress(BusError):
-                    await self._bus.publish([self._read_point(self._holding or told, released=not self._holding)])
-                told = self._holding
+                    await self._bus.publish(
+                        [self._read_point(self._needed_lsn or reported_lsn, released=not self._needed_lsn)]
+                    )
+                reported_lsn = self._needed_lsn
             else:
-                self._needs.clear()
+                self._report_due.clear()
 
     def _read_point(self, lsn: int, *, released: bool) -> NewRecord:
-        node = self._copy.node
+        acceptor = self._node.acceptor
         event = VolumeReadPointReported(
-            volume=node.volume,
-            reader=f"copy {node.copy}",
+            volume=acceptor.volume,
+            reader=f"node {acceptor.node}",
             zone="",
-            copy=node.copy,
+            node=acceptor.node,
             lsn=lsn,
-            applied_lsn=node.prefix.complete_lsn,
-            durable_lsn=node.commit_lsn,
+            applied_lsn=acceptor.prefix.complete_lsn,
+            durable_lsn=acceptor.commit_lsn,
             lag_ms=-1.0,
             released=released,
         )
-        source = f"/volumes/{node.volume}/copies/{node.copy}"
-        return publisher.record_of(
-            event, source=source, clock=self._clock, partition=0, topic=placement.topics(node.volume).read_points
+        source = f"/volumes/{acceptor.volume}/nodes/{acceptor.node}"
+        return publisher.create_record(
+            event, source=source, clock=self._clock, partition=0, topic=placement.topics(acceptor.volume).read_points
         )

@@ -27,8 +27,8 @@ RESULTS_MAX = 2000
 """Maximum number of results in one announcement. This keeps it well below a record's size limit."""
 
 
-class Result(NamedTuple):
-    """The answer to an append request of another process: the LSNs of its records, or why it was refused."""
+class RequestResult(NamedTuple):
+    """The reply to an append request of another process: the LSNs of its records, or why it was rejected."""
 
     request_id: str
     first_lsn: int
@@ -63,7 +63,7 @@ class Announcer:
         result, and the time when the durable LSN increased."""
         self._is_lsn_sent = is_lsn_sent
         """Returns whether a redo batch has already carried the current durable LSN to the nodes."""
-        self._results: list[Result] = []
+        self._results: list[RequestResult] = []
         self._announced = (0, 0, 0, 0)
         self._due = asyncio.Event()
         self._flushing = asyncio.Lock()
@@ -71,12 +71,12 @@ class Announcer:
         self._idle = False
         """Whether nothing changed in the last interval."""
 
-    def add(self, results: list[Result]) -> None:
+    def add(self, results: list[RequestResult]) -> None:
         """Queues the results of append requests, so that the writer publishes them with its next announcement."""
         self._results.extend(results)
         self._due.set()
 
-    def advanced(self) -> None:
+    def on_durable(self) -> None:
         """Notes that the volume's durable LSN has increased, and announces the new LSN soon.
 
         Batches of records also contain the durable LSN. If such a batch is sent first, no announcement is needed.
@@ -84,7 +84,7 @@ class Announcer:
         if self._idle:
             self._due.set()
         elif self._soon is None and not self._is_lsn_sent():
-            self._soon = asyncio.get_running_loop().call_later(SOON_S, self._look)
+            self._soon = asyncio.get_running_loop().call_later(SOON_S, self._on_timer)
 
     def check(self) -> None:
         """Wakes the task that publishes the durable LSN, if that task is idle and the writer's state has changed.
@@ -94,7 +94,7 @@ class Announcer:
         if self._idle and self._state() != self._announced:
             self._due.set()
 
-    def _look(self) -> None:
+    def _on_timer(self) -> None:
         self._soon = None
         if not self._is_lsn_sent():
             self._due.set()
@@ -138,7 +138,9 @@ class Announcer:
                 errors=[result.error for result in results],
                 durable_at_ms=at_ms,
             )
-            record = publisher.record_of(event, source=self._source, clock=self._clock, partition=0, topic=self._topic)
+            record = publisher.create_record(
+                event, source=self._source, clock=self._clock, partition=0, topic=self._topic
+            )
             try:
                 await self._bus.publish([record])
             except BusError as error:

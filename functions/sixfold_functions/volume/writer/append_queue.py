@@ -50,9 +50,9 @@ class Deadlines:
         if self._timer is not None:
             self._timer.cancel()
         self._due_s = due_s
-        self._timer = loop.call_at(due_s, self._look, loop) if due_s < math.inf else None
+        self._timer = loop.call_at(due_s, self._expire, loop) if due_s < math.inf else None
 
-    def _look(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _expire(self, loop: asyncio.AbstractEventLoop) -> None:
         for timeout_s, waiting in list(self._waiting.items()):
             while waiting and (waiting[0][1].done() or waiting[0][0] <= max(self._due_s, loop.time())):
                 waiter = waiting.popleft()[1]
@@ -99,11 +99,11 @@ class AppendQueue(abc.ABC):
         self.changed = ChangeSignal()
         """Set at each acknowledgement of a storage node, and at each tick of the writer."""
         self.failure: Exception | None = None
-        self.answered_offset = 0  # next offset of `volume.append` to read; all requests before it have been processed
-        self.succeeded = asyncio.Event()
+        self.replied_offset = 0  # next offset of `volume.append` to read; all requests before it have been processed
+        self.recovered = asyncio.Event()
         """Set once this writer has taken over the volume and knows which append requests earlier writers processed."""
         self._pumping = False
-        self._room = asyncio.Event()
+        self._has_capacity = asyncio.Event()
         self._deadlines = Deadlines()
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -120,7 +120,7 @@ class AppendQueue(abc.ABC):
 
     @abc.abstractmethod
     async def start(self) -> None:
-        """Starts to take over the volume from earlier writers. Call the method `established` to wait for the end."""
+        """Starts to take over the volume from earlier writers. Call the method `wait_until_ready` to wait for the end."""
 
     @abc.abstractmethod
     async def close(self) -> None:
@@ -131,7 +131,7 @@ class AppendQueue(abc.ABC):
         """Whether this writer has taken over the volume."""
 
     @abc.abstractmethod
-    def _quorum_lost(self, what: str, *, since: float, outcome: str) -> errors.QuorumLostError:
+    def _quorum_lost_error(self, problem: str, *, since: float, outcome: str) -> errors.QuorumLostError:
         """Creates the error for an operation that timed out while it waited for a quorum of storage nodes.
 
         The message names the nodes that have sent an acknowledgement after the time `since`.
@@ -145,11 +145,11 @@ class AppendQueue(abc.ABC):
         await self.start()
         try:
             async with asyncio.timeout(self.settings.takeover_timeout_s):
-                await self.established()
+                await self.wait_until_ready()
         except TimeoutError:
             await self.close()
-            what = f"the writer could not take over the volume within {self.settings.takeover_timeout_s:g} s"
-            raise self._quorum_lost(what, since=0.0, outcome="Nothing was changed.") from None
+            problem = f"the writer could not take over the volume within {self.settings.takeover_timeout_s:g} s"
+            raise self._quorum_lost_error(problem, since=0.0, outcome="Nothing was changed.") from None
         except BaseException:
             await self.close()
             raise
@@ -160,7 +160,7 @@ class AppendQueue(abc.ABC):
     ) -> None:
         await self.close()
 
-    async def established(self) -> None:
+    async def wait_until_ready(self) -> None:
         """Waits until this writer has taken over the volume. Raises the writer's error if it failed."""
         while not self._is_established():
             self._check_failure()
@@ -171,16 +171,16 @@ class AppendQueue(abc.ABC):
         """Waits until a storage node sends an acknowledgement, or until the writer's periodic timer fires."""
         await self.changed.next()
 
-    def _task_done(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
             self.fail(error if isinstance(error, Exception) else errors.VolumeError(repr(error)))
 
     def start_task(self, task: asyncio.Task[None]) -> None:
         """Adds a task of this writer. The task ends with the writer, and the writer fails if the task fails."""
         self._tasks.append(task)
-        task.add_done_callback(self._task_done)
+        task.add_done_callback(self._on_task_done)
 
-    async def _end_tasks(self) -> None:
+    async def _stop_tasks(self) -> None:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -194,7 +194,7 @@ class AppendQueue(abc.ABC):
             if append.waiter is not None and not append.waiter.done():
                 append.waiter.set_exception(self.failure)
         self.changed.set()
-        self._room.set()
+        self._has_capacity.set()
 
     def _check_failure(self) -> None:
         if self.failure is not None:
@@ -208,50 +208,50 @@ class AppendQueue(abc.ABC):
         Raises VolumeLimitError (nothing was written), or QuorumLostError or StaleWriterError (not acknowledged; the
         message says whether the records may still become durable).
         """
-        if refusal := self.settings.limits.refusal(records):
-            raise errors.VolumeLimitError(refusal)
+        if rejection := self.settings.limits.rejection_reason(records):
+            raise errors.VolumeLimitError(rejection)
         waiter: asyncio.Future[AppendResult] = self._loop.create_future()
         # Not `Append[Waiter](…)`: the subscript would take twice as long as everything else in this call.
         append: sequencer.Append[Waiter] = sequencer.Append(records, waiter)
-        timeout_s = left_s = self.settings.append_timeout_s if timeout_s is None else timeout_s
+        timeout_s = remaining_s = self.settings.append_timeout_s if timeout_s is None else timeout_s
         try:
             if self._is_full():
-                began_at = self.clock.monotonic()
+                started_at = self.clock.monotonic()
                 async with asyncio.timeout(timeout_s):
-                    await self.room()
-                left_s = timeout_s - (self.clock.monotonic() - began_at)
+                    await self.wait_for_capacity()
+                remaining_s = timeout_s - (self.clock.monotonic() - started_at)
             self.offer(append)
-            self._deadlines.add(waiter, left_s)
+            self._deadlines.add(waiter, remaining_s)
             return await waiter
         except TimeoutError:
             self.sequencer.withdraw(append)
             outcome = (
                 "None of its records was written."
-                if not append.taken
+                if not append.batched_count
                 else f"It was not acknowledged, but LSNs {append.first_lsn} to {append.last_lsn} may still become "
                 "durable."
             )
-            what = f"an append is not durable after {timeout_s:g} s"
-            raise self._quorum_lost(what, since=self.clock.monotonic() - timeout_s, outcome=outcome) from None
+            problem = f"an append is not durable after {timeout_s:g} s"
+            raise self._quorum_lost_error(problem, since=self.clock.monotonic() - timeout_s, outcome=outcome) from None
 
-    def refusal(self, records: Sequence[bytes]) -> str:
+    def rejection_reason(self, records: Sequence[bytes]) -> str:
         """Why `records` cannot be appended; empty if they can."""
-        return self.settings.limits.refusal(records)
+        return self.settings.limits.rejection_reason(records)
 
-    async def room(self) -> None:
+    async def wait_for_capacity(self) -> None:
         """Waits until the queue has room for another append. Raises the writer's error if it failed."""
         while self._is_full():
             self._check_failure()
-            self._room.clear()
-            await self._room.wait()
+            self._has_capacity.clear()
+            await self._has_capacity.wait()
 
     def _is_full(self) -> bool:
         count, size = self.sequencer.waiting()
         return count >= self.settings.waiting_max or size >= self.settings.waiting_bytes_max
 
-    def _tell_room(self) -> None:
-        if not self._room.is_set() and not self._is_full():
-            self._room.set()
+    def _signal_capacity(self) -> None:
+        if not self._has_capacity.is_set() and not self._is_full():
+            self._has_capacity.set()
 
     def offer(self, append: sequencer.Append[Waiter]) -> None:
         """Queues an append. It is sent with the next batch."""

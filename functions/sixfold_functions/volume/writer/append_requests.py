@@ -33,16 +33,16 @@ class AppendRequests:
     async def run(self) -> None:
         """Waits until the writer has taken over the volume, then processes append requests until cancelled."""
         writer = self._writer
-        await writer.succeeded.wait()
+        await writer.recovered.wait()
         end = (await writer.bus.offsets(self._partition)).end
-        start = min(writer.answered_offset, end)  # the broker may have lost its last records
+        start = min(writer.replied_offset, end)  # the broker may have lost its last records
         async with writer.bus.assign([self._partition]) as consumer:
             await consumer.seek(self._partition, start)
             async for records in topics.follow(consumer, writer.clock):
                 for record in records:
-                    await self._take(record)
+                    await self._handle_record(record)
 
-    async def _take(self, record: Record) -> None:
+    async def _handle_record(self, record: Record) -> None:
         writer = self._writer
         try:
             request = writer.registry.decode(record.value, record.headers)
@@ -60,13 +60,13 @@ class AppendRequests:
             )
             request = None
         if isinstance(request, VolumeAppendRequested) and request.volume == writer.volume:
-            refusal = writer.refusal(request.records)
+            rejection = writer.rejection_reason(request.records)
             if request.expires_at_ms and clocks.now_ms(writer.clock) > request.expires_at_ms:
-                refusal = "the request reached the writer after its deadline; nothing was written"
-            if refusal:
-                writer.announcer.add([announcer.Result(request.request_id, 0, 0, refusal)])
+                rejection = "the request reached the writer after its deadline; nothing was written"
+            if rejection:
+                writer.announcer.add([announcer.RequestResult(request.request_id, 0, 0, rejection)])
             else:
-                await writer.room()
-                origin = sequencer.Request(request.request_id, record.offset)
+                await writer.wait_for_capacity()
+                origin = sequencer.AppendRequestRef(request.request_id, record.offset)
                 writer.offer(sequencer.Append(request.records, None, origin))
-        writer.answered_offset = record.offset + 1
+        writer.replied_offset = record.offset + 1

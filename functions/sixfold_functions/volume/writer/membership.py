@@ -1,7 +1,7 @@
 """Lets a volume's writer read, change and announce the membership: the list of the volume's storage nodes.
 
 `protocol/membership.py` has the protocol, and `protocol/tracker.py` the decisions. This module sends the events and
-answers the requests.
+replies to the requests.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from sixfold.bus.base import BusError
 from sixfold_events.types.volume import VolumeMembersAnnounced, VolumeNodeAcknowledged, VolumeReplaceRequested
 from sixfold_functions.volume import discovery, node_client, topics
 from sixfold_functions.volume.protocol import tracker
-from sixfold_functions.volume.protocol.membership import Membership, MembershipError, event_of, of_event
-from sixfold_functions.volume.protocol.recovery import State
+from sixfold_functions.volume.protocol.membership import Membership, MembershipError, from_event, to_event
+from sixfold_functions.volume.protocol.recovery import RecoveryState
 from sixfold_functions.volume.writer.state import WriterState
 
 
@@ -33,7 +33,7 @@ class MembershipManager:
         self._writer = writer
         self._advance = advance
         self._notifier = tracker.MembershipNotifier()
-        self._roster = discovery.MembershipView(writer.registry, writer.volume)
+        self._view = discovery.MembershipView(writer.registry, writer.volume)
         self._read_from = 0
         self._due = asyncio.Event()
         self._awaited: tuple[str, float] = "", 0.0
@@ -41,81 +41,81 @@ class MembershipManager:
         self._log = structlog.get_logger().bind(volume=writer.volume)
 
     @property
-    def _now(self) -> Membership:
+    def _current(self) -> Membership:
         return self._writer.recovery.membership
 
     async def load(self) -> None:
         """Loads the last announced membership, and the newest epoch in the nodes' acknowledgements."""
         writer = self._writer
-        self._roster, self._read_from = await discovery.load(writer.bus, writer.registry, writer.volume)
-        hint = self._roster.membership
-        await discovery.grow(writer.bus, writer.volume, hint)
+        self._view, self._read_from = await discovery.load(writer.bus, writer.registry, writer.volume)
+        hint = self._view.membership
+        await discovery.add_partitions(writer.bus, writer.volume, hint)
         writer.recovery.membership = hint
-        self._use(hint)
-        for record in await topics.last_records(writer.bus, writer.topics.acks, 2 * len(hint.places)):
-            event = topics.decoded(writer.registry, record)
+        self._set_membership(hint)
+        for record in await topics.last_records(writer.bus, writer.topics.acks, 2 * len(hint.placements)):
+            event = topics.try_decode(writer.registry, record)
             if isinstance(event, VolumeNodeAcknowledged):
                 writer.recovery.newest_seen = max(writer.recovery.newest_seen, event.epoch)
 
-    def _use(self, membership: Membership) -> None:
+    def _set_membership(self, membership: Membership) -> None:
         """Uses `membership` in all parts of the writer from now on."""
         writer = self._writer
         writer.recovery.membership = membership
-        writer.tracker.use(membership)
-        writer.sender.use(membership)
-        writer.reader.use(membership)
-        writer.repairer.plan.keep(membership.members)
+        writer.tracker.set_membership(membership)
+        writer.sender.set_membership(membership)
+        writer.client.set_membership(membership)
+        writer.repairer.plan.retain_nodes(membership.members)
 
     # -- takeover --------------------------------------------------------------------------------------------------
 
-    async def learn(self) -> bool:
+    async def fetch_newer(self) -> bool:
         """Fetches the membership (the list of the volume's nodes) from a node that has reported a newer version of it.
 
         Returns True if a newer list was fetched. In that case, the caller must also start this writer's epoch on the
         nodes in the new list.
         """
         writer = self._writer
-        for copy in writer.recovery.newer():
+        for node in writer.recovery.nodes_with_newer_membership():
             try:
-                told = (await writer.reader.ask(copy)).membership
+                event = (await writer.client.request(node)).membership
             except (node_client.NodeUnavailableError, node_client.CorruptLogError, BusError):
-                told = None
-            if told is None:
-                writer.recovery.reports.pop(copy, None)  # it will report again, or other nodes are enough
+                event = None
+            if event is None:
+                writer.recovery.reports.pop(node, None)  # it will report again, or other nodes are enough
                 continue
-            membership = of_event(told)
-            await discovery.grow(writer.bus, writer.volume, membership)
-            if writer.recovery.learn(membership, writer.clock.monotonic()):
+            membership = from_event(event)
+            await discovery.add_partitions(writer.bus, writer.volume, membership)
+            if writer.recovery.update_membership(membership, writer.clock.monotonic()):
                 self._log.info(
-                    "newer membership found on a copy",
-                    action="volume.members.learnt",
-                    copy=copy,
+                    "newer membership found on a node",
+                    action="volume.members.updated",
+                    node=node,
                     version=membership.version,
                     members=membership.members,
                 )
-                self._use(membership)
+                self._set_membership(membership)
                 return True
         return False
 
     def adopt(self) -> None:
         """Gives the list of storage nodes this writer's epoch. If the list has ever changed, sends it to all nodes."""
-        self._use(self._now.of_epoch(self._writer.recovery.epoch))
-        if self._now.version:
-            self._tell(tracker.nodes_to_notify(self._now))
+        self._set_membership(self._current.with_epoch(self._writer.recovery.epoch))
+        if self._current.version:
+            self._notify(tracker.nodes_to_notify(self._current))
 
     # -- changes---------------------------------------------------------------------------------------------------
 
-    def on_other(self, ack: VolumeNodeAcknowledged) -> None:
+    def on_non_member_ack(self, ack: VolumeNodeAcknowledged) -> None:
         """Stores the acknowledgement of a non-member node, so that the node can be told if it was removed."""
-        self._notifier.on_other(ack)
+        self._notifier.on_non_member_ack(ack)
 
     def check(self, now: float) -> None:
         """Sends the current membership to nodes that do not have it. Call it regularly."""
-        self._tell(self._notifier.due(self._writer.tracker, now))
+        self._notify(self._notifier.due(self._writer.tracker, now))
 
-    def _tell(self, copies: list[str]) -> None:
-        if copies:
-            self._writer.outlet.send(event_of(self._now, self._writer.volume), *copies)
+    def _notify(self, nodes: list[str]) -> None:
+        if nodes:
+            self._writer.redo.send(to_event(self._current, self._writer.volume), *nodes)
 
     async def run(self) -> None:
         """Adds and removes the volume's storage nodes on request, until this task is cancelled.
@@ -126,7 +126,7 @@ class MembershipManager:
             await self._serve()
             await self._advance_change()
             await self._undo_stalled()
-            if self._now.settled and self._now.change is None:
+            if self._current.is_committed and self._current.change is None:
                 await self._due.wait()
             else:
                 await self._writer.changed.next()
@@ -135,23 +135,23 @@ class MembershipManager:
     async def _advance_change(self) -> None:
         """Publishes the automatic steps of a storage node's replacement when they are due.
 
-        Once a write quorum has stored the new list of member nodes, that list is marked as settled, and the previous
+        Once a write quorum has stored the new list of member nodes, that list is marked as committed, and the previous
         list no longer counts. Once the new node has caught up, the old node is removed.
         """
-        while (following := tracker.following(self._writer.tracker)) is not None:
-            if following.settled:
-                self._take(following)
-                await self._announce(following)
+        while (successor := tracker.next_membership(self._writer.tracker)) is not None:
+            if successor.is_committed:
+                self._activate(successor)
+                await self._announce(successor)
             else:
-                await self._propose(following)
+                await self._propose(successor)
 
     async def _undo_stalled(self) -> None:
         """Undoes the replacement of a storage node if the new node does not start in time.
 
         Other nodes can then be replaced again.
         """
-        writer, change = self._writer, self._now.change
-        if change is None or not self._now.settled or change[1] in writer.tracker.copies:
+        writer, change = self._writer, self._current.change
+        if change is None or not self._current.is_committed or change[1] in writer.tracker.acks:
             self._awaited = "", 0.0
             return
         now = writer.clock.monotonic()
@@ -159,38 +159,38 @@ class MembershipManager:
             self._awaited = change[1], now
         elif now - self._awaited[1] >= writer.settings.replacement_wait_s:
             self._log.warning(
-                "replacement undone because the new copy did not start",
-                action="volume.members.given_up",
-                copy=change[0],
+                "replacement undone because the new node did not start",
+                action="volume.members.aborted",
+                node=change[0],
                 replacement=change[1],
             )
-            await self._propose(self._now.undone())
+            await self._propose(self._current.undo_replacement())
 
     async def _propose(self, membership: Membership, request_id: str = "") -> None:
         """Publishes the new list of storage nodes `membership` on the bus, and only then starts to use it.
 
         Because of this order, a later writer can find every node that has received records.
         """
-        before = self._now
-        await discovery.grow(self._writer.bus, self._writer.volume, membership)
+        before = self._current
+        await discovery.add_partitions(self._writer.bus, self._writer.volume, membership)
         await self._announce(membership, request_id)
-        if self._now is before and self._writer.recovery.state is State.ESTABLISHED:
-            self._take(membership)
+        if self._current is before and self._writer.recovery.state is RecoveryState.ESTABLISHED:
+            self._activate(membership)
 
-    def _take(self, membership: Membership) -> None:
-        told = list(dict.fromkeys((*self._now.members, *tracker.nodes_to_notify(membership))))
-        for copy, ack in self._writer.tracker.copies.items():
-            if copy not in membership.members:
-                self._notifier.on_other(ack)
-        self._use(membership)
+    def _activate(self, membership: Membership) -> None:
+        recipients = list(dict.fromkeys((*self._current.members, *tracker.nodes_to_notify(membership))))
+        for node, ack in self._writer.tracker.acks.items():
+            if node not in membership.members:
+                self._notifier.on_non_member_ack(ack)
+        self._set_membership(membership)
         self._log.info(
-            "membership changed" if not membership.settled else "membership change settled",
+            "membership changed" if not membership.is_committed else "membership change committed",
             action="volume.members.changed",
             version=membership.version,
             sets=membership.sets,
-            settled=membership.settled,
+            committed=membership.is_committed,
         )
-        self._tell(told)
+        self._notify(recipients)
         if self._writer.tracker.advance():
             self._advance()
 
@@ -198,52 +198,52 @@ class MembershipManager:
 
     async def follow(self) -> None:
         """Reads requests to replace nodes, until cancelled. Call it once the writer has taken over."""
-        place = discovery.partition(self._writer.volume)
-        async with self._writer.bus.assign([place]) as consumer:
-            await consumer.seek(place, self._read_from)
+        topic_partition = discovery.partition(self._writer.volume)
+        async with self._writer.bus.assign([topic_partition]) as consumer:
+            await consumer.seek(topic_partition, self._read_from)
             async for records in topics.follow(consumer, self._writer.clock):
                 for record in records:
-                    self._roster.hear(record)
+                    self._view.on_record(record)
                 self._due.set()
 
     async def _serve(self) -> None:
-        for request in list(self._roster.requests.values()):
+        for request in list(self._view.requests.values()):
             if request.expires_at_ms and clocks.now_ms(self._writer.clock) > request.expires_at_ms:
-                self._roster.requests.pop(request.request_id, None)
+                self._view.requests.pop(request.request_id, None)
                 continue
             try:
-                membership = self._requested(request)
+                membership = self._resolve_request(request)
             except MembershipError as error:
-                await self._announce(self._now, request.request_id, refusal=str(error))
+                await self._announce(self._current, request.request_id, rejection=str(error))
                 continue
-            if membership is self._now:
+            if membership is self._current:
                 await self._announce(membership, request.request_id)
             else:
                 await self._propose(membership, request.request_id)
 
-    def _requested(self, request: VolumeReplaceRequested) -> Membership:
+    def _resolve_request(self, request: VolumeReplaceRequested) -> Membership:
         """The membership that `request` asks for; the current one if the request was already carried out."""
-        now = self._now
-        old = now.change[0] if now.change is not None else None
+        current = self._current
+        old = current.change[0] if current.change is not None else None
         if not request.undo:
-            return now if old == request.copy else now.replacing(request.copy, self._roster.places)
-        if old != request.copy:
+            return current if old == request.node else current.start_replacement(request.node, self._view.placements)
+        if old != request.node:
             raise MembershipError(
-                f"{request.copy} is not being replaced, so there is nothing to undo; see the current state "
+                f"{request.node} is not being replaced, so there is nothing to undo; see the current state "
                 "with: sixfold volume status"
             )
-        return now.undone()
+        return current.undo_replacement()
 
-    async def _announce(self, membership: Membership, request_id: str = "", *, refusal: str = "") -> None:
+    async def _announce(self, membership: Membership, request_id: str = "", *, rejection: str = "") -> None:
         writer = self._writer
-        self._roster.requests.pop(request_id, None)
+        self._view.requests.pop(request_id, None)
         event = VolumeMembersAnnounced(
             volume=writer.volume,
-            membership=event_of(membership, writer.volume),
+            membership=to_event(membership, writer.volume),
             request_id=request_id,
-            refusal=refusal,
+            rejection=rejection,
         )
-        record = publisher.record_of(
+        record = publisher.create_record(
             event, source=writer.source, clock=writer.clock, partition=0, topic=writer.topics.membership
         )
         while True:

@@ -1,8 +1,8 @@
 """Sends the writer's log records (redo) to the storage nodes, without letting an unavailable zone delay other zones.
 
 Normally each batch is published to all nodes in one call. If a call hangs or fails because a zone's broker is
-unavailable, each node gets its own lane: a bounded queue with one call at a time. A full lane drops new batches. Its
-node then has a gap, which is repaired later. Once all lanes are empty, batches are published in joint calls again.
+unavailable, each node gets its own bounded queue, with one call at a time. A full queue drops new batches. Its
+node then has a gap, which is repaired later. Once all queues are empty, batches are published in joint calls again.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from sixfold_events import Event
 from sixfold_events.cloudevents import Header
 from sixfold_events.types.volume import VolumeLogTruncated, VolumeNodeAcknowledged, VolumeNodeAdmitted, VolumeRedoBatch
 from sixfold_functions.volume.protocol import recovery, redo_codec, sequencer
-from sixfold_functions.volume.protocol.membership import FIRST, Membership
+from sixfold_functions.volume.protocol.membership import INITIAL, Membership
 from sixfold_functions.volume.protocol.quorum import FOUR_OF_SIX
 
 CALLS_MAX = 2
@@ -30,7 +30,7 @@ CALLS_MAX = 2
 collected. More calls would only make batches smaller."""
 STALL_S = 3.0
 """Duration after which a publish call counts as hanging, because a partition's leader is probably unavailable."""
-LANE_BYTES_MAX = 32 * 1024 * 1024
+QUEUE_BYTES_MAX = 32 * 1024 * 1024
 RETRY_S = 0.2
 
 
@@ -41,12 +41,12 @@ class EncodedBatch(NamedTuple):
     headers: Sequence[Header]
 
 
-class _Lane:
+class _NodeQueue:
     """The queue of events for one storage node. With separate queues, an unreachable node does not delay the others."""
 
     def __init__(self) -> None:
-        self.queue: collections.deque[EncodedBatch] = collections.deque()
-        self.queue_bytes = 0
+        self.batches: collections.deque[EncodedBatch] = collections.deque()
+        self.size_bytes = 0
         self.task: asyncio.Task[None] | None = None
         self.dropped = 0
 
@@ -54,7 +54,7 @@ class _Lane:
 class PartitionSender:
     """Publishes the writer's encoded events to the bus partitions of the storage nodes, one partition per node.
 
-    The method `has_room` says whether more may be sent now. The callback `on_room` is called when sending may be
+    The method `has_capacity` says whether more may be sent now. The callback `on_capacity` is called when sending may be
     possible again.
     """
 
@@ -64,32 +64,32 @@ class PartitionSender:
         self._key = key
         self._clock = clock
         self._calls: dict[asyncio.Task[None], float] = {}
-        self._lanes: dict[str, _Lane] = {}
+        self._queues: dict[str, _NodeQueue] = {}
         self._joint = True
         self._closed = False
         self._log = structlog.get_logger()
-        self.on_room: Callable[[], None] = lambda: None
+        self.on_capacity: Callable[[], None] = lambda: None
         self.on_fatal: Callable[[Exception], None] = lambda error: None
         self.last_error = ""
         """Last error of the bus, as text; empty if there was none."""
-        self.use(FIRST)
+        self.set_membership(INITIAL)
 
-    def use(self, membership: Membership) -> None:
+    def set_membership(self, membership: Membership) -> None:
         """Sets the storage nodes that receive all events.
 
         Removed nodes get only the events that are addressed to them.
         """
-        self._sets, self._members = membership.counting, membership.members
-        self._partitions = {place.copy: place.partition for place in membership.places}
-        for copy in self._partitions:
-            self._lanes.setdefault(copy, _Lane())
+        self._sets, self._members = membership.quorum_sets, membership.members
+        self._partitions = {node_placement.node: node_placement.partition for node_placement in membership.placements}
+        for node in self._partitions:
+            self._queues.setdefault(node, _NodeQueue())
 
     @property
     def dropped(self) -> int:
         """Number of events that were not sent because a node's queue was full."""
-        return sum(lane.dropped for lane in self._lanes.values())
+        return sum(queue.dropped for queue in self._queues.values())
 
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether more events may be sent now.
 
         Normally, fewer than `CALLS_MAX` publish calls must be in flight. While each node has its own queue, a write
@@ -97,33 +97,32 @@ class PartitionSender:
         """
         if self._joint:
             return len(self._calls) < CALLS_MAX
-        free = [copy for copy in self._members if len(self._lanes[copy].queue) < CALLS_MAX]
-        return FOUR_OF_SIX.writes(free, self._sets)
+        free = [node for node in self._members if len(self._queues[node].batches) < CALLS_MAX]
+        return FOUR_OF_SIX.is_write_quorum(free, self._sets)
 
-    def send(self, parcel: EncodedBatch, copies: Iterable[str]) -> None:
-        """Sends the encoded event `parcel` to the storage nodes named in `copies`, without waiting.
+    def send(self, batch: EncodedBatch, nodes: Iterable[str]) -> None:
+        """Sends the encoded event `batch` to the storage nodes named in `nodes`, without waiting.
 
         Events may arrive out of order.
         """
-        names = tuple(copies)
+        names = tuple(nodes)
         if self._joint and names == self._members:
-            task = asyncio.create_task(self._store([parcel], names), name="volume-redo")
+            task = asyncio.create_task(self._store([batch], names), name="volume-redo")
             self._calls[task] = self._clock.monotonic()
-            task.add_done_callback(self._call_done)
+            task.add_done_callback(self._on_call_done)
             return
-        for copy in names:
-            self._enqueue(copy, parcel)
+        for node in names:
+            self._enqueue(node, batch)
 
-    async def _store(self, parcels: Sequence[EncodedBatch], copies: Iterable[str]) -> None:
-        """Publishes the encoded batches in `parcels` to the storage nodes that are named in `copies`.
+    async def _store(self, batches: Sequence[EncodedBatch], nodes: Iterable[str]) -> None:
+        """Publishes the encoded batches in `batches` to the storage nodes that are named in `nodes`.
 
         Retries while the bus is unavailable, so a batch may be stored twice. The nodes detect duplicates by epoch and
         LSN.
         """
-        partitions = [self._partitions[copy] for copy in copies]
+        partitions = [self._partitions[node] for node in nodes]
         records = [
-            NewRecord(topic=self._topic, value=parcel.value, key=self._key, headers=parcel.headers)
-            for parcel in parcels
+            NewRecord(topic=self._topic, value=batch.value, key=self._key, headers=batch.headers) for batch in batches
         ]
         while not self._closed:
             try:
@@ -134,37 +133,37 @@ class PartitionSender:
                 return
             except BusError as error:
                 self.last_error = str(error)
-                self._log.warning("cannot publish redo; retrying", action="volume.redo.refused", error=str(error))
+                self._log.warning("cannot publish redo; retrying", action="volume.redo.rejected", error=str(error))
                 await self._clock.sleep(RETRY_S)
 
-    def _call_done(self, task: asyncio.Task[None]) -> None:
+    def _on_call_done(self, task: asyncio.Task[None]) -> None:
         self._calls.pop(task, None)
         if not task.cancelled() and (error := task.exception()) is not None:
             self.on_fatal(error if isinstance(error, Exception) else RuntimeError(repr(error)))
         self._rejoin()
-        self.on_room()
+        self.on_capacity()
 
-    def _enqueue(self, copy: str, parcel: EncodedBatch) -> None:
-        lane = self._lanes[copy]
-        if lane.queue_bytes + len(parcel.value) > LANE_BYTES_MAX:
-            lane.dropped += 1
+    def _enqueue(self, node: str, batch: EncodedBatch) -> None:
+        queue = self._queues[node]
+        if queue.size_bytes + len(batch.value) > QUEUE_BYTES_MAX:
+            queue.dropped += 1
             return
-        lane.queue.append(parcel)
-        lane.queue_bytes += len(parcel.value)
-        if lane.task is None:
-            lane.task = asyncio.create_task(self._drain(copy, lane), name=f"volume-redo-{copy}")
+        queue.batches.append(batch)
+        queue.size_bytes += len(batch.value)
+        if queue.task is None:
+            queue.task = asyncio.create_task(self._drain(node, queue), name=f"volume-redo-{node}")
 
-    async def _drain(self, copy: str, lane: _Lane) -> None:
-        while lane.queue:
-            parcels: list[EncodedBatch] = []
+    async def _drain(self, node: str, queue: _NodeQueue) -> None:
+        while queue.batches:
+            batches: list[EncodedBatch] = []
             size = 0
-            while lane.queue and (not parcels or size + len(lane.queue[0].value) <= 1_000_000):
-                parcels.append(lane.queue.popleft())
-                size += len(parcels[-1].value)
-            await self._store(parcels, [copy])
-            lane.queue_bytes -= size
-            self.on_room()
-        lane.task = None
+            while queue.batches and (not batches or size + len(queue.batches[0].value) <= 1_000_000):
+                batches.append(queue.batches.popleft())
+                size += len(batches[-1].value)
+            await self._store(batches, [node])
+            queue.size_bytes -= size
+            self.on_capacity()
+        queue.task = None
         self._rejoin()
 
     def check(self) -> None:
@@ -172,17 +171,17 @@ class PartitionSender:
         now = self._clock.monotonic()
         if self._joint and any(now - started > STALL_S for started in self._calls.values()):
             self._joint = False
-            self._log.warning("publishing redo hangs; sending to each copy separately", action="volume.redo.split")
-            self.on_room()
+            self._log.warning("publishing redo hangs; sending to each node separately", action="volume.redo.split")
+            self.on_capacity()
 
     def _rejoin(self) -> None:
-        if not self._joint and not self._calls and all(self._lanes[copy].task is None for copy in self._members):
+        if not self._joint and not self._calls and all(self._queues[node].task is None for node in self._members):
             self._joint = True
 
     async def close(self) -> None:
         """Cancels all sending. Events that were not sent yet are lost."""
         self._closed = True
-        tasks = [*self._calls, *(lane.task for lane in self._lanes.values() if lane.task is not None)]
+        tasks = [*self._calls, *(queue.task for queue in self._queues.values() if queue.task is not None)]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -196,8 +195,8 @@ T = TypeVar("T")
 class Transport(Protocol):
     """Sends encoded events to nodes: a `PartitionSender`, or the bus of a simulator."""
 
-    def send(self, parcel: EncodedBatch, copies: Iterable[str]) -> None:
-        """Sends the event `parcel` to the partitions of the storage nodes named in `copies`, without waiting."""
+    def send(self, batch: EncodedBatch, nodes: Iterable[str]) -> None:
+        """Sends the event `batch` to the partitions of the storage nodes named in `nodes`, without waiting."""
 
 
 class RedoSender:
@@ -205,7 +204,7 @@ class RedoSender:
 
     def __init__(
         self,
-        carrier: Transport,
+        transport: Transport,
         writer_recovery: recovery.Recovery,
         writer_sequencer: sequencer.Sequencer[T],
         *,
@@ -213,49 +212,49 @@ class RedoSender:
         source: str,
         clock: clocks.Clock,
     ) -> None:
-        self._carrier = carrier
+        self._transport = transport
         self._recovery = writer_recovery
         self._sequencer = writer_sequencer
         self._volume = volume
         self._source = source
         self._clock = clock
-        self._envelope = publisher.Envelope(VolumeRedoBatch, source, "", clock, encode=redo_codec.encode)
+        self._envelope = publisher.RecordEncoder(VolumeRedoBatch, source, "", clock, encode=redo_codec.encode)
         self.durable_at_ms = 0
         """Time at which the records up to the current durable LSN became durable."""
-        self.told_lsn = 0
+        self.announced_lsn = 0
         """Highest durable LSN that was sent to all nodes."""
         self.sent_at = 0.0
         """When a batch was last sent to all nodes; monotonic."""
         self.low_water: Callable[[int], int] = lambda durable_lsn: 0
         """Returns the low-water mark for a durable LSN."""
-        self.held: Callable[[int], tuple[int, int]] = lambda low_water_lsn: (0, 0)
+        self.retention_limits: Callable[[int], tuple[int, int]] = lambda low_water_lsn: (0, 0)
         """Returns the last LSN that all backups have, and the last LSN that the user allowed to delete."""
 
-    def send(self, event: Event, *copies: str) -> None:
-        """Sends `event` to the storage nodes `copies`, or to all members if none are given.
+    def send(self, event: Event, *nodes: str) -> None:
+        """Sends `event` to the storage nodes `nodes`, or to all members if none are given.
 
         It is encoded once, because it is the same for every node.
         """
-        if not copies and isinstance(event, VolumeRedoBatch):
-            self.told_lsn, self.sent_at = max(self.told_lsn, event.durable_lsn), self._clock.monotonic()
-        self._carrier.send(self._parcel(event), copies or self._recovery.membership.members)
+        if not nodes and isinstance(event, VolumeRedoBatch):
+            self.announced_lsn, self.sent_at = max(self.announced_lsn, event.durable_lsn), self._clock.monotonic()
+        self._transport.send(self._encode(event), nodes or self._recovery.membership.members)
 
-    def _parcel(self, event: Event) -> EncodedBatch:
+    def _encode(self, event: Event) -> EncodedBatch:
         if isinstance(event, VolumeRedoBatch):
             record = self._envelope.record(event)
         else:
-            record = publisher.record_of(event, source=self._source, clock=self._clock)
+            record = publisher.create_record(event, source=self._source, clock=self._clock)
         assert record.value is not None
         return EncodedBatch(record.value, record.headers)
 
-    def batch(self, batch: sequencer.Batch) -> VolumeRedoBatch:
+    def build_batch(self, batch: sequencer.RedoBatch) -> VolumeRedoBatch:
         """Builds the event that carries `batch` to the storage nodes.
 
         Adds the epoch, the durable LSN, and the LSNs that tell the nodes which old records they may delete.
         """
         epoch = self._recovery.epoch
         low_water_lsn = self.low_water(self._sequencer.durable_lsn)
-        backup_lsn, trimmed_lsn = self.held(low_water_lsn)
+        backup_lsn, trimmed_lsn = self.retention_limits(low_water_lsn)
         return VolumeRedoBatch(
             volume=self._volume,
             epoch=epoch,
@@ -277,14 +276,14 @@ class RedoSender:
             trimmed_lsn=trimmed_lsn,
         )
 
-    def heartbeat(self) -> VolumeRedoBatch:
+    def build_heartbeat(self) -> VolumeRedoBatch:
         """Creates a batch without records, which tells the storage nodes the last LSN and the durable LSN.
 
         All later records have a higher timestamp than this batch.
         """
         first_lsn, backlink_epoch = self._sequencer.last_lsn + 1, self._sequencer.backlink_epoch
-        promised_ms = self._sequencer.promise(clocks.now_ms(self._clock))
-        return self.batch(sequencer.Batch(first_lsn, backlink_epoch, [], [], [], 0, promised_ms))
+        timestamp_ms = self._sequencer.heartbeat_timestamp(clocks.now_ms(self._clock))
+        return self.build_batch(sequencer.RedoBatch(first_lsn, backlink_epoch, [], [], [], 0, timestamp_ms))
 
     def from_memory(self, first_lsn: int, last_lsn: int) -> list[VolumeRedoBatch]:
         """Returns the batches with records from `first_lsn` to `last_lsn` from the writer's memory.
@@ -293,45 +292,45 @@ class RedoSender:
         """
         if first_lsn < self._sequencer.window_first_lsn():
             return []
-        return [self.batch(batch) for batch in self._sequencer.window(first_lsn, last_lsn)]
+        return [self.build_batch(batch) for batch in self._sequencer.window(first_lsn, last_lsn)]
 
-    def again(self, batch: VolumeRedoBatch, copy: str) -> None:
-        """Sends a stored batch again to the storage node named `copy`, which lacks it.
+    def resend(self, batch: VolumeRedoBatch, node: str) -> None:
+        """Sends a stored batch again to the storage node named `node`, which lacks it.
 
         The batch is sent with the current epoch; its field `origin_epoch` does not change. The current durable LSN is
         included, so the node need not keep the batch in memory.
         """
-        again = msgspec.structs.replace(batch, epoch=self._recovery.epoch)
+        resent = msgspec.structs.replace(batch, epoch=self._recovery.epoch)
         if self._sequencer.durable_lsn > batch.durable_lsn:
-            again = msgspec.structs.replace(
-                again, durable_lsn=self._sequencer.durable_lsn, durable_at_ms=self.durable_at_ms
+            resent = msgspec.structs.replace(
+                resent, durable_lsn=self._sequencer.durable_lsn, durable_at_ms=self.durable_at_ms
             )
-        self.send(again, copy)
+        self.send(resent, node)
 
-    def admission(self, ack: VolumeNodeAcknowledged) -> VolumeNodeAdmitted:
+    def build_admission(self, ack: VolumeNodeAcknowledged) -> VolumeNodeAdmitted:
         """Creates the event that lets a storage node count for the quorum, after the node was added or lost its log.
 
         The node is the sender of `ack`. The event has the volume's last LSN; the node counts once it has all records up
         to that LSN.
         """
-        beginning = self._recovery.beginning
-        assert beginning is not None
+        epoch_start = self._recovery.epoch_start
+        assert epoch_start is not None
         return VolumeNodeAdmitted(
             volume=self._volume,
             epoch=self._recovery.epoch,
-            copy=ack.copy,
+            node=ack.node,
             incarnation=ack.incarnation,
-            last_lsn=max(beginning.durable_lsn, self._sequencer.last_lsn),
+            last_lsn=max(epoch_start.durable_lsn, self._sequencer.last_lsn),
         )
 
-    def truncation(self, ahead_records_max: int) -> VolumeLogTruncated:
+    def build_truncation(self, ahead_records_max: int) -> VolumeLogTruncated:
         """Creates the event that begins this writer's epoch. It tells the nodes where to truncate their logs."""
-        beginning = self._recovery.beginning
-        assert beginning is not None
+        epoch_start = self._recovery.epoch_start
+        assert epoch_start is not None
         return VolumeLogTruncated(
             volume=self._volume,
             epoch=self._recovery.epoch,
-            source_epoch=beginning.source.log_epoch,
-            durable_lsn=beginning.durable_lsn,
-            upper_lsn=beginning.durable_lsn + ahead_records_max,
+            source_epoch=epoch_start.source.log_epoch,
+            durable_lsn=epoch_start.durable_lsn,
+            upper_lsn=epoch_start.durable_lsn + ahead_records_max,
         )

@@ -27,82 +27,82 @@ class GapRepair:
 
     def __init__(
         self,
-        reader: NodeClient,
+        client: NodeClient,
         tracker: QuorumTracker,
         *,
         registry: TypeRegistry,
         clock: clocks.Clock,
-        outlet: redo_sender.RedoSender,
-        limits: sequencer.Limits,
+        redo: redo_sender.RedoSender,
+        limits: sequencer.WriterLimits,
     ) -> None:
         self.plan = repair.RepairPlan()
-        self._reader = reader
+        self._client = client
         self._tracker = tracker
         self._registry = registry
         self._clock = clock
-        self._outlet = outlet
+        self._redo = redo
         self._limits = limits
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._log = structlog.get_logger()
 
     def check(self) -> None:
         """Starts the repairs that are due. Call it regularly."""
-        for fill in self.plan.due(self._tracker.copies, self._clock.monotonic(), self._tasks.keys()):
-            task = asyncio.create_task(self._fill(fill), name=f"volume-repair-{fill.copy}")
-            self._tasks[fill.copy] = task
-            task.add_done_callback(lambda _, copy=fill.copy: self._tasks.pop(copy, None))  # type: ignore[misc]
+        for action in self.plan.due(self._tracker.acks, self._clock.monotonic(), self._tasks.keys()):
+            task = asyncio.create_task(self._repair(action), name=f"volume-repair-{action.node}")
+            self._tasks[action.node] = task
+            task.add_done_callback(lambda _, node=action.node: self._tasks.pop(node, None))  # type: ignore[misc]
 
-    async def _fill(self, fill: repair.Fill) -> None:
-        if fill.truncation:
-            self._outlet.send(self._outlet.truncation(self._limits.ahead_records_max), fill.copy)
-        if fill.admission and not tracker.lacks(self._tracker.copies[fill.copy], self._tracker.membership):
+    async def _repair(self, action: repair.RepairAction) -> None:
+        if action.truncation:
+            self._redo.send(self._redo.build_truncation(self._limits.ahead_records_max), action.node)
+        if action.admission and not tracker.needs_membership(self._tracker.acks[action.node], self._tracker.membership):
             # A node must know the current membership before it counts again.
-            self._outlet.send(self._outlet.admission(self._tracker.copies[fill.copy]), fill.copy)
-        if not fill.last_lsn:
+            self._redo.send(self._redo.build_admission(self._tracker.acks[action.node]), action.node)
+        if not action.last_lsn:
             return
         self._log.info(
-            "repairing a gap of a copy",
-            action="volume.copy.repaired",
-            copy=fill.copy,
-            first_lsn=fill.first_lsn,
-            last_lsn=fill.last_lsn,
+            "repairing a gap of a node",
+            action="volume.node.repaired",
+            node=action.node,
+            first_lsn=action.first_lsn,
+            last_lsn=action.last_lsn,
         )
-        epoch, lsn, size = self._tracker.epoch, fill.first_lsn, 0
+        epoch, lsn, size = self._tracker.epoch, action.first_lsn, 0
         try:
-            while lsn <= fill.last_lsn and size < FILL_BYTES_MAX:
-                batches = self._outlet.from_memory(lsn, fill.last_lsn) or await self._from_copy(fill, lsn)
+            while lsn <= action.last_lsn and size < FILL_BYTES_MAX:
+                batches = self._redo.from_memory(lsn, action.last_lsn) or await self._read_from_any_node(action, lsn)
                 if not batches or self._tracker.epoch != epoch:
                     # no current node has the records, or the epoch changed: records read in one epoch must not be sent
                     # in another
                     return
                 for batch in batches:
-                    self._outlet.again(batch, fill.copy)
+                    self._redo.resend(batch, action.node)
                     lsn = max(lsn, batch.first_lsn + len(batch.payloads))
                     size += sum(map(len, batch.payloads))
-                    self.plan.sent(fill.copy, lsn - 1, self._clock.monotonic())
+                    self.plan.on_sent(action.node, lsn - 1, self._clock.monotonic())
         except (NodeUnavailableError, CorruptLogError, BusError, avro.DecodeError) as error:
             self._log.warning(
-                "repair failed; retrying later", action="volume.repair.failed", copy=fill.copy, error=str(error)
+                "repair failed; retrying later", action="volume.repair.failed", node=action.node, error=str(error)
             )
 
     def on_ack(self, ack: VolumeNodeAcknowledged) -> None:
         """Notes which records the storage node that sent `ack` still lacks, so that they can be sent to it later."""
         self.plan.on_ack(ack, self._tracker.epoch, self._clock.monotonic())
 
-    def sources(self, lsn: int, but: str) -> Iterator[str]:
-        """Yields the storage nodes that have the record at `lsn` in the current epoch, except the node named `but`.
+    def sources(self, lsn: int, exclude: str) -> Iterator[str]:
+        """Yields the storage nodes that have the record at `lsn` in the current epoch, except the node named `exclude`.
 
         The node with the most records comes first.
         """
-        acks = sorted(self._tracker.copies.values(), key=lambda ack: -ack.complete_lsn)
+        acks = sorted(self._tracker.acks.values(), key=lambda ack: -ack.complete_lsn)
         for ack in acks:
-            if ack.copy != but and ack.epoch == ack.log_epoch == self._tracker.epoch and ack.complete_lsn >= lsn:
-                yield ack.copy
+            if ack.node != exclude and ack.epoch == ack.log_epoch == self._tracker.epoch and ack.complete_lsn >= lsn:
+                yield ack.node
 
-    async def _from_copy(self, fill: repair.Fill, lsn: int) -> list[VolumeRedoBatch]:
-        for source in self.sources(lsn, fill.copy):
+    async def _read_from_any_node(self, action: repair.RepairAction, lsn: int) -> list[VolumeRedoBatch]:
+        for source in self.sources(lsn, action.node):
             try:
-                if batches := await self.read(source, lsn, fill.last_lsn):
+                if batches := await self.read(source, lsn, action.last_lsn):
                     return batches
             except (NodeUnavailableError, CorruptLogError):
                 continue
@@ -113,11 +113,11 @@ class GapRepair:
 
         Returns an empty list if the node is not in this writer's epoch.
         """
-        answer = await self._reader.ask(source, from_lsn=first_lsn, count=last_lsn - first_lsn + 1, whole_batches=True)
-        if not answer.status.epoch == answer.status.log_epoch == self._tracker.epoch:
+        reply = await self._client.request(source, from_lsn=first_lsn, count=last_lsn - first_lsn + 1, raw_batches=True)
+        if not reply.status.epoch == reply.status.log_epoch == self._tracker.epoch:
             return []  # it follows another writer now, so its records may not belong to this epoch's log
         batches = []
-        for value in answer.batches:
+        for value in reply.batches:
             batch = self._registry.decode_as(VolumeRedoBatch, value)
             assert isinstance(batch, VolumeRedoBatch)
             batches.append(batch)

@@ -34,49 +34,53 @@ from sixfold_events.types.volume import (
 from sixfold_functions.volume import errors, topics
 from sixfold_functions.volume.node_client import CompactedError, CorruptLogError, NodeClient, NodeUnavailableError
 from sixfold_functions.volume.protocol import placement, retention
-from sixfold_functions.volume.protocol.retention import PATIENCE_S, ReadPoints
+from sixfold_functions.volume.protocol.retention import READER_TIMEOUT_S, ReadPoints
 
 # Search for the oldest record to keep, by time or by size, and requests to delete older ones.
 
 
-async def first_since(reader: NodeClient, registry: TypeRegistry, source: VolumeReadReplied, at_ms: int) -> int:
+async def find_first_lsn_since(
+    client: NodeClient, registry: TypeRegistry, source: VolumeReadReplied, at_ms: int
+) -> int:
     """Returns the first durable LSN that was committed at `at_ms` or later.
 
     It does a binary search on the storage node that sent the reply `source`. If there is no such LSN, returns the LSN
     after the last durable one. Raises NodeUnavailableError or CorruptLogError.
     """
-    return await _first(reader, registry, source, lambda batch, behind_bytes: batch.committed_at_ms >= at_ms)
+    return await _search_first_lsn(client, registry, source, lambda batch, behind_bytes: batch.committed_at_ms >= at_ms)
 
 
-async def first_within(reader: NodeClient, registry: TypeRegistry, source: VolumeReadReplied, bytes_max: int) -> int:
+async def find_first_lsn_within(
+    client: NodeClient, registry: TypeRegistry, source: VolumeReadReplied, bytes_max: int
+) -> int:
     """Finds the oldest LSN to keep so that the log of the node `source` has at most `bytes_max` bytes.
 
     Raises NodeUnavailableError or CorruptLogError.
     """
-    return await _first(reader, registry, source, lambda batch, behind_bytes: behind_bytes <= bytes_max)
+    return await _search_first_lsn(client, registry, source, lambda batch, behind_bytes: behind_bytes <= bytes_max)
 
 
-async def _first(
-    reader: NodeClient,
+async def _search_first_lsn(
+    client: NodeClient,
     registry: TypeRegistry,
     source: VolumeReadReplied,
-    stays: Callable[[VolumeRedoBatch, int], bool],
+    is_retained: Callable[[VolumeRedoBatch, int], bool],
 ) -> int:
     low, high = source.compacted_lsn + 1, source.status.commit_lsn + 1
     while low < high:
         middle = (low + high) // 2
         try:
-            answer = await reader.ask(source.copy, from_lsn=middle, count=1, whole_batches=True)
-        except CompactedError as gone:
-            low = max(low, gone.compacted_lsn + 1)  # deleted during the search
+            reply = await client.request(source.node, from_lsn=middle, count=1, raw_batches=True)
+        except CompactedError as error:
+            low = max(low, error.compacted_lsn + 1)  # deleted during the search
             continue
-        if not answer.batches:
+        if not reply.batches:
             raise NodeUnavailableError(
-                f"copy {source.copy} of volume {source.volume} no longer has LSN {middle}; try again later"
+                f"node {source.node} of volume {source.volume} no longer has LSN {middle}; try again later"
             )
-        batch = registry.decode_as(VolumeRedoBatch, answer.batches[0])
+        batch = registry.decode_as(VolumeRedoBatch, reply.batches[0])
         assert isinstance(batch, VolumeRedoBatch)
-        if stays(batch, answer.behind_bytes):
+        if is_retained(batch, reply.behind_bytes):
             high = min(batch.first_lsn, middle)
         else:
             low = batch.first_lsn + len(batch.payloads)
@@ -86,13 +90,13 @@ async def _first(
 async def trim(bus: Bus, volume: str, lsn: int, *, clock: clocks.Clock) -> None:
     """Tells the volume's writers that records up to `lsn` may be deleted."""
     event = VolumeTrimRequested(volume=volume, lsn=lsn)
-    record = publisher.record_of(
+    record = publisher.create_record(
         event, source="/volumes/trim", clock=clock, partition=0, topic=placement.topics(volume).retention
     )
     await bus.publish([record])
 
 
-Word = VolumeReadPointReported | VolumeBackupAdvanced | VolumeTrimRequested | VolumeRetentionSet
+RetentionEvent = VolumeReadPointReported | VolumeBackupAdvanced | VolumeTrimRequested | VolumeRetentionSet
 
 
 class ReadPointRegistry:
@@ -109,17 +113,17 @@ class ReadPointRegistry:
         registry: TypeRegistry,
         clock: clocks.Clock,
         volume: str,
-        patience_s: float = PATIENCE_S,
+        timeout_s: float = READER_TIMEOUT_S,
         backup_wait_s: float = math.inf,
     ) -> None:
-        self.points = ReadPoints(patience_s)
+        self.points = ReadPoints(timeout_s)
         self._bus = bus
         self._registry = registry
         self._clock = clock
         self._volume = volume
-        self._patience_s = patience_s
+        self._timeout_s = timeout_s
         self._backup_wait_s = backup_wait_s
-        self.holders = retention.BackupPositions(backup_wait_s)
+        self.backups = retention.BackupPositions(backup_wait_s)
         self.rule: VolumeRetentionSet | None = None
         """The rule by which the user limits the age or size of the records; None if there is none."""
         self._partition = TopicPartition(placement.topics(volume).read_points, 0)
@@ -128,71 +132,71 @@ class ReadPointRegistry:
 
     async def run(self) -> None:
         """Reads the reports of readers and backups until cancelled."""
-        since = clocks.now_ms(self._clock) - int(self._patience_s * 1000)
+        since = clocks.now_ms(self._clock) - int(self._timeout_s * 1000)
         start = await self._bus.offset_at(self._partition, since)
-        begin, end = await self._bus.offsets(self._retention)
-        if begin < end:
+        first_offset, end = await self._bus.offsets(self._retention)
+        if first_offset < end:
             async with self._bus.assign([self._retention]) as consumer:
                 async for batch in read_to_end(consumer, {self._retention: end}):
                     for record in batch:
-                        self._hear(record)
-        self.holders.known = True
+                        self._on_record(record)
+        self.backups.is_loaded = True
         async with self._bus.assign([self._partition, self._retention]) as consumer:
             await consumer.seek(self._partition, start)
             await consumer.seek(self._retention, end)
             async for records in topics.follow(consumer, self._clock):
                 for record in records:
-                    self._hear(record)
+                    self._on_record(record)
 
-    def _hear(self, record: Record) -> None:
+    def _on_record(self, record: Record) -> None:
         try:
             event = self._registry.decode(record.value, record.headers)
         except ValueError:
             return  # not a known event
-        if not isinstance(event, Word) or event.volume != self._volume:
+        if not isinstance(event, RetentionEvent) or event.volume != self._volume:
             return
         match event:
             case VolumeRetentionSet():
                 self.rule = event if event.age_ms or event.bytes else None
             case VolumeTrimRequested():
-                self.holders.trim(event.lsn)
+                self.backups.trim(event.lsn)
             case VolumeBackupAdvanced():
                 age_s = max(clocks.now_ms(self._clock) - record.timestamp_ms, 0) / 1000
-                heard_at = self._clock.monotonic() - age_s
-                self.holders.hold(event.backup, event.last_lsn, heard_at)
+                reported_at = self._clock.monotonic() - age_s
+                self.backups.update(event.backup, event.last_lsn, reported_at)
             case VolumeReadPointReported() if event.released:
                 self.points.release(event.reader)
             case VolumeReadPointReported():
-                self.points.hold(event.reader, event.lsn, self._clock.monotonic())
+                self.points.update(event.reader, event.lsn, self._clock.monotonic())
 
     def low_water(self, durable_lsn: int) -> int:
         """Returns the LSN below which no reader reads. Drops and logs readers that have stopped reporting."""
-        mark, lost = self.points.low_water(durable_lsn, self._clock.monotonic())
-        for name in lost:
+        mark, expired = self.points.low_water(durable_lsn, self._clock.monotonic())
+        for name in expired:
             structlog.get_logger().warning(
                 "reader stopped reporting; its read point is no longer kept",
                 action="volume.reader.lost",
                 volume=self._volume,
                 reader=name,
-                patience_s=self._patience_s,
+                timeout_s=self._timeout_s,
             )
         return mark
 
-    def held(self, low_water_lsn: int) -> tuple[int, int]:
+    def retention_limits(self, low_water_lsn: int) -> tuple[int, int]:
         """Returns two limits for deleting records: the last LSN that all backups have, and the last the user allows.
 
         The first limit is at most `low_water_lsn`, the LSN below which no reader reads.
         """
-        backup_lsn, lost = self.holders.backup_lsn(low_water_lsn, self._clock.monotonic())
-        for holder in lost:
+        backup_lsn, expired = self.backups.backup_lsn(low_water_lsn, self._clock.monotonic())
+        for backup in expired:
             structlog.get_logger().warning(
                 "backup stopped reporting; records are no longer kept for it",
                 action="volume.backup.lost",
                 volume=self._volume,
-                backup=holder,
+                backup=backup,
                 wait_s=self._backup_wait_s,
             )
-        return backup_lsn, self.holders.trimmed_lsn
+        return backup_lsn, self.backups.trimmed_lsn
 
     @contextlib.contextmanager
     def reading(self, lsn: int) -> Iterator[int]:
@@ -201,7 +205,7 @@ class ReadPointRegistry:
         `lsn` is usually the durable LSN. Raises ReadPointLostError if the volume no longer keeps that state.
         """
         reader = f"writer's read {next(self._numbers)}"
-        if not self.points.hold_here(reader, lsn):
+        if not self.points.update_local(reader, lsn):
             raise errors.ReadPointLostError(self._volume, reader, lsn, self.points.mark)
         try:
             yield lsn
@@ -210,32 +214,31 @@ class ReadPointRegistry:
 
 
 # Retention rules: delete the oldest records of a log by age, by total size, or by whichever is reached first.
-#
 # The rule is stored on `volume.retention`, which is compacted, so each new writer knows it. The writer applies it
 # regularly, like `sixfold volume trim`. Records that a reader, a replica or a backup needs are kept.
 
-LOOK_S = 30.0
+POLL_INTERVAL_S = 30.0
 """Interval at which the retention rule is applied. Records may stay longer than the rule says: by this interval, and by
 up to one segment of 64 MiB."""
 
 
-async def rule_of(bus: Bus, registry: TypeRegistry, volume: str) -> VolumeRetentionSet | None:
+async def read_rule(bus: Bus, registry: TypeRegistry, volume: str) -> VolumeRetentionSet | None:
     """Reads the volume's retention rule from the bus; None if there is none."""
     partition = TopicPartition(placement.topics(volume).retention, 0)
-    begin, end = await bus.offsets(partition)
-    found: VolumeRetentionSet | None = None
-    if begin < end:
+    start, end = await bus.offsets(partition)
+    rule: VolumeRetentionSet | None = None
+    if start < end:
         async with bus.assign([partition]) as consumer:
             async for records in reader.read_to_end(consumer, {partition: end}):
                 for record in records:
-                    event = topics.decoded(registry, record)
+                    event = topics.try_decode(registry, record)
                     if isinstance(event, VolumeRetentionSet) and event.volume == volume:
-                        found = event
-    return found if found is not None and (found.age_ms or found.bytes) else None
+                        rule = event
+    return rule if rule is not None and (rule.age_ms or rule.bytes) else None
 
 
 async def run(
-    look: Callable[[VolumeRetentionSet], Awaitable[int]],
+    apply: Callable[[VolumeRetentionSet], Awaitable[int]],
     rule: Callable[[], VolumeRetentionSet | None],
     *,
     volume: str,
@@ -243,15 +246,15 @@ async def run(
 ) -> None:
     """Applies a volume's retention rule at regular intervals, until cancelled.
 
-    The callback `rule` returns the current rule. The callback `look` applies that rule once, and returns the first LSN
+    The callback `rule` returns the current rule. The callback `apply` applies that rule once, and returns the first LSN
     that is kept, or 0 if nothing was deleted.
     """
     log = structlog.get_logger().bind(volume=volume)
     while True:
-        await clock.sleep(LOOK_S)
+        await clock.sleep(POLL_INTERVAL_S)
         try:
-            found = rule()
-            if found is not None and (first_lsn := await look(found)):
+            current_rule = rule()
+            if current_rule is not None and (first_lsn := await apply(current_rule)):
                 log.info(
                     "retention rule applied; older records may be deleted",
                     action="volume.retention.applied",
@@ -263,22 +266,22 @@ async def run(
             )
 
 
-async def look(
-    bus: Bus, reader: NodeClient, rule: VolumeRetentionSet, *, registry: TypeRegistry, clock: clocks.Clock
+async def apply_rule(
+    bus: Bus, client: NodeClient, rule: VolumeRetentionSet, *, registry: TypeRegistry, clock: clocks.Clock
 ) -> int:
     """Requests the deletion of the records that exceed the age or size limit of `rule`.
 
     Returns the first LSN that is kept, or 0 if there is nothing to delete.
     """
-    answers = (await reader.ask_all()).values()
-    if not answers:
+    replies = (await client.request_all()).values()
+    if not replies:
         return 0
-    source = max(answers, key=lambda answer: (answer.status.commit_lsn, -answer.compacted_lsn))
+    source = max(replies, key=lambda reply: (reply.status.commit_lsn, -reply.compacted_lsn))
     first_lsn = 0
     if rule.age_ms:
-        first_lsn = await first_since(reader, registry, source, clocks.now_ms(clock) - rule.age_ms)
+        first_lsn = await find_first_lsn_since(client, registry, source, clocks.now_ms(clock) - rule.age_ms)
     if rule.bytes and source.log_bytes > rule.bytes:
-        first_lsn = max(first_lsn, await first_within(reader, registry, source, rule.bytes))
+        first_lsn = max(first_lsn, await find_first_lsn_within(client, registry, source, rule.bytes))
     if first_lsn <= source.compacted_lsn + 1:
         return 0
     await trim(bus, rule.volume, first_lsn - 1, clock=clock)

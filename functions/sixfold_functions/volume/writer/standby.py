@@ -16,7 +16,7 @@ from sixfold.bus.base import Bus, BusError, TopicPartition
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.status import WRITER_SILENT_S
 
-LOOK_S = 2.0
+POLL_INTERVAL_S = 2.0
 JITTER_S = 6.0
 """Each writer waits up to this much longer, so that two seldom take over at the same time."""
 
@@ -29,16 +29,16 @@ async def until_no_writer(bus: Bus, volume: str, *, clock: clocks.Clock, rng: ra
     """
     acks = TopicPartition(placement.topics(volume).acks, 0)
     silent_s = WRITER_SILENT_S + rng.uniform(0.0, JITTER_S)
-    seen: int | None = None
+    last_end: int | None = None
     since_s = clock.monotonic()
     while True:
-        asked_s, end = clock.monotonic(), None
+        polled_at_s, end = clock.monotonic(), None
         with contextlib.suppress(BusError):
             end = (await bus.offsets(acks)).end
         if end == 0:
             return
-        if end is None or end != seen:
-            seen, since_s = end, clock.monotonic()
-        elif asked_s - since_s >= silent_s:
+        if end is None or end != last_end:
+            last_end, since_s = end, clock.monotonic()
+        elif polled_at_s - since_s >= silent_s:
             return
-        await clock.sleep(LOOK_S)
+        await clock.sleep(POLL_INTERVAL_S)

@@ -33,8 +33,8 @@ class WriterState:
     tracker: tracker.QuorumTracker
     sequencer: sequencer.Sequencer[append_queue.Waiter]
     sender: redo_sender.PartitionSender
-    outlet: redo_sender.RedoSender
-    reader: node_client.NodeClient
+    redo: redo_sender.RedoSender
+    client: node_client.NodeClient
     repairer: repair.GapRepair
     announcer: announcer.Announcer
     changed: append_queue.ChangeSignal

@@ -6,8 +6,8 @@ import structlog
 
 from sixfold_events.types.volume import VolumeDurableAdvanced, VolumeEpochStarted, VolumeRedoBatch
 from sixfold_functions.volume import node_client, topics
-from sixfold_functions.volume.protocol.epoch import text
-from sixfold_functions.volume.protocol.recovery import State
+from sixfold_functions.volume.protocol.epoch import format_epoch
+from sixfold_functions.volume.protocol.recovery import RecoveryState
 from sixfold_functions.volume.writer import announcer
 from sixfold_functions.volume.writer.membership import MembershipManager
 from sixfold_functions.volume.writer.state import WriterState
@@ -20,30 +20,30 @@ latest records."""
 
 
 async def announce_recovered_results(writer: WriterState) -> int:
-    """Publishes the results of append requests that an earlier writer stored but did not answer.
+    """Publishes the results of append requests that an earlier writer stored but did not reply to.
 
     Returns the offset at which to continue reading requests from the topic `volume.append`.
     """
-    assert writer.recovery.beginning is not None
-    source, last_lsn = writer.recovery.beginning.source, writer.recovery.beginning.durable_lsn
+    assert writer.recovery.epoch_start is not None
+    source, last_lsn = writer.recovery.epoch_start.source, writer.recovery.epoch_start.durable_lsn
     announced_lsn, announced_offset = max(0, last_lsn - RESCAN_LSNS), 0
     for record in await topics.last_records(writer.bus, writer.topics.durable, 1):
-        event = topics.decoded(writer.registry, record)
+        event = topics.try_decode(writer.registry, record)
         if isinstance(event, VolumeDurableAdvanced):
             announced_lsn, announced_offset = event.durable_lsn, event.append_offset
-    results: list[announcer.Result] = []
+    results: list[announcer.RequestResult] = []
     lsn = announced_lsn + 1
     while lsn <= last_lsn:
         try:
             batches = await read(writer, lsn, last_lsn)
-        except node_client.CompactedError as gone:
-            lsn = gone.compacted_lsn + 1  # these records were deleted, so their results are not announced
+        except node_client.CompactedError as error:
+            lsn = error.compacted_lsn + 1  # these records were deleted, so their results are not announced
             continue
         if not batches:
             await writer.changed.next()
         for batch in batches:
             lsn = batch.first_lsn + len(batch.payloads)
-            results.extend(_results(batch, announced_offset))
+            results.extend(_extract_results(batch, announced_offset))
     if results:
         structlog.get_logger().info(
             "announcing append results of an earlier writer",
@@ -61,23 +61,23 @@ async def read(writer: WriterState, first_lsn: int, last_lsn: int) -> list[Volum
     Returns as many as fit into one reply, or an empty list if no node replies. If all available nodes have deleted the
     records, raises the CompactedError of the node that has deleted the fewest.
     """
-    gone: node_client.CompactedError | None = None
-    for source in writer.repairer.sources(first_lsn, but=""):
+    compacted: node_client.CompactedError | None = None
+    for source in writer.repairer.sources(first_lsn, exclude=""):
         try:
             return await writer.repairer.read(source, first_lsn, last_lsn)
         except node_client.CompactedError as error:
-            gone = error if gone is None or error.compacted_lsn < gone.compacted_lsn else gone
+            compacted = error if compacted is None or error.compacted_lsn < compacted.compacted_lsn else compacted
         except (node_client.NodeUnavailableError, node_client.CorruptLogError):
             continue
-    if gone is not None:
-        raise gone
+    if compacted is not None:
+        raise compacted
     return []
 
 
-def _results(batch: VolumeRedoBatch, announced_offset: int) -> list[announcer.Result]:
+def _extract_results(batch: VolumeRedoBatch, announced_offset: int) -> list[announcer.RequestResult]:
     ends = zip(batch.request_ids, batch.request_last_lsns, batch.request_sizes, batch.request_offsets, strict=True)
     return [
-        announcer.Result(request_id, last_lsn - size + 1, last_lsn)
+        announcer.RequestResult(request_id, last_lsn - size + 1, last_lsn)
         for request_id, last_lsn, size, offset in ends
         if offset >= announced_offset
     ]
@@ -85,7 +85,7 @@ def _results(batch: VolumeRedoBatch, announced_offset: int) -> list[announcer.Re
 
 BACKOFF_S = 0.2
 """Maximum random delay before a retry. It lets one of two writers that started together succeed."""
-BUMP_AGAIN_S = 10.0
+BUMP_RETRY_S = 10.0
 """Interval at which the start of the new epoch is sent again, because a broker may lose its last records. Reading it
 twice changes nothing."""
 STUCK_S = 10.0
@@ -98,40 +98,40 @@ async def recover(writer: WriterState, members: MembershipManager) -> None:
     """Makes this process the writer of the volume. After the call, the writer can assign LSNs to new records."""
     stuck_s = STUCK_S
     while True:
-        if await gather(writer, members):
+        if await start_epoch(writer, members):
             truncate(writer, members)
-            if await filled(writer, stuck_s):
+            if await wait_for_catch_up(writer, stuck_s):
                 break
             stuck_s = min(2 * stuck_s, STUCK_MAX_S)
-        if writer.recovery.state is State.IDLE:
+        if writer.recovery.state is RecoveryState.IDLE:
             await writer.clock.sleep(writer.rng.uniform(0.0, BACKOFF_S))
     establish(writer)
 
 
-async def gather(writer: WriterState, members: MembershipManager, newest_known: int = 0) -> bool:
+async def start_epoch(writer: WriterState, members: MembershipManager, newest_known: int = 0) -> bool:
     """Starts a new epoch, which stops older writers, and waits for the storage nodes to report their state.
 
     Returns False if a node reports a newer epoch. The caller can then try again.
     """
     recovery, log = writer.recovery, structlog.get_logger().bind(volume=writer.volume)
-    epoch = recovery.begin(newest_known)
-    writer.tracker.begin(epoch)
+    epoch = recovery.start(newest_known)
+    writer.tracker.start_epoch(epoch)
     bump = VolumeEpochStarted(volume=writer.volume, epoch=epoch, writer=writer.name)
-    writer.outlet.send(bump)
+    writer.redo.send(bump)
     bumped_at = writer.clock.monotonic()
-    log.info("taking the volume over", action="volume.takeover.begun", epoch=text(epoch))
-    while recovery.state in (State.BUMPING, State.GATHERING):
+    log.info("taking the volume over", action="volume.takeover.started", epoch=format_epoch(epoch))
+    while recovery.state in (RecoveryState.BUMPING, RecoveryState.COLLECTING_STATUS):
         await writer.changed.next()
-        if await members.learn() or writer.clock.monotonic() - bumped_at > BUMP_AGAIN_S:
+        if await members.fetch_newer() or writer.clock.monotonic() - bumped_at > BUMP_RETRY_S:
             bumped_at = writer.clock.monotonic()
-            writer.outlet.send(bump)
-    return recovery.state is State.TRUNCATING
+            writer.redo.send(bump)
+    return recovery.state is RecoveryState.TRUNCATING
 
 
 def truncate(writer: WriterState, members: MembershipManager) -> None:
     """Tells all nodes where the new epoch begins, so that they drop later records. Also sends them the membership."""
-    writer.outlet.send(writer.outlet.truncation(writer.settings.limits.ahead_records_max))
-    writer.recovery.truncation_sent()
+    writer.redo.send(writer.redo.build_truncation(writer.settings.limits.ahead_records_max))
+    writer.recovery.on_truncation_sent()
     members.adopt()
 
 
@@ -141,31 +141,31 @@ def establish(writer: WriterState) -> None:
     Call it once a write quorum has all the records that the writer took over.
     """
     recovery = writer.recovery
-    beginning = recovery.beginning
-    assert beginning is not None
-    writer.sequencer.begin(recovery.epoch, beginning.durable_lsn, beginning.last_epoch, recovery.clock_ms())
-    recovery.write_quorum()
+    epoch_start = recovery.epoch_start
+    assert epoch_start is not None
+    writer.sequencer.start(recovery.epoch, epoch_start.durable_lsn, epoch_start.last_epoch, recovery.clock_ms())
+    recovery.on_write_quorum()
     structlog.get_logger().bind(volume=writer.volume).info(
         "the writer has taken over the volume",
         action="volume.takeover.done",
-        epoch=text(recovery.epoch),
-        durable_lsn=beginning.durable_lsn,
-        source=beginning.source.copy,
+        epoch=format_epoch(recovery.epoch),
+        durable_lsn=epoch_start.durable_lsn,
+        source=epoch_start.source.node,
     )
 
 
-async def filled(writer: WriterState, stuck_s: float) -> bool:
+async def wait_for_catch_up(writer: WriterState, stuck_s: float) -> bool:
     """Waits until a write quorum has all records that this writer takes over from earlier writers.
 
     Returns False after `stuck_s` without progress, or if a newer writer takes over.
     """
-    held, since = -1, writer.clock.monotonic()
-    while writer.recovery.state is State.FILLING:
-        if writer.tracker.established():
+    last_progress, since = -1, writer.clock.monotonic()
+    while writer.recovery.state is RecoveryState.CATCHING_UP:
+        if writer.tracker.is_established():
             return True
-        now = sum(ack.complete_lsn + ack.missing_first_lsn for ack in writer.tracker.copies.values())
-        if now != held:
-            held, since = now, writer.clock.monotonic()
+        progress = sum(ack.complete_lsn + ack.missing_first_lsn for ack in writer.tracker.acks.values())
+        if progress != last_progress:
+            last_progress, since = progress, writer.clock.monotonic()
         elif writer.clock.monotonic() - since > stuck_s:
             return False
         await writer.changed.next()

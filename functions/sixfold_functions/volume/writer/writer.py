@@ -57,21 +57,21 @@ async def tick(writer: WriterState, members: MembershipManager, pump: Callable[[
         writer.recovery.on_time(now)
         writer.sender.check()
         writer.announcer.check()
-        if writer.recovery.state in (recovery.State.FILLING, recovery.State.ESTABLISHED):
+        if writer.recovery.state in (recovery.RecoveryState.CATCHING_UP, recovery.RecoveryState.ESTABLISHED):
             writer.repairer.check()
             members.check(now)
-        if writer.recovery.state is recovery.State.ESTABLISHED:
-            if now - writer.outlet.sent_at >= TICK_S:
+        if writer.recovery.state is recovery.RecoveryState.ESTABLISHED:
+            if now - writer.redo.sent_at >= TICK_S:
                 pump()  # the previous batch takes long or was lost
             # After a pause, nodes must learn that the last records are durable, and where they may have gaps. Readers
             # must learn that there are no new records.
-            quiet_s = now - writer.outlet.sent_at
-            news = writer.outlet.told_lsn < writer.sequencer.durable_lsn or dropped != dropped_seen
+            quiet_s = now - writer.redo.sent_at
+            has_update = writer.redo.announced_lsn < writer.sequencer.durable_lsn or dropped != dropped_seen
             pause_s = writer.settings.heartbeat_s if writer.sequencer.last_lsn else writer.settings.empty_heartbeat_s
-            if quiet_s >= (writer.settings.idle_s if news else pause_s):
+            if quiet_s >= (writer.settings.idle_s if has_update else pause_s):
                 dropped_seen = dropped
-                writer.outlet.send(writer.outlet.heartbeat())
-            idle = not news and quiet_s >= writer.settings.idle_s and not writer.sequencer.unfinished()
+                writer.redo.send(writer.redo.build_heartbeat())
+            idle = not has_update and quiet_s >= writer.settings.idle_s and not writer.sequencer.unfinished()
         writer.changed.set()
 
 
@@ -105,33 +105,33 @@ class VolumeWriter(append_queue.AppendQueue):
         self.tracker = QuorumTracker()
         self.recovery = recovery.Recovery(self.rng.getrandbits(TAG_BITS), grace_s=self.settings.grace_s)
         self.source = f"/volumes/{volume}/writer"
-        self._heard: dict[str, float] = {}
+        self._acked_at: dict[str, float] = {}
         self.channel = bus.channel(TopicPartition(self.topics.acks, 0))
         self.sender = redo_sender.PartitionSender(self.channel, self.topics.redo, volume.encode(), clock=self.clock)
-        self.sender.on_room, self.sender.on_fatal = self._pump, self.fail
-        self.outlet = redo_sender.RedoSender(
+        self.sender.on_capacity, self.sender.on_fatal = self._pump, self.fail
+        self.redo = redo_sender.RedoSender(
             self.sender, self.recovery, self.sequencer, volume=volume, source=self.source, clock=self.clock
         )
         self.read_points = retention.ReadPointRegistry(
             bus, registry=registry, clock=self.clock, volume=volume, backup_wait_s=self.settings.backup_wait_s
         )
-        self.outlet.low_water, self.outlet.held = self.read_points.low_water, self.read_points.held
-        self.reader = node_client.NodeClient(bus, registry=registry, clock=self.clock, volume=volume)
+        self.redo.low_water, self.redo.retention_limits = self.read_points.low_water, self.read_points.retention_limits
+        self.client = node_client.NodeClient(bus, registry=registry, clock=self.clock, volume=volume)
         self.announcer = announcer.Announcer(
             bus,
             volume=volume,
             topic=self.topics.durable,
             source=self.source,
             clock=self.clock,
-            state=self._announceable,
-            is_lsn_sent=lambda: self.outlet.told_lsn >= self.sequencer.durable_lsn,
+            state=self._announcement_state,
+            is_lsn_sent=lambda: self.redo.announced_lsn >= self.sequencer.durable_lsn,
         )
         self.repairer = repair.GapRepair(
-            self.reader,
+            self.client,
             self.tracker,
             registry=registry,
             clock=self.clock,
-            outlet=self.outlet,
+            redo=self.redo,
             limits=self.settings.limits,
         )
         self.state = WriterState(
@@ -148,8 +148,8 @@ class VolumeWriter(append_queue.AppendQueue):
             tracker=self.tracker,
             sequencer=self.sequencer,
             sender=self.sender,
-            outlet=self.outlet,
-            reader=self.reader,
+            redo=self.redo,
+            client=self.client,
             repairer=self.repairer,
             announcer=self.announcer,
             changed=self.changed,
@@ -162,84 +162,86 @@ class VolumeWriter(append_queue.AppendQueue):
         return self.recovery.epoch
 
     async def start(self) -> None:
-        """Starts to take over the volume from earlier writers. To wait until that is done, call `established()`."""
+        """Starts to take over the volume from earlier writers. To wait until that is done, call `wait_until_ready()`."""
         await self.bus.create_topics(topics.specs(self.volume))
-        await self.reader.__aenter__()
+        await self.client.__aenter__()
         await self.members.load()
         await self.channel.__aenter__()
-        look = functools.partial(retention.look, self.bus, self.reader, registry=self.registry, clock=self.clock)
-        retain = retention.run(look, lambda: self.read_points.rule, volume=self.volume, clock=self.clock)
+        apply_rule = functools.partial(
+            retention.apply_rule, self.bus, self.client, registry=self.registry, clock=self.clock
+        )
+        retain = retention.run(apply_rule, lambda: self.read_points.rule, volume=self.volume, clock=self.clock)
         self._tasks = [
             asyncio.create_task(self._listen(), name="volume-acks"),
-            asyncio.create_task(tick(self.state, self.members, self.pump), name="volume-tick"),
-            asyncio.create_task(self._hold(), name="volume-takeover"),
+            asyncio.create_task(tick(self.state, self.members, self.flush), name="volume-tick"),
+            asyncio.create_task(self._take_over(), name="volume-takeover"),
             asyncio.create_task(self._change_members(), name="volume-members"),
             asyncio.create_task(self.read_points.run(), name="volume-read-points"),
             asyncio.create_task(retain, name="volume-retention"),
         ]
         for task in self._tasks:
-            task.add_done_callback(self._task_done)
+            task.add_done_callback(self._on_task_done)
 
-    async def _hold(self) -> None:
+    async def _take_over(self) -> None:
         """Takes over the volume, then publishes the durable LSN and the results of append requests until cancelled.
 
         The results that an earlier writer did not publish are published first.
         """
         await takeover.recover(self.state, self.members)
         self.advance()
-        self.answered_offset = await takeover.announce_recovered_results(self.state)
-        self.succeeded.set()
+        self.replied_offset = await takeover.announce_recovered_results(self.state)
+        self.recovered.set()
         await self.announcer.run()
 
     async def _change_members(self) -> None:
-        await self.established()
+        await self.wait_until_ready()
         self.start_task(asyncio.create_task(self.members.follow(), name="volume-members-requests"))
         await self.members.run()
 
     async def close(self) -> None:
         """Announces which appends are durable, then stops. Waiting appends fail with an unknown outcome."""
-        if self.succeeded.is_set() and self.recovery.state is recovery.State.ESTABLISHED:
+        if self.recovered.is_set() and self.recovery.state is recovery.RecoveryState.ESTABLISHED:
             with contextlib.suppress(TimeoutError):  # the bus is unavailable; the next writer announces the rest
                 async with asyncio.timeout(2.0):
                     await self.announcer.flush()
-        await self._end_tasks()
+        await self._stop_tasks()
         await self.repairer.close()
         await self.sender.close()
         await self.channel.__aexit__(None, None, None)
-        await self.reader.__aexit__(None, None, None)
+        await self.client.__aexit__(None, None, None)
         self.fail(errors.VolumeError("the writer was closed; its last appends may or may not be durable"))
 
     def _is_established(self) -> bool:
-        return self.recovery.state is recovery.State.ESTABLISHED
+        return self.recovery.state is recovery.RecoveryState.ESTABLISHED
 
-    def _quorum_lost(self, what: str, *, since: float, outcome: str) -> errors.QuorumLostError:
+    def _quorum_lost_error(self, problem: str, *, since: float, outcome: str) -> errors.QuorumLostError:
         return errors.QuorumLostError(
-            what,
-            [copy for copy, heard in self._heard.items() if heard >= since and copy in self.tracker.copies],
+            problem,
+            [node for node, acked_at in self._acked_at.items() if acked_at >= since and node in self.tracker.acks],
             volume=self.volume,
             membership=self.recovery.membership,
-            joining=self.tracker.joining(),
+            joining=self.tracker.joining_nodes(),
             outcome=outcome,
             cause=self.sender.last_error,
         )
 
     def _pump(self) -> None:
         self._pumping = False
-        self.pump(gather=True)
+        self.flush(gather=True)
 
-    def pump(self, *, gather: bool = False) -> None:
+    def flush(self, *, gather: bool = False) -> None:
         """Sends the waiting appends to the storage nodes, in batches.
 
         If `gather` is true, a batch that is not full waits until the previous batch is durable.
         """
-        if self.recovery.state is not recovery.State.ESTABLISHED or self.failure is not None:
+        if self.recovery.state is not recovery.RecoveryState.ESTABLISHED or self.failure is not None:
             return
-        while self.sender.has_room() and not (gather and self.sequencer.gathers()):
+        while self.sender.has_capacity() and not (gather and self.sequencer.should_linger()):
             batch = self.sequencer.next_batch(clocks.now_ms(self.clock))
             if batch is None:
                 break
-            self.outlet.send(self.outlet.batch(batch))
-        self._tell_room()
+            self.redo.send(self.redo.build_batch(batch))
+        self._signal_capacity()
 
     # -- acknowledgements -----------------------------------------------------------------------------------------
 
@@ -253,8 +255,8 @@ class VolumeWriter(append_queue.AppendQueue):
             lsn = self.sequencer.awaited_lsn()
             count = max(1, self.tracker.expected_acks(lsn)) if lsn and self._is_established() else 1
             wait_s = GATHER_S if count > 1 else clocks.until_tick_s(self.clock.monotonic(), topics.RECEIVE_S)
-            for record in await topics.received(self.channel, self.clock, wait_s=wait_s, count=count):
-                event = decode(record.value or b"") or topics.decoded(self.registry, record)
+            for record in await topics.receive(self.channel, self.clock, wait_s=wait_s, count=count):
+                event = decode(record.value or b"") or topics.try_decode(self.registry, record)
                 if isinstance(event, VolumeNodeAcknowledged) and event.volume == self.volume:
                     self.on_ack(event)
 
@@ -263,41 +265,43 @@ class VolumeWriter(append_queue.AppendQueue):
 
         The writer fails with StaleWriterError if the node follows a newer writer.
         """
-        self._heard[ack.copy] = now = self.clock.monotonic()
+        self._acked_at[ack.node] = now = self.clock.monotonic()
         if self.tracker.is_outdated(ack):
             return  # the channel repeats acknowledgements, also after newer ones
         advanced = self.tracker.on_ack(ack)
         self.recovery.on_ack(ack, now)
         state = self.recovery.state
-        if state is recovery.State.SUPERSEDED:
+        if state is recovery.RecoveryState.SUPERSEDED:
             self.fail(errors.StaleWriterError(self.volume, self.name, self.epoch, ack))
             return
-        if ack.copy not in self.tracker.copies:
-            self.members.on_other(ack)
-        elif state in (recovery.State.FILLING, recovery.State.ESTABLISHED):
-            self.repairer.on_ack(self.tracker.copies[ack.copy])
-        if advanced and state is recovery.State.ESTABLISHED:
+        if ack.node not in self.tracker.acks:
+            self.members.on_non_member_ack(ack)
+        elif state in (recovery.RecoveryState.CATCHING_UP, recovery.RecoveryState.ESTABLISHED):
+            self.repairer.on_ack(self.tracker.acks[ack.node])
+        if advanced and state is recovery.RecoveryState.ESTABLISHED:
             self.advance()
         self.changed.set()
 
     def advance(self) -> None:
         """Completes the appends that are durable now. Call this method whenever the durable LSN has increased."""
-        self.durable(self.tracker.durable_lsn)
+        self.on_durable(self.tracker.durable_lsn)
 
-    def durable(self, lsn: int) -> None:
+    def on_durable(self, lsn: int) -> None:
         """Reports success for the appends up to `lsn`, which are durable now. Then sends the queued appends."""
-        self.outlet.durable_at_ms = clocks.now_ms(self.clock)
+        self.redo.durable_at_ms = clocks.now_ms(self.clock)
         for append in self.sequencer.on_durable(lsn):
             waiter = append.waiter
             if waiter is not None and not waiter.done():
                 waiter.set_result(_new_tuple(AppendResult, (append.first_lsn, append.last_lsn)))
             if append.request is not None:
-                self.announcer.add([announcer.Result(append.request.request_id, append.first_lsn, append.last_lsn)])
+                self.announcer.add(
+                    [announcer.RequestResult(append.request.request_id, append.first_lsn, append.last_lsn)]
+                )
         self._pump_soon()
         # After the next batch was sent. It usually carries the durable LSN, and then the announcer needs no timer.
-        self._loop.call_soon(self.announcer.advanced)
+        self._loop.call_soon(self.announcer.on_durable)
 
-    def _announceable(self) -> tuple[int, int, int, int]:
-        offsets = (each.request.offset for each in self.sequencer.unfinished() if each.request is not None)
-        offset = next(offsets, self.answered_offset)
-        return self.recovery.epoch, self.sequencer.durable_lsn, offset, self.outlet.durable_at_ms
+    def _announcement_state(self) -> tuple[int, int, int, int]:
+        offsets = (append.request.offset for append in self.sequencer.unfinished() if append.request is not None)
+        offset = next(offsets, self.replied_offset)
+        return self.recovery.epoch, self.sequencer.durable_lsn, offset, self.redo.durable_at_ms

@@ -42,8 +42,8 @@ class Settings:
     """Approximate size of the batches in which records are stored, read and decoded."""
     fetch_bytes_max: int = 1024 * 1024
     """Maximum bytes in one fetch response, but at least one batch."""
-    answer_delay_s: float = 0.1
-    """Maximum time for which an answer that went directly to a channel is not in the log yet (`channel.py`)."""
+    reply_flush_delay_s: float = 0.1
+    """Maximum time for which a reply that went directly to a channel is not in the log yet (`channel.py`)."""
     checkpoint_pages: int = 4000
     """Size of the write-ahead log at which it is moved into the database: 16 MiB, so that this is rare."""
     synchronous: str = "FULL"
@@ -53,49 +53,47 @@ class Settings:
 
 
 # Ownership: the process that holds the file lock owns the log and listens on a Unix socket.
-#
 # A forked child that does not start another program shares the lock. So open the bus after a fork.
-#
-# The socket is `bus.sock` in the log's folder. If this path is too long for a socket address (about 100 bytes), the
-# socket is in a private folder, `$XDG_RUNTIME_DIR/sixfold-UID` or `/tmp/sixfold-UID`, and its name is a hash of the
-# log's folder.
+# The socket is `bus.sock` in the log's directory. If this path is too long for a socket address (about 100 bytes), the
+# socket is in a private directory, `$XDG_RUNTIME_DIR/sixfold-UID` or `/tmp/sixfold-UID`, and its name is a hash of the
+# log's directory.
 
 
-def acquire(folder: Path) -> FileLock | None:
-    """Locks `folder`. Returns None if another process has the lock.
+def acquire(directory: Path) -> FileLock | None:
+    """Locks `directory`. Returns None if another process has the lock.
 
-    Creates the folder with mode 0700. Raises BusUnavailableError.
+    Creates the directory with mode 0700. Raises BusUnavailableError.
     """
-    lock = FileLock(folder / "lock")
+    lock = FileLock(directory / "lock")
     try:
-        for each in (folder.parent, folder):  # `parents` would ignore the mode
-            each.mkdir(mode=0o700, parents=True, exist_ok=True)
+        for path in (directory.parent, directory):  # `parents` would ignore the mode
+            path.mkdir(mode=0o700, parents=True, exist_ok=True)
         lock.acquire()
     except LockHeldError:
         return None
     except OSError as error:
         raise BusUnavailableError(
-            f"cannot use the bus folder {folder}: {error.strerror}; check its path and permissions"
+            f"cannot use the bus directory {directory}: {error.strerror}; check its path and permissions"
         ) from error
     return lock
 
 
-def socket_path(folder: Path, name: str = "bus") -> Path:
-    """Returns the path of the Unix socket `name` of the log in `folder`.
+def socket_path(directory: Path, name: str = "bus") -> Path:
+    """Returns the path of the Unix socket `name` of the log in `directory`.
 
     The default name is the socket on which the process that owns the log listens.
     """
-    folder = folder.absolute()
-    path = folder / f"{name}.sock"
+    directory = directory.absolute()
+    path = directory / f"{name}.sock"
     if len(os.fsencode(path)) <= platform.SOCKET_PATH_BYTES_MAX:
         return path
     base = Path(os.environ.get("XDG_RUNTIME_DIR") or tempfile.gettempdir())
     private = base / f"sixfold-{os.getuid()}"
     private.mkdir(mode=0o700, exist_ok=True)
-    found = private.lstat()
-    if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid() or found.st_mode & 0o077:
+    status = private.lstat()
+    if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.getuid() or status.st_mode & 0o077:
         raise BusUnavailableError(
-            f"{private} is not a private folder of this user (expected mode 0700); remove it, or use a "
-            "shorter data folder"
+            f"{private} is not a private directory of this user (expected mode 0700); remove it, or use a "
+            "shorter data directory"
         )
-    return private / f"{hashlib.sha256(os.fsencode(folder.resolve() / name)).hexdigest()[:24]}.sock"
+    return private / f"{hashlib.sha256(os.fsencode(directory.resolve() / name)).hexdigest()[:24]}.sock"

@@ -30,14 +30,14 @@ from sixfold.bus.embedded.group_consumer import GroupConsumer
 class EmbeddedExporter:
     """Reads the changes of the embedded bus page by page, for a backup. Implements `changes.Exporter`."""
 
-    def __init__(self, link: BrokerConnection, number: int, without: Sequence[str]) -> None:
-        self._link = link
-        self._number = number
+    def __init__(self, connection: BrokerConnection, export_id: int, without: Sequence[str]) -> None:
+        self._connection = connection
+        self._export_id = export_id
         self._without = tuple(without)
 
     async def read(self, positions: Mapping[str, int]) -> changes.Page:
-        request = protocol.Export(number=self._number, positions=dict(positions), without=self._without)
-        return (await self._link.call(request, protocol.Exported)).page
+        request = protocol.Export(number=self._export_id, positions=dict(positions), without=self._without)
+        return (await self._connection.call(request, protocol.Exported)).page
 
 
 _TABLES = "\0tables"
@@ -46,100 +46,100 @@ this name."""
 
 
 class EmbeddedBus:
-    """A connection to the embedded bus, whose log is stored in a local folder. Implements the interface `Bus`."""
+    """A connection to the embedded bus, whose log is stored in a local directory. Implements the interface `Bus`."""
 
-    def __init__(self, folder: Path, *, clock: clocks.Clock, settings: Settings | None = None) -> None:
+    def __init__(self, directory: Path, *, clock: clocks.Clock, settings: Settings | None = None) -> None:
         self._settings = settings or Settings()
         self._clock = clock
-        self._link = BrokerConnection(folder.absolute(), self._settings, clock)
-        self._log = client.TopicCache(self._link, self._settings, clock)
-        self._exporters = 0
+        self._connection = BrokerConnection(directory.absolute(), self._settings, clock)
+        self._topic_cache = client.TopicCache(self._connection, self._settings, clock)
+        self._exporter_count = 0
 
     @property
     def url(self) -> str:
         return "embedded:"
 
     @property
-    def owner(self) -> bool:
+    def is_owner(self) -> bool:
         """Whether this process owns the log and serves the others."""
-        return self._link.owner
+        return self._connection.is_owner
 
     async def __aenter__(self) -> Self:
-        await self._link.open()
+        await self._connection.open()
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self._link.close()
+        await self._connection.close()
 
     async def create_topics(self, specs: Sequence[TopicSpec]) -> None:
-        await self._link.call(protocol.CreateTopics(specs=list(specs)), protocol.Done)
-        await self._log.refresh()
+        await self._connection.call(protocol.CreateTopics(specs=list(specs)), protocol.Done)
+        await self._topic_cache.refresh()
 
     async def alter_topic(self, spec: TopicSpec) -> None:
-        await self._link.call(protocol.AlterTopic(spec=spec), protocol.Done)
-        await self._log.refresh()
+        await self._connection.call(protocol.AlterTopic(spec=spec), protocol.Done)
+        await self._topic_cache.refresh()
 
     async def topics(self) -> dict[str, TopicSpec]:
-        return await self._log.topics()
+        return await self._topic_cache.topics()
 
     async def delete_topic(self, name: str) -> None:
-        await self._link.call(protocol.DeleteTopic(name=name), protocol.Done)
-        self._log.forget(name)
+        await self._connection.call(protocol.DeleteTopic(name=name), protocol.Done)
+        self._topic_cache.evict(name)
 
     async def publish(self, records: Sequence[NewRecord]) -> list[Position]:
         if not records:
             return []
-        return await self._log.write(records)
+        return await self._topic_cache.write(records)
 
     async def offsets(self, partition: TopicPartition) -> Offsets:
-        return await self._log.offsets(partition)
+        return await self._topic_cache.offsets(partition)
 
     async def offset_at(self, partition: TopicPartition, timestamp_ms: int) -> int:
-        return await self._log.offset_at(partition, timestamp_ms)
+        return await self._topic_cache.offset_at(partition, timestamp_ms)
 
     async def create_tables(self, group: str, tables: Sequence[str], partitions: int) -> dict[str, int]:
-        made: dict[str, int] = {}
+        partition_counts: dict[str, int] = {}
         for table in tables:
-            validation.table(table)
+            validation.check_table_name(table)
             request = protocol.GetState(group=group, table=_TABLES, partition=0, key=table.encode())
-            rows = (await self._link.call(request, protocol.Rows)).rows
-            made[table] = int(rows[0][1]) if rows else partitions
+            rows = (await self._connection.call(request, protocol.Rows)).rows
+            partition_counts[table] = int(rows[0][1]) if rows else partitions
             if not rows:
-                row = protocol.State(_TABLES, 0, table.encode(), b"%d" % partitions)
-                await self._log.write([], group=group, state=[row])
-        return made
+                row = protocol.StateRow(_TABLES, 0, table.encode(), b"%d" % partitions)
+                await self._topic_cache.write([], group=group, state=[row])
+        return partition_counts
 
     async def sample_rows(self, group: str, table: str, partition: int, rows_max: int) -> list[tuple[bytes, bytes]]:
-        validation.table(table)
+        validation.check_table_name(table)
         request = protocol.ScanState(group=group, table=table, partition=partition, after=None)
-        return (await self._link.call(request, protocol.Rows)).rows[:rows_max]
+        return (await self._connection.call(request, protocol.Rows)).rows[:rows_max]
 
-    def exporter(self, without: Sequence[str]) -> changes.Exporter:
+    def open_exporter(self, without: Sequence[str]) -> changes.Exporter:
         """Starts an export of this bus, for a backup.
 
         `without` is a list of regular expressions. A topic or group is left out if its whole name matches one of them.
         """
-        self._exporters += 1
-        return EmbeddedExporter(self._link, self._exporters, without)
+        self._exporter_count += 1
+        return EmbeddedExporter(self._connection, self._exporter_count, without)
 
     async def committed(self, group: str) -> dict[TopicPartition, int]:
-        return await self._log.committed(group)
+        return await self._topic_cache.committed(group)
 
     async def lag(self, group: str, topics: Sequence[str]) -> dict[TopicPartition, int]:
-        committed = await self._log.committed(group)
-        await self._log.refresh()  # topics may have more partitions meanwhile
+        committed = await self._topic_cache.committed(group)
+        await self._topic_cache.refresh()  # topics may have more partitions meanwhile
         partitions: dict[TopicPartition, int] = {}
 
-        async def ask() -> list[Offsets]:
+        async def fetch_ranges() -> list[Offsets]:
             partitions.clear()
             for name in topics:
-                for number, identity in enumerate((await self._log.topic(name)).partitions):
-                    partitions[TopicPartition(name, number)] = identity
-            return await self._log.ranges(list(partitions.values()))
+                for index, partition_id in enumerate((await self._topic_cache.get_topic(name)).partitions):
+                    partitions[TopicPartition(name, index)] = partition_id
+            return await self._topic_cache.fetch_ranges(list(partitions.values()))
 
-        ranges = await self._log.fresh(ask)
+        ranges = await self._topic_cache.retry_if_stale(fetch_ranges)
         return {
             partition: end - min(max(committed.get(partition, start), start), end)
             for partition, (start, end) in zip(partitions, ranges, strict=True)
@@ -160,8 +160,8 @@ class EmbeddedBus:
         standby: bool = False,  # without effect: all members use the same log
     ) -> Consumer:
         return GroupConsumer(
-            self._log,
-            self._link,
+            self._topic_cache,
+            self._connection,
             self._settings,
             group=group,
             topics=topics,
@@ -175,8 +175,8 @@ class EmbeddedBus:
         self, partitions: Sequence[TopicPartition], *, start: Start = EARLIEST, group: str | None = None
     ) -> Consumer:
         return consumer.PinnedConsumer(
-            self._log, self._link, self._settings, partitions=partitions, start=start, group=group
+            self._topic_cache, self._connection, self._settings, partitions=partitions, start=start, group=group
         )
 
     def channel(self, partition: TopicPartition, offset: int | None = None) -> Channel:
-        return EmbeddedChannel(self._log, self._link, self._settings, partition, offset)
+        return EmbeddedChannel(self._topic_cache, self._connection, self._settings, partition, offset)

@@ -33,102 +33,106 @@ class TopicCache:
     It is updated when a topic is unknown, or was deleted and created again.
     """
 
-    def __init__(self, link: BrokerConnection, settings: Settings, clock: clocks.Clock) -> None:
-        self._link = link
+    def __init__(self, connection: BrokerConnection, settings: Settings, clock: clocks.Clock) -> None:
+        self._connection = connection
         self._settings = settings
         self._clock = clock
         self._topics: dict[str, protocol.Topic] = {}
-        self._places: dict[int, TopicPartition] = {}
+        self._partitions_by_id: dict[int, TopicPartition] = {}
         self._partition_for: Callable[[bytes, int], int] = functools.lru_cache(_KEYS_CACHED)(partitioner.partition_for)
-        self._refreshing: asyncio.Task[None] | None = None
+        self._refresh_task: asyncio.Task[None] | None = None
         """The next refresh, until it begins."""
-        self._turns: dict[str, int] = {}
+        self._round_robin: dict[str, int] = {}
 
     async def topics(self) -> dict[str, TopicSpec]:
         """All existing topics."""
         await self.refresh()
         return {name: topic.spec for name, topic in self._topics.items()}
 
-    def forget(self, name: str) -> None:
+    def evict(self, name: str) -> None:
         """Removes a deleted topic from the cache."""
         self._topics.pop(name, None)
 
-    async def topic(self, name: str) -> protocol.Topic:
+    async def get_topic(self, name: str) -> protocol.Topic:
         """A topic with its partition ids. Raises UnknownTopicError."""
         if name not in self._topics:
             await self.refresh()
         if name not in self._topics:
-            raise validation.unknown_topic(name)
+            raise validation.unknown_topic_error(name)
         return self._topics[name]
 
     async def partition_id(self, partition: TopicPartition) -> int:
         """The id of a partition. Raises UnknownTopicError, and UsageError if the topic has no such partition."""
-        topic = await self.topic(partition.topic)
+        topic = await self.get_topic(partition.topic)
         if partition.partition >= len(topic.partitions):  # it may have more partitions meanwhile
             await self.refresh()
-            topic = await self.topic(partition.topic)
+            topic = await self.get_topic(partition.topic)
         if not 0 <= partition.partition < len(topic.partitions):
-            raise validation.no_partition(partition.topic, partition.partition, len(topic.partitions))
+            raise validation.unknown_partition_error(partition.topic, partition.partition, len(topic.partitions))
         return topic.partitions[partition.partition]
 
-    async def fresh(self, ask: Callable[[], Awaitable[T]]) -> T:
-        """Calls `ask` and returns its result. After an UnknownTopicError, refreshes the cache and tries once more.
+    async def retry_if_stale(self, operation: Callable[[], Awaitable[T]]) -> T:
+        """Calls `operation` and returns its result. After an UnknownTopicError, refreshes the cache and tries once more.
 
         The topic may have been deleted and created again, with new partition ids.
         """
         try:
-            return await ask()
+            return await operation()
         except UnknownTopicError:
             await self.refresh()
-            return await ask()
+            return await operation()
 
     async def refresh(self) -> None:
         """Reads all topics again, because other processes change them, too.
 
         Concurrent callers share one request, because all functions of a process look for new topics at the same time.
         """
-        if self._refreshing is None:
-            self._refreshing = asyncio.create_task(self._refresh(), name="refresh topics")
-            self._refreshing.add_done_callback(_ignore_error)
-        await asyncio.shield(self._refreshing)
+        if self._refresh_task is None:
+            self._refresh_task = asyncio.create_task(self._refresh(), name="refresh topics")
+            self._refresh_task.add_done_callback(_ignore_error)
+        await asyncio.shield(self._refresh_task)
 
     async def _refresh(self) -> None:
-        self._refreshing = None  # later callers need a newer response
-        reply = await self._link.call(protocol.ListTopics(), protocol.Topics)
+        self._refresh_task = None  # later callers need a newer response
+        reply = await self._connection.call(protocol.ListTopics(), protocol.Topics)
         self._topics = {topic.spec.name: topic for topic in reply.topics}
         for name, topic in self._topics.items():
-            for number, identity in enumerate(topic.partitions):
-                if identity not in self._places:
-                    self._places[identity] = TopicPartition(name, number)
+            for index, partition_id in enumerate(topic.partitions):
+                if partition_id not in self._partitions_by_id:
+                    self._partitions_by_id[partition_id] = TopicPartition(name, index)
 
-    async def ranges(self, partitions: list[int]) -> list[Offsets]:
+    async def fetch_ranges(self, partitions: list[int]) -> list[Offsets]:
         """Returns the start and end offset of each partition. `partitions` is a list of numeric partition ids."""
-        reply = await self._link.call(protocol.GetOffsets(partitions=partitions), protocol.Ranges)
+        reply = await self._connection.call(protocol.GetOffsets(partitions=partitions), protocol.Ranges)
         return [Offsets(start, end) for start, end in reply.ranges]
 
     async def offsets(self, partition: TopicPartition) -> Offsets:
         """The readable offsets of a partition."""
 
-        async def ask() -> Offsets:
-            return (await self.ranges([await self.partition_id(partition)]))[0]
+        async def fetch_offsets() -> Offsets:
+            return (await self.fetch_ranges([await self.partition_id(partition)]))[0]
 
-        return await self.fresh(ask)
+        return await self.retry_if_stale(fetch_offsets)
 
     async def offset_at(self, partition: TopicPartition, timestamp_ms: int) -> int:
         """Returns the offset of the first record in `partition` whose timestamp is `timestamp_ms` or later."""
 
-        async def ask() -> int:
+        async def fetch_offset() -> int:
             request = protocol.OffsetAt(partition=await self.partition_id(partition), timestamp_ms=timestamp_ms)
-            return (await self._link.call(request, protocol.Found)).offset
+            return (await self._connection.call(request, protocol.OffsetReply)).offset
 
-        return await self.fresh(ask)
+        return await self.retry_if_stale(fetch_offset)
 
     async def committed(self, group: str) -> dict[TopicPartition, int]:
         """The committed offsets of a group."""
-        reply = await self._link.call(protocol.GetCommitted(group=group), protocol.Committed)
-        if any(partition not in self._places for partition, _ in reply.offsets):
+        reply = await self._connection.call(protocol.GetCommitted(group=group), protocol.Committed)
+        if any(partition not in self._partitions_by_id for partition, _ in reply.offsets):
             await self.refresh()
-        return {self._places[partition]: offset for partition, offset in reply.offsets if partition in self._places}
+        return {
+            self._partitions_by_id[partition]: offset
+            for partition, offset in reply.offsets
+            if partition in self._partitions_by_id
+        }
 
     async def write(
         self,
@@ -136,70 +140,72 @@ class TopicCache:
         *,
         consumer: int = 0,
         group: str = "",
-        state: list[protocol.State] | None = None,
+        state: list[protocol.StateRow] | None = None,
         offsets: Mapping[int, int] | None = None,
-        keep: bool = False,
+        keep_after_timeout: bool = False,
     ) -> list[Position]:
         """Appends records, stores `state` and commits `offsets` (by partition id) in one transaction.
 
-        If `keep` is true, a timeout raises InDoubtError: the write may still succeed, and the caller can use the error
+        If `keep_after_timeout` is true, a timeout raises InDoubtError: the write may still succeed, and the caller can use the error
         to wait for it again.
         """
         for name in {record.topic for record in records}:
-            await self.topic(name)
+            await self.get_topic(name)
         try:
-            return await self._write(records, consumer, group, state, offsets, keep)
+            return await self._write(records, consumer, group, state, offsets, keep_after_timeout)
         except (UnknownTopicError, RecordTooLargeError, errors.UsageError):
             # Nothing was stored. Since it was read, a topic may have been created again, or got more partitions or a
             # higher limit.
-            known = dict(self._topics)
+            cached_topics = dict(self._topics)
             await self.refresh()
-            if all(known.get(record.topic) == self._topics.get(record.topic) for record in records):
+            if all(cached_topics.get(record.topic) == self._topics.get(record.topic) for record in records):
                 raise
             for name in {record.topic for record in records}:
-                await self.topic(name)
-            return await self._write(records, consumer, group, state, offsets, keep)
+                await self.get_topic(name)
+            return await self._write(records, consumer, group, state, offsets, keep_after_timeout)
 
     async def _write(
         self,
         records: Sequence[NewRecord],
         consumer: int,
         group: str,
-        state: list[protocol.State] | None,
+        state: list[protocol.StateRow] | None,
         offsets: Mapping[int, int] | None,
-        keep: bool,
+        keep_after_timeout: bool,
     ) -> list[Position]:
-        laid_out = record_batch.Layout(
+        builder = record_batch.BatchBuilder(
             records,
             self._topics,
             now_ms=clocks.now_ms(self._clock),
             batch_bytes_max=self._settings.batch_bytes_max,
-            number_of=self._number,
+            select_partition=self._select_partition,
         )
-        bases = await self._link.write(
-            laid_out.batches(),
+        bases = await self._connection.write(
+            builder.batches(),
             consumer=consumer,
             group=group,
             state=state,
             offsets=list(offsets.items()) if offsets else None,
-            keep=keep,
+            keep_after_timeout=keep_after_timeout,
         )
-        return laid_out.positions(bases)
+        return builder.positions(bases)
 
-    def _number(self, record: NewRecord, count: int) -> int:
+    def _select_partition(self, record: NewRecord, count: int) -> int:
         """Selects the partition of a record. Its topic has `count` partitions."""
         if record.partition is not None:
             if not 0 <= record.partition < count:
-                raise validation.no_partition(record.topic, record.partition, count)
+                raise validation.unknown_partition_error(record.topic, record.partition, count)
             return record.partition
         if record.key is not None:
             return self._partition_for(record.key, count)
-        turn = self._turns.get(record.topic, self._link.producer)  # processes start with different partitions
-        self._turns[record.topic] = turn + 1
-        return turn % count
+        counter = self._round_robin.get(
+            record.topic, self._connection.producer
+        )  # processes start with different partitions
+        self._round_robin[record.topic] = counter + 1
+        return counter % count
 
 
-def _ignore_error(refreshing: asyncio.Task[None]) -> None:
+def _ignore_error(task: asyncio.Task[None]) -> None:
     """Retrieves the exception of a finished task, so that asyncio does not warn if no caller awaits the task."""
-    if not refreshing.cancelled():
-        refreshing.exception()
+    if not task.cancelled():
+        task.exception()

@@ -34,7 +34,7 @@ from sixfold.bus.embedded.connection import BrokerConnection
 
 # Fetch state: the waiting fetch, and earlier ones that may still be answered.
 
-_REMEMBERED = 8
+_FETCHES_TRACKED_MAX = 8
 """Number of earlier fetches whose responses are still accepted."""
 
 
@@ -43,56 +43,60 @@ class FetchState:
 
     def __init__(self) -> None:
         self._token = 0
-        self._wants: dict[int, dict[int, int]] = {}
+        self._positions_by_token: dict[int, dict[int, int]] = {}
         self._partitions: frozenset[int] = frozenset()
 
-    def fetch(self, consumer: int, wants: Mapping[int, int], bytes_max: int) -> protocol.Fetch | None:
-        """Creates a fetch request. `wants` maps each partition id to the next offset to read.
+    def build_fetch(self, consumer: int, positions: Mapping[int, int], bytes_max: int) -> protocol.Fetch | None:
+        """Creates a fetch request. `positions` maps each partition id to the next offset to read.
 
-        Returns None if `wants` is empty, or if the pending fetch request already includes all these partitions.
+        Returns None if `positions` is empty, or if the pending fetch request already includes all these partitions.
         """
-        if not wants or self._partitions.issuperset(wants):
+        if not positions or self._partitions.issuperset(positions):
             return None
         self._token += 1
-        self._wants = {self._token: dict(wants)} | {
-            token: old for token, old in self._wants.items() if token > self._token - _REMEMBERED
+        self._positions_by_token = {self._token: dict(positions)} | {
+            token: old_positions
+            for token, old_positions in self._positions_by_token.items()
+            if token > self._token - _FETCHES_TRACKED_MAX
         }
-        self._partitions = frozenset(wants)
-        return protocol.Fetch(consumer=consumer, token=self._token, wants=list(wants.items()), bytes_max=bytes_max)
+        self._partitions = frozenset(positions)
+        return protocol.Fetch(
+            consumer=consumer, token=self._token, positions=list(positions.items()), bytes_max=bytes_max
+        )
 
-    def answered(self, answer: protocol.Fetched) -> dict[int, int] | None:
+    def complete(self, response: protocol.Fetched) -> dict[int, int] | None:
         """Marks a fetch as answered. Returns the offsets that it had requested, by partition id.
 
         Returns None if the answer must be ignored, because the fetch was given up.
         """
-        if answer.token == self._token:
+        if response.token == self._token:
             self._partitions = frozenset()
-        return self._wants.pop(answer.token, None)
+        return self._positions_by_token.pop(response.token, None)
 
     def drop(self, partition: int) -> None:
         """Marks `partition` as not requested, so that the next fetch asks for it again, from its new offset."""
         self._partitions -= {partition}
 
-    def lost(self) -> None:
+    def clear_pending(self) -> None:
         """Notes that the waiting fetch will get no response, so that a new fetch can be sent."""
         self._partitions = frozenset()
 
-    def give_up(self) -> None:
+    def cancel_all(self) -> None:
         """Abandons all fetches that were sent. Their responses will be ignored."""
-        self._wants.clear()
-        self.lost()
+        self._positions_by_token.clear()
+        self.clear_pending()
 
 
 # Records of one partition that were fetched but not returned yet.
 
 
-class Buffer:
+class PartitionBuffer:
     """Fetched batches of a partition. They are decoded when their records are needed."""
 
-    def __init__(self, partition: TopicPartition, identity: int, offset: int) -> None:
+    def __init__(self, partition: TopicPartition, partition_id: int, offset: int) -> None:
         self.partition = partition
-        self.id = identity
-        self.next = offset
+        self.id = partition_id
+        self.next_offset = offset
         """Next offset to fetch."""
         self.bytes = 0
         """Size of the buffered batches, encoded."""
@@ -102,89 +106,91 @@ class Buffer:
         self.revoking = False
         self.is_announced = False
         """Whether the listener's `on_assigned` was called for the partition."""
-        self._batches: deque[protocol.Stored] = deque()
+        self._batches: deque[protocol.StoredBatch] = deque()
         self._records: list[Record] = []
-        self._given = 0
-        self._from = offset
+        self._returned_count = 0
+        self._start_offset = offset
         self.deleted: Offsets | None = None
         """Offsets that retention deleted before they were fetched."""
 
     @property
     def position(self) -> int:
         """Offset of the next record to return, or to fetch if none is buffered."""
-        if self._given < len(self._records):
-            return self._records[self._given].offset
-        return max(self._batches[0].base_offset, self._from) if self._batches else self.next
+        if self._returned_count < len(self._records):
+            return self._records[self._returned_count].offset
+        return max(self._batches[0].base_offset, self._start_offset) if self._batches else self.next_offset
 
-    def add(self, batch: protocol.Stored) -> None:
+    def add(self, batch: protocol.StoredBatch) -> None:
         """Adds a fetched batch to the buffer. Ignores the batch if it ends before the next offset to fetch."""
-        if batch.last_offset >= self.next:
+        if batch.last_offset >= self.next_offset:
             if not batch.payload:  # retention deleted everything up to there
-                first = self.next if self.deleted is None else self.deleted.start
+                first = self.next_offset if self.deleted is None else self.deleted.start
                 self.deleted = Offsets(first, batch.last_offset + 1)
             self._batches.append(batch)
             self.bytes += len(batch.payload)
-            self.next = batch.last_offset + 1
+            self.next_offset = batch.last_offset + 1
 
     def take(self, records_max: int) -> list[Record]:
         """Returns up to `records_max` records in order.
 
         Raises BusError for a damaged batch, each time it is reached.
         """
-        taken: list[Record] = []
-        while len(taken) < records_max:
-            left = len(self._records) - self._given
-            if left == 0:
+        records: list[Record] = []
+        while len(records) < records_max:
+            remaining_count = len(self._records) - self._returned_count
+            if remaining_count == 0:
                 if not self._batches:
                     break
                 try:
                     self._decode(self._batches[0])
                 except msgspec.DecodeError as error:
-                    if taken:
+                    if records:
                         break  # the batch stays the next one, so that the damage is not skipped
-                    raise damaged(self.partition, self._batches[0], error) from error
+                    raise corrupt_batch_error(self.partition, self._batches[0], error) from error
                 self._batches.popleft()
                 continue
-            room = records_max - len(taken)
-            if self._given == 0 and left <= room:
-                taken = taken + self._records if taken else self._records
+            capacity = records_max - len(records)
+            if self._returned_count == 0 and remaining_count <= capacity:
+                records = records + self._records if records else self._records
                 self._records = []
             else:
-                taken = taken + self._records[self._given : self._given + room]
-                self._given += min(room, left)
-        return taken
+                records = records + self._records[self._returned_count : self._returned_count + capacity]
+                self._returned_count += min(capacity, remaining_count)
+        return records
 
-    def _decode(self, batch: protocol.Stored) -> None:
-        self._records = record_batch.records(batch.payload, batch.base_offset, self.partition) if batch.payload else []
+    def _decode(self, batch: protocol.StoredBatch) -> None:
+        self._records = (
+            record_batch.decode_records(batch.payload, batch.base_offset, self.partition) if batch.payload else []
+        )
         self.bytes -= len(batch.payload)
-        self._given = 0
-        if batch.base_offset < self._from:
-            self._records = [record for record in self._records if record.offset >= self._from]
+        self._returned_count = 0
+        if batch.base_offset < self._start_offset:
+            self._records = [record for record in self._records if record.offset >= self._start_offset]
 
     def clear(self) -> None:
         """Discards the buffered records."""
         self._batches.clear()
         self._records = []
-        self._given = 0
+        self._returned_count = 0
         self.bytes = 0
 
     def seek(self, offset: int) -> None:
         """Discards the buffered records and continues at `offset`."""
         self.clear()
-        self.next = self._from = offset
+        self.next_offset = self._start_offset = offset
 
 
-def damaged(partition: TopicPartition, batch: protocol.Stored, error: Exception) -> BusError:
+def corrupt_batch_error(partition: TopicPartition, batch: protocol.StoredBatch, error: Exception) -> BusError:
     """The error for a batch that cannot be decoded."""
-    topic, number = partition
+    topic, partition_index = partition
     return BusError(
-        f"the log is damaged: cannot read {topic}:{number} from offset {batch.base_offset} to "
+        f"the log is damaged: cannot read {topic}:{partition_index} from offset {batch.base_offset} to "
         f"{batch.last_offset} ({error}). Restore log.sqlite from a copy, or seek to "
         f"{batch.last_offset + 1} to skip these records"
     )
 
 
-class _Doubt(NamedTuple):
+class _InDoubtCommit(NamedTuple):
     """A commit that got no reply in time, so it may or may not be stored.
 
     If the caller repeats the commit, the consumer waits for the same request again, so it is stored only once.
@@ -193,10 +199,10 @@ class _Doubt(NamedTuple):
     records: Sequence[NewRecord]
     state: State
     offsets: Mapping[TopicPartition, int]
-    call: connection.Call
+    call: connection.PendingCall
 
 
-_NOTES = "\0notes"
+_OFFSET_METADATA_TABLE = "\0notes"
 """Table with the metadata of committed offsets."""
 
 
@@ -208,38 +214,40 @@ class BaseConsumer:
 
     get_row_nowait = None
 
-    def __init__(self, log: TopicCache, link: BrokerConnection, settings: Settings, *, group: str | None) -> None:
-        self._log = log
-        self._link = link
+    def __init__(
+        self, topic_cache: TopicCache, broker_connection: BrokerConnection, settings: Settings, *, group: str | None
+    ) -> None:
+        self._topic_cache = topic_cache
+        self._connection = broker_connection
         self._settings = settings
         self._group = group
-        self._number = 0
-        self._buffers: dict[TopicPartition, Buffer] = {}
-        self._by_id: dict[int, Buffer] = {}
-        self._turns: deque[Buffer] = deque()
-        self._asked = FetchState()
-        self._arrived: asyncio.Future[None] | None = None
+        self._consumer_id = 0
+        self._buffers: dict[TopicPartition, PartitionBuffer] = {}
+        self._by_id: dict[int, PartitionBuffer] = {}
+        self._round_robin: deque[PartitionBuffer] = deque()
+        self._fetch_state = FetchState()
+        self._waiter: asyncio.Future[None] | None = None
         self._error: BaseException | None = None
-        self._doubts: list[_Doubt] = []
+        self._in_doubt_commits: list[_InDoubtCommit] = []
         """Commits without a reply. There can be several, because partitions may be committed concurrently."""
-        self._noteless: set[TopicPartition] = set()
+        self._without_metadata: set[TopicPartition] = set()
         """Partitions that this consumer committed without metadata."""
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if self._number:
+        if self._consumer_id:
             try:
                 with contextlib.suppress(BusError):  # an owner that cannot be reached notices the closed connection
-                    await self._link.call(protocol.Leave(consumer=self._number), protocol.Done)
+                    await self._connection.call(protocol.Leave(consumer=self._consumer_id), protocol.Done)
             finally:
-                self._link.detach(self._number)
-                self._number = 0
+                self._connection.detach(self._consumer_id)
+                self._consumer_id = 0
                 self._wake()  # ends a waiting fetch
-        while self._doubts:
-            self._link.forget(self._doubts.pop().call)
-        for one in list(self._buffers.values()):
-            self._drop(one)
+        while self._in_doubt_commits:
+            self._connection.forget(self._in_doubt_commits.pop().call)
+        for buffer in list(self._buffers.values()):
+            self._remove_buffer(buffer)
 
     @property
     def standby_lag(self) -> None:
@@ -256,110 +264,110 @@ class BaseConsumer:
                 error, self._error = self._error, None
                 raise error
             self._check_open()
-            taken = self._take(records_max)
-            self._pump()
-            if taken:
-                return taken
-            left_s = deadline - loop.time()
-            if left_s <= 0:
+            records = self._take(records_max)
+            self._request_more()
+            if records:
+                return records
+            remaining_s = deadline - loop.time()
+            if remaining_s <= 0:
                 return {}
-            arrived = self._arrived = loop.create_future()
-            timer = loop.call_later(left_s, _settle_future, arrived)
+            waiter = self._waiter = loop.create_future()
+            timer = loop.call_later(remaining_s, _resolve_future, waiter)
             try:
-                await arrived
+                await waiter
             finally:
                 timer.cancel()
 
     def _check_open(self) -> None:
-        if not self._number:
+        if not self._consumer_id:
             raise errors.UsageError("the consumer is not open; use it inside `async with`")
 
     def _take(self, records_max: int) -> dict[TopicPartition, list[Record]]:
-        taken: dict[TopicPartition, list[Record]] = {}
-        for _ in range(len(self._turns)):
-            one = self._turns[0]
-            self._turns.rotate(-1)  # the partition served first comes last next time
-            if one.paused or not one.active:
+        records_by_partition: dict[TopicPartition, list[Record]] = {}
+        for _ in range(len(self._round_robin)):
+            buffer = self._round_robin[0]
+            self._round_robin.rotate(-1)  # the partition served first comes last next time
+            if buffer.paused or not buffer.active:
                 continue
             try:
-                records = one.take(records_max)
+                records = buffer.take(records_max)
             except BusError:
-                if taken:
+                if records_by_partition:
                     break  # return the records taken so far first; this partition comes next
                 raise
             if records:
-                taken[one.partition] = records
+                records_by_partition[buffer.partition] = records
                 records_max -= len(records)
                 if records_max <= 0:
                     break
-        return taken
+        return records_by_partition
 
-    def _pump(self) -> None:
+    def _request_more(self) -> None:
         """Requests more records for the partitions that have little data in their buffers.
 
         Sends nothing if an earlier request already asks for the same records.
         """
-        if not self._number:
+        if not self._consumer_id:
             return
-        wants = {
-            one.id: one.next
-            for one in self._turns
-            if one.active and not one.paused and one.bytes < self._settings.fetch_bytes_max // 2
+        positions = {
+            buffer.id: buffer.next_offset
+            for buffer in self._round_robin
+            if buffer.active and not buffer.paused and buffer.bytes < self._settings.fetch_bytes_max // 2
         }
-        fetch = self._asked.fetch(self._number, wants, self._settings.fetch_bytes_max)
+        fetch = self._fetch_state.build_fetch(self._consumer_id, positions, self._settings.fetch_bytes_max)
         if fetch is not None:
-            self._link.post(fetch)
+            self._connection.post(fetch)
 
-    def _again(self) -> None:
+    def _restart_fetch(self) -> None:
         """Abandons the fetch request that is waiting at the broker, and sends a new one."""
-        self._asked.give_up()
-        self._pump()
+        self._fetch_state.cancel_all()
+        self._request_more()
 
     def _wake(self) -> None:
-        if self._arrived is not None:
-            _settle_future(self._arrived)
+        if self._waiter is not None:
+            _resolve_future(self._waiter)
 
-    def pushed(self, message: protocol.Push) -> None:
+    def on_message(self, message: protocol.Push) -> None:
         """Handles the broker's response to a fetch request: buffers the records.
 
         If the response is an error, the next call of the method `fetch` raises it.
         """
         if isinstance(message, protocol.Fetched):
-            wants = self._asked.answered(message)
-            if wants is not None:
-                self._fetched(message.batches, wants)
-            self._pump()
+            positions = self._fetch_state.complete(message)
+            if positions is not None:
+                self._on_fetched(message.batches, positions)
+            self._request_more()
         elif isinstance(message, protocol.FetchFailed):
-            self.failed(protocol.error(message.kind, message.message))
+            self.on_error(protocol.decode_error(message.kind, message.message))
 
-    def _fetched(self, batches: Sequence[protocol.Stored], wants: dict[int, int]) -> None:
+    def _on_fetched(self, batches: Sequence[protocol.StoredBatch], positions: dict[int, int]) -> None:
         for batch in batches:
-            one = self._by_id.get(batch.partition)
+            buffer = self._by_id.get(batch.partition)
             # The partition's offset may have changed since this fetch, by a seek or an earlier response.
-            if one is not None and one.active and wants.get(batch.partition) == one.next:
-                one.add(batch)
-                wants[batch.partition] = one.next
+            if buffer is not None and buffer.active and positions.get(batch.partition) == buffer.next_offset:
+                buffer.add(batch)
+                positions[batch.partition] = buffer.next_offset
         self._wake()
 
-    def reconnected(self) -> None:
+    def on_reconnect(self) -> None:
         """Sends the unanswered fetch request again after a reconnect, to the process that now owns the log."""
-        self._again()
+        self._restart_fetch()
 
-    def failed(self, error: errors.SixfoldError) -> None:
+    def on_error(self, error: errors.SixfoldError) -> None:
         """Stores an error, which the next fetch raises."""
-        self._asked.lost()
+        self._fetch_state.clear_pending()
         self._error = error
         self._wake()
 
     def position(self, partition: TopicPartition) -> int:
-        return self._owned(partition).position
+        return self._get_buffer(partition).position
 
-    def take_deleted(self) -> Mapping[TopicPartition, Offsets]:
-        found: dict[TopicPartition, Offsets] = {}
-        for one in self._turns:
-            if one.deleted is not None:
-                found[one.partition], one.deleted = one.deleted, None
-        return found
+    def pop_deleted_ranges(self) -> Mapping[TopicPartition, Offsets]:
+        deleted_ranges: dict[TopicPartition, Offsets] = {}
+        for buffer in self._round_robin:
+            if buffer.deleted is not None:
+                deleted_ranges[buffer.partition], buffer.deleted = buffer.deleted, None
+        return deleted_ranges
 
     def in_transaction(self) -> Mapping[TopicPartition, int]:
         return {}
@@ -376,84 +384,92 @@ class BaseConsumer:
         self._check_open()
         if self._group is None and (state or offsets):
             raise errors.UsageError("this consumer has no group to commit for; give `assign` a group")
-        state, offsets, noted = state or {}, offsets or {}, metadata or {}
-        validation.settle(state, offsets, noted)
+        state, offsets, offset_metadata = state or {}, offsets or {}, metadata or {}
+        validation.check_commit(state, offsets, offset_metadata)
         if not (records or state or offsets):
             return
-        state = {**state, **self._note_rows(offsets, noted)}
-        doubt = self._take_doubt(records, state, offsets) if self._doubts else None
+        state = {**state, **self._build_metadata_rows(offsets, offset_metadata)}
+        in_doubt = self._pop_in_doubt_commit(records, state, offsets) if self._in_doubt_commits else None
         try:
-            if doubt is not None:
-                await self._link.again(doubt.call)
-                self._noteless = self._noteless.union(offsets).difference(noted)
+            if in_doubt is not None:
+                await self._connection.resume_waiting(in_doubt.call)
+                self._without_metadata = self._without_metadata.union(offsets).difference(offset_metadata)
                 return
             by_id: dict[int, int] = {}
             for partition, offset in offsets.items():
-                by_id[await self._settled_id(partition)] = offset
-            await self._log.write(
+                by_id[await self._get_commit_partition_id(partition)] = offset
+            await self._topic_cache.write(
                 records,
-                consumer=self._fence(),
+                consumer=self._get_fencing_id(),
                 group=self._group or "",
                 state=[
-                    protocol.State(table, number, key, value)
-                    for (table, number), rows in state.items()
+                    protocol.StateRow(table, partition_index, key, value)
+                    for (table, partition_index), rows in state.items()
                     for key, value in rows.items()
                 ],
                 offsets=by_id,
-                keep=True,
+                keep_after_timeout=True,
             )
-            self._noteless = self._noteless.union(offsets).difference(noted)
+            self._without_metadata = self._without_metadata.union(offsets).difference(offset_metadata)
         except connection.InDoubtError as error:
-            self._doubts.append(_Doubt(records, state, offsets, error.call))
+            self._in_doubt_commits.append(_InDoubtCommit(records, state, offsets, error.call))
             raise
 
-    def _note_rows(self, offsets: Mapping[TopicPartition, int], notes: Mapping[TopicPartition, str]) -> State:
-        """Returns the table rows that store the metadata of an offset commit. `notes` has the text for each partition.
+    def _build_metadata_rows(
+        self, offsets: Mapping[TopicPartition, int], metadata: Mapping[TopicPartition, str]
+    ) -> State:
+        """Returns the table rows that store the metadata of an offset commit. `metadata` has the text for each partition.
 
         The rows belong to an internal table, and are written in the same transaction as the offsets.
         """
         rows: dict[tuple[str, int], dict[bytes, bytes | None]] = {}
-        for each in offsets:
-            if notes.get(each) or each not in self._noteless:
-                note = notes.get(each, "").encode() or None
-                rows.setdefault((_NOTES, each.partition), {})[each.topic.encode()] = note
+        for partition in offsets:
+            if metadata.get(partition) or partition not in self._without_metadata:
+                encoded_metadata = metadata.get(partition, "").encode() or None
+                rows.setdefault((_OFFSET_METADATA_TABLE, partition.partition), {})[partition.topic.encode()] = (
+                    encoded_metadata
+                )
         return rows
 
     async def metadata(self, partition: TopicPartition) -> str:
         if self._group is None:
             return ""
-        found = await self._row(_NOTES, partition.partition, partition.topic.encode())
+        encoded_metadata = await self._read_row(_OFFSET_METADATA_TABLE, partition.partition, partition.topic.encode())
         # The row outlives its offset if the topic is deleted.
-        return found.decode() if found and partition in await self._log.committed(self._group) else ""
+        return (
+            encoded_metadata.decode()
+            if encoded_metadata and partition in await self._topic_cache.committed(self._group)
+            else ""
+        )
 
-    def _take_doubt(
+    def _pop_in_doubt_commit(
         self, records: Sequence[NewRecord], state: State, offsets: Mapping[TopicPartition, int]
-    ) -> _Doubt | None:
+    ) -> _InDoubtCommit | None:
         """Returns the earlier commit that got no reply and that the caller now repeats; None if there is none.
 
         A commit that is no repetition makes the consumer forget the earlier ones for the same partitions.
         """
-        for index, doubt in enumerate(self._doubts):
-            if doubt[:3] == (records, state, offsets):
-                return self._doubts.pop(index)
-        for doubt in [each for each in self._doubts if each.offsets.keys() & offsets.keys()]:
-            self._doubts.remove(doubt)
-            self._link.forget(doubt.call)
+        for index, in_doubt in enumerate(self._in_doubt_commits):
+            if in_doubt[:3] == (records, state, offsets):
+                return self._in_doubt_commits.pop(index)
+        for in_doubt in [commit for commit in self._in_doubt_commits if commit.offsets.keys() & offsets.keys()]:
+            self._in_doubt_commits.remove(in_doubt)
+            self._connection.forget(in_doubt.call)
         return None
 
-    def _fence(self) -> int:
+    def _get_fencing_id(self) -> int:
         return 0
 
-    async def _settled_id(self, partition: TopicPartition) -> int:
-        return await self._log.partition_id(partition)
+    async def _get_commit_partition_id(self, partition: TopicPartition) -> int:
+        return await self._topic_cache.partition_id(partition)
 
     async def get_row(self, table: str, partition: int, key: bytes) -> bytes | None:
         self._check_state(table, partition)
-        return await self._row(table, partition, key)
+        return await self._read_row(table, partition, key)
 
-    async def _row(self, table: str, partition: int, key: bytes) -> bytes | None:
+    async def _read_row(self, table: str, partition: int, key: bytes) -> bytes | None:
         request = protocol.GetState(group=self._group or "", table=table, partition=partition, key=key)
-        rows = (await self._link.call(request, protocol.Rows)).rows
+        rows = (await self._connection.call(request, protocol.Rows)).rows
         return rows[0][1] if rows else None
 
     async def scan_rows(self, table: str, partition: int) -> list[tuple[bytes, bytes]]:
@@ -463,28 +479,28 @@ class BaseConsumer:
             request = protocol.ScanState(
                 group=self._group or "", table=table, partition=partition, after=rows[-1][0] if rows else None
             )
-            reply = await self._link.call(request, protocol.Rows)
+            reply = await self._connection.call(request, protocol.Rows)
             rows += reply.rows
             more = reply.more
         return rows
 
     def _check_state(self, table: str, partition: int) -> None:
-        validation.table(table)
+        validation.check_table_name(table)
         if self._group is None:
             raise errors.UsageError("this consumer has no group, so no state; give `assign` a group")
-        if all(each.partition != partition for each in self._mine()):
+        if all(assigned.partition != partition for assigned in self._get_state_partitions()):
             raise FencedError(f"partition {partition} of table {table!r} is not assigned to this consumer")
 
-    def _mine(self) -> Collection[TopicPartition]:
+    def _get_state_partitions(self) -> Collection[TopicPartition]:
         """The partitions whose state tables this consumer may read."""
         return self._buffers.keys()
 
     async def seek(self, partition: TopicPartition, offset: int) -> None:
-        validation.offset(partition, offset)
+        validation.check_offset(partition, offset)
         if partition not in self._buffers:
             raise FencedError(f"{partition.topic}:{partition.partition} is not assigned to this consumer")
         self._buffers[partition].seek(offset)
-        self._again()
+        self._restart_fetch()
 
     def pause(self, partitions: Sequence[TopicPartition]) -> None:
         for partition in self._buffers.keys() & set(partitions):
@@ -493,33 +509,33 @@ class BaseConsumer:
     def resume(self, partitions: Sequence[TopicPartition]) -> None:
         for partition in self._buffers.keys() & set(partitions):
             self._buffers[partition].paused = False
-        self._pump()
+        self._request_more()
         self._wake()
 
-    def _owned(self, partition: TopicPartition) -> Buffer:
-        found = self._buffers.get(partition)
-        if found is None:
+    def _get_buffer(self, partition: TopicPartition) -> PartitionBuffer:
+        buffer = self._buffers.get(partition)
+        if buffer is None:
             raise errors.UsageError(
                 f"{partition.topic}:{partition.partition} is not assigned to this consumer; see `assignment()`"
             )
-        return found
+        return buffer
 
-    def _hold(self, one: Buffer) -> None:
-        self._asked.drop(one.id)  # a waiting fetch of an earlier assignment does not count
-        self._noteless.discard(one.partition)
-        self._buffers[one.partition] = self._by_id[one.id] = one
-        self._turns.append(one)
+    def _add_buffer(self, buffer: PartitionBuffer) -> None:
+        self._fetch_state.drop(buffer.id)  # a waiting fetch of an earlier assignment does not count
+        self._without_metadata.discard(buffer.partition)
+        self._buffers[buffer.partition] = self._by_id[buffer.id] = buffer
+        self._round_robin.append(buffer)
 
-    def _drop(self, one: Buffer) -> None:
-        one.active = False
-        one.clear()
-        self._by_id.pop(one.id, None)
-        if self._buffers.get(one.partition) is one:
-            del self._buffers[one.partition]
-            self._turns.remove(one)
+    def _remove_buffer(self, buffer: PartitionBuffer) -> None:
+        buffer.active = False
+        buffer.clear()
+        self._by_id.pop(buffer.id, None)
+        if self._buffers.get(buffer.partition) is buffer:
+            del self._buffers[buffer.partition]
+            self._round_robin.remove(buffer)
 
 
-def _settle_future(future: asyncio.Future[None]) -> None:
+def _resolve_future(future: asyncio.Future[None]) -> None:
     if not future.done():
         future.set_result(None)
 
@@ -529,43 +545,45 @@ class PinnedConsumer(BaseConsumer):
 
     def __init__(
         self,
-        log: TopicCache,
-        link: BrokerConnection,
+        topic_cache: TopicCache,
+        broker_connection: BrokerConnection,
         settings: Settings,
         *,
         partitions: Sequence[TopicPartition],
         start: Start,
         group: str | None,
     ) -> None:
-        super().__init__(log, link, settings, group=group)
+        super().__init__(topic_cache, broker_connection, settings, group=group)
         self._partitions = partitions
         self._start = start
 
     async def __aenter__(self) -> Self:
-        committed = {} if self._group is None else await self._log.committed(self._group)
+        committed = {} if self._group is None else await self._topic_cache.committed(self._group)
         for partition in self._partitions:
-            identity = await self._log.partition_id(partition)
+            partition_id = await self._topic_cache.partition_id(partition)
             offset = committed.get(partition)
             if offset is None:
-                offset = await self._begin(partition)
+                offset = await self._find_start_offset(partition)
             else:
-                start, end = await self._log.offsets(partition)
+                start, end = await self._topic_cache.offsets(partition)
                 offset = offset if offset <= end else start
-            self._hold(Buffer(partition, identity, offset))
-        self._number = self._link.attach(self)
-        self._pump()
+            self._add_buffer(PartitionBuffer(partition, partition_id, offset))
+        self._consumer_id = self._connection.attach(self)
+        self._request_more()
         return self
 
-    def pushed(self, message: protocol.Push) -> None:
-        super().pushed(message)
+    def on_message(self, message: protocol.Push) -> None:
+        super().on_message(message)
         if isinstance(message, protocol.Lost):
-            for one in [self._by_id[identity] for identity in message.partitions if identity in self._by_id]:
-                self._drop(one)
-                self.failed(validation.unknown_topic(one.partition.topic))
+            for buffer in [
+                self._by_id[partition_id] for partition_id in message.partitions if partition_id in self._by_id
+            ]:
+                self._remove_buffer(buffer)
+                self.on_error(validation.unknown_topic_error(buffer.partition.topic))
 
-    async def _begin(self, partition: TopicPartition) -> int:
-        wanted = EARLIEST if partition.topic in self._start.whole else self._start
-        if wanted.at == "timestamp":
-            return await self._log.offset_at(partition, wanted.timestamp_ms)
-        start, end = await self._log.offsets(partition)
-        return end if wanted.at == LATEST.at else start
+    async def _find_start_offset(self, partition: TopicPartition) -> int:
+        start_policy = EARLIEST if partition.topic in self._start.from_beginning else self._start
+        if start_policy.at == "timestamp":
+            return await self._topic_cache.offset_at(partition, start_policy.timestamp_ms)
+        start, end = await self._topic_cache.offsets(partition)
+        return end if start_policy.at == LATEST.at else start

@@ -24,8 +24,8 @@ class GroupConsumer(consumer.BaseConsumer):
 
     def __init__(
         self,
-        log: TopicCache,
-        link: BrokerConnection,
+        topic_cache: TopicCache,
+        broker_connection: BrokerConnection,
         settings: Settings,
         *,
         group: str,
@@ -35,37 +35,43 @@ class GroupConsumer(consumer.BaseConsumer):
         member: str | None,
         revoke_timeout_s: float,
     ) -> None:
-        super().__init__(log, link, settings, group=group)
+        super().__init__(topic_cache, broker_connection, settings, group=group)
         self._name = group
         self._topics = topics
         self._start = start
         self._listener = listener
         self._member = member
         self._revoke_timeout_s = revoke_timeout_s
-        self._held: dict[TopicPartition, consumer.Buffer] = {}
+        self._owned: dict[TopicPartition, consumer.PartitionBuffer] = {}
         """Partitions that this member owns, as far as it knows, including those being assigned or revoked."""
         self._last_commits: dict[int, tuple[int, int, int] | None] = {}
         """By partition id: the group's last commit before this member got the partition."""
-        self._orders: deque[tuple[Callable[[list[consumer.Buffer]], Awaitable[None]], list[consumer.Buffer]]] = deque()
-        self._carrying: asyncio.Task[None] | None = None
+        self._rebalance_steps: deque[
+            tuple[Callable[[list[consumer.PartitionBuffer]], Awaitable[None]], list[consumer.PartitionBuffer]]
+        ] = deque()
+        self._rebalance_task: asyncio.Task[None] | None = None
         self._joined: asyncio.Future[None] | None = None
 
     async def __aenter__(self) -> Self:
         for topic in self._topics:
-            await self._log.topic(topic)
-        self._number = self._link.attach(self)
+            await self._topic_cache.get_topic(topic)
+        self._consumer_id = self._connection.attach(self)
         self._joined = asyncio.get_running_loop().create_future()
         self._join()
         try:
             async with asyncio.timeout(self._settings.connect_timeout_s):
                 await self._joined
         except BaseException as error:
-            self._link.post(protocol.Leave(consumer=self._number))  # the owner may still process the Join message
-            self._link.detach(self._number)
-            self._number = 0
+            self._connection.post(
+                protocol.Leave(consumer=self._consumer_id)
+            )  # the owner may still process the Join message
+            self._connection.detach(self._consumer_id)
+            self._consumer_id = 0
             if isinstance(error, TimeoutError):
                 raise BusUnavailableError(
-                    connection.silent(self._link.owner_name(), self._settings.connect_timeout_s)
+                    connection.format_unresponsive_message(
+                        self._connection.describe_owner(), self._settings.connect_timeout_s
+                    )
                 ) from error
             raise
         return self
@@ -73,147 +79,153 @@ class GroupConsumer(consumer.BaseConsumer):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if self._carrying is not None:
-            self._carrying.cancel()
+        if self._rebalance_task is not None:
+            self._rebalance_task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
-                await self._carrying
-        self._held.clear()
+                await self._rebalance_task
+        self._owned.clear()
         await super().__aexit__(kind, error, trace)
 
     def _join(self) -> None:
-        self._link.post(
+        self._connection.post(
             protocol.Join(
-                consumer=self._number,
+                consumer=self._consumer_id,
                 group=self._name,
                 topics=list(self._topics),
                 start=self._start.at,
                 start_timestamp_ms=self._start.timestamp_ms,
-                whole=list(self._start.whole),
+                from_beginning=list(self._start.from_beginning),
                 member=self._member,
                 revoke_timeout_s=self._revoke_timeout_s,
-                claims={one.id: self._last_commits[one.id] for one in self._held.values()},
-                producer=self._link.producer,
+                claims={buffer.id: self._last_commits[buffer.id] for buffer in self._owned.values()},
+                producer=self._connection.producer,
             )
         )
 
-    def pushed(self, message: protocol.Push) -> None:
+    def on_message(self, message: protocol.Push) -> None:
         if isinstance(message, (protocol.Fetched, protocol.FetchFailed)):
-            super().pushed(message)
+            super().on_message(message)
         elif isinstance(message, protocol.Joined):
-            self._take_joined(message)
+            self._on_joined(message)
         elif isinstance(message, protocol.Assigned):
-            self._take_grants(message.grants)
+            self._on_grants(message.grants)
         elif isinstance(message, protocol.Revoke):
-            self._order(self._revoke, self._stop(message.partitions))
+            self._enqueue_step(self._revoke, self._stop_reading(message.partitions))
         else:
             self._lose(message.partitions)
 
-    def _take_joined(self, message: protocol.Joined) -> None:
+    def _on_joined(self, message: protocol.Joined) -> None:
         if message.kind:
-            self.failed(protocol.error(message.kind, message.message))
+            self.on_error(protocol.decode_error(message.kind, message.message))
             return
         if self._joined is not None and not self._joined.done():
             self._joined.set_result(None)
-        if refused := [one.id for one in self._held.values() if one.id not in message.held]:
-            self._lose(refused)
-            self._link.post(protocol.Revoked(consumer=self._number, partitions=refused))
+        if rejected := [buffer.id for buffer in self._owned.values() if buffer.id not in message.assigned]:
+            self._lose(rejected)
+            self._connection.post(protocol.Revoked(consumer=self._consumer_id, partitions=rejected))
 
-    def reconnected(self) -> None:
+    def on_reconnect(self) -> None:
         # Claim the current partitions from the new owner. Instructions of the last owner are still carried out.
         self._join()
-        super().reconnected()
+        super().on_reconnect()
 
-    def failed(self, error: errors.SixfoldError) -> None:
+    def on_error(self, error: errors.SixfoldError) -> None:
         if self._joined is not None and not self._joined.done():
             self._joined.set_exception(error)
         else:
-            super().failed(error)
+            super().on_error(error)
 
-    def _take_grants(self, grants: Sequence[protocol.Grant]) -> None:
-        given = []
+    def _on_grants(self, grants: Sequence[protocol.Grant]) -> None:
+        buffers = []
         for grant in grants:
-            one = consumer.Buffer(TopicPartition(grant.topic, grant.number), grant.partition, grant.offset)
-            one.active = False
-            self._held[one.partition] = one
-            self._last_commits[one.id] = grant.last_commit
-            given.append(one)
-        self._order(self._give, given)
+            buffer = consumer.PartitionBuffer(TopicPartition(grant.topic, grant.number), grant.partition, grant.offset)
+            buffer.active = False
+            self._owned[buffer.partition] = buffer
+            self._last_commits[buffer.id] = grant.last_commit
+            buffers.append(buffer)
+        self._enqueue_step(self._assign, buffers)
 
-    def _stop(self, identities: Sequence[int]) -> list[consumer.Buffer]:
+    def _stop_reading(self, partition_ids: Sequence[int]) -> list[consumer.PartitionBuffer]:
         """Stops returning records of these partitions."""
-        stopped = [one for one in self._held.values() if one.id in identities]
-        for one in stopped:
-            one.revoking = True
-            self._drop(one)
-        return stopped
+        buffers = [buffer for buffer in self._owned.values() if buffer.id in partition_ids]
+        for buffer in buffers:
+            buffer.revoking = True
+            self._remove_buffer(buffer)
+        return buffers
 
-    def _lose(self, identities: Sequence[int]) -> None:
-        gone = self._stop(identities)
-        for one in gone:
-            del self._held[one.partition]
-        if gone:
-            self._order(self._tell_lost, gone)
+    def _lose(self, partition_ids: Sequence[int]) -> None:
+        lost_buffers = self._stop_reading(partition_ids)
+        for buffer in lost_buffers:
+            del self._owned[buffer.partition]
+        if lost_buffers:
+            self._enqueue_step(self._notify_lost, lost_buffers)
 
-    def _order(
-        self, step: Callable[[list[consumer.Buffer]], Awaitable[None]], partitions: list[consumer.Buffer]
+    def _enqueue_step(
+        self,
+        step: Callable[[list[consumer.PartitionBuffer]], Awaitable[None]],
+        partitions: list[consumer.PartitionBuffer],
     ) -> None:
-        self._orders.append((step, partitions))
-        if self._carrying is None or self._carrying.done():
-            self._carrying = asyncio.get_running_loop().create_task(self._carry_out(), name=f"rebalance {self._name}")
+        self._rebalance_steps.append((step, partitions))
+        if self._rebalance_task is None or self._rebalance_task.done():
+            self._rebalance_task = asyncio.get_running_loop().create_task(
+                self._run_steps(), name=f"rebalance {self._name}"
+            )
 
-    async def _carry_out(self) -> None:
-        while self._orders:
-            step, partitions = self._orders.popleft()
+    async def _run_steps(self) -> None:
+        while self._rebalance_steps:
+            step, partitions = self._rebalance_steps.popleft()
             try:
                 await step(partitions)
             except Exception as error:  # raised by the listener; the next fetch raises it
                 self._error = error
                 self._wake()
 
-    def _still_held(self, partitions: Sequence[consumer.Buffer]) -> list[consumer.Buffer]:
-        return [one for one in partitions if self._held.get(one.partition) is one]
+    def _filter_owned(self, partitions: Sequence[consumer.PartitionBuffer]) -> list[consumer.PartitionBuffer]:
+        return [buffer for buffer in partitions if self._owned.get(buffer.partition) is buffer]
 
-    async def _give(self, partitions: list[consumer.Buffer]) -> None:
-        given = [one for one in self._still_held(partitions) if not one.revoking]
-        for one in given:
-            self._hold(one)
-            one.is_announced = True
+    async def _assign(self, partitions: list[consumer.PartitionBuffer]) -> None:
+        buffers = [buffer for buffer in self._filter_owned(partitions) if not buffer.revoking]
+        for buffer in buffers:
+            self._add_buffer(buffer)
+            buffer.is_announced = True
         try:
-            if given and self._listener is not None:
-                await self._listener.on_assigned([one.partition for one in given])
+            if buffers and self._listener is not None:
+                await self._listener.on_assigned([buffer.partition for buffer in buffers])
         finally:
-            for one in self._still_held(given):
-                one.active = not one.revoking
-            self._pump()
+            for buffer in self._filter_owned(buffers):
+                buffer.active = not buffer.revoking
+            self._request_more()
 
-    async def _revoke(self, partitions: list[consumer.Buffer]) -> None:
-        announced = [one for one in self._still_held(partitions) if one.is_announced]
+    async def _revoke(self, partitions: list[consumer.PartitionBuffer]) -> None:
+        announced = [buffer for buffer in self._filter_owned(partitions) if buffer.is_announced]
         try:
             if announced and self._listener is not None:
-                await self._listener.on_revoked([one.partition for one in announced])
+                await self._listener.on_revoked([buffer.partition for buffer in announced])
         finally:
-            released = self._still_held(partitions)
-            for one in released:
-                del self._held[one.partition]
+            released = self._filter_owned(partitions)
+            for buffer in released:
+                del self._owned[buffer.partition]
             if released:
-                self._link.post(protocol.Revoked(consumer=self._number, partitions=[one.id for one in released]))
+                self._connection.post(
+                    protocol.Revoked(consumer=self._consumer_id, partitions=[buffer.id for buffer in released])
+                )
 
-    async def _tell_lost(self, partitions: list[consumer.Buffer]) -> None:
-        announced = [one.partition for one in partitions if one.is_announced]
+    async def _notify_lost(self, partitions: list[consumer.PartitionBuffer]) -> None:
+        announced = [buffer.partition for buffer in partitions if buffer.is_announced]
         if announced and self._listener is not None:
             await self._listener.on_lost(announced)
 
-    def _mine(self) -> Collection[TopicPartition]:
-        return self._held.keys()
+    def _get_state_partitions(self) -> Collection[TopicPartition]:
+        return self._owned.keys()
 
-    def _fence(self) -> int:
-        return self._number
+    def _get_fencing_id(self) -> int:
+        return self._consumer_id
 
-    async def _settled_id(self, partition: TopicPartition) -> int:
-        held = self._held.get(partition)
-        if held is None or not held.is_announced:  # then the commit belongs to an earlier assignment
+    async def _get_commit_partition_id(self, partition: TopicPartition) -> int:
+        buffer = self._owned.get(partition)
+        if buffer is None or not buffer.is_announced:  # then the commit belongs to an earlier assignment
             raise FencedError(
                 f"{partition.topic}:{partition.partition} is not assigned to this member of group "
                 f"{self._name!r}; nothing was committed, the partition's owner repeats the work"
             )
-        return held.id
+        return buffer.id

@@ -17,12 +17,11 @@ from sixfold import errors
 from sixfold.bus import validation
 from sixfold.bus.base import EARLIEST, LATEST
 from sixfold.bus.embedded import protocol
-from sixfold.bus.embedded.metadata import Catalogue, GroupOffsets
+from sixfold.bus.embedded.metadata import GroupOffsets, TopicCatalog
 from sixfold.bus.embedded.protocol import Session
 from sixfold.bus.embedded.storage import Store
 
 # Assignment of partitions to members. Free of I/O.
-#
 # Partitions with the same number go to the same member, for all topics with the same subscribers. The reason is that a
 # function's tables belong to a partition number and have a single writer. Such a share is assigned and moved as a unit.
 # The assignment is sticky and balanced. Members keep their shares, and free shares go to the least loaded member. Then
@@ -46,80 +45,93 @@ def assign(
     the order of their numbers. `current` has the present owner by partition. Partitions of topics without a subscriber
     are omitted.
     """
-    shares = shares_of(members, partitions)
-    held: dict[int, set[Share]] = {member: set() for member in members}
+    shares = group_into_shares(members, partitions)
+    shares_by_member: dict[int, set[Share]] = {member: set() for member in members}
     spread: Counter[tuple[int, Members]] = Counter()
     unowned: list[Share] = []
 
-    def give(share: Share, member: int) -> None:
-        held[member].add(share)
+    def add_share(share: Share, member: int) -> None:
+        shares_by_member[member].add(share)
         spread[member, share[0]] += 1
 
     for share, ids in shares.items():
-        keeper = _keeper(share, ids, current)
-        if keeper is None:
+        current_owner = _select_current_owner(share, ids, current)
+        if current_owner is None:
             unowned.append(share)
         else:
-            give(share, keeper)
+            add_share(share, current_owner)
     for share in unowned:
-        able = [member for member in members if member in share[0]]
-        give(share, min(able, key=lambda member: (len(held[member]), spread[member, share[0]])))
-    while move := _next_move(held, spread):
-        share, giver, taker = move
-        held[giver].remove(share)
-        spread[giver, share[0]] -= 1
-        give(share, taker)
-    return {partition: member for member, taken in held.items() for share in taken for partition in shares[share]}
+        eligible_members = [member for member in members if member in share[0]]
+        add_share(
+            share, min(eligible_members, key=lambda member: (len(shares_by_member[member]), spread[member, share[0]]))
+        )
+    while move := _find_next_move(shares_by_member, spread):
+        share, source, target = move
+        shares_by_member[source].remove(share)
+        spread[source, share[0]] -= 1
+        add_share(share, target)
+    return {
+        partition: member
+        for member, member_shares in shares_by_member.items()
+        for share in member_shares
+        for partition in shares[share]
+    }
 
 
-def shares_of(members: Mapping[int, frozenset[str]], partitions: Mapping[str, Sequence[int]]) -> dict[Share, list[int]]:
+def group_into_shares(
+    members: Mapping[int, frozenset[str]], partitions: Mapping[str, Sequence[int]]
+) -> dict[Share, list[int]]:
     """Groups the partition ids into shares. A share is always assigned to one member as a whole.
 
     It consists of the partitions with the same number, of all topics that have the same subscribers.
     """
     shares: dict[Share, list[int]] = {}
     for topic, ids in partitions.items():
-        takers = frozenset(member for member, topics in members.items() if topic in topics)
-        for number, partition in enumerate(ids if takers else ()):
-            shares.setdefault((takers, number), []).append(partition)
+        subscribers = frozenset(member for member, topics in members.items() if topic in topics)
+        for index, partition in enumerate(ids if subscribers else ()):
+            shares.setdefault((subscribers, index), []).append(partition)
     return shares
 
 
-def _keeper(share: Share, ids: Sequence[int], current: Mapping[int, int]) -> int | None:
+def _select_current_owner(share: Share, ids: Sequence[int], current: Mapping[int, int]) -> int | None:
     """Selects the group member that keeps `share`, a set of partitions that are assigned together.
 
     `ids` are these partitions, and `current` maps each partition to its owner. The subscribed member that owns most of
     them is selected; in a tie, the one with the lowest number. Returns None if no subscribed member owns any.
     """
-    having = Counter(current[partition] for partition in ids if current.get(partition) in share[0])
-    return min(having, key=lambda member: (-having[member], member), default=None)
+    counts = Counter(current[partition] for partition in ids if current.get(partition) in share[0])
+    return min(counts, key=lambda member: (-counts[member], member), default=None)
 
 
-def _next_move(
-    held: Mapping[int, set[Share]], spread: Mapping[tuple[int, Members], int]
+def _find_next_move(
+    shares_by_member: Mapping[int, set[Share]], spread: Mapping[tuple[int, Members], int]
 ) -> tuple[Share, int, int] | None:
     """Returns the next move that balances a consumer group, as (share, present member, new member).
 
     A share is a set of partitions that are always assigned together. Returns None if no move spreads the shares more
     evenly over the members.
     """
-    by_load = sorted(held, key=lambda member: len(held[member]))
-    for giver in reversed(by_load):
-        for taker in by_load:
-            if len(held[giver]) - len(held[taker]) < 2:
+    by_load = sorted(shares_by_member, key=lambda member: len(shares_by_member[member]))
+    for source in reversed(by_load):
+        for target in by_load:
+            if len(shares_by_member[source]) - len(shares_by_member[target]) < 2:
                 break
-            movable = [share for share in held[giver] if taker in share[0]]
+            movable = [share for share in shares_by_member[source] if target in share[0]]
             if movable:
                 groups = {share[0] for share in movable}
-                group = max(groups, key=lambda each: (spread[giver, each] - spread[taker, each], sorted(each)))
-                return max((share for share in movable if share[0] == group), key=lambda each: each[1]), giver, taker
+                group = max(
+                    groups, key=lambda members: (spread[source, members] - spread[target, members], sorted(members))
+                )
+                return (
+                    max((share for share in movable if share[0] == group), key=lambda candidate: candidate[1]),
+                    source,
+                    target,
+                )
     return None
 
 
 # Ownership of a group's partitions, and how they move between members. Free of I/O.
-#
 # Each partition has these states. The methods return the actions to send to members.
-#
 #     FREE     --granted-->   OWNED      the new owner is told, and reads from the committed offset
 #     OWNED    --moved-->     REVOKING   the owner is asked to finish; it still owns the partition
 #     REVOKING --released-->  FREE       the listener returned
@@ -127,7 +139,7 @@ def _next_move(
 #     OWNED    --left-->      FREE       the member closed or died (also from REVOKING)
 
 
-class Verb(enum.Enum):
+class ActionKind(enum.Enum):
     """The kind of instruction that a group member gets: take partitions, release them, or treat them as lost."""
 
     GRANT = "grant"
@@ -135,10 +147,10 @@ class Verb(enum.Enum):
     LOSE = "lose"
 
 
-class Action(NamedTuple):
+class RebalanceAction(NamedTuple):
     """An instruction for a group member: it gets `partitions`, must release them, or has lost them."""
 
-    verb: Verb
+    kind: ActionKind
     member: int
     partitions: tuple[int, ...]
     serial: int = 0
@@ -158,7 +170,7 @@ class Group:
         """Whether `member` owns the partition. During a revocation, it still does."""
         return self._owner.get(partition) == member
 
-    def owned(self, member: int) -> list[int]:
+    def get_owned_partitions(self, member: int) -> list[int]:
         """Returns the ids of the partitions that the group member `member` owns."""
         return [partition for partition, owner in self._owner.items() if owner == member]
 
@@ -169,16 +181,16 @@ class Group:
         other member owns.
         """
         self.members[member] = topics
-        held = [partition for partition in claims if partition not in self._owner]
-        self._owner.update(dict.fromkeys(held, member))
-        return held
+        retained = [partition for partition in claims if partition not in self._owner]
+        self._owner.update(dict.fromkeys(retained, member))
+        return retained
 
     def replace(self, old: int, new: int, topics: frozenset[str]) -> list[int]:
         """Replaces the group member `old` with `new`: the same consumer, which has reconnected under its fixed name.
 
         Returns the partitions that `old` had. They are free now, and the caller assigns them to `new`.
         """
-        inherited = self.owned(old)
+        inherited = self.get_owned_partitions(old)
         self.leave(old)
         self.members[new] = topics
         return inherited
@@ -186,7 +198,7 @@ class Group:
     def leave(self, member: int) -> None:
         """Removes a member that closed or died. Its partitions become free at once."""
         self.members.pop(member, None)
-        self.release(member, self.owned(member))
+        self.release(member, self.get_owned_partitions(member))
 
     def release(self, member: int, partitions: Iterable[int]) -> list[int]:
         """Releases partitions of a member. Returns those that it really owned."""
@@ -196,22 +208,26 @@ class Group:
             self._revoking.pop(partition, None)
         return released
 
-    def expire(self, revoke: Action) -> list[Action]:
+    def expire(self, revoke: RebalanceAction) -> list[RebalanceAction]:
         """Takes partitions away from a group member that has not released them in time.
 
         `revoke` is the earlier request to release them, whose deadline has passed.
         """
-        late = [partition for partition in revoke.partitions if self._revoking.get(partition) == revoke.serial]
-        self.release(revoke.member, late)
-        return [Action(Verb.LOSE, revoke.member, tuple(late))] if late else []
+        expired = [partition for partition in revoke.partitions if self._revoking.get(partition) == revoke.serial]
+        self.release(revoke.member, expired)
+        return [RebalanceAction(ActionKind.LOSE, revoke.member, tuple(expired))] if expired else []
 
     def rebalance(
-        self, partitions: Mapping[str, Sequence[int]], prefer: Mapping[int, int] | None = None, *, give: bool = True
-    ) -> list[Action]:
+        self,
+        partitions: Mapping[str, Sequence[int]],
+        prefer: Mapping[int, int] | None = None,
+        *,
+        can_assign: bool = True,
+    ) -> list[RebalanceAction]:
         """Takes one step toward a balanced assignment of partitions. Returns the instructions to send to members.
 
         `partitions` has the partition ids by topic. `prefer` has the preferred member of free partitions. With
-        `give=False`, nothing is assigned or moved; members only lose the partitions that no longer exist.
+        `can_assign=False`, nothing is assigned or moved; members only lose the partitions that no longer exist.
         """
         existing = {partition for ids in partitions.values() for partition in ids}
         lost: dict[int, list[int]] = {}
@@ -219,40 +235,43 @@ class Group:
             if partition not in existing:
                 lost.setdefault(owner, []).append(partition)
                 self.release(owner, [partition])
-        actions = [Action(Verb.LOSE, member, tuple(ids)) for member, ids in lost.items()]
-        if not give:
+        actions = [RebalanceAction(ActionKind.LOSE, member, tuple(ids)) for member, ids in lost.items()]
+        if not can_assign:
             return actions
         target = assign(self.members, partitions, {**(prefer or {}), **self._owner})
         self._serial += 1
         grants: dict[int, list[int]] = {}
         revokes: dict[int, list[int]] = {}
-        held_back = self._held_back(partitions, target)
+        blocked = self._find_blocked(partitions, target)
         for partition, member in target.items():
             owner_now = self._owner.get(partition)
-            if owner_now is None and partition not in held_back:
+            if owner_now is None and partition not in blocked:
                 self._owner[partition] = member
                 grants.setdefault(member, []).append(partition)
             elif owner_now not in (None, member) and partition not in self._revoking:
                 self._revoking[partition] = self._serial
                 revokes.setdefault(self._owner[partition], []).append(partition)
-        actions += [Action(Verb.REVOKE, member, tuple(sorted(ids)), self._serial) for member, ids in revokes.items()]
-        actions += [Action(Verb.GRANT, member, tuple(sorted(ids))) for member, ids in grants.items()]
+        actions += [
+            RebalanceAction(ActionKind.REVOKE, member, tuple(sorted(ids)), self._serial)
+            for member, ids in revokes.items()
+        ]
+        actions += [RebalanceAction(ActionKind.GRANT, member, tuple(sorted(ids))) for member, ids in grants.items()]
         return actions
 
-    def _held_back(self, partitions: Mapping[str, Sequence[int]], target: Mapping[int, int]) -> set[int]:
+    def _find_blocked(self, partitions: Mapping[str, Sequence[int]], target: Mapping[int, int]) -> set[int]:
         """Returns the partitions that cannot move to their new member yet. `target` maps each partition to that member.
 
-        The partitions of a share (see `shares_of`) move together, so they wait until all of them were released.
+        The partitions of a share (see `group_into_shares`) move together, so they wait until all of them were released.
         """
         return {
             partition
-            for ids in shares_of(self.members, partitions).values()
-            if any(self._owner.get(each) not in (None, target[each]) for each in ids)
+            for ids in group_into_shares(self.members, partitions).values()
+            if any(self._owner.get(partition_id) not in (None, target[partition_id]) for partition_id in ids)
             for partition in ids
         }
 
 
-STATIC_S = 10.0
+STATIC_SESSION_TIMEOUT_S = 10.0
 """How long a static member keeps its partitions after its process died: Kafka's old default session timeout."""
 
 
@@ -260,7 +279,7 @@ class _Member(NamedTuple):
     session: Session
     join: protocol.Join
     number: int
-    refused: set[int]
+    rejected: set[int]
     """Claims that the member could not keep, until it confirms this. It may get the same partitions again at once, and
     commits that are still on their way must not count for the new assignment."""
 
@@ -274,55 +293,55 @@ class Coordinator:
     def __init__(
         self,
         store: Store,
-        progress: GroupOffsets,
-        catalogue: Catalogue,
+        group_offsets: GroupOffsets,
+        catalog: TopicCatalog,
         loop: asyncio.AbstractEventLoop,
         *,
         grace_s: float,
-        before: Callable[[], None],
-        broken: Callable[[Exception], None],
+        flush_writes: Callable[[], None],
+        on_disk_error: Callable[[Exception], None],
     ) -> None:
         """Creates the coordinator, which assigns no new partitions during the first `grace_s` seconds.
 
         In this time, members can reconnect after the previous broker process died, and keep the partitions that they
-        had. `before` must store the waiting writes; it is called before a deadline takes partitions away. `broken` is
+        had. `flush_writes` must store the waiting writes; it is called before a deadline takes partitions away. `on_disk_error` is
         called if scheduled work failed.
         """
         self._store = store
-        self._progress = progress
-        self._catalogue = catalogue
+        self._group_offsets = group_offsets
+        self._catalog = catalog
         self._loop = loop
-        self._before = before
-        self._broken = broken
+        self._flush_writes = flush_writes
+        self._on_disk_error = on_disk_error
         self._groups: dict[str, Group] = {}
         self._members: dict[int, _Member] = {}
         self._by_consumer: dict[tuple[int, int], _Member] = {}
-        self._silent: set[int] = set()
+        self._disconnected: set[int] = set()
         """Static members whose connection closed. Their partitions are reserved for them."""
         self._next_number = 1
-        self._graceful = grace_s > 0
-        if self._graceful:
+        self._in_grace_period = grace_s > 0
+        if self._in_grace_period:
             loop.call_later(grace_s, self._end_grace)
 
     @property
-    def active(self) -> bool:
+    def has_members(self) -> bool:
         """Whether any group has members."""
         return bool(self._members)
 
     def _end_grace(self) -> None:
-        self._graceful = False
+        self._in_grace_period = False
         self._rebalance_due(list(self._groups))
 
     def _rebalance_due(self, groups: Iterable[str]) -> None:
         try:
             self.rebalance(groups)
         except apsw.Error as error:
-            self._broken(error)
+            self._on_disk_error(error)
 
     def owns(self, session: Session, consumer: int, partition: int) -> bool:
         """Whether the consumer is a member that owns the partition."""
         member = self._by_consumer.get((session.number, consumer))
-        if member is None or partition in member.refused:
+        if member is None or partition in member.rejected:
             return False
         return self._groups[member.join.group].owns(member.number, partition)
 
@@ -331,41 +350,51 @@ class Coordinator:
 
         Consumers also join again in this way after another process has become the broker.
         """
-        missing = [topic for topic in join.topics if topic not in self._catalogue.topics]
+        missing = [topic for topic in join.topics if topic not in self._catalog.topics]
         if missing and not join.claims:
-            self._refuse(session, join, validation.unknown_topic(missing[0]))
+            self._reject(session, join, validation.unknown_topic_error(missing[0]))
             return
         group = self._groups.setdefault(join.group, Group())
         member = _Member(session, join, self._next_number, set(join.claims))
         self._next_number += 1
         prefer: dict[int, int] = {}
-        twin = self._twin(join)
-        if twin is not None:
-            prefer = dict.fromkeys(group.replace(twin.number, member.number, frozenset(join.topics)), member.number)
-            self._forget(twin)
-            if twin.number not in self._silent:
-                twin.session.push(protocol.Lost(consumer=twin.join.consumer, partitions=list(prefer)))
-            self._silent.discard(twin.number)
+        previous_member = self._find_static_member(join)
+        if previous_member is not None:
+            prefer = dict.fromkeys(
+                group.replace(previous_member.number, member.number, frozenset(join.topics)), member.number
+            )
+            self._forget(previous_member)
+            if previous_member.number not in self._disconnected:
+                previous_member.session.push(
+                    protocol.Lost(consumer=previous_member.join.consumer, partitions=list(prefer))
+                )
+            self._disconnected.discard(previous_member.number)
         claims = [partition for partition in join.claims if self._is_current(join, partition)]
-        held = group.join(member.number, frozenset(join.topics), claims)
-        member.refused.difference_update(held)
+        retained = group.join(member.number, frozenset(join.topics), claims)
+        member.rejected.difference_update(retained)
         self._members[member.number] = self._by_consumer[session.number, join.consumer] = member
-        session.push(protocol.Joined(consumer=join.consumer, held=held))
+        session.push(protocol.Joined(consumer=join.consumer, assigned=retained))
         self.rebalance([join.group], prefer)
 
     def _is_current(self, join: protocol.Join, partition: int) -> bool:
         """Whether nobody else has committed for a claimed partition since the member got it."""
-        last = self._progress.committed_by(join.group, partition)
+        last = self._group_offsets.get_last_commit(join.group, partition)
         return last == join.claims[partition] or (last is not None and last[1] == join.producer)
 
-    def _refuse(self, session: Session, join: protocol.Join, error: errors.SixfoldError) -> None:
-        session.push(protocol.Joined(consumer=join.consumer, held=[], kind=type(error).__name__, message=str(error)))
+    def _reject(self, session: Session, join: protocol.Join, error: errors.SixfoldError) -> None:
+        session.push(
+            protocol.Joined(consumer=join.consumer, assigned=[], kind=type(error).__name__, message=str(error))
+        )
 
-    def _twin(self, join: protocol.Join) -> _Member | None:
+    def _find_static_member(self, join: protocol.Join) -> _Member | None:
         if join.member is None:
             return None
-        same = (one for one in self._members.values() if (one.join.group, one.join.member) == (join.group, join.member))
-        return next(same, None)
+        matches = (
+            member
+            for member in self._members.values()
+            if (member.join.group, member.join.member) == (join.group, join.member)
+        )
+        return next(matches, None)
 
     def leave(self, session: Session, consumer: int) -> None:
         """Removes a consumer that closed."""
@@ -376,26 +405,26 @@ class Coordinator:
     def drop(self, session: Session) -> None:
         """Removes the group members of a closed connection.
 
-        A member with a stable name keeps its partitions for `STATIC_S` seconds, so that it can reconnect.
+        A member with a stable name keeps its partitions for `STATIC_SESSION_TIMEOUT_S` seconds, so that it can reconnect.
         """
-        gone = [member for member in self._members.values() if member.session is session]
-        for member in gone:
-            if member.join.member is not None and member.number not in self._silent:
-                self._silent.add(member.number)
-                self._loop.call_later(STATIC_S, self._give_up, member.number)
-        self._remove([member for member in gone if member.join.member is None])
+        members = [member for member in self._members.values() if member.session is session]
+        for member in members:
+            if member.join.member is not None and member.number not in self._disconnected:
+                self._disconnected.add(member.number)
+                self._loop.call_later(STATIC_SESSION_TIMEOUT_S, self._expire_static_member, member.number)
+        self._remove([member for member in members if member.join.member is None])
 
-    def _give_up(self, number: int) -> None:
-        """Removes the disconnected member `number` from its consumer group, unless it has reconnected in time.
+    def _expire_static_member(self, member_number: int) -> None:
+        """Removes the disconnected member `member_number` from its consumer group, unless it has reconnected in time.
 
         Until now, its partitions were reserved for it.
         """
-        if number not in self._silent:
+        if member_number not in self._disconnected:
             return
-        self._silent.discard(number)
-        member = self._members.get(number)
+        self._disconnected.discard(member_number)
+        member = self._members.get(member_number)
         if member is not None:
-            self._groups[member.join.group].leave(number)
+            self._groups[member.join.group].leave(member_number)
             self._forget(member)
             self._rebalance_due([member.join.group])
 
@@ -409,12 +438,12 @@ class Coordinator:
         del self._members[member.number]
         self._by_consumer.pop((member.session.number, member.join.consumer), None)
 
-    def released(self, session: Session, message: protocol.Revoked) -> None:
+    def on_revoked(self, session: Session, message: protocol.Revoked) -> None:
         """Frees the revoked partitions that a member has finished with, and assigns them to other members."""
         member = self._by_consumer.get((session.number, message.consumer))
         if member is not None:
-            self._groups[member.join.group].release(member.number, set(message.partitions) - member.refused)
-            member.refused.difference_update(message.partitions)
+            self._groups[member.join.group].release(member.number, set(message.partitions) - member.rejected)
+            member.rejected.difference_update(message.partitions)
             self.rebalance([member.join.group])
 
     def rebalance(self, groups: Iterable[str] | None = None, prefer: Mapping[int, int] | None = None) -> None:
@@ -424,43 +453,43 @@ class Coordinator:
             if not group.members:
                 del self._groups[name]
                 continue
-            wanted = frozenset().union(*group.members.values())
-            topics = self._catalogue.topics
-            partitions = {topic: topics[topic].partitions for topic in sorted(wanted) if topic in topics}
-            for action in group.rebalance(partitions, prefer, give=not self._graceful):
-                self._carry_out(name, action)
+            subscribed_topics = frozenset().union(*group.members.values())
+            topics = self._catalog.topics
+            partitions = {topic: topics[topic].partitions for topic in sorted(subscribed_topics) if topic in topics}
+            for action in group.rebalance(partitions, prefer, can_assign=not self._in_grace_period):
+                self._apply_action(name, action)
 
-    def _carry_out(self, name: str, action: Action) -> None:
+    def _apply_action(self, name: str, action: RebalanceAction) -> None:
         member = self._members[action.member]
         consumer, partitions = member.join.consumer, list(action.partitions)
-        if action.member in self._silent:  # not connected: the partition is freed at the deadline
-            if action.verb is Verb.REVOKE:
+        if action.member in self._disconnected:  # not connected: the partition is freed at the deadline
+            if action.kind is ActionKind.REVOKE:
                 self._loop.call_later(member.join.revoke_timeout_s, self._expire, name, action)
             return
-        if action.verb is Verb.GRANT:
-            grants = [self._grant(member.join, partition) for partition in partitions]
+        if action.kind is ActionKind.GRANT:
+            grants = [self._build_grant(member.join, partition) for partition in partitions]
             member.session.push(protocol.Assigned(consumer=consumer, grants=grants))
-        elif action.verb is Verb.REVOKE:
+        elif action.kind is ActionKind.REVOKE:
             member.session.push(protocol.Revoke(consumer=consumer, partitions=partitions))
             self._loop.call_later(member.join.revoke_timeout_s, self._expire, name, action)
         else:
             member.session.push(protocol.Lost(consumer=consumer, partitions=partitions))
 
-    def _expire(self, name: str, revoke: Action) -> None:
-        self._before()  # the next owner must start after the commits that were accepted
+    def _expire(self, name: str, revoke: RebalanceAction) -> None:
+        self._flush_writes()  # the next owner must start after the commits that were accepted
         group = self._groups.get(name)
         actions = group.expire(revoke) if group is not None else []
         for action in actions:
-            self._carry_out(name, action)
+            self._apply_action(name, action)
         if actions:
             self._rebalance_due([name])
 
-    def _grant(self, join: protocol.Join, partition: int) -> protocol.Grant:
+    def _build_grant(self, join: protocol.Join, partition: int) -> protocol.Grant:
         log = self._store.logs[partition]
-        committed = self._progress.committed_by(join.group, partition)
+        committed = self._group_offsets.get_last_commit(join.group, partition)
         if committed is not None:
             offset = committed[0] if committed[0] <= log.end else log.start
-        elif join.start == EARLIEST.at or log.topic in join.whole:
+        elif join.start == EARLIEST.at or log.topic in join.from_beginning:
             offset = log.start
         elif join.start == LATEST.at:
             offset = log.end

@@ -19,8 +19,8 @@ import structlog
 from sixfold import clock as clocks
 from sixfold.bus.base import Cleanup, TopicSpec
 from sixfold.bus.embedded import Settings
-from sixfold.bus.embedded.metadata import Catalogue
-from sixfold.bus.embedded.storage import Head, Log, Store, bounds, position
+from sixfold.bus.embedded.metadata import TopicCatalog
+from sixfold.bus.embedded.storage import BatchHead, PartitionLog, Store, get_row_id_range, to_row_id
 
 STEP_BYTES = 512 * 1024
 """Size of one step, which takes a few milliseconds."""
@@ -31,7 +31,7 @@ _decoder = msgspec.msgpack.Decoder(tuple[list[int] | None, list[_Entry]])
 _NIL = b"\xc0"
 
 
-class Row(msgspec.Struct, frozen=True, gc=False):
+class BatchRow(msgspec.Struct, frozen=True, gc=False):
     """A stored batch of records, as compaction reads it from the SQLite file and writes it back."""
 
     base: int
@@ -67,7 +67,7 @@ class Compaction:
         if self._mapped < self._end:
             rows = self._read(self._mapped)
             for row in rows:
-                for offset, (key, _, _, _) in _entries(row):
+                for offset, (key, _, _, _) in _decode_entries(row):
                     if key is not None:
                         self._newest[key] = offset
             self._mapped = rows[-1].last + 1 if rows else self._end
@@ -78,25 +78,25 @@ class Compaction:
             self._rewritten = rows[-1].last + 1 if rows else self._end
             return True
         with self._store.transaction():
-            self._store.cleaned(self.partition, self._end)
+            self._store.mark_compacted(self.partition, self._end)
         return False
 
-    def _read(self, offset: int) -> list[Row]:
-        first, _ = bounds(self.partition)
-        rows: list[Row] = []
+    def _read(self, offset: int) -> list[BatchRow]:
+        first, _ = get_row_id_range(self.partition)
+        rows: list[BatchRow] = []
         budget = STEP_BYTES
-        for place, last, seen, total, payload in self._store.execute(
+        for row_id, last, timestamp_seen, total, payload in self._store.execute(
             "SELECT position, last_offset, timestamp_seen, bytes_total, payload FROM contents"
             " WHERE position >= ? AND position < ? ORDER BY position",
             (first + offset, first + self._end),
         ):
-            rows.append(Row(place - first, last, seen, total, payload))
+            rows.append(BatchRow(row_id - first, last, timestamp_seen, total, payload))
             budget -= len(payload)
             if budget <= 0:
                 break
         return rows
 
-    def _stays(self, offset: int, entry: _Entry) -> bool:
+    def _is_retained(self, offset: int, entry: _Entry) -> bool:
         key, value, timestamp_ms, _ = entry
         if key is None or offset == self._end - 1:
             return True
@@ -104,49 +104,49 @@ class Compaction:
             return False
         return bytes(value) != _NIL or timestamp_ms > self._tombstones_until_ms
 
-    def _rewrite(self, rows: list[Row]) -> None:
-        kept: list[tuple[int, _Entry, Row]] = []
-        read = 0
+    def _rewrite(self, rows: list[BatchRow]) -> None:
+        retained: list[tuple[int, _Entry, BatchRow]] = []
+        read_count = 0
         for row in rows:
-            for offset, entry in _entries(row):
-                read += 1
-                if self._stays(offset, entry):
-                    kept.append((offset, entry, row))
-        rewritten = list(self._pack(kept))
+            for offset, entry in _decode_entries(row):
+                read_count += 1
+                if self._is_retained(offset, entry):
+                    retained.append((offset, entry, row))
+        rewritten = list(self._pack(retained))
         self.bytes_left += sum(len(row.payload) for row in rewritten)
-        if len(kept) == read and len(rewritten) >= len(rows):
+        if len(retained) == read_count and len(rewritten) >= len(rows):
             return  # nothing to delete
         with self._store.transaction():
-            first, _ = bounds(self.partition)
+            first, _ = get_row_id_range(self.partition)
             self._store.execute(
                 "DELETE FROM batches WHERE position BETWEEN ? AND ?", (first + rows[0].base, first + rows[-1].base)
             )
             for row in rewritten:
                 self._insert(row)
 
-    def _pack(self, kept: list[tuple[int, _Entry, Row]]) -> list[Row]:
-        packed: list[Row] = []
-        stretch: list[tuple[int, _Entry, Row]] = []
+    def _pack(self, retained: list[tuple[int, _Entry, BatchRow]]) -> list[BatchRow]:
+        packed: list[BatchRow] = []
+        chunk: list[tuple[int, _Entry, BatchRow]] = []
         size = 0
-        for one in kept:
-            key, value, _, headers = one[1]
+        for retained_record in retained:
+            key, value, _, headers = retained_record[1]
             length = len(key or b"") + len(bytes(value)) + len(bytes(headers))
-            if stretch and size + length > self._batch_bytes_max:
-                packed.append(_row(stretch))
-                stretch, size = [], 0
-            stretch.append(one)
+            if chunk and size + length > self._batch_bytes_max:
+                packed.append(_build_row(chunk))
+                chunk, size = [], 0
+            chunk.append(retained_record)
             size += length
-        if stretch:
-            packed.append(_row(stretch))
+        if chunk:
+            packed.append(_build_row(chunk))
         return packed
 
-    def _insert(self, row: Row) -> None:
+    def _insert(self, row: BatchRow) -> None:
         self._store.execute(
             "INSERT INTO batches VALUES(?,?,?,?,?,?,0,0,0,?,NULL)",
             (
-                position(self.partition, row.base),
+                to_row_id(self.partition, row.base),
                 row.last,
-                max(timestamp_ms for _, (_, _, timestamp_ms, _) in _entries(row)),
+                max(timestamp_ms for _, (_, _, timestamp_ms, _) in _decode_entries(row)),
                 row.timestamp_seen,
                 len(row.payload),
                 row.bytes_total,
@@ -155,13 +155,13 @@ class Compaction:
         )
 
 
-def _row(stretch: list[tuple[int, _Entry, Row]]) -> Row:
-    base, last, source = stretch[0][0], stretch[-1][0], stretch[-1][2]
-    payload = _encoder.encode(([offset - base for offset, _, _ in stretch], [entry for _, entry, _ in stretch]))
-    return Row(base, last, source.timestamp_seen, source.bytes_total, payload)
+def _build_row(chunk: list[tuple[int, _Entry, BatchRow]]) -> BatchRow:
+    base, last, source = chunk[0][0], chunk[-1][0], chunk[-1][2]
+    payload = _encoder.encode(([offset - base for offset, _, _ in chunk], [entry for _, entry, _ in chunk]))
+    return BatchRow(base, last, source.timestamp_seen, source.bytes_total, payload)
 
 
-def _entries(row: Row) -> list[tuple[int, _Entry]]:
+def _decode_entries(row: BatchRow) -> list[tuple[int, _Entry]]:
     distances, entries = _decoder.decode(row.payload)
     if distances is None:
         return list(enumerate(entries, row.base))
@@ -176,7 +176,7 @@ BATCHES_PER_STEP = 200
 """Deleting this many batches takes a few milliseconds, for which commits may have to wait."""
 
 
-def due(log: Log, spec: TopicSpec, store: Store, now_ms: int) -> bool:
+def is_retention_due(log: PartitionLog, spec: TopicSpec, store: Store, now_ms: int) -> bool:
     """Whether the oldest batch of a partition exceeds the topic's retention limits and must be deleted now.
 
     The batch's metadata is cached in `log`, so repeated calls do not read the file.
@@ -184,35 +184,35 @@ def due(log: Log, spec: TopicSpec, store: Store, now_ms: int) -> bool:
     if log.start == log.end or spec.cleanup is not Cleanup.DELETE:
         return False
     if log.head is None:
-        log.head = _head(log, store)
-    return log.head is not None and _goes(log.head, log, spec, now_ms)
+        log.head = _read_first_head(log, store)
+    return log.head is not None and _is_expired(log.head, log, spec, now_ms)
 
 
-def _goes(head: Head, log: Log, spec: TopicSpec, now_ms: int) -> bool:
+def _is_expired(head: BatchHead, log: PartitionLog, spec: TopicSpec, now_ms: int) -> bool:
     if spec.retention_ms is not None and head.timestamp_max < now_ms - spec.retention_ms:
         return True
     # As Kafka: delete the oldest batch only if at least `retention_bytes` remain.
     return spec.retention_bytes is not None and log.bytes_total - head.bytes_total >= spec.retention_bytes
 
 
-def _head(log: Log, store: Store) -> Head | None:
-    return next(store.heads(log.id, log.start), None)
+def _read_first_head(log: PartitionLog, store: Store) -> BatchHead | None:
+    return next(store.iter_heads(log.id, log.start), None)
 
 
-def expire(log: Log, spec: TopicSpec, store: Store, now_ms: int) -> bool:
+def expire(log: PartitionLog, spec: TopicSpec, store: Store, now_ms: int) -> bool:
     """Deletes the oldest batches of a partition that exceed the retention limits, at most `BATCHES_PER_STEP`.
 
     Returns whether more must be deleted. Call it inside a transaction.
     """
     start = log.start
-    for count, head in enumerate(store.heads(log.id, log.start)):
-        if count == BATCHES_PER_STEP or not _goes(head, log, spec, now_ms):
+    for count, head in enumerate(store.iter_heads(log.id, log.start)):
+        if count == BATCHES_PER_STEP or not _is_expired(head, log, spec, now_ms):
             break
         start = head.last_offset + 1
     if start == log.start:
         return False
     store.truncate(log.id, start)
-    return due(store.logs[log.id], spec, store, now_ms)
+    return is_retention_due(store.logs[log.id], spec, store, now_ms)
 
 
 def sweep(store: Store) -> bool:
@@ -223,7 +223,7 @@ def sweep(store: Store) -> bool:
     partition = store.execute("SELECT partition FROM trash LIMIT 1").get
     if partition is None:
         return False
-    first, last = bounds(int(partition))
+    first, last = get_row_id_range(int(partition))
     store.execute(
         "DELETE FROM batches WHERE position IN"
         " (SELECT position FROM batches WHERE position BETWEEN ? AND ? ORDER BY position LIMIT ?)",
@@ -251,40 +251,40 @@ class LogCleaner:
     def __init__(
         self,
         store: Store,
-        catalogue: Catalogue,
+        catalog: TopicCatalog,
         settings: Settings,
         clock: clocks.Clock,
         loop: asyncio.AbstractEventLoop,
         *,
-        first_in_s: float,
-        before: Callable[[], None],
-        broken: Callable[[Exception], None],
+        initial_delay_s: float,
+        flush_writes: Callable[[], None],
+        on_disk_error: Callable[[Exception], None],
     ) -> None:
-        """Schedules the first cleanup of the log in `first_in_s` seconds.
+        """Schedules the first cleanup of the log in `initial_delay_s` seconds.
 
-        The callback `before` runs before each database transaction. The callback `broken` runs after a disk error.
+        The callback `flush_writes` runs before each database transaction. The callback `on_disk_error` runs after a disk error.
         """
         self._store = store
-        self._catalogue = catalogue
+        self._catalog = catalog
         self._settings = settings
         self._clock = clock
         self._loop = loop
-        self._before = before
-        self._broken = broken
+        self._flush_writes = flush_writes
+        self._on_disk_error = on_disk_error
         self._compaction: Compaction | None = None
         self._clean_bytes: dict[int, int] = {}
-        self._trash = bool(store.execute("SELECT count(*) FROM trash").get)
-        self._timer = loop.call_later(first_in_s, self._look)
+        self._has_trash = bool(store.execute("SELECT count(*) FROM trash").get)
+        self._timer = loop.call_later(initial_delay_s, self._on_timer)
 
     def close(self) -> None:
         """Cancels the next scheduled step, so that retention and compaction stop."""
         self._timer.cancel()
 
-    def topic_deleted(self) -> None:
+    def on_topic_deleted(self) -> None:
         """Notes that a topic was deleted, so that the next steps delete its records."""
-        self._trash = True
+        self._has_trash = True
 
-    def _look(self) -> None:
+    def _on_timer(self) -> None:
         delay_s = self._settings.housekeeping_s
         try:
             if self._step():
@@ -293,9 +293,9 @@ class LogCleaner:
             self._compaction = None  # the next step then applies retention first, which may free space
             _log.warning("disk full: the log cannot be cleaned up", action="bus.housekeeping.full", error=str(error))
         except (apsw.Error, msgspec.DecodeError) as error:
-            self._broken(error)
+            self._on_disk_error(error)
             return
-        self._timer = self._loop.call_later(delay_s, self._look)
+        self._timer = self._loop.call_later(delay_s, self._on_timer)
 
     def _step(self) -> bool:
         """Does one step of retention or compaction, if one is due. Returns whether more may be due."""
@@ -306,24 +306,24 @@ class LogCleaner:
         for log in self._store.logs.values():
             if not log.end:
                 continue  # most partitions of a new system
-            spec = self._catalogue.topics[log.topic].spec
+            spec = self._catalog.topics[log.topic].spec
             if spec.cleanup is Cleanup.COMPACT:
-                if self._compaction is None and self._compaction_due(log, now_ms):
-                    self._compaction = self._begin(log, now_ms)
-            elif due(log, spec, self._store, now_ms):
+                if self._compaction is None and self._is_compaction_due(log, now_ms):
+                    self._compaction = self._start_compaction(log, now_ms)
+            elif is_retention_due(log, spec, self._store, now_ms):
                 expiring.append((log.id, spec))
-        if not (expiring or self._trash or self._compaction):
+        if not (expiring or self._has_trash or self._compaction):
             return False
-        more = self._compaction is not None
-        if expiring or self._trash:
-            self._before()
+        has_more = self._compaction is not None
+        if expiring or self._has_trash:
+            self._flush_writes()
             with self._store.transaction():
                 for partition, spec in expiring[:PARTITIONS_PER_STEP]:
-                    more |= expire(self._store.change(partition), spec, self._store, now_ms)
-                self._trash = self._trash and sweep(self._store)
-        return more or self._trash or len(expiring) > PARTITIONS_PER_STEP
+                    has_more |= expire(self._store.get_for_update(partition), spec, self._store, now_ms)
+                self._has_trash = self._has_trash and sweep(self._store)
+        return has_more or self._has_trash or len(expiring) > PARTITIONS_PER_STEP
 
-    def _compaction_due(self, log: Log, now_ms: int) -> bool:
+    def _is_compaction_due(self, log: PartitionLog, now_ms: int) -> bool:
         if log.clean >= log.end:
             return False
         if log.dirty_since_ms == 0:
@@ -332,10 +332,10 @@ class LogCleaner:
         if clean is None:
             clean = self._clean_bytes[log.id] = self._store.bytes_between(log.id, log.start, log.clean)
         dirty = self._store.bytes_between(log.id, log.clean, log.end)
-        old = now_ms - log.dirty_since_ms >= self._settings.dirty_age_max_ms
-        return old or dirty >= self._settings.dirty_ratio_min * (clean + dirty)
+        is_old = now_ms - log.dirty_since_ms >= self._settings.dirty_age_max_ms
+        return is_old or dirty >= self._settings.dirty_ratio_min * (clean + dirty)
 
-    def _begin(self, log: Log, now_ms: int) -> Compaction:
+    def _start_compaction(self, log: PartitionLog, now_ms: int) -> Compaction:
         return Compaction(
             self._store,
             log.id,
@@ -344,9 +344,9 @@ class LogCleaner:
             batch_bytes_max=self._settings.batch_bytes_max,
         )
 
-    def _compact(self, one: Compaction, now_ms: int) -> bool:
-        self._before()
-        if not one.step():
-            self._clean_bytes[one.partition] = one.bytes_left
+    def _compact(self, compaction: Compaction, now_ms: int) -> bool:
+        self._flush_writes()
+        if not compaction.step():
+            self._clean_bytes[compaction.partition] = compaction.bytes_left
             self._compaction = None
         return True

@@ -12,13 +12,13 @@ import msgspec
 from sixfold.bus import validation
 from sixfold.bus.base import TopicConflictError, TopicSpec
 from sixfold.bus.embedded import protocol
-from sixfold.bus.embedded.storage import Log, Store
+from sixfold.bus.embedded.storage import PartitionLog, Store
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(TopicSpec)
 
 
-class Catalogue:
+class TopicCatalog:
     """Creates, changes and deletes the topics of the embedded log, and keeps them in memory.
 
     Only the broker thread uses it.
@@ -27,16 +27,16 @@ class Catalogue:
     def __init__(self, store: Store) -> None:
         self._store = store
         self.topics: dict[str, protocol.Topic] = {}
-        for number, blob in store.execute("SELECT id, spec FROM topics").fetchall():
+        for topic_id, blob in store.execute("SELECT id, spec FROM topics").fetchall():
             assert isinstance(blob, bytes)
             spec = _decoder.decode(blob)
-            rows = store.execute("SELECT id FROM partitions WHERE topic = ? ORDER BY number", (number,))
+            rows = store.execute("SELECT id FROM partitions WHERE topic = ? ORDER BY number", (topic_id,))
             partitions = tuple(row[0] for row in rows)
             if not partitions:  # both are stored in one transaction, so the disk must have lost data
                 raise apsw.CorruptError(f"topic {spec.name!r} has lost its partitions")
             self.topics[spec.name] = protocol.Topic(spec, partitions)
 
-    def spec_of(self, partition: int) -> TopicSpec | None:
+    def get_spec(self, partition: int) -> TopicSpec | None:
         """Returns the settings of the topic of the partition with this id; None if the topic was deleted."""
         log = self._store.logs.get(partition)
         return None if log is None else self.topics[log.topic].spec
@@ -46,31 +46,31 @@ class Catalogue:
 
         Raises TopicConflictError if a topic exists with a different number of partitions; then none is created.
         """
-        new: dict[str, TopicSpec] = {}
+        new_specs: dict[str, TopicSpec] = {}
         for spec in specs:
-            validation.topic(spec)
-            existing = self.topics[spec.name].spec if spec.name in self.topics else new.get(spec.name)
+            validation.check_topic(spec)
+            existing = self.topics[spec.name].spec if spec.name in self.topics else new_specs.get(spec.name)
             if existing is None:
-                new[spec.name] = spec
-            elif not validation.fits(spec, existing.partitions):
+                new_specs[spec.name] = spec
+            elif not validation.is_partition_count_valid(spec, existing.partitions):
                 raise TopicConflictError(
                     f"topic {spec.name!r} exists with {existing.partitions} partitions, but {spec.partitions} "
                     "were declared; declare the existing number, or delete the topic first"
                 )
-        made: list[tuple[protocol.Topic, list[Log]]] = []
-        if not new:
+        new_topics: list[tuple[protocol.Topic, list[PartitionLog]]] = []
+        if not new_specs:
             return False
         with self._store.transaction():
-            for spec in new.values():
+            for spec in new_specs.values():
                 self._store.execute("INSERT INTO topics(name, spec) VALUES(?,?)", (spec.name, _encoder.encode(spec)))
-                number = self._store.connection.last_insert_rowid()
+                topic_id = self._store.connection.last_insert_rowid()
                 logs = []
                 for index in range(spec.partitions):
-                    self._store.execute("INSERT INTO partitions(topic, number) VALUES(?,?)", (number, index))
-                    identity = self._store.connection.last_insert_rowid()
-                    logs.append(Log(identity, spec.name, index, 0, 0, 0, 0, 0))
-                made.append((protocol.Topic(spec, tuple(log.id for log in logs)), logs))
-        for topic, logs in made:
+                    self._store.execute("INSERT INTO partitions(topic, number) VALUES(?,?)", (topic_id, index))
+                    partition_id = self._store.connection.last_insert_rowid()
+                    logs.append(PartitionLog(partition_id, spec.name, index, 0, 0, 0, 0, 0))
+                new_topics.append((protocol.Topic(spec, tuple(log.id for log in logs)), logs))
+        for topic, logs in new_topics:
             self.topics[topic.spec.name] = topic
             self._store.logs.update((log.id, log) for log in logs)
         return True
@@ -80,18 +80,18 @@ class Catalogue:
 
         Returns whether partitions were added. Raises the errors of `Bus.alter_topic`.
         """
-        validation.topic(spec)
+        validation.check_topic(spec)
         topic = self.topics.get(spec.name)
         if topic is None:
-            raise validation.unknown_topic(spec.name)
+            raise validation.unknown_topic_error(spec.name)
         count = len(topic.partitions)
         if spec.partitions < count:
             raise TopicConflictError(
                 f"topic {spec.name!r} has {count} partitions, but {spec.partitions} were declared; partitions "
                 "cannot be removed: declare the existing number, or use another name"
             )
-        kept = {"replication": topic.spec.replication, "replica_zones": topic.spec.replica_zones}
-        spec = msgspec.structs.replace(spec, **kept)
+        replica_settings = {"replication": topic.spec.replication, "replica_zones": topic.spec.replica_zones}
+        spec = msgspec.structs.replace(spec, **replica_settings)
         logs = []
         with self._store.transaction():
             self._store.execute("UPDATE topics SET spec = ? WHERE name = ?", (_encoder.encode(spec), spec.name))
@@ -99,7 +99,7 @@ class Catalogue:
                 self._store.execute(
                     "INSERT INTO partitions(topic, number) SELECT id, ? FROM topics WHERE name = ?", (index, spec.name)
                 )
-                logs.append(Log(self._store.connection.last_insert_rowid(), spec.name, index, 0, 0, 0, 0, 0))
+                logs.append(PartitionLog(self._store.connection.last_insert_rowid(), spec.name, index, 0, 0, 0, 0, 0))
         self.topics[spec.name] = protocol.Topic(spec, (*topic.partitions, *(log.id for log in logs)))
         self._store.logs.update((log.id, log) for log in logs)
         return bool(logs)
@@ -108,7 +108,7 @@ class Catalogue:
         """Deletes a topic and returns its partition ids. Its records are deleted later. Raises UnknownTopicError."""
         topic = self.topics.get(name)
         if topic is None:
-            raise validation.unknown_topic(name)
+            raise validation.unknown_topic_error(name)
         with self._store.transaction():
             for partition in topic.partitions:
                 self._store.execute("DELETE FROM offsets WHERE partition = ?", (partition,))
@@ -136,17 +136,17 @@ class ShutdownMarkers:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        found = {str(name) for (name,) in store.execute("SELECT name FROM marks")}
-        self.owner_left = _OWNER in found
+        markers = {str(name) for (name,) in store.execute("SELECT name FROM marks")}
+        self.owner_left = _OWNER in markers
         """Whether the last owner was killed or left other clients. Retried writes may arrive then."""
-        members = {name for name in found if name.startswith(_MEMBER)}
-        gone = {name for name in members if not _runs(int(name.removeprefix(_MEMBER)))}
-        self._members = members - gone
+        members = {name for name in markers if name.startswith(_MEMBER)}
+        stale_markers = {name for name in members if not _is_running(int(name.removeprefix(_MEMBER)))}
+        self._members = members - stale_markers
         self.members_left = bool(self._members)
         """Whether a process with group members still runs. They will reconnect."""
-        self._change(add=[_OWNER], remove=gone)
+        self._change(add=[_OWNER], remove=stale_markers)
 
-    def members_come(self, process: int) -> None:
+    def mark_member_joined(self, process: int) -> None:
         """Stores a marker that `process` has joined a consumer group.
 
         After a restart of the broker, the marker makes the new broker wait for that process to reconnect.
@@ -155,13 +155,13 @@ class ShutdownMarkers:
         if name not in self._members and self._change(add=[name]):
             self._members.add(name)
 
-    def leave(self, *, members: bool, clients: bool) -> None:
+    def leave(self, *, has_members: bool, has_clients: bool) -> None:
         """Removes the stored markers that announce reconnecting clients, unless such clients remain.
 
-        Called when the process that owns the log stops. `members` is True if members of consumer groups remain.
-        `clients` is True if other processes are still connected.
+        Called when the process that owns the log stops. `has_members` is True if members of consumer groups remain.
+        `has_clients` is True if other processes are still connected.
         """
-        self._change(remove=[*([] if members else self._members), *([] if clients else [_OWNER])])
+        self._change(remove=[*([] if has_members else self._members), *([] if has_clients else [_OWNER])])
 
     def _change(self, *, add: Iterable[str] = (), remove: Iterable[str] = ()) -> bool:
         """Adds and removes shutdown markers. Returns False if the disk is full.
@@ -177,10 +177,10 @@ class ShutdownMarkers:
         return False
 
 
-def _runs(process: int) -> bool:
+def _is_running(process: int) -> bool:
     """Whether a process with this id exists.
 
-    The answer can be wrong if the id was reused. That only makes a consumer group wait a little longer for its members.
+    The result can be wrong if the id was reused. That only makes a consumer group wait a little longer for its members.
     """
     try:
         os.kill(process, 0)
@@ -197,18 +197,20 @@ class GroupOffsets:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._execute = store.execute
-        self._groups: dict[str, int] = {name: number for number, name in store.execute("SELECT id, name FROM groups")}
-        self.on_rows: Callable[[int, Sequence[protocol.State]], None] | None = None
+        self._groups: dict[str, int] = {
+            name: group_id for group_id, name in store.execute("SELECT id, name FROM groups")
+        }
+        self.on_rows: Callable[[int, Sequence[protocol.StateRow]], None] | None = None
         """Called with a group and the rows that it is about to change. Set while the log is exported."""
 
     def group_id(self, name: str) -> int:
         """Returns the numeric id of a consumer group. Stores the group first if it is new."""
-        number = self._groups.get(name)
-        if number is None:
+        group_id = self._groups.get(name)
+        if group_id is None:
             with self._store.transaction():
                 self._execute("INSERT INTO groups(name) VALUES(?)", (name,))
-            number = self._groups[name] = self._store.connection.last_insert_rowid()
-        return number
+            group_id = self._groups[name] = self._store.connection.last_insert_rowid()
+        return group_id
 
     def commit_offset(self, group: int, partition: int, offset: int, producer: int, sequence: int) -> None:
         """Stores a group's committed offset of a partition. `producer` and `sequence` identify the write request."""
@@ -216,14 +218,14 @@ class GroupOffsets:
             "INSERT OR REPLACE INTO offsets VALUES(?,?,?,?,?)", (group, partition, offset, producer, sequence)
         )
 
-    def committed_by(self, group: str, partition: int) -> tuple[int, int, int] | None:
+    def get_last_commit(self, group: str, partition: int) -> tuple[int, int, int] | None:
         """Returns a group's committed offset of a partition as (offset, producer, sequence); None if there is none.
 
         `producer` and `sequence` identify the write request that committed it.
         """
-        number = self._groups.get(group)
+        group_id = self._groups.get(group)
         return self._execute(
-            "SELECT offset, producer, sequence FROM offsets WHERE grp = ? AND partition = ?", (number, partition)
+            "SELECT offset, producer, sequence FROM offsets WHERE grp = ? AND partition = ?", (group_id, partition)
         ).fetchone()
 
     def committed(self, group: str) -> list[tuple[int, int]]:
@@ -231,7 +233,7 @@ class GroupOffsets:
         rows = self._execute("SELECT partition, offset FROM offsets WHERE grp = ?", (self._groups.get(group),))
         return [(partition, offset) for partition, offset in rows]
 
-    def put_state(self, group: int, rows: Sequence[protocol.State]) -> None:
+    def put_state(self, group: int, rows: Sequence[protocol.StateRow]) -> None:
         """Stores or deletes rows of a group's tables."""
         if self.on_rows is not None and rows:
             self.on_rows(group, rows)
@@ -249,11 +251,11 @@ class GroupOffsets:
 
     def get_state(self, group: str, table: str, partition: int, key: bytes) -> bytes | None:
         """Returns the value of `key` in a group's state table; None if the key does not exist."""
-        found = self._execute(
+        row = self._execute(
             "SELECT value FROM state WHERE grp = ? AND name = ? AND partition = ? AND key = ?",
             (self._groups.get(group), table, partition, key),
         ).fetchone()
-        return None if found is None else found[0]
+        return None if row is None else row[0]
 
     def scan_state(
         self, group: str, table: str, partition: int, after: bytes | None, bytes_max: int

@@ -49,7 +49,7 @@ class FrameError(Exception):
 
 
 class FrameProtocol(asyncio.Protocol, abc.ABC):
-    """One end of a socket that carries msgpack messages, each after its length. Subclasses implement `received`."""
+    """One end of a socket that carries msgpack messages, each after its length. Subclasses implement `on_message`."""
 
     def __init__(self, decoder: msgspec.msgpack.Decoder[Any], frame_bytes_max: int) -> None:
         self._decoder = decoder
@@ -59,10 +59,10 @@ class FrameProtocol(asyncio.Protocol, abc.ABC):
         self.transport: asyncio.Transport | None = None
 
     @abc.abstractmethod
-    def received(self, message: Any) -> None:
+    def on_message(self, message: Any) -> None:
         """Handles one decoded message from the other end of the socket."""
 
-    def broken(self, reason: str) -> None:
+    def on_protocol_error(self, reason: str) -> None:
         """Called when the peer violates the protocol. The connection is then closed."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -76,36 +76,36 @@ class FrameProtocol(asyncio.Protocol, abc.ABC):
                 buffer += data
                 if len(buffer) >= self._needed:
                     del buffer[: self._parse(buffer)]
-            elif (at := self._parse(data)) < len(data):  # most frames arrive whole, and need no copy
-                buffer += memoryview(data)[at:]
+            elif (position := self._parse(data)) < len(data):  # most frames arrive whole, and need no copy
+                buffer += memoryview(data)[position:]
         except (msgspec.DecodeError, FrameError) as error:
-            self.broken(str(error))
+            self.on_protocol_error(str(error))
             if self.transport is not None:
                 self.transport.abort()
 
     def _parse(self, buffer: bytes | bytearray) -> int:
-        """Decodes each complete frame in `buffer`, and passes its message to the method `received`.
+        """Decodes each complete frame in `buffer`, and passes its message to the method `on_message`.
 
         Returns the number of bytes that were decoded.
         """
-        at = 0
+        position = 0
         size = len(buffer)
         with memoryview(buffer) as view:
             while True:
-                if size - at < _HEADER_BYTES:
+                if size - position < _HEADER_BYTES:
                     self._needed = _HEADER_BYTES
                     break
-                length = int.from_bytes(view[at : at + _HEADER_BYTES], "big")
+                length = int.from_bytes(view[position : position + _HEADER_BYTES], "big")
                 if length > self._frame_bytes_max:
                     raise FrameError(f"the frame has {length} bytes, the limit is {self._frame_bytes_max}")
-                end = at + _HEADER_BYTES + length
+                end = position + _HEADER_BYTES + length
                 if size < end:
-                    self._needed = end - at
+                    self._needed = end - position
                     break
-                message = self._decoder.decode(view[at + _HEADER_BYTES : end])
-                at = end
-                self.received(message)
-        return at
+                message = self._decoder.decode(view[position + _HEADER_BYTES : end])
+                position = end
+                self.on_message(message)
+        return position
 
     def send(self, frame: bytes | bytearray) -> None:
         """Sends a frame. Does nothing if the connection is closed."""
@@ -135,7 +135,7 @@ class Topic(msgspec.Struct, frozen=True, array_like=True):
     partitions: tuple[int, ...]
 
 
-class State(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class StateRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A row to write to a consumer group's state table. The value None deletes the row."""
 
     table: str
@@ -144,7 +144,7 @@ class State(msgspec.Struct, frozen=True, array_like=True, gc=False):
     value: bytes | None
 
 
-class Stored(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class StoredBatch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A stored batch of records with its range of offsets, as the broker sends it to a reader.
 
     `payload` is empty if these offsets have no records any more, or if the reader already got the records directly from
@@ -208,7 +208,7 @@ class Write(_Message, tag=5, kw_only=True):
     batches: list[Batch] = []
     consumer: int = 0
     group: str = ""
-    state: list[State] = []
+    state: list[StateRow] = []
     offsets: list[tuple[int, int]] = []
 
 
@@ -247,17 +247,17 @@ class ScanState(_Message, tag=10, kw_only=True):
 
 
 class Fetch(_Message, tag=11, kw_only=True):
-    """A consumer's request for records. The field `wants` lists the partitions and the offsets to start at.
+    """A consumer's request for records. The field `positions` lists the partitions and the offsets to start at.
 
     The reply, a `Fetched` message, is sent once there are records. A request replaces the consumer's previous one.
     """
 
     consumer: int
     token: int
-    wants: list[tuple[int, int]]
+    positions: list[tuple[int, int]]
     bytes_max: int
     stream: bool = False
-    """Whether the fetch stays after an answer, until its answers have brought `bytes_max`. For one partition only."""
+    """Whether the fetch stays after a response, until its responses have brought `bytes_max`. For one partition only."""
     direct: bool = False
     """Whether this stream gets batches from their writer, so that the owner can leave them out (`Forward.direct`)."""
 
@@ -274,7 +274,7 @@ class Join(_Message, tag=12, kw_only=True):
     topics: list[str]
     start: str
     start_timestamp_ms: int
-    whole: list[str]
+    from_beginning: list[str]
     member: str | None
     revoke_timeout_s: float
     claims: dict[int, tuple[int, int, int] | None]
@@ -362,7 +362,7 @@ class Ranges(_Message, tag=25, kw_only=True):
     ranges: list[tuple[int, int]]
 
 
-class Found(_Message, tag=26, kw_only=True):
+class OffsetReply(_Message, tag=26, kw_only=True):
     id: int
     offset: int
 
@@ -381,18 +381,18 @@ class Rows(_Message, tag=28, kw_only=True):
 class Fetched(_Message, tag=29, kw_only=True):
     consumer: int
     token: int
-    batches: list[Stored]
+    batches: list[StoredBatch]
 
 
 class Joined(_Message, tag=30, kw_only=True):
     """The reply to a request to join a consumer group.
 
-    The field `held` lists the partitions that the member keeps. If the request failed, the fields `kind` and `message`
+    The field `assigned` lists the partitions that the member keeps. If the request failed, the fields `kind` and `message`
     have the error's class name and text.
     """
 
     consumer: int
-    held: list[int]
+    assigned: list[int]
     kind: str = ""
     message: str = ""
 
@@ -442,7 +442,7 @@ Call = (
 )
 """Requests that have a reply with the same id. They are sent again to the next owner when the connection breaks."""
 Request = Hello | Call | Fetch | Join | Revoked
-Reply = Done | Failed | Topics | Written | Ranges | Found | Committed | Rows | Exported
+Reply = Done | Failed | Topics | Written | Ranges | OffsetReply | Committed | Rows | Exported
 Push = Fetched | Joined | Assigned | Revoke | Lost | FetchFailed
 Response = Welcome | Reply | Push
 
@@ -461,25 +461,25 @@ _KINDS: dict[str, type[errors.SixfoldError]] = {
 }
 
 
-def error(kind: str, message: str) -> errors.SixfoldError:
+def decode_error(kind: str, message: str) -> errors.SixfoldError:
     """Builds the exception for an error that the broker has sent. `kind` is the name of the exception class."""
     return _KINDS.get(kind, BusError)(message)
 
 
 # The owner's end of a client connection.
 
-_numbers = itertools.count(1)
+_session_numbers = itertools.count(1)
 _decoder: msgspec.msgpack.Decoder[Request] = msgspec.msgpack.Decoder(Request)
 
 
 class Handler(Protocol):
     """Callbacks of the broker: a client has connected, has sent a request, or has disconnected."""
 
-    def opened(self, session: Session) -> None: ...
+    def on_open(self, session: Session) -> None: ...
 
-    def request(self, session: Session, request: Request) -> None: ...
+    def on_request(self, session: Session, request: Request) -> None: ...
 
-    def closed(self, session: Session) -> None: ...
+    def on_close(self, session: Session) -> None: ...
 
 
 class Session(FrameProtocol):
@@ -489,8 +489,8 @@ class Session(FrameProtocol):
         super().__init__(_decoder, frame_bytes_max)
         self._handler = handler
         self._log = log
-        self._greeted = False
-        self.number = next(_numbers)
+        self._has_handshake = False
+        self.number = next(_session_numbers)
         self.process = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -506,24 +506,24 @@ class Session(FrameProtocol):
             self._log(f"rejected a connection of user {user}; the log belongs to user {os.getuid()}")
             self.transport.abort()
             return
-        self._handler.opened(self)
+        self._handler.on_open(self)
 
-    def received(self, message: Request) -> None:
+    def on_message(self, message: Request) -> None:
         if isinstance(message, Hello):
-            self._greeted = True
+            self._has_handshake = True
             self.send(encode(Welcome(version=VERSION)))
             if message.version != VERSION and self.transport is not None:
                 self.transport.close()
-        elif self._greeted:
-            self._handler.request(self, message)
+        elif self._has_handshake:
+            self._handler.on_request(self, message)
         else:
             raise FrameError("a request before hello")
 
-    def broken(self, reason: str) -> None:
+    def on_protocol_error(self, reason: str) -> None:
         self._log(f"connection {self.number} closed: {reason}")
 
     def connection_lost(self, _error: Exception | None) -> None:
-        self._handler.closed(self)
+        self._handler.on_close(self)
 
     def pause_writing(self) -> None:
         # Stop reading from a client that does not read its replies.
@@ -538,12 +538,12 @@ class Session(FrameProtocol):
         """Sends a message to the client."""
         self.send(encode(message))
 
-    def fail(self, identity: int, error: errors.SixfoldError) -> None:
-        """Sends `error` as the reply to the request whose id is `identity`.
+    def fail(self, request_id: int, error: errors.SixfoldError) -> None:
+        """Sends `error` as the reply to the request whose id is `request_id`.
 
         A request with the id 0 expects no reply, so its error is only logged.
         """
-        if not identity:
+        if not request_id:
             self._log(f"a record sent without acknowledgement was not stored: {error}")
             return
-        self.push(Failed(id=identity, kind=type(error).__name__, message=str(error)))
+        self.push(Failed(id=request_id, kind=type(error).__name__, message=str(error)))

@@ -30,7 +30,7 @@ def encode_record(record: NewRecord, timestamp_ms: int) -> bytes:
     """Encodes a record for a batch. Raises UsageError for wrong types, which readers could not decode."""
     key, value, headers = record.key, record.value, record.headers
     try:
-        sound = (
+        is_valid = (
             (value is None or type(value) is bytes)
             and (key is None or type(key) is bytes)
             and isinstance(headers, _ARRAYS)
@@ -39,8 +39,8 @@ def encode_record(record: NewRecord, timestamp_ms: int) -> bytes:
         )
         for name, content in headers:
             if (content is not None and type(content) is not bytes) or type(name) is not str:
-                sound = False
-        if sound:
+                is_valid = False
+        if is_valid:
             return _encoder.encode((key, value, timestamp_ms, headers))
     except (TypeError, ValueError):
         pass
@@ -51,12 +51,12 @@ def encode_record(record: NewRecord, timestamp_ms: int) -> bytes:
     )
 
 
-def payload(encoded: Sequence[bytes]) -> bytes:
+def encode_payload(encoded: Sequence[bytes]) -> bytes:
     """Joins records that `encode_record` has encoded into the msgpack payload of one batch."""
     return b"".join((_CONTIGUOUS, b"\xdd", len(encoded).to_bytes(4, "big"), *encoded))
 
 
-def compacted(distances: Sequence[int], entries: Sequence[Entry]) -> bytes:
+def encode_compacted(distances: Sequence[int], entries: Sequence[Entry]) -> bytes:
     """Encodes a batch whose offsets have gaps, as compaction leaves them.
 
     `distances` has, for each entry, its offset minus the base offset of the batch.
@@ -64,34 +64,34 @@ def compacted(distances: Sequence[int], entries: Sequence[Entry]) -> bytes:
     return _encoder.encode((distances, entries))
 
 
-def entries(payload: bytes, base_offset: int) -> Iterable[tuple[int, Entry]]:
+def decode_entries(payload: bytes, base_offset: int) -> Iterable[tuple[int, Entry]]:
     """Yields the offset and content of each record in a batch."""
-    distances, found = _decoder.decode(payload)
+    distances, entries = _decoder.decode(payload)
     if distances is None:
-        return enumerate(found, base_offset)
-    return zip((base_offset + distance for distance in distances), found, strict=True)
+        return enumerate(entries, base_offset)
+    return zip((base_offset + distance for distance in distances), entries, strict=True)
 
 
-def records(payload: bytes, base_offset: int, partition: TopicPartition) -> list[Record]:
+def decode_records(payload: bytes, base_offset: int, partition: TopicPartition) -> list[Record]:
     """Decodes the records of a batch."""
-    topic, number = partition
+    topic, partition_index = partition
     return [
-        Record(topic, number, offset, timestamp_ms, key, value, headers)
-        for offset, (key, value, timestamp_ms, headers) in entries(payload, base_offset)
+        Record(topic, partition_index, offset, timestamp_ms, key, value, headers)
+        for offset, (key, value, timestamp_ms, headers) in decode_entries(payload, base_offset)
     ]
 
 
 _new_tuple = tuple.__new__
 
 
-class _Open:
+class _OpenBatch:
     """Collects the encoded records of one partition until they fill a batch."""
 
-    __slots__ = ("bytes", "encoded", "indexes", "largest", "newest", "number", "partition", "topic")
+    __slots__ = ("bytes", "encoded", "indexes", "largest", "newest", "partition", "partition_index", "topic")
 
-    def __init__(self, topic: str, number: int, partition: int) -> None:
+    def __init__(self, topic: str, partition_index: int, partition: int) -> None:
         self.topic = topic
-        self.number = number
+        self.partition_index = partition_index
         self.partition = partition
         self.encoded: list[bytes] = []
         self.indexes: list[int] = []
@@ -100,7 +100,7 @@ class _Open:
         self.newest = 0
 
 
-class Layout:
+class BatchBuilder:
     """Groups the records of one write request into batches, by partition and up to a maximum size."""
 
     def __init__(
@@ -110,16 +110,16 @@ class Layout:
         *,
         now_ms: int,
         batch_bytes_max: int,
-        number_of: Callable[[NewRecord, int], int],
+        select_partition: Callable[[NewRecord, int], int],
     ) -> None:
         """Encodes `records` and groups them into batches by partition.
 
-        `number_of` returns the partition of a record for a given partition count. Raises UsageError,
+        `select_partition` returns the partition of a record for a given partition count. Raises UsageError,
         RecordTooLargeError or UnknownTopicError for a record that cannot be stored.
         """
         self._count = len(records)
-        self._all: list[_Open] = []
-        filling: dict[int, _Open] = {}
+        self._batches: list[_OpenBatch] = []
+        open_batches: dict[int, _OpenBatch] = {}
         for index, record in enumerate(records):
             timestamp_ms = record.timestamp_ms
             if timestamp_ms is None:
@@ -127,24 +127,24 @@ class Layout:
             encoded = encode_record(record, timestamp_ms)
             size = len(encoded)
             topic = topics[record.topic]
-            counted = size
+            record_bytes = size
             if size > topic.spec.record_bytes_max:  # the exact size, without the overhead of the encoding
-                counted = validation.size_bytes(record.key, record.value, record.headers)
-                if counted > topic.spec.record_bytes_max:
-                    raise validation.too_large(topic.spec, counted)
+                record_bytes = validation.size_bytes(record.key, record.value, record.headers)
+                if record_bytes > topic.spec.record_bytes_max:
+                    raise validation.record_too_large_error(topic.spec, record_bytes)
             if record.key is None and topic.spec.cleanup is Cleanup.COMPACT:
-                raise validation.keyless(record.topic)
-            number = number_of(record, len(topic.partitions))
-            partition = topic.partitions[number]
-            batch = filling.get(partition)
+                raise validation.missing_key_error(record.topic)
+            partition_index = select_partition(record, len(topic.partitions))
+            partition = topic.partitions[partition_index]
+            batch = open_batches.get(partition)
             if batch is None or batch.bytes + size > batch_bytes_max:
-                batch = filling[partition] = _Open(record.topic, number, partition)
-                self._all.append(batch)
+                batch = open_batches[partition] = _OpenBatch(record.topic, partition_index, partition)
+                self._batches.append(batch)
             batch.encoded.append(encoded)
             batch.indexes.append(index)
             batch.bytes += size
-            if counted > batch.largest:
-                batch.largest = counted
+            if record_bytes > batch.largest:
+                batch.largest = record_bytes
             if timestamp_ms > batch.newest:
                 batch.newest = timestamp_ms
 
@@ -152,13 +152,13 @@ class Layout:
         """Returns the encoded batches, ready to be sent to the broker."""
         return [
             protocol.Batch(
-                one.partition,
-                len(one.encoded),
-                one.newest,
-                one.largest,
-                payload(one.encoded),
+                batch.partition,
+                len(batch.encoded),
+                batch.newest,
+                batch.largest,
+                encode_payload(batch.encoded),
             )
-            for one in self._all
+            for batch in self._batches
         ]
 
     def positions(self, bases: Sequence[int]) -> list[Position]:
@@ -166,13 +166,13 @@ class Layout:
 
         `bases` has the first offset that the broker gave to each batch, in the order of `batches()`.
         """
-        found: list[Position] = [_NOWHERE] * self._count
-        for one, base in zip(self._all, bases, strict=True):
-            topic, number = one.topic, one.number
-            for offset, index in enumerate(one.indexes, base):
+        positions: list[Position] = [_NO_POSITION] * self._count
+        for batch, base in zip(self._batches, bases, strict=True):
+            topic, partition_index = batch.topic, batch.partition_index
+            for offset, index in enumerate(batch.indexes, base):
                 # Takes half the time of Position(topic, number, offset), which would be half of the loop's time.
-                found[index] = _new_tuple(Position, (topic, number, offset))
-        return found
+                positions[index] = _new_tuple(Position, (topic, partition_index, offset))
+        return positions
 
 
-_NOWHERE = Position("", 0, 0)
+_NO_POSITION = Position("", 0, 0)

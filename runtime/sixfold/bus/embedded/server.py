@@ -31,10 +31,10 @@ _log = structlog.get_logger(__name__)
 
 
 class Server:
-    """Runs the broker of the embedded log in `folder` in a thread. Holds the folder's lock while it runs."""
+    """Runs the broker of the embedded log in `directory` in a thread. Holds the directory's lock while it runs."""
 
-    def __init__(self, folder: Path, lock: FileLock, settings: Settings, clock: clocks.Clock) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, lock: FileLock, settings: Settings, clock: clocks.Clock) -> None:
+        self._directory = directory
         self._lock = lock
         self._settings = settings
         self._clock = clock
@@ -48,7 +48,7 @@ class Server:
         self._thread = threading.Thread(target=self._run, name="sixfold-bus", daemon=True)
 
     @property
-    def running(self) -> bool:
+    def is_running(self) -> bool:
         """Whether the broker thread runs.
 
         False after `stop`, and after it ended itself, for example on a disk error.
@@ -101,17 +101,17 @@ class Server:
         self._stopping = asyncio.Event()
         if self._stop_requested:  # stopped before the event loop started
             self._stopping.set()
-        store = Store(self._folder, self._settings, self._clock)
+        store = Store(self._directory, self._settings, self._clock)
         try:
             try:
-                owner = Broker(store, self._settings, self._clock, loop=self._loop, stop=self._stopping.set)
+                broker = Broker(store, self._settings, self._clock, loop=self._loop, stop=self._stopping.set)
             except (apsw.Error, msgspec.MsgspecError) as error:
                 raise BusError(f"{store.path} is damaged: {error}. Restore it from a copy") from error
-            path = socket_path(self._folder)
+            path = socket_path(self._directory)
             path.unlink(missing_ok=True)
             try:
                 server = await self._loop.create_unix_server(
-                    lambda: Session(owner, self._settings.frame_bytes_max, self._warn), path, backlog=256
+                    lambda: Session(broker, self._settings.frame_bytes_max, self._warn), path, backlog=256
                 )
             except OSError as error:
                 raise BusUnavailableError(f"cannot open the socket of the bus at {path}: {error}") from error
@@ -120,9 +120,9 @@ class Server:
             try:
                 await self._stopping.wait()
                 server.close()
-                owner.close()
+                broker.close()
             finally:  # connected clients must notice that this owner has ended
-                for session in list(owner.sessions):
+                for session in list(broker.sessions):
                     if session.transport is not None:
                         session.transport.close()
                 path.unlink(missing_ok=True)
@@ -130,4 +130,4 @@ class Server:
             store.close()
 
     def _warn(self, message: str) -> None:
-        _log.warning(message, action="bus.connection.refused")
+        _log.warning(message, action="bus.connection.rejected")

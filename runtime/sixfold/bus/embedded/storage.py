@@ -21,7 +21,6 @@ from sixfold.bus.changes import StoredLog
 from sixfold.bus.embedded import Settings, protocol, record_batch
 
 # Distinguishes a damaged log from a failed write.
-#
 # After a failed write, another owner can continue with the readable data. A damaged log stays damaged for every owner.
 # So the process that detects the damage keeps the ownership and rejects all requests; otherwise others would write to
 # it or retry forever.
@@ -34,7 +33,7 @@ _UNREADABLE = {
 }
 
 
-def found(error: Exception) -> bool:
+def is_corruption(error: Exception) -> bool:
     """Whether `error` means that the log's content is damaged."""
     if isinstance(error, apsw.IOError):
         # apsw sets it on every error, but its type stubs lack it
@@ -42,7 +41,7 @@ def found(error: Exception) -> bool:
     return isinstance(error, (apsw.CorruptError, apsw.NotADBError, msgspec.DecodeError))
 
 
-def described(path: Path, error: object) -> BusError:
+def corruption_error(path: Path, error: object) -> BusError:
     """Creates the error that every request gets after the log at `path` was found to be damaged."""
     return BusError(
         f"the log {path} is damaged: {error}. Reading and writing are disabled: stop the processes that use "
@@ -51,11 +50,9 @@ def described(path: Path, error: object) -> BusError:
 
 
 # The SQLite file: its schema, and the settings that make commits survive a power loss.
-#
 # The row id of a batch is `partition id << 40 | base offset`. So one b-tree, clustered by partition and offset, serves
 # appends and reads without a second index. Each row has running totals (`bytes_total`, `timestamp_seen`). Therefore,
 # the time to get a partition's size or to search a timestamp does not depend on its length.
-#
 # Payloads for several partitions are stored once in `payloads` and deleted with the last of their batches.
 
 OFFSET_BITS = 40
@@ -88,7 +85,7 @@ CREATE TABLE state(
 CREATE TABLE trash(partition INTEGER PRIMARY KEY) STRICT;
 CREATE TABLE marks(name TEXT PRIMARY KEY, value INTEGER NOT NULL) STRICT, WITHOUT ROWID;
 -- `uses` is one more than there are batches of it, so never 0 or 1: those take another number of bytes, and SQLite
--- would write the whole payload anew to count.
+-- would write the whole payload again to count.
 CREATE TABLE payloads(id INTEGER PRIMARY KEY, uses INTEGER NOT NULL, payload BLOB NOT NULL) STRICT;
 CREATE TRIGGER unshared AFTER DELETE ON batches WHEN old.shared IS NOT NULL BEGIN
     DELETE FROM payloads WHERE id = old.shared AND uses = 2;
@@ -101,12 +98,12 @@ CREATE VIEW contents AS SELECT
 """
 
 
-def open_log(folder: Path, settings: Settings) -> apsw.Connection:
-    """Opens the log in `folder`, and creates it if necessary.
+def open_log(directory: Path, settings: Settings) -> apsw.Connection:
+    """Opens the log in `directory`, and creates it if necessary.
 
     Raises BusError for a damaged or foreign file.
 
-    The caller must hold the folder's lock. In addition, the file is locked exclusively. SQLite then keeps the index of
+    The caller must hold the directory's lock. In addition, the file is locked exclusively. SQLite then keeps the index of
     its write-ahead log in memory and leaves no `-shm` file.
     """
     version = tuple(int(part) for part in apsw.sqlite_lib_version().split("."))
@@ -115,15 +112,15 @@ def open_log(folder: Path, settings: Settings) -> apsw.Connection:
             f"SQLite {apsw.sqlite_lib_version()} is too old for the log: expected 3.51.3 or newer, as "
             "included in the wheel of apsw; install that wheel"
         )
-    path = folder / FILE_NAME
+    path = directory / FILE_NAME
     if settings.vfs is None:
         _make_private(path)
     connection = None
     try:
         connection = apsw.Connection(str(path), vfs=settings.vfs)
         _prepare(connection, path, settings)
-        platform.sync_path(folder)
-        platform.sync_path(folder.parent)
+        platform.sync_path(directory)
+        platform.sync_path(directory.parent)
     except apsw.Error as error:
         if connection is not None:
             connection.close()
@@ -144,13 +141,13 @@ def _prepare(connection: apsw.Connection, path: Path, settings: Settings) -> Non
     connection.execute("PRAGMA locking_mode=EXCLUSIVE")
     application = connection.pragma("application_id")
     version = connection.pragma("user_version")
-    empty = not connection.execute("SELECT count(*) FROM sqlite_schema").get
-    if not empty and application != _APPLICATION_ID:
+    is_empty = not connection.execute("SELECT count(*) FROM sqlite_schema").get
+    if not is_empty and application != _APPLICATION_ID:
         raise BusError(
             f"{path} is an SQLite file, but not a log of this bus (application id {application}, "
-            f"expected {_APPLICATION_ID}); move it away or choose another data folder"
+            f"expected {_APPLICATION_ID}); move it away or choose another data directory"
         )
-    if not empty and version != _SCHEMA_VERSION:
+    if not is_empty and version != _SCHEMA_VERSION:
         raise BusError(
             f"{path} has format {version}, expected {_SCHEMA_VERSION}; use the version of sixfold that wrote it"
         )
@@ -161,7 +158,7 @@ def _prepare(connection: apsw.Connection, path: Path, settings: Settings) -> Non
     connection.pragma("synchronous", settings.synchronous)
     connection.pragma("wal_autocheckpoint", 0)
     connection.pragma("cache_size", -32 * 1024)
-    if empty:
+    if is_empty:
         with connection:
             connection.execute(_SCHEMA)
             connection.pragma("application_id", _APPLICATION_ID)
@@ -177,13 +174,12 @@ def _make_private(path: Path) -> None:
 
 
 # Reading the file without owning it, for checks that must change nothing.
-#
 # No lock is taken, and the write-ahead log is not moved into the file. If an owner moves it meanwhile, a read can fail
 # although the log is not damaged.
 
 
 @contextlib.contextmanager
-def _reading(path: Path) -> Iterator[apsw.Connection]:
+def _open_read_only(path: Path) -> Iterator[apsw.Connection]:
     # Without `immutable`, SQLite would create a write-ahead log. With it, SQLite would ignore an existing one.
     option = "vfs=unix-none" if Path(f"{path}-wal").exists() else "immutable=1"
     flags = apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI
@@ -198,12 +194,12 @@ def _reading(path: Path) -> Iterator[apsw.Connection]:
         ) from error
 
 
-def inspect(folder: Path) -> StoredLog | None:
-    """Reads the format and the topics of the log in `folder`; None if there is none. Raises BusError."""
-    path = folder / FILE_NAME
+def inspect(directory: Path) -> StoredLog | None:
+    """Reads the format and the topics of the log in `directory`; None if there is none. Raises BusError."""
+    path = directory / FILE_NAME
     if not path.exists() or not path.stat().st_size:
         return None
-    with _reading(path) as connection:
+    with _open_read_only(path) as connection:
         if not connection.execute("SELECT count(*) FROM sqlite_schema").get:
             return None
         if connection.pragma("application_id") != _APPLICATION_ID:
@@ -220,15 +216,15 @@ def inspect(folder: Path) -> StoredLog | None:
         return log
 
 
-def stored_records(folder: Path, topic: str) -> Generator[Record, None, None]:
+def read_stored_records(directory: Path, topic: str) -> Generator[Record, None, None]:
     """Reads all records of a topic, one partition after the other. Raises BusError."""
-    with _reading(folder / FILE_NAME) as connection:
+    with _open_read_only(directory / FILE_NAME) as connection:
         query = "SELECT p.id, p.number FROM partitions p JOIN topics t ON p.topic = t.id WHERE t.name = ?"
-        for partition, number in list(connection.execute(query, (topic,))):
-            for place, payload in connection.execute(
-                "SELECT position, payload FROM contents WHERE position BETWEEN ? AND ?", bounds(partition)
+        for partition, index in list(connection.execute(query, (topic,))):
+            for row_id, payload in connection.execute(
+                "SELECT position, payload FROM contents WHERE position BETWEEN ? AND ?", get_row_id_range(partition)
             ):
-                yield from record_batch.records(payload, place & OFFSET_MAX, TopicPartition(topic, number))
+                yield from record_batch.decode_records(payload, row_id & OFFSET_MAX, TopicPartition(topic, index))
 
 
 RETRY_SLACK_MS = 60_000
@@ -237,7 +233,7 @@ SHARED_BYTES_MIN = 2000
 """Payloads for several partitions are shared from this size on. Smaller ones need no page of their own."""
 
 
-class Head(msgspec.Struct, frozen=True, gc=False):
+class BatchHead(msgspec.Struct, frozen=True, gc=False):
     """The metadata of a stored batch that is needed to decide whether the batch exceeds the retention limits."""
 
     last_offset: int
@@ -246,7 +242,7 @@ class Head(msgspec.Struct, frozen=True, gc=False):
     """Bytes appended to the partition until the end of this batch."""
 
 
-class Log(msgspec.Struct, array_like=True, gc=False):
+class PartitionLog(msgspec.Struct, array_like=True, gc=False):
     """The offset range and the running totals of one partition, kept in memory."""
 
     id: int
@@ -262,26 +258,26 @@ class Log(msgspec.Struct, array_like=True, gc=False):
     """All records below this offset are compacted."""
     dirty_since_ms: int = 0
     """When the oldest uncompacted record was stored; 0 if there is none, or none since this owner started."""
-    head: Head | None = None
+    head: BatchHead | None = None
     """The first batch; None if it was not read yet."""
 
 
 class Store:
     """The open SQLite file of the embedded bus. It appends, reads and deletes the record batches of all partitions."""
 
-    def __init__(self, folder: Path, settings: Settings, clock: clocks.Clock) -> None:
+    def __init__(self, directory: Path, settings: Settings, clock: clocks.Clock) -> None:
         """Opens the log. Raises BusError if the file is damaged."""
-        self.path = folder / FILE_NAME
+        self.path = directory / FILE_NAME
         self.settings = settings
         self._clock = clock
-        self.connection = open_log(folder, settings)
+        self.connection = open_log(directory, settings)
         self.execute = self.connection.execute
-        self.logs: dict[int, Log] = {}
-        self._undo: dict[int, Log] = {}
+        self.logs: dict[int, PartitionLog] = {}
+        self._undo: dict[int, PartitionLog] = {}
         self._durable = True
         """Whether commits are synced to disk."""
         self._wal_pages = 0
-        self.connection.set_wal_hook(self._wal_grew)
+        self.connection.set_wal_hook(self._on_wal_commit)
         try:
             self._load()
         except apsw.Error as error:
@@ -294,28 +290,28 @@ class Store:
             " p.clean_offset FROM partitions p JOIN topics t ON p.topic = t.id"
         ).fetchall()
         for row in rows:
-            self.load_log(msgspec.convert(row, Log))
+            self.load_log(msgspec.convert(row, PartitionLog))
 
-    def load_log(self, log: Log) -> None:
+    def load_log(self, log: PartitionLog) -> None:
         """Adds the partition `log` to the loaded partitions of this store.
 
         The partition's end offset and total size are first updated from its newest stored batch.
         """
-        for last, total, seen in self.execute(
+        for last, total, timestamp_seen in self.execute(
             "SELECT last_offset, bytes_total, timestamp_seen FROM batches WHERE position BETWEEN ? AND ?"
             " ORDER BY position DESC LIMIT 1",
-            bounds(log.id),
+            get_row_id_range(log.id),
         ):
             if last >= log.end:
-                log.end, log.bytes_total, log.timestamp_seen = last + 1, total, seen
+                log.end, log.bytes_total, log.timestamp_seen = last + 1, total, timestamp_seen
         self.logs[log.id] = log
 
-    def _wal_grew(self, _connection: apsw.Connection, _database: str, pages: int) -> int:
+    def _on_wal_commit(self, _connection: apsw.Connection, _database: str, pages: int) -> int:
         self._wal_pages = pages
         return 0
 
     @property
-    def checkpoint_due(self) -> bool:
+    def is_checkpoint_due(self) -> bool:
         """Whether SQLite's write-ahead log is long enough to be moved into the database file."""
         return self._wal_pages >= self.settings.checkpoint_pages
 
@@ -344,12 +340,14 @@ class Store:
         except BaseException:
             if self.connection.in_transaction:
                 self.execute("ROLLBACK")
-            self.logs.update((number, log) for number, log in self._undo.items() if number in self.logs)
+            self.logs.update(
+                (partition_id, log) for partition_id, log in self._undo.items() if partition_id in self.logs
+            )
             self._undo.clear()
             raise
         self._undo.clear()
 
-    def change(self, partition: int) -> Log:
+    def get_for_update(self, partition: int) -> PartitionLog:
         """Returns the state of a partition, to change it in a transaction.
 
         If the transaction fails, the state is restored.
@@ -359,7 +357,7 @@ class Store:
             self._undo[partition] = msgspec.structs.replace(log)
         return log
 
-    def append_to_each(self, partitions: Sequence[int], batch: protocol.Batch) -> list[int]:
+    def append_to_partitions(self, partitions: Sequence[int], batch: protocol.Batch) -> list[int]:
         """Appends a batch to each of `partitions`. Returns the base offsets."""
         shared = None
         if len(partitions) > 1 and len(batch.payload) >= SHARED_BYTES_MIN:
@@ -375,7 +373,7 @@ class Store:
         If the batch's payload is stored once for several partitions, `shared` is the id of that payload.
         """
         partition = partition or batch.partition
-        log = self.change(partition)
+        log = self.get_for_update(partition)
         base = log.end
         if base + batch.count > OFFSET_MAX:
             raise BusError(f"{log.topic}:{log.number} has no offsets left; use a new topic")
@@ -388,7 +386,7 @@ class Store:
         self.execute(
             "INSERT INTO batches VALUES(?,?,?,?,?,?,?,?,?,?,?)",
             (
-                position(partition, base),
+                to_row_id(partition, base),
                 log.end - 1,
                 batch.timestamp_max_ms,
                 log.timestamp_seen,
@@ -403,37 +401,37 @@ class Store:
         )
         return base
 
-    def find(self, partition: int, producer: int, sequence: int, count: int, since_ms: int) -> int | None:
+    def find_batch(self, partition: int, producer: int, sequence: int, count: int, since_ms: int) -> int | None:
         """Finds a batch that a write request has stored in `partition`. Returns its first offset, or None.
 
         `producer` and `sequence` identify the request, which was sent at the time `since_ms`. A request may have
         several batches for one partition; `count` selects one of them, starting at 0.
         """
-        found = []
-        first, last = bounds(partition)
-        for place, producer_found, sequence_found, stored_ms in self.execute(
+        base_offsets = []
+        first, last = get_row_id_range(partition)
+        for row_id, stored_producer, stored_sequence, stored_ms in self.execute(
             "SELECT position, producer, sequence, stored_ms FROM batches WHERE position BETWEEN ? AND ?"
             " ORDER BY position DESC",
             (first, last),
         ):
             if stored_ms < since_ms - RETRY_SLACK_MS:
                 break
-            if producer_found == producer:
-                if sequence_found == sequence:
-                    found.append(place - first)
-                elif sequence_found < sequence:
+            if stored_producer == producer:
+                if stored_sequence == sequence:
+                    base_offsets.append(row_id - first)
+                elif stored_sequence < sequence:
                     break
-        return found[-1 - count] if count < len(found) else None
+        return base_offsets[-1 - count] if count < len(base_offsets) else None
 
-    def read(self, partition: int, offset: int, bytes_max: int) -> list[protocol.Stored]:
+    def read(self, partition: int, offset: int, bytes_max: int) -> list[protocol.StoredBatch]:
         """Reads a partition's batches, starting with the batch that contains `offset`.
 
         Stops once they have `bytes_max` bytes. The batch that crosses this limit is included, even if it is the first.
         """
-        first, last = bounds(partition)
+        first, last = get_row_id_range(partition)
         start = first + min(max(offset, 0), OFFSET_MAX)
-        found = []
-        for place, last_offset, payload in self.execute(
+        batches = []
+        for row_id, last_offset, payload in self.execute(
             "SELECT position, last_offset, payload FROM contents WHERE position BETWEEN"
             " coalesce((SELECT max(position) FROM batches WHERE position BETWEEN ?1 AND ?2), ?2) AND ?3"
             " ORDER BY position",
@@ -441,16 +439,16 @@ class Store:
         ):
             if last_offset < offset:
                 continue
-            found.append(protocol.Stored(partition, place - first, last_offset, payload))
+            batches.append(protocol.StoredBatch(partition, row_id - first, last_offset, payload))
             bytes_max -= len(payload)
             if bytes_max <= 0:
                 break
-        return found
+        return batches
 
     def offset_at(self, partition: int, timestamp_ms: int) -> int:
         """Offset of the first record with `timestamp_ms` or a later timestamp; the end if there is none."""
         log = self.logs[partition]
-        first, last = bounds(partition)
+        first, last = get_row_id_range(partition)
         low, high = log.start, log.end
         while low < high:  # binary search for the first batch whose running maximum reaches the timestamp
             middle = (low + high) // 2
@@ -463,63 +461,63 @@ class Store:
                 high = middle
             else:
                 low = row[1] + 1
-        begin = self._batch_start(partition, low)
-        for place, payload in self.execute(
+        start_row_id = self._find_batch_start(partition, low)
+        for row_id, payload in self.execute(
             "SELECT position, payload FROM contents WHERE position BETWEEN ? AND ? AND timestamp_max >= ?"
             " ORDER BY position",
-            (begin, last, timestamp_ms),
+            (start_row_id, last, timestamp_ms),
         ):
-            for offset, entry in record_batch.entries(payload, place - first):
+            for offset, entry in record_batch.decode_entries(payload, row_id - first):
                 if entry[2] >= timestamp_ms and offset >= log.start:
                     return offset
         return log.end
 
-    def _batch_start(self, partition: int, offset: int) -> int:
-        first, _ = bounds(partition)
-        found = self.execute(
+    def _find_batch_start(self, partition: int, offset: int) -> int:
+        first, _ = get_row_id_range(partition)
+        row_id = self.execute(
             "SELECT max(position) FROM batches WHERE position BETWEEN ? AND ?", (first, first + offset)
         ).get
-        return first + offset if found is None else int(found)
+        return first + offset if row_id is None else int(row_id)
 
-    def heads(self, partition: int, offset: int) -> Iterator[Head]:
+    def iter_heads(self, partition: int, offset: int) -> Iterator[BatchHead]:
         """Yields the metadata of each record batch from `offset` on, without reading its records."""
-        first, last = bounds(partition)
+        first, last = get_row_id_range(partition)
         for last_offset, timestamp_max, bytes_total in self.execute(
             "SELECT last_offset, timestamp_max, bytes_total FROM batches WHERE position BETWEEN ? AND ?"
             " ORDER BY position",
             (first + offset, last),
         ):
-            yield Head(last_offset, timestamp_max, bytes_total)
+            yield BatchHead(last_offset, timestamp_max, bytes_total)
 
     def truncate(self, partition: int, start: int) -> None:
         """Deletes all batches before the offset `start`, at which a batch must begin. Must run in a transaction."""
-        log = self.change(partition)
+        log = self.get_for_update(partition)
         log.start, log.head = start, None
-        first, _ = bounds(partition)
+        first, _ = get_row_id_range(partition)
         self.execute("DELETE FROM batches WHERE position >= ? AND position < ?", (first, first + start))
         self.execute(
             "UPDATE partitions SET start_offset = ?, next_offset = ?, bytes_total = ?, timestamp_seen = ? WHERE id = ?",
             (log.start, log.end, log.bytes_total, log.timestamp_seen, partition),
         )
 
-    def cleaned(self, partition: int, end: int) -> None:
+    def mark_compacted(self, partition: int, end: int) -> None:
         """Records that the partition is compacted up to the offset `end`. Call it inside a transaction."""
-        log = self.change(partition)
+        log = self.get_for_update(partition)
         log.clean, log.dirty_since_ms = end, 0
         self.execute("UPDATE partitions SET clean_offset = ? WHERE id = ?", (end, partition))
 
     def bytes_between(self, partition: int, start: int, end: int) -> int:
         """Returns the size in bytes of the batches from offset `start` up to, but not including, offset `end`."""
-        first, _ = bounds(partition)
+        first, _ = get_row_id_range(partition)
         where = (first + start, first + end)
         return int(self.execute("SELECT total(bytes) FROM batches WHERE position >= ? AND position < ?", where).get)
 
 
-def position(partition: int, offset: int) -> int:
+def to_row_id(partition: int, offset: int) -> int:
     """Returns the SQLite row id of the batch that starts at `offset`: the partition id, then 40 bits of offset."""
     return partition << OFFSET_BITS | offset
 
 
-def bounds(partition: int) -> tuple[int, int]:
+def get_row_id_range(partition: int) -> tuple[int, int]:
     """Returns the lowest and the highest SQLite row id that a record batch of `partition` can have."""
-    return position(partition, 0), position(partition, OFFSET_MAX)
+    return to_row_id(partition, 0), to_row_id(partition, OFFSET_MAX)

@@ -47,8 +47,8 @@ class KafkaBus:
         self._clock = clock
         self._settings = settings or KafkaSettings()
         self._admin = admin.TopicAdmin(bootstrap, clock, self._settings)
-        self._publisher = producer.Publisher(bootstrap, clock, self._settings, self._admin)
-        self._patience = connection.FetchTuner(self._settings)
+        self._publisher = producer.KafkaProducer(bootstrap, clock, self._settings, self._admin)
+        self._fetch_tuner = connection.FetchTuner(self._settings)
         self._reader = offsets.OffsetReader(bootstrap, self._settings)
         self._watcher = rebalance.TopicWatcher(self._admin, clock)
 
@@ -64,7 +64,7 @@ class KafkaBus:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await connection.shielded(self._close())
+        await connection.run_shielded(self._close())
 
     async def _close(self) -> None:
         await self._publisher.close()
@@ -89,62 +89,65 @@ class KafkaBus:
 
     async def offsets(self, partition: TopicPartition) -> Offsets:
         await self._admin.check(partition)
-        return (await self._reader.ranges([partition]))[partition]
+        return (await self._reader.fetch_ranges([partition]))[partition]
 
     async def offset_at(self, partition: TopicPartition, timestamp_ms: int) -> int:
         await self._admin.check(partition)
-        client = await self._reader.client()
-        with connection.translated(self._bootstrap, f"reading an offset of {partition}"):
+        client = await self._reader.get_client()
+        with connection.translate_errors(self._bootstrap, f"reading an offset of {partition}"):
             async with asyncio.timeout(self._settings.request_timeout_s):
-                return (await offsets.at(client, {partition: timestamp_ms}))[partition]
+                return (await offsets.offsets_for_times(client, {partition: timestamp_ms}))[partition]
 
     async def create_tables(self, group: str, tables: Sequence[str], partitions: int) -> dict[str, int]:
-        names = {changelog.topic_of(group, table): table for table in tables}
-        found = await self._admin.describe(list(names))
-        await self._admin.create([changelog.topic_spec(name, partitions) for name in names if name not in found])
-        return {table: len(found[name]["partitions"]) if name in found else partitions for name, table in names.items()}
+        names = {changelog.topic_name(group, table): table for table in tables}
+        descriptions = await self._admin.describe(list(names))
+        await self._admin.create([changelog.topic_spec(name, partitions) for name in names if name not in descriptions])
+        return {
+            table: len(descriptions[name]["partitions"]) if name in descriptions else partitions
+            for name, table in names.items()
+        }
 
     async def sample_rows(self, group: str, table: str, partition: int, rows_max: int) -> list[tuple[bytes, bytes]]:
-        log = TopicPartition(changelog.topic_of(group, table), partition)
-        found = await self._admin.describe([log.topic])
-        if log.topic not in found or partition >= len(found[log.topic]["partitions"]):
+        changelog_partition = TopicPartition(changelog.topic_name(group, table), partition)
+        descriptions = await self._admin.describe([changelog_partition.topic])
+        if changelog_partition.topic not in descriptions or partition >= len(
+            descriptions[changelog_partition.topic]["partitions"]
+        ):
             return []
-        start, end = await self.offsets(log)
+        start, end = await self.offsets(changelog_partition)
         rows: dict[bytes, bytes | None] = {}
-        async with self.assign([log]) as changes:
-            await changes.seek(log, max(start, end - _CHANGES_PER_ROW * rows_max))
-            async for records in reader.read_to_end(changes, {log: end}):
-                rows.update((each.key, each.value) for each in records if each.key is not None)
+        async with self.assign([changelog_partition]) as changes:
+            await changes.seek(changelog_partition, max(start, end - _CHANGES_PER_ROW * rows_max))
+            async for records in reader.read_to_end(changes, {changelog_partition: end}):
+                rows.update((record.key, record.value) for record in records if record.key is not None)
         return sorted((key, value) for key, value in rows.items() if value is not None)[:rows_max]
 
     async def committed(self, group: str) -> dict[TopicPartition, int]:
         return {partition: entry.offset for partition, entry in (await self._admin.committed(group)).items()}
 
     async def lag(self, group: str, topics: Sequence[str]) -> dict[TopicPartition, int]:
-        partitions = await self._partitions(topics)
+        partitions = await self._list_partitions(topics)
         committed = await self.committed(group)
-        client = await self._reader.client()
-        with connection.translated(self._bootstrap, f"measuring the lag of {group!r}"):
+        client = await self._reader.get_client()
+        with connection.translate_errors(self._bootstrap, f"measuring the lag of {group!r}"):
             async with asyncio.timeout(self._settings.request_timeout_s):
-                starts = await offsets.starts(client, partitions)
-                ends = await offsets.written(client, partitions)
+                starts = await offsets.fetch_start_offsets(client, partitions)
+                ends = await offsets.fetch_high_watermarks(client, partitions)
         return {p: max(0, ends[p] - max(committed.get(p, 0), starts[p])) for p in partitions}
 
     async def in_transaction(self, topics: Sequence[str]) -> dict[TopicPartition, int]:
-        partitions = await self._partitions(topics)
-        client = await self._reader.client()
-        with connection.translated(self._bootstrap, "checking for open transactions"):
+        partitions = await self._list_partitions(topics)
+        client = await self._reader.get_client()
+        with connection.translate_errors(self._bootstrap, "checking for open transactions"):
             async with asyncio.timeout(self._settings.request_timeout_s):
-                readable = await offsets.ends(client, partitions)
-                written = await offsets.written(client, partitions)
+                readable = await offsets.fetch_end_offsets(client, partitions)
+                written = await offsets.fetch_high_watermarks(client, partitions)
         return {p: written[p] - readable[p] for p in partitions if written[p] > readable[p]}
 
-    async def _partitions(self, topics: Sequence[str]) -> list[TopicPartition]:
+    async def _list_partitions(self, topics: Sequence[str]) -> list[TopicPartition]:
         await self._admin.confirm(topics)
         return [
-            TopicPartition(name, number)
-            for name in topics
-            for number in range((await self._admin.find(name)).partitions)
+            TopicPartition(name, index) for name in topics for index in range((await self._admin.find(name)).partitions)
         ]
 
     def subscribe(
@@ -159,7 +162,7 @@ class KafkaBus:
         standby: bool = False,
     ) -> Consumer:
         return consumer.KafkaConsumer(
-            self._shared(),
+            self._build_context(),
             group=group,
             names=topics,
             start=start,
@@ -176,7 +179,7 @@ class KafkaBus:
         start: Start = EARLIEST,
         group: str | None = None,
     ) -> Consumer:
-        return consumer.KafkaConsumer(self._shared(), group=group, pinned=partitions, start=start)
+        return consumer.KafkaConsumer(self._build_context(), group=group, pinned=partitions, start=start)
 
     def channel(self, partition: TopicPartition, offset: int | None = None) -> Channel:
         return channel.KafkaChannel(
@@ -189,8 +192,8 @@ class KafkaBus:
             settings=self._settings,
         )
 
-    def _shared(self) -> transactions.Shared:
-        return transactions.Shared(
+    def _build_context(self) -> transactions.ClientContext:
+        return transactions.ClientContext(
             self,
             self._bootstrap,
             self._clock,
@@ -199,6 +202,6 @@ class KafkaBus:
             self._publisher,
             self._reader,
             self._data_dir,
-            self._patience,
+            self._fetch_tuner,
             self._watcher,
         )

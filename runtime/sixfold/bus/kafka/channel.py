@@ -18,11 +18,11 @@ from sixfold.bus.kafka.settings import KafkaSettings
 
 # Connections to the leaders of partitions.
 
-FAILURES = (kafka.KafkaError, OSError, TimeoutError)
+TRANSIENT_ERRORS = (kafka.KafkaError, OSError, TimeoutError)
 """Errors of brokers that stop or start. A retry helps."""
 
 
-class Brokers:
+class LeaderConnections:
     """A set of connections to the Kafka brokers that lead partitions.
 
     The class `Channel` has one set for reading and one for writing, because a broker answers the requests of a
@@ -33,20 +33,20 @@ class Brokers:
         self,
         admin: admin.TopicAdmin,
         settings: KafkaSettings,
-        lost: Callable[[], None] = lambda: None,
+        on_disconnect: Callable[[], None] = lambda: None,
     ) -> None:
-        """Creates an empty set of connections to Kafka brokers. `lost` is called when a connection breaks."""
+        """Creates an empty set of connections to Kafka brokers. `on_disconnect` is called when a connection breaks."""
         self._admin = admin
         self._settings = settings
-        self._lost = lost
-        self._links: dict[int, raw_protocol.Link] = {}
+        self._on_disconnect = on_disconnect
+        self._connections: dict[int, raw_protocol.RawConnection] = {}
         self._leaders: dict[TopicPartition, int] = {}
         self._closed = False
 
-    def to(self, partition: TopicPartition) -> raw_protocol.Link | None:
+    def get_connection(self, partition: TopicPartition) -> raw_protocol.RawConnection | None:
         """Returns the open connection to the partition's leader, or None. If None, call the method `open`."""
-        found = self._links.get(self._leaders.get(partition, -1))
-        return found if found is not None and found.is_open else None
+        leader = self._connections.get(self._leaders.get(partition, -1))
+        return leader if leader is not None and leader.is_open else None
 
     async def open(self, partitions: Collection[TopicPartition]) -> str:
         """Finds the leaders of these partitions and connects to them, without retries.
@@ -55,50 +55,54 @@ class Brokers:
         """
         try:
             async with asyncio.timeout(self._settings.connect_timeout_s):
-                cluster = await self._admin.call("looking for leaders", lambda client: _cluster(client._client))
-        except (*FAILURES, BusUnavailableError) as error:
+                cluster = await self._admin.call("looking for leaders", lambda client: _refresh_cluster(client._client))
+        except (*TRANSIENT_ERRORS, BusUnavailableError) as error:
             return str(error) or type(error).__name__
-        leaders = {place: cluster.leader_for_partition(place) for place in partitions}
-        asked = {leader: cluster.broker_metadata(leader) for leader in leaders.values() if leader is not None}
-        problems = await asyncio.gather(*(self._connect(leader, broker) for leader, broker in asked.items()))
-        self._leaders.update({place: leader for place, leader in leaders.items() if leader is not None})
-        lacking = [
-            f"{place.topic}:{place.partition} has no leader" for place, leader in leaders.items() if leader is None
+        leaders = {partition: cluster.leader_for_partition(partition) for partition in partitions}
+        brokers = {leader: cluster.broker_metadata(leader) for leader in leaders.values() if leader is not None}
+        problems = await asyncio.gather(*(self._connect(leader, broker) for leader, broker in brokers.items()))
+        self._leaders.update({partition: leader for partition, leader in leaders.items() if leader is not None})
+        leaderless = [
+            f"{partition.topic}:{partition.partition} has no leader"
+            for partition, leader in leaders.items()
+            if leader is None
         ]
-        return "; ".join(filter(None, (*lacking, *problems)))
+        return "; ".join(filter(None, (*leaderless, *problems)))
 
     async def _connect(self, leader: int, broker: Any) -> str:
         if broker is None:
             return "a partition has no leader"
-        if leader in self._links and self._links[leader].is_open:
+        if leader in self._connections and self._connections[leader].is_open:
             return ""
         try:
-            opened = await raw_protocol.open_link(broker.host, broker.port, self._settings, self._broke)
-        except FAILURES as error:
+            new_connection = await raw_protocol.open_connection(
+                broker.host, broker.port, self._settings, self._on_connection_lost
+            )
+        except TRANSIENT_ERRORS as error:
             return f"{broker.host}:{broker.port}: {str(error) or type(error).__name__}"
-        known = self._links.get(leader)
-        if self._closed or (known is not None and known.is_open):  # another task was faster
-            opened.close()
+        existing = self._connections.get(leader)
+        if self._closed or (existing is not None and existing.is_open):  # another task was faster
+            new_connection.close()
         else:
-            self._links[leader] = opened
+            self._connections[leader] = new_connection
         return ""
 
     def forget(self, partition: TopicPartition) -> None:
         """Forgets which broker leads the partition, because the leader may have changed."""
         self._leaders.pop(partition, None)
 
-    def _broke(self) -> None:
+    def _on_connection_lost(self) -> None:
         if not self._closed:
-            self._lost()
+            self._on_disconnect()
 
     def close(self) -> None:
         """Disconnects."""
         self._closed = True
-        for each in self._links.values():
-            each.close()
+        for leader in self._connections.values():
+            leader.close()
 
 
-async def _cluster(client: Any) -> Any:
+async def _refresh_cluster(client: Any) -> Any:
     """The current metadata of the cluster."""
     await client.force_metadata_update()
     return client.cluster
@@ -118,7 +122,7 @@ class Inbox:
     def __init__(
         self,
         bootstrap: str,
-        place: TopicPartition,
+        partition: TopicPartition,
         offset: int | None,
         *,
         admin: admin.TopicAdmin,
@@ -127,20 +131,22 @@ class Inbox:
         settings: KafkaSettings,
     ) -> None:
         self._bootstrap = bootstrap
-        self._place = place
-        self._begin = offset
+        self._partition = partition
+        self._start_offset = offset
         self._offset = 0
         self._record_bytes = 0.0
         """Average stored size of the last records, including overhead."""
         self._reader = reader
         self._clock = clock
         self._settings = settings
-        self._brokers = Brokers(admin, settings)
+        self._brokers = LeaderConnections(admin, settings)
 
-    async def begin(self) -> None:
+    async def seek_to_start(self) -> None:
         """Determines the first offset to read."""
         self._offset = (
-            (await self._reader.ranges([self._place]))[self._place].end if self._begin is None else self._begin
+            (await self._reader.fetch_ranges([self._partition]))[self._partition].end
+            if self._start_offset is None
+            else self._start_offset
         )
 
     def close(self) -> None:
@@ -150,30 +156,30 @@ class Inbox:
     async def receive(self, wait_s: float, count: int) -> list[Record]:
         """Returns the next records once there are about `count` of them, or after `wait_s`."""
         deadline_s = self._clock.monotonic() + wait_s
-        left_s = wait_s
+        remaining_s = wait_s
         while True:
-            records = await self._fetch(left_s, count)
+            records = await self._fetch(remaining_s, count)
             if records:
                 return records
-            left_s = deadline_s - self._clock.monotonic()
-            if left_s <= 0:
+            remaining_s = deadline_s - self._clock.monotonic()
+            if remaining_s <= 0:
                 return []
             if records is None:
-                await self._clock.sleep(min(left_s, self._settings.retry_backoff_ms / 1000))
+                await self._clock.sleep(min(remaining_s, self._settings.retry_backoff_ms / 1000))
 
     async def _fetch(self, wait_s: float, count: int) -> list[Record] | None:
         """Sends one fetch request to the partition's leader, and returns the records. None if no usable response came.
 
         The broker waits up to `wait_s` for about `count` records.
         """
-        leader = self._brokers.to(self._place)
+        leader = self._brokers.get_connection(self._partition)
         if leader is None:
-            await self._brokers.open([self._place])
-            leader = self._brokers.to(self._place)
+            await self._brokers.open([self._partition])
+            leader = self._brokers.get_connection(self._partition)
             if leader is None:
                 return None
-        request = raw_protocol.fetch(
-            self._place,
+        request = raw_protocol.encode_fetch_request(
+            self._partition,
             self._offset,
             wait_ms=int(wait_s * 1000),
             bytes_min=max(1, int((count - 0.5) * self._record_bytes)) if count > 1 else 1,
@@ -181,36 +187,36 @@ class Inbox:
         )
         try:
             timeout_s = wait_s + self._settings.request_timeout_s
-            found = raw_protocol.fetched(
-                await leader.ask(raw_protocol.FETCH, raw_protocol.FETCH_VERSION, request, timeout_s)
+            response = raw_protocol.decode_fetch_response(
+                await leader.request(raw_protocol.FETCH, raw_protocol.FETCH_VERSION, request, timeout_s)
             )
-            if found.error == raw_protocol.NO_ERROR:
-                records, self._offset = raw_protocol.records(found.records, self._place, self._offset)
+            if response.error == raw_protocol.NO_ERROR:
+                records, self._offset = raw_protocol.decode_records(response.records, self._partition, self._offset)
                 if records:
-                    self._record_bytes = len(found.records) / len(records)
+                    self._record_bytes = len(response.records) / len(records)
                 return records
-        except (OSError, raw_protocol.AnswerError):
+        except (OSError, raw_protocol.ProtocolError):
             leader.close()
             return None
-        await self._refused(found.error)
+        await self._handle_error_code(response.error)
         return None
 
-    async def _refused(self, code: int) -> None:
+    async def _handle_error_code(self, code: int) -> None:
         error = kafka.for_code(code)
         if code == _OUT_OF_RANGE:
-            self._offset = (await self._reader.ranges([self._place]))[self._place].start
+            self._offset = (await self._reader.fetch_ranges([self._partition]))[self._partition].start
         elif error.retriable:
-            self._brokers.forget(self._place)
+            self._brokers.forget(self._partition)
         else:
-            doing = f"reading {self._place.topic}:{self._place.partition}"
-            raise connection.translation(self._bootstrap, doing, error())
+            operation = f"reading {self._partition.topic}:{self._partition.partition}"
+            raise connection.to_bus_error(self._bootstrap, operation, error())
 
 
 _UNKNOWN = kafka.UnknownTopicOrPartitionError.errno
 _TOO_LARGE = (kafka.MessageSizeTooLargeError.errno, kafka.RecordListTooLargeError.errno)
-AGAIN_MAX_S = 1.0
+RESEND_DELAY_MAX_S = 1.0
 """Longest wait before the last record is sent again, while no broker accepts it."""
-STEADY_S = 2.0
+REJECTION_WINDOW_S = 2.0
 """A broker closes the connection at once to reject a record. If the connection ends later than this after the record
 was sent, there is another cause."""
 
@@ -223,19 +229,19 @@ class Outbox:
         self._admin = admin
         self._clock = clock
         self._settings = settings
-        self._brokers = Brokers(admin, settings, lost=self._send_again)
-        self._last: NewRecord | None = None
+        self._brokers = LeaderConnections(admin, settings, on_disconnect=self._schedule_resend)
+        self._last_sent: NewRecord | None = None
         """The last record passed to `send`."""
-        self._sending: asyncio.Task[None] | None = None
-        self._again_s = 0.0
+        self._resend_task: asyncio.Task[None] | None = None
+        self._resend_delay_s = 0.0
         self._sent_at = 0.0
 
     async def close(self) -> None:
         """Disconnects."""
         self._brokers.close()
-        if self._sending is not None:
-            self._sending.cancel()
-            await asyncio.wait({self._sending})
+        if self._resend_task is not None:
+            self._resend_task.cancel()
+            await asyncio.wait({self._resend_task})
 
     # Implementation of `store`.
 
@@ -246,15 +252,17 @@ class Outbox:
             await self._check(record)
         start = 0
         while start < len(records):
-            data, count = raw_protocol.batch(records[start:], clocks.now_ms(self._clock), self._settings.batch_bytes)
+            data, count = raw_protocol.encode_batch(
+                records[start:], clocks.now_ms(self._clock), self._settings.batch_bytes
+            )
             await self._deliver(topic, partitions, data)
             start += count
 
     async def _check(self, record: NewRecord) -> None:
-        topic = self._admin.known(record.topic) or await self._admin.find(record.topic)
+        topic = self._admin.get_cached(record.topic) or await self._admin.find(record.topic)
         size = validation.size_bytes(record.key, record.value, record.headers)
         if size > topic.record_bytes_max:
-            topic = await self._admin.again(record.topic)  # its limit may have been raised meanwhile
+            topic = await self._admin.refresh(record.topic)  # its limit may have been raised meanwhile
         if size > topic.record_bytes_max:
             raise RecordTooLargeError(
                 f"a record for topic {record.topic!r} has {size} bytes, the topic allows "
@@ -263,66 +271,66 @@ class Outbox:
 
     async def _deliver(self, topic: str, partitions: Collection[int], data: bytes) -> None:
         deadline_s = self._clock.monotonic() + self._settings.publish_timeout_s
-        left = {TopicPartition(topic, number) for number in partitions}
+        remaining = {TopicPartition(topic, index) for index in partitions}
         while True:
-            lacking = {place for place in left if self._brokers.to(place) is None}
-            stored = await self._ask(left - lacking, data)
-            left -= stored
-            if not left:
+            leaderless = {partition for partition in remaining if self._brokers.get_connection(partition) is None}
+            stored = await self._produce(remaining - leaderless, data)
+            remaining -= stored
+            if not remaining:
                 return
-            problem = await self._brokers.open(left)
+            problem = await self._brokers.open(remaining)
             if self._clock.monotonic() >= deadline_s:
-                why = problem or "the broker did not store them"
-                raise connection.unavailable(self._bootstrap, f"storing records in {topic}", why)
-            if problem or lacking != left:
+                reason = problem or "the broker did not store them"
+                raise connection.unavailable_error(self._bootstrap, f"storing records in {topic}", reason)
+            if problem or leaderless != remaining:
                 await self._clock.sleep(self._settings.retry_backoff_ms / 1000)
 
-    async def _ask(self, places: Collection[TopicPartition], data: bytes) -> set[TopicPartition]:
-        """Sends the record batch `data` to the leaders of the partitions `places`.
+    async def _produce(self, partitions: Collection[TopicPartition], data: bytes) -> set[TopicPartition]:
+        """Sends the record batch `data` to the leaders of the partitions `partitions`.
 
         Returns the partitions that stored it.
         """
-        asked: dict[raw_protocol.Link, list[TopicPartition]] = {}
-        for place in places:
-            leader = self._brokers.to(place)
+        partitions_by_leader: dict[raw_protocol.RawConnection, list[TopicPartition]] = {}
+        for partition in partitions:
+            leader = self._brokers.get_connection(partition)
             assert leader is not None
-            asked.setdefault(leader, []).append(place)
+            partitions_by_leader.setdefault(leader, []).append(partition)
         timeout_s = self._settings.request_timeout_s
-        answers = []
-        for leader, theirs in asked.items():
-            request = raw_protocol.produce(
-                theirs[0].topic,
-                [(place.partition, data) for place in theirs],
+        responses = []
+        for leader, leader_partitions in partitions_by_leader.items():
+            request = raw_protocol.encode_produce_request(
+                leader_partitions[0].topic,
+                [(partition.partition, data) for partition in leader_partitions],
                 acks=1,
                 timeout_ms=int(timeout_s * 1000),
             )
-            answer = leader.ask(raw_protocol.PRODUCE, raw_protocol.PRODUCE_VERSION, request, timeout_s)
-            answers.append((leader, theirs[0].topic, answer))
+            response = leader.request(raw_protocol.PRODUCE, raw_protocol.PRODUCE_VERSION, request, timeout_s)
+            responses.append((leader, leader_partitions[0].topic, response))
         stored: set[TopicPartition] = set()
-        for leader, topic, answer in answers:
+        for leader, topic, response in responses:
             try:
-                codes = raw_protocol.stored(await answer)
-            except (OSError, raw_protocol.AnswerError):
+                codes = raw_protocol.decode_produce_response(await response)
+            except (OSError, raw_protocol.ProtocolError):
                 leader.close()
                 continue
-            for number, code in codes.items():
-                place = TopicPartition(topic, number)
+            for index, code in codes.items():
+                partition = TopicPartition(topic, index)
                 if code == raw_protocol.NO_ERROR:
-                    stored.add(place)
+                    stored.add(partition)
                 else:
-                    self._brokers.forget(place)
-                    await self._refused(place, code)
+                    self._brokers.forget(partition)
+                    await self._handle_error_code(partition, code)
         return stored
 
-    async def _refused(self, place: TopicPartition, code: int) -> None:
+    async def _handle_error_code(self, partition: TopicPartition, code: int) -> None:
         """Handles the Kafka error `code` of a rejected write. Raises an error unless a retry may help."""
         error = kafka.for_code(code)
         if code == _UNKNOWN:
-            await self._admin.again(place.topic)  # brokers learn of a new topic one after another
+            await self._admin.refresh(partition.topic)  # brokers learn of a new topic one after another
         elif code in _TOO_LARGE:
-            raise RecordTooLargeError(f"the broker rejected a record for {place.topic!r} as too large")
+            raise RecordTooLargeError(f"the broker rejected a record for {partition.topic!r} as too large")
         elif not error.retriable:
-            raise connection.translation(self._bootstrap, f"storing a record in {place.topic}", error())
+            raise connection.to_bus_error(self._bootstrap, f"storing a record in {partition.topic}", error())
 
     # Implementation of `send`.
 
@@ -331,50 +339,52 @@ class Outbox:
 
         The broker sends no response; if it cannot store the record, it closes the connection.
         """
-        self._last = record
+        self._last_sent = record
         assert record.partition is not None
-        leader = self._brokers.to(TopicPartition(record.topic, record.partition))
+        leader = self._brokers.get_connection(TopicPartition(record.topic, record.partition))
         if leader is None:
-            self._send_again()
+            self._schedule_resend()
             return
-        data, _ = raw_protocol.batch([record], clocks.now_ms(self._clock), self._settings.batch_bytes)
-        leader.tell(
+        data, _ = raw_protocol.encode_batch([record], clocks.now_ms(self._clock), self._settings.batch_bytes)
+        leader.send(
             raw_protocol.PRODUCE,
             raw_protocol.PRODUCE_VERSION,
-            raw_protocol.produce(record.topic, [(record.partition, data)], acks=0, timeout_ms=0),
+            raw_protocol.encode_produce_request(record.topic, [(record.partition, data)], acks=0, timeout_ms=0),
         )
         self._sent_at = self._clock.monotonic()
 
-    def _send_again(self) -> None:
-        if self._last is not None and (self._sending is None or self._sending.done()):
-            self._sending = asyncio.create_task(self._reach(), name="channel sends again")
+    def _schedule_resend(self) -> None:
+        if self._last_sent is not None and (self._resend_task is None or self._resend_task.done()):
+            self._resend_task = asyncio.create_task(self._reconnect_and_resend(), name="channel sends again")
 
-    async def _reach(self) -> None:
+    async def _reconnect_and_resend(self) -> None:
         """Reconnects to the partition's leader, and sends the most recent record again. Retries with backoff."""
-        if self._clock.monotonic() - self._sent_at > STEADY_S:
-            self._again_s = 0.0
-        while self._last is not None:
-            record = self._last
+        if self._clock.monotonic() - self._sent_at > REJECTION_WINDOW_S:
+            self._resend_delay_s = 0.0
+        while self._last_sent is not None:
+            record = self._last_sent
             assert record.partition is not None
-            place = TopicPartition(record.topic, record.partition)
-            if self._again_s:
-                await self._clock.sleep(self._again_s)
-            self._again_s = min(2 * self._again_s or self._settings.retry_backoff_ms / 1000, AGAIN_MAX_S)
-            self._brokers.forget(place)
-            why = await self._brokers.open([place])
-            if self._brokers.to(place) is not None:
-                self.send(self._last)
+            partition = TopicPartition(record.topic, record.partition)
+            if self._resend_delay_s:
+                await self._clock.sleep(self._resend_delay_s)
+            self._resend_delay_s = min(
+                2 * self._resend_delay_s or self._settings.retry_backoff_ms / 1000, RESEND_DELAY_MAX_S
+            )
+            self._brokers.forget(partition)
+            reason = await self._brokers.open([partition])
+            if self._brokers.get_connection(partition) is not None:
+                self.send(self._last_sent)
                 return
             structlog.get_logger().warning(
                 "the bus did not accept a record; it will be sent again",
                 action="bus.channel.failed",
-                topic=place.topic,
-                error=why,
+                topic=partition.topic,
+                error=reason,
             )
 
 
 class KafkaChannel:
-    """The `Channel` on Kafka: reads the partition `place` and writes to any partition, with low delay.
+    """The `Channel` on Kafka: reads the partition `partition` and writes to any partition, with low delay.
 
     Reading starts at `offset`, or at the end of the partition if `offset` is None.
     """
@@ -382,7 +392,7 @@ class KafkaChannel:
     def __init__(
         self,
         bootstrap: str,
-        place: TopicPartition,
+        partition: TopicPartition,
         offset: int | None,
         *,
         admin: admin.TopicAdmin,
@@ -390,14 +400,14 @@ class KafkaChannel:
         clock: clocks.Clock,
         settings: KafkaSettings,
     ) -> None:
-        self._place = place
+        self._partition = partition
         self._admin = admin
-        self._inbox = Inbox(bootstrap, place, offset, admin=admin, reader=reader, clock=clock, settings=settings)
+        self._inbox = Inbox(bootstrap, partition, offset, admin=admin, reader=reader, clock=clock, settings=settings)
         self._outbox = Outbox(bootstrap, admin, clock, settings)
 
     async def __aenter__(self) -> Self:
-        await self._admin.check(self._place)
-        await self._inbox.begin()
+        await self._admin.check(self._partition)
+        await self._inbox.seek_to_start()
         return self
 
     async def __aexit__(

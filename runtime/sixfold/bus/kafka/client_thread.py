@@ -17,14 +17,14 @@ import uvloop
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.bus.base import EARLIEST, Listener, Record, Start, StateNow, TopicPartition
+from sixfold.bus.base import EARLIEST, Listener, Record, Start, SyncRowReader, TopicPartition
 from sixfold.bus.kafka import connection
 from sixfold.bus.kafka.bus import KafkaBus
 from sixfold.bus.kafka.consumer import KafkaConsumer
 from sixfold.bus.kafka.record_buffer import RecordBuffer
 
 T = TypeVar("T")
-CLOSE_S = 5.0
+CLOSE_TIMEOUT_S = 5.0
 """Time for remaining tasks after the bus was closed."""
 
 
@@ -33,9 +33,9 @@ class ClientThread:
 
     def __init__(self) -> None:
         self._loop = uvloop.new_event_loop()
-        self._thread = threading.Thread(target=self._work, name="kafka", daemon=True)
+        self._thread = threading.Thread(target=self._run_loop, name="kafka", daemon=True)
 
-    def _work(self) -> None:
+    def _run_loop(self) -> None:
         asyncio.set_event_loop(self._loop)
         self._loop.run_forever()
 
@@ -46,15 +46,15 @@ class ClientThread:
         self._thread.start()
         running.wait()
 
-    def call(self, step: Coroutine[Any, Any, T]) -> asyncio.Future[T]:
-        """Runs the coroutine `step` in the Kafka client's thread.
+    def call(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Future[T]:
+        """Runs the coroutine `coroutine` in the Kafka client's thread.
 
         Returns a future for the caller's event loop. Raises UsageError if the bus is not open.
         """
         if not self._loop.is_running():
-            step.close()
+            coroutine.close()
             raise errors.UsageError("the bus is not open; use it inside `async with`")
-        return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(step, self._loop))
+        return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(coroutine, self._loop))
 
     def post(self, function: Any, *arguments: Any) -> None:
         """Schedules a call of `function` in the thread. Calls keep their order."""
@@ -69,14 +69,14 @@ class ClientThread:
 
     async def _end_tasks(self) -> None:
         if tasks := asyncio.all_tasks() - {asyncio.current_task()}:
-            _, pending = await asyncio.wait(tasks, timeout=CLOSE_S)
+            _, pending = await asyncio.wait(tasks, timeout=CLOSE_TIMEOUT_S)
             for task in pending:
                 task.cancel()
             if pending:
-                await asyncio.wait(pending, timeout=CLOSE_S)
+                await asyncio.wait(pending, timeout=CLOSE_TIMEOUT_S)
 
 
-class _Remote:
+class _ThreadProxy:
     """Proxy of an object that lives in the thread of the Kafka client.
 
     Its async methods run in that thread. Its other methods run in the caller's thread, so they must be safe there.
@@ -91,8 +91,8 @@ class _Remote:
         if not inspect.iscoroutinefunction(value):
             return value
 
-        async def call(*arguments: Any, **named: Any) -> Any:
-            return await self._thread.call(value(*arguments, **named))
+        async def call(*arguments: Any, **keywords: Any) -> Any:
+            return await self._thread.call(value(*arguments, **keywords))
 
         return call
 
@@ -106,7 +106,7 @@ class _Remote:
         await self._thread.call(self._target.__aexit__(kind, error, trace))
 
 
-class ThreadedBus(_Remote):
+class ThreadedBus(_ThreadProxy):
     """A `Bus` that passes all calls to a Kafka client, which runs in a separate thread."""
 
     def __init__(self, bus: KafkaBus, clock: clocks.Clock) -> None:
@@ -133,9 +133,12 @@ class ThreadedBus(_Remote):
         self, group: str, topics: Sequence[str], *, listener: Listener | None = None, **options: Any
     ) -> ThreadedConsumer:
         """Creates a member of `group`, as `Bus.subscribe` does. `listener` is called in the consumer's event loop."""
-        told = _ThreadedListener(listener)
+        threaded_listener = _ThreadedListener(listener)
         return ThreadedConsumer(
-            self._thread, self._target.subscribe(group, topics, listener=told, **options), self._clock, told
+            self._thread,
+            self._target.subscribe(group, topics, listener=threaded_listener, **options),
+            self._clock,
+            threaded_listener,
         )
 
     def assign(
@@ -144,16 +147,16 @@ class ThreadedBus(_Remote):
         """Creates a consumer of exactly these partitions, without rebalances, as `Bus.assign` does."""
         return ThreadedConsumer(self._thread, self._target.assign(partitions, start=start, group=group), self._clock)
 
-    def channel(self, partition: TopicPartition, offset: int | None = None) -> _Remote:
+    def channel(self, partition: TopicPartition, offset: int | None = None) -> _ThreadProxy:
         """Creates a low-level connection ("channel") that reads `partition` from `offset` or from its end.
 
         The channel runs in the Kafka client's thread.
         """
-        return _Remote(self._thread, self._target.channel(partition, offset))
+        return _ThreadProxy(self._thread, self._target.channel(partition, offset))
 
-    def in_thread(self, make: Callable[[KafkaBus], T]) -> T:
-        """Calls `make` with the bus. Returns a proxy that runs the result's async methods in the client's thread."""
-        return cast("T", _Remote(self._thread, make(self._target)))
+    def in_thread(self, factory: Callable[[KafkaBus], T]) -> T:
+        """Calls `factory` with the bus. Returns a proxy that runs the result's async methods in the client's thread."""
+        return cast("T", _ThreadProxy(self._thread, factory(self._target)))
 
 
 class _ThreadedListener:
@@ -165,7 +168,7 @@ class _ThreadedListener:
 
     async def on_assigned(self, partitions: Sequence[TopicPartition]) -> None:
         """Tells the worker's listener about newly assigned partitions, and waits until it has handled them."""
-        await self._call(self._assigned(partitions, self.consumer.owned()))
+        await self._call(self._notify_assigned(partitions, self.consumer.owned()))
 
     async def on_revoked(self, partitions: Sequence[TopicPartition]) -> None:
         """Tells the worker's listener about revoked partitions, and waits until it has finished with them."""
@@ -180,16 +183,16 @@ class _ThreadedListener:
         if self._listener is not None:
             self._call(self._listener.on_lost(partitions))
 
-    def _call(self, step: Coroutine[Any, Any, None]) -> asyncio.Future[None]:
-        return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(step, self.consumer.loop))
+    def _call(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Future[None]:
+        return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(coroutine, self.consumer.loop))
 
-    async def _assigned(self, partitions: Sequence[TopicPartition], owned: frozenset[TopicPartition]) -> None:
+    async def _notify_assigned(self, partitions: Sequence[TopicPartition], owned: frozenset[TopicPartition]) -> None:
         self.consumer.buffer.clear(owned)
         if self._listener is not None:
             await self._listener.on_assigned(partitions)
 
 
-class ThreadedConsumer(_Remote):
+class ThreadedConsumer(_ThreadProxy):
     """Proxy of a `KafkaConsumer` that runs in the Kafka client's thread.
 
     Fetched records are buffered and decoded in the caller's thread.
@@ -228,9 +231,9 @@ class ThreadedConsumer(_Remote):
 
         The batches are not returned, because they would be lost if the caller was cancelled while it waits.
         """
-        portions = await self._target.fetch_portions(wait_s)
-        self.loop.call_soon_threadsafe(self.buffer.add, portions)
-        return bool(portions)
+        batches = await self._target.fetch_batches(wait_s)
+        self.loop.call_soon_threadsafe(self.buffer.add, batches)
+        return bool(batches)
 
     def owned(self) -> frozenset[TopicPartition]:
         """The partitions that the consumer owns, including those that it is taking over or releasing."""
@@ -251,23 +254,25 @@ class ThreadedConsumer(_Remote):
         await self._thread.call(self._target.seek(partition, offset))
         self.buffer.drop(partition)
 
-    async def commit(self, *, offsets: Mapping[TopicPartition, int] | None = None, **settled: Any) -> None:
+    async def commit(self, *, offsets: Mapping[TopicPartition, int] | None = None, **commit_args: Any) -> None:
         """Commits records, state and offsets in the Kafka client's thread, as `Consumer.commit` does.
 
         Raises FencedError after a rebalance that the worker has not seen yet. Even if the same partitions came back,
         another member may have owned them meanwhile.
         """
-        await self._thread.call(self._commit(self.buffer.assignment, offsets or {}, settled))
+        await self._thread.call(self._commit(self.buffer.assignment, offsets or {}, commit_args))
 
     async def _commit(
         self,
         assignment: Collection[TopicPartition],
         offsets: Mapping[TopicPartition, int],
-        settled: Mapping[str, Any],
+        commit_args: Mapping[str, Any],
     ) -> None:
         if offsets and self._listener is not None and self._target.owned is not assignment:
-            raise connection.fenced(", ".join(map(str, sorted(offsets))), "reassigned since the records were handled")
-        await self._target.commit(offsets=offsets, **settled)
+            raise connection.fenced_error(
+                ", ".join(map(str, sorted(offsets))), "reassigned since the records were handled"
+            )
+        await self._target.commit(offsets=offsets, **commit_args)
 
     def pause(self, partitions: Sequence[TopicPartition]) -> None:
         """Excludes these partitions from `fetch` until `resume` is called."""
@@ -280,10 +285,10 @@ class ThreadedConsumer(_Remote):
         self._thread.post(self._target.resume, partitions)
 
     @property
-    def get_row_nowait(self) -> StateNow:
+    def get_row_nowait(self) -> SyncRowReader:
         """The function that reads a table row directly in the caller's thread.
 
         Passing the read to the Kafka client's thread would take longer than the read itself.
         """
-        read: StateNow = self._target.get_row_nowait
+        read: SyncRowReader = self._target.get_row_nowait
         return read

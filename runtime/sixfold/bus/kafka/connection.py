@@ -24,7 +24,7 @@ from sixfold import clock as clocks
 from sixfold import platform
 from sixfold.bus.base import (
     BusError,
-    BusRefusedError,
+    BusRejectedError,
     BusUnavailableError,
     FencedError,
     RecordTooLargeError,
@@ -33,7 +33,6 @@ from sixfold.bus.base import (
 from sixfold.bus.kafka.settings import KafkaSettings
 
 # Selects the bootstrap brokers that accept a connection at once.
-#
 # aiokafka tries the brokers one after another, in any order. A broker on a failed machine can use up the whole timeout:
 # packets are dropped or, in container networks, resolving its name takes seconds. A process that starts during the loss
 # of a zone must not wait for this.
@@ -41,34 +40,34 @@ from sixfold.bus.kafka.settings import KafkaSettings
 GRACE_S = 0.05
 """After the first broker accepted a connection, how long others may still do so. One broker is not enough, because it
 might accept connections and never respond."""
-NAMES_S = 11.0
+DNS_TIMEOUT_S = 11.0
 """How long name resolution may take while no broker responds yet. resolv.conf(5) has two attempts of five seconds. The
 name server of a container network may delay all requests while it asks others for a missing name."""
 
 
-async def reachable_brokers(bootstrap: str, timeout_s: float, names_s: float = NAMES_S) -> str:
+async def find_reachable_brokers(bootstrap: str, timeout_s: float, dns_timeout_s: float = DNS_TIMEOUT_S) -> str:
     """Returns the brokers in `bootstrap` (`host:port[,host:port…]`) that are fastest to accept a connection.
 
     Returns `bootstrap` unchanged if it has only one broker, or if none accepts a connection within `timeout_s`. DNS
-    lookups have their own timeout, `names_s`.
+    lookups have their own timeout, `dns_timeout_s`.
     """
-    named = [each.strip() for each in bootstrap.split(",") if each.strip()]
-    if len(named) < 2:
+    addresses = [address.strip() for address in bootstrap.split(",") if address.strip()]
+    if len(addresses) < 2:
         return bootstrap
-    asked = {asyncio.create_task(reach(each, timeout_s, names_s)): each for each in named}
-    pending, found = set(asked), list[str]()
+    probes = {asyncio.create_task(probe_broker(address, timeout_s, dns_timeout_s)): address for address in addresses}
+    pending, reachable = set(probes), list[str]()
     try:
-        while pending and not found:
-            done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
-            found += [asked[task] for task in done if task.exception() is None]
-        if found and pending:
-            done, _ = await asyncio.wait(pending, timeout=GRACE_S)
-            found += [asked[task] for task in done if task.exception() is None]
+        while pending and not reachable:
+            finished_tasks, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+            reachable += [probes[task] for task in finished_tasks if task.exception() is None]
+        if reachable and pending:
+            finished_tasks, _ = await asyncio.wait(pending, timeout=GRACE_S)
+            reachable += [probes[task] for task in finished_tasks if task.exception() is None]
     finally:
-        for task in asked:
+        for task in probes:
             task.cancel()
-        await asyncio.gather(*asked, return_exceptions=True)
-    return ",".join(found) or bootstrap
+        await asyncio.gather(*probes, return_exceptions=True)
+    return ",".join(reachable) or bootstrap
 
 
 async def check_advertised(servers: str, client: Any, timeout_s: float) -> None:
@@ -76,50 +75,52 @@ async def check_advertised(servers: str, client: Any, timeout_s: float) -> None:
 
     `client` is aiokafka's inner client, connected by the addresses in `servers`.
     """
-    told = [f"{broker.host}:{broker.port}" for broker in client.cluster.brokers()]
-    if not told or not set(told).isdisjoint(servers.split(",")):
+    advertised = [f"{broker.host}:{broker.port}" for broker in client.cluster.brokers()]
+    if not advertised or not set(advertised).isdisjoint(servers.split(",")):
         return
-    results = await asyncio.gather(*(reach(each, timeout_s, NAMES_S) for each in told), return_exceptions=True)
+    results = await asyncio.gather(
+        *(probe_broker(address, timeout_s, DNS_TIMEOUT_S) for address in advertised), return_exceptions=True
+    )
     if all(isinstance(result, Exception) for result in results):
         raise BusUnavailableError(
-            f"a Kafka broker at {servers} responds, but tells clients to use {', '.join(sorted(told))}, which this machine "
+            f"a Kafka broker at {servers} responds, but tells clients to use {', '.join(sorted(advertised))}, which this machine "
             "cannot reach; set advertised.listeners of the broker to an address that is reachable from here"
         )
 
 
-async def reach(named: str, timeout_s: float, names_s: float) -> None:
-    """Checks that a Kafka broker accepts a connection, else raises OSError. `named` is its address, `host:port`.
+async def probe_broker(broker_address: str, timeout_s: float, dns_timeout_s: float) -> None:
+    """Checks that a Kafka broker accepts a connection, else raises OSError. `broker_address` is its address, `host:port`.
 
-    Raises TimeoutError if the DNS lookup takes longer than `names_s`, or connecting takes longer than `timeout_s`.
+    Raises TimeoutError if the DNS lookup takes longer than `dns_timeout_s`, or connecting takes longer than `timeout_s`.
     """
-    host, port, _ = conn.get_ip_port_afi(named)
-    async with asyncio.timeout(names_s):
-        address = await _address(host, port)
+    host, port, _ = conn.get_ip_port_afi(broker_address)
+    async with asyncio.timeout(dns_timeout_s):
+        address = await _resolve_host(host, port)
     async with asyncio.timeout(timeout_s):
         _, writer = await asyncio.open_connection(address, port)
     writer.close()
 
 
-async def _address(host: str, port: int) -> str:
+async def _resolve_host(host: str, port: int) -> str:
     """Resolves a name in a daemon thread. The event loop's own threads would delay the end of the process."""
     loop = asyncio.get_running_loop()
-    found: asyncio.Future[str | OSError] = loop.create_future()
+    future: asyncio.Future[str | OSError] = loop.create_future()
 
-    def settle(outcome: str | OSError) -> None:
-        if not found.done():  # the caller has timed out
-            found.set_result(outcome)
+    def set_outcome(outcome: str | OSError) -> None:
+        if not future.done():  # the caller has timed out
+            future.set_result(outcome)
 
-    def look() -> None:
+    def resolve() -> None:
         outcome: str | OSError
         try:
             outcome = str(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][4][0])
         except OSError as error:
             outcome = error
         with contextlib.suppress(RuntimeError):  # the event loop has ended meanwhile
-            loop.call_soon_threadsafe(settle, outcome)
+            loop.call_soon_threadsafe(set_outcome, outcome)
 
-    threading.Thread(target=look, name=f"look up {host}", daemon=True).start()
-    outcome = await found
+    threading.Thread(target=resolve, name=f"look up {host}", daemon=True).start()
+    outcome = await future
     if isinstance(outcome, OSError):
         raise outcome
     return outcome
@@ -127,7 +128,7 @@ async def _address(host: str, port: int) -> str:
 
 # Converts aiokafka's errors to errors of the bus.
 
-REBALANCED = (
+REBALANCE_ERRORS = (
     kafka.CommitFailedError,
     kafka.RebalanceInProgressError,
     kafka.IllegalGenerationError,
@@ -140,11 +141,11 @@ REBALANCED = (
 )
 """The coordinator reports that another member owns the partition now."""
 
-UNKNOWN_TOPIC = (kafka.UnknownTopicOrPartitionError, kafka.InvalidTopicError)
+UNKNOWN_TOPIC_ERRORS = (kafka.UnknownTopicOrPartitionError, kafka.InvalidTopicError)
 
-TOO_LARGE = (kafka.MessageSizeTooLargeError, kafka.RecordListTooLargeError)
+TOO_LARGE_ERRORS = (kafka.MessageSizeTooLargeError, kafka.RecordListTooLargeError)
 
-NOT_ALLOWED = (
+AUTHORIZATION_ERRORS = (
     kafka.TopicAuthorizationFailedError,
     kafka.GroupAuthorizationFailedError,
     kafka.ClusterAuthorizationFailedError,
@@ -152,7 +153,7 @@ NOT_ALLOWED = (
 )
 """An ACL is missing."""
 
-NOT_TAKEN = (
+PERMANENT_ERRORS = (
     kafka.AuthenticationFailedError,
     kafka.AuthenticationMethodNotSupported,
     kafka.IllegalSaslStateError,
@@ -182,129 +183,133 @@ NOT_TAKEN = (
 """The brokers respond, but will always reject this request."""
 
 
-def unavailable(bootstrap: str, doing: str, reason: object = "") -> BusUnavailableError:
-    """Creates the error for a request that Kafka did not answer in time. `doing` describes the request."""
+def unavailable_error(bootstrap: str, operation: str, reason: object = "") -> BusUnavailableError:
+    """Creates the error for a request that Kafka did not answer in time. `operation` describes the request."""
     tail = f": {reason}" if str(reason) else ""
     return BusUnavailableError(
-        f"Kafka at {bootstrap} did not respond while {doing}{tail}. Check the address and that a broker is "
+        f"Kafka at {bootstrap} did not respond while {operation}{tail}. Check the address and that a broker is "
         "running there"
     )
 
 
-def unknown_topic(name: str) -> UnknownTopicError:
+def unknown_topic_error(name: str) -> UnknownTopicError:
     """The error for a topic that does not exist."""
     return UnknownTopicError(f"topic {name!r} does not exist; create it, or check its name")
 
 
-def fenced(partitions: object, reason: object = "") -> FencedError:
+def fenced_error(partitions: object, reason: object = "") -> FencedError:
     """Returns the error for a commit that failed because another group member now owns `partitions`."""
     tail = f" ({reason})" if str(reason) else ""
     return FencedError(f"{partitions} was reassigned to another member{tail}; nothing was committed")
 
 
 @contextmanager
-def translated(bootstrap: str, doing: str) -> Iterator[None]:
-    """Converts aiokafka's errors in the block to errors of the bus. `doing` describes the operation."""
+def translate_errors(bootstrap: str, operation: str) -> Iterator[None]:
+    """Converts aiokafka's errors in the block to errors of the bus. `operation` describes the operation."""
     try:
         yield
     except (kafka.KafkaError, TimeoutError, OSError) as error:
-        raise translation(bootstrap, doing, error) from error
+        raise to_bus_error(bootstrap, operation, error) from error
 
 
-def translation(bootstrap: str, doing: str, error: BaseException) -> BusError:
+def to_bus_error(bootstrap: str, operation: str, error: BaseException) -> BusError:
     """Converts an error of aiokafka. Returns BusUnavailableError only if a later retry may help."""
     match error:
-        case _ if isinstance(error, REBALANCED):
-            return fenced("the partition", type(error).__name__)
-        case _ if isinstance(error, UNKNOWN_TOPIC):
-            return UnknownTopicError(f"while {doing}: a topic or partition does not exist")
-        case _ if isinstance(error, TOO_LARGE):
-            return RecordTooLargeError(f"while {doing}: the broker rejected a record as too large: {error}")
-        case _ if isinstance(error, NOT_ALLOWED):
-            return BusRefusedError(
-                f"Kafka at {bootstrap} denies access while {doing}: {error}. Add the ACLs that `sixfold "
+        case _ if isinstance(error, REBALANCE_ERRORS):
+            return fenced_error("the partition", type(error).__name__)
+        case _ if isinstance(error, UNKNOWN_TOPIC_ERRORS):
+            return UnknownTopicError(f"while {operation}: a topic or partition does not exist")
+        case _ if isinstance(error, TOO_LARGE_ERRORS):
+            return RecordTooLargeError(f"while {operation}: the broker rejected a record as too large: {error}")
+        case _ if isinstance(error, AUTHORIZATION_ERRORS):
+            return BusRejectedError(
+                f"Kafka at {bootstrap} denies access while {operation}: {error}. Add the ACLs that `sixfold "
                 "kafka-acls` prints"
             )
-        case _ if isinstance(error, NOT_TAKEN):
-            return BusRefusedError(
-                f"Kafka at {bootstrap} rejected the request while {doing}: {error}. Retries do not help"
+        case _ if isinstance(error, PERMANENT_ERRORS):
+            return BusRejectedError(
+                f"Kafka at {bootstrap} rejected the request while {operation}: {error}. Retries do not help"
             )
         case kafka.UnsupportedCodecError():
             return BusError(
-                f"while {doing}: the compression of a record is not supported here ({error}). Install cramjam "
+                f"while {operation}: the compression of a record is not supported here ({error}). Install cramjam "
                 "(`pip install cramjam`), then restart"
             )
         case kafka.CorruptRecordException():
-            return BusError(f"while {doing}: Kafka at {bootstrap} returned a damaged record ({error}). Check its disks")
+            return BusError(
+                f"while {operation}: Kafka at {bootstrap} returned a damaged record ({error}). Check its disks"
+            )
         case kafka.BrokerResponseError():
             return BusUnavailableError(
-                f"Kafka at {bootstrap} cannot process the request at the moment, while {doing}: {error}"
+                f"Kafka at {bootstrap} cannot process the request at the moment, while {operation}: {error}"
             )
-    return unavailable(bootstrap, doing, repr(error))
+    return unavailable_error(bootstrap, operation, repr(error))
 
 
 _log = logging.getLogger(__name__)
 _T = TypeVar("_T")
 
-OPENING_S = 5.0
+OPEN_GRACE_S = 5.0
 """How long a client may continue to open after its user was cancelled. Brokers normally respond in milliseconds."""
-CANCELS = 10
+CANCEL_ATTEMPTS_MAX = 10
 """How often a closing task is cancelled after its timeout. A cancellation that is ignored still moves it to its next
 step."""
-CANCEL_S = 0.1
+CANCEL_WAIT_S = 0.1
 """Wait after each cancellation."""
 
 
-async def shielded(step: Coroutine[Any, Any, _T]) -> _T:
-    """Finishes `step` even if the caller is cancelled, and then raises the cancellation.
+async def run_shielded(coroutine: Coroutine[Any, Any, _T]) -> _T:
+    """Finishes `coroutine` even if the caller is cancelled, and then raises the cancellation.
 
-    If the caller is cancelled a second time, `step` is cancelled and the cancellation is raised at once.
+    If the caller is cancelled a second time, `coroutine` is cancelled and the cancellation is raised at once.
     """
-    task = asyncio.create_task(step)
+    task = asyncio.create_task(coroutine)
     try:
         return await asyncio.shield(task)
     except asyncio.CancelledError:
         try:
             await asyncio.wait({task})
         finally:
-            _leave(task)
+            _abandon(task)
         raise
 
 
-RECONNECT_S = 0.25
+RECONNECT_BACKOFF_S = 0.25
 """Wait after a failed connection while a client has none to any broker."""
 
 
-SILENT_S = 10
+TCP_USER_TIMEOUT_S = 10
 """A connection is closed if the broker's machine acknowledges nothing for this long. It is less than
 `request_timeout_s`, so that the request can still go to another broker."""
 
 
-def close_when_silent(opened: Any) -> None:
+def set_tcp_timeouts(connection: Any) -> None:
     """Sets TCP timeouts on an aiokafka connection, so that the kernel closes it soon if the broker is unreachable.
 
     This also works while the connection is idle. By default, the kernel needs a quarter of an hour. Meanwhile, aiokafka
     would keep using that broker: it keeps a connection whose request was cancelled, and a write that expects no
     response sees no error. A busy broker is not affected, because its kernel acknowledges the packets. Source: tcp(7).
     """
-    if getattr(opened, "closes_when_silent", False) or opened._writer is None:
+    if getattr(connection, "closes_when_silent", False) or connection._writer is None:
         return
-    opened.closes_when_silent = True
+    connection.closes_when_silent = True
     with contextlib.suppress(OSError, AttributeError):  # it was just closed
-        platform.set_keepalive(opened._writer.get_extra_info("socket"), idle_s=SILENT_S // 2, timeout_s=SILENT_S)
+        platform.set_keepalive(
+            connection._writer.get_extra_info("socket"), idle_s=TCP_USER_TIMEOUT_S // 2, timeout_s=TCP_USER_TIMEOUT_S
+        )
 
 
-def _guard_requests(opened: Any) -> None:
+def _guard_requests(connection: Any) -> None:
     """Patches an aiokafka connection, so that no request creates a topic by accident or ends the task that sends it.
 
     aiokafka lets each Metadata request create the topics that it names, which brokers do by default, with their own
     settings. And it expects OSError from a write to a connection that just broke, but uvloop raises RuntimeError.
     """
-    if getattr(opened, "is_guarded", False):
+    if getattr(connection, "is_guarded", False):
         return
-    send = opened.send
+    send = connection.send
 
-    def guarded(request: Any, **options: Any) -> Any:
+    def guarded_send(request: Any, **options: Any) -> Any:
         if type(request) is MetadataRequest:
             request._allow_auto_topic_creation = False
         try:
@@ -312,10 +317,10 @@ def _guard_requests(opened: Any) -> None:
         except NotImplementedError:  # a kind of RuntimeError: the broker is too old for the request
             raise
         except RuntimeError as error:
-            opened.close(reason=conn.CloseReason.CONNECTION_BROKEN)
+            connection.close(reason=conn.CloseReason.CONNECTION_BROKEN)
             raise kafka.KafkaConnectionError(f"the connection broke: {error}") from error
 
-    opened.send, opened.is_guarded = guarded, True
+    connection.send, connection.is_guarded = guarded_send, True
 
 
 def _watch_connections(network: Any) -> None:
@@ -327,13 +332,13 @@ def _watch_connections(network: Any) -> None:
     connect = network._get_conn
 
     async def connect_or_wait(*arguments: Any, **options: Any) -> Any:
-        found = await connect(*arguments, **options)
-        if found is not None:
-            close_when_silent(found)
-            _guard_requests(found)
-        elif not any(each.connected() for each in network._conns.values()):
-            await asyncio.sleep(RECONNECT_S)
-        return found
+        connection = await connect(*arguments, **options)
+        if connection is not None:
+            set_tcp_timeouts(connection)
+            _guard_requests(connection)
+        elif not any(candidate.connected() for candidate in network._conns.values()):
+            await asyncio.sleep(RECONNECT_BACKOFF_S)
+        return connection
 
     network._get_conn = connect_or_wait
 
@@ -348,15 +353,15 @@ async def start(client: Any, timeout_s: float) -> None:
         await asyncio.wait({task}, timeout=timeout_s)
         if not task.done():
             task.cancel()
-            await asyncio.wait({task}, timeout=CANCEL_S)
+            await asyncio.wait({task}, timeout=CANCEL_WAIT_S)
             raise TimeoutError
         task.result()
         _watch_connections(getattr(client, "_client", None) or client.client)
     except asyncio.CancelledError:
-        await asyncio.wait({task}, timeout=OPENING_S)
+        await asyncio.wait({task}, timeout=OPEN_GRACE_S)
         raise
     finally:
-        _leave(task)
+        _abandon(task)
 
 
 async def stop(stopping: Coroutine[Any, Any, object], network: Any, timeout_s: float) -> bool:
@@ -368,7 +373,7 @@ async def stop(stopping: Coroutine[Any, Any, object], network: Any, timeout_s: f
     client; its connections are closed in any case. If the caller is cancelled, closing finishes first, unless the
     caller is cancelled a second time.
     """
-    return await shielded(_stop(stopping, network, timeout_s))
+    return await run_shielded(_stop(stopping, network, timeout_s))
 
 
 async def _stop(stopping: Coroutine[Any, Any, object], network: Any, timeout_s: float) -> bool:
@@ -384,37 +389,37 @@ async def _stop(stopping: Coroutine[Any, Any, object], network: Any, timeout_s: 
             network._sync_task.cancel()
         for connection in list(network._conns.values()):
             connection.close()
-    _leave(task)
+    _abandon(task)
     if error is not None and not isinstance(error, (kafka.KafkaError, TimeoutError)):
         raise error
     return in_time and not task.cancelled() and error is None
 
 
-async def end(task: asyncio.Task[Any], timeout_s: float) -> None:
+async def cancel_and_wait(task: asyncio.Task[Any], timeout_s: float) -> None:
     """Cancels `task` and waits for its end. Do not use it for aiokafka's own tasks.
 
-    After `timeout_s`, cancels it again up to `CANCELS` times. Then stops waiting, even if the task still runs.
+    After `timeout_s`, cancels it again up to `CANCEL_ATTEMPTS_MAX` times. Then stops waiting, even if the task still runs.
     """
     task.cancel()
     await asyncio.wait({task}, timeout=timeout_s)
     await _interrupt(task)
     if not task.done():
         _log.warning("%s did not end within %g s; abandoned", task.get_name(), timeout_s)
-    _leave(task)
+    _abandon(task)
 
 
 async def _interrupt(task: asyncio.Task[Any]) -> None:
-    for _ in range(CANCELS):
+    for _ in range(CANCEL_ATTEMPTS_MAX):
         if task.done():
             return
         task.cancel()
-        await asyncio.wait({task}, timeout=CANCEL_S)
+        await asyncio.wait({task}, timeout=CANCEL_WAIT_S)
 
 
-def _leave(task: asyncio.Task[Any]) -> None:
+def _abandon(task: asyncio.Task[Any]) -> None:
     """Abandons a task: cancels it, and retrieves its exception to prevent a warning."""
     task.cancel()
-    task.add_done_callback(lambda done: done.cancelled() or done.exception())
+    task.add_done_callback(lambda finished_task: finished_task.cancelled() or finished_task.exception())
 
 
 def has_lost_its_group(client: Any) -> bool:
@@ -427,28 +432,26 @@ def has_lost_its_group(client: Any) -> bool:
 
 
 # Limits the requests of all consumers on one bus.
-#
 # Each consumer sends its own requests, and an empty response costs as much as a full one. Fifty idle functions with
 # four fetches and two heartbeats per second use an eighth of a core. So the more consumers there are, the less often
 # they send requests, and they send heartbeats at the same moments. New records still end a fetch at once. Resumed
 # partitions and seeks wait for the current fetch.
-#
 # Fetched records stay in memory for each partition of each consumer: half a gigabyte for fifty consumers that catch up
 # on twelve partitions each. Writing to new memory costs a process more than decoding. So many consumers fetch smaller
 # portions, of all partitions at once.
 
-EACH_MS = 25
+FETCH_WAIT_PER_CONSUMER_MS = 25
 """How long a fetch waits for records, multiplied by the number of consumers of the bus. So all of them together send at
-most forty empty fetches per second to a broker, until `MAX_MS` is reached."""
-MAX_MS = 1_000
-BEAT_S = 0.02
+most forty empty fetches per second to a broker, until `FETCH_WAIT_MAX_MS` is reached."""
+FETCH_WAIT_MAX_MS = 1_000
+HEARTBEAT_PER_CONSUMER_S = 0.02
 """Interval between a consumer's heartbeats, multiplied by the number of consumers of the bus. So all of them together
-send at most fifty heartbeats per second, until `BEAT_MAX_S` is reached. The session timeout is several times as
+send at most fifty heartbeats per second, until `HEARTBEAT_MAX_S` is reached. The session timeout is several times as
 long."""
-BEAT_MAX_S = 2.0
-PORTIONS = 4
+HEARTBEAT_MAX_S = 2.0
+FULL_FETCH_CONSUMERS_MAX = 4
 """Up to this number of consumers, each fetches the configured size per partition. More consumers share this total."""
-LEFTOVER_S = 0.1
+PREFETCH_BACKOFF_S = 0.1
 """While a consumer has unread records, it delays its next fetch by this time, aiokafka's default. With many consumers,
 the delay is as long as an empty fetch, so that one request fills all partitions again."""
 
@@ -467,25 +470,31 @@ class FetchTuner:
     def add(self, fetcher: Any) -> None:
         """Registers the aiokafka fetcher of an opened consumer, and adjusts the fetch limits of all consumers."""
         self._fetchers.append(fetcher)
-        self._tell()
+        self._apply_limits()
 
     def remove(self, fetcher: Any) -> None:
         """Unregisters the aiokafka fetcher of a closed consumer, if known, and adjusts the other consumers' limits."""
         if fetcher in self._fetchers:
             self._fetchers.remove(fetcher)
-            self._tell()
+            self._apply_limits()
 
-    def until_beat_s(self, now_s: float) -> float:
+    def until_heartbeat_s(self, now_s: float) -> float:
         """Time until a consumer sends its next heartbeat."""
-        every_s = max(self._settings.heartbeat_s, min(BEAT_S * len(self._fetchers), BEAT_MAX_S))
-        return clocks.until_tick_s(now_s, every_s)
+        interval_s = max(
+            self._settings.heartbeat_s, min(HEARTBEAT_PER_CONSUMER_S * len(self._fetchers), HEARTBEAT_MAX_S)
+        )
+        return clocks.until_tick_s(now_s, interval_s)
 
-    def _tell(self) -> None:
-        many_ms = min(EACH_MS * len(self._fetchers), MAX_MS)
-        share = self._settings.fetch_partition_bytes * PORTIONS // max(PORTIONS, len(self._fetchers))
+    def _apply_limits(self) -> None:
+        scaled_wait_ms = min(FETCH_WAIT_PER_CONSUMER_MS * len(self._fetchers), FETCH_WAIT_MAX_MS)
+        partition_bytes = (
+            self._settings.fetch_partition_bytes
+            * FULL_FETCH_CONSUMERS_MAX
+            // max(FULL_FETCH_CONSUMERS_MAX, len(self._fetchers))
+        )
         for fetcher in self._fetchers:
-            fetcher._fetch_max_wait_ms = max(self._settings.fetch_wait_ms, many_ms)
-            fetcher._prefetch_backoff = max(LEFTOVER_S, many_ms / 1000)
+            fetcher._fetch_max_wait_ms = max(self._settings.fetch_wait_ms, scaled_wait_ms)
+            fetcher._prefetch_backoff = max(PREFETCH_BACKOFF_S, scaled_wait_ms / 1000)
             # At least one batch of our own producer must fit: brokers return a larger one only for the first partition
             # of a request.
-            fetcher._max_partition_fetch_bytes = max(share, self._settings.batch_bytes)
+            fetcher._max_partition_fetch_bytes = max(partition_bytes, self._settings.batch_bytes)

@@ -17,76 +17,82 @@ from sixfold.bus.base import Offsets, Start, TopicPartition
 from sixfold.bus.kafka import admin, auth, connection
 from sixfold.bus.kafka.settings import KafkaSettings
 
-Ask = Callable[[Any, Iterable[TopicPartition]], Awaitable[dict[TopicPartition, int]]]
+OffsetLookup = Callable[[Any, Iterable[TopicPartition]], Awaitable[dict[TopicPartition, int]]]
 
-STOP_S = 5.0
+STOP_TIMEOUT_S = 5.0
 """Timeout of disconnecting."""
 
 
-async def starts(client: Any, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, int]:
+async def fetch_start_offsets(client: Any, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, int]:
     """Returns the first readable offset of each partition. `client` is any started aiokafka consumer."""
-    found = await client.beginning_offsets([admin.kafka_partition(partition) for partition in partitions])
-    return _plain(found)
+    kafka_offsets = await client.beginning_offsets([admin.to_kafka_partition(partition) for partition in partitions])
+    return _convert_keys(kafka_offsets)
 
 
-async def ends(client: Any, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, int]:
+async def fetch_end_offsets(client: Any, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, int]:
     """End offsets of the readable records. Records of open transactions are not readable."""
-    found = await client.end_offsets([admin.kafka_partition(partition) for partition in partitions])
-    return _plain(found)
+    kafka_offsets = await client.end_offsets([admin.to_kafka_partition(partition) for partition in partitions])
+    return _convert_keys(kafka_offsets)
 
 
-async def written(client: Any, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, int]:
+async def fetch_high_watermarks(client: Any, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, int]:
     """End offsets of all records, including those of open transactions."""
     uncommitted = copy.copy(client._fetcher)
     uncommitted._isolation_level = READ_UNCOMMITTED
-    asked = [admin.kafka_partition(partition) for partition in partitions]
-    return _plain(await uncommitted.end_offsets(asked, client._request_timeout_ms))
+    kafka_partitions = [admin.to_kafka_partition(partition) for partition in partitions]
+    return _convert_keys(await uncommitted.end_offsets(kafka_partitions, client._request_timeout_ms))
 
 
-async def at(client: Any, partitions: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
+async def offsets_for_times(client: Any, partitions: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
     """Returns, for each partition, the offset of the first record at or after a given time.
 
     `partitions` has that time in milliseconds for each partition. Without such a record, the result is the end offset.
     """
-    found = await client.offsets_for_times({admin.kafka_partition(p): stamp for p, stamp in partitions.items()})
-    offsets = {TopicPartition(p.topic, p.partition): entry.offset for p, entry in found.items() if entry}
+    kafka_offsets = await client.offsets_for_times(
+        {admin.to_kafka_partition(p): timestamp_ms for p, timestamp_ms in partitions.items()}
+    )
+    offsets = {TopicPartition(p.topic, p.partition): entry.offset for p, entry in kafka_offsets.items() if entry}
     if len(offsets) < len(partitions):
-        offsets.update(await ends(client, [p for p in partitions if p not in offsets]))
+        offsets.update(await fetch_end_offsets(client, [p for p in partitions if p not in offsets]))
     return offsets
 
 
-async def positions(client: Any, partitions: Iterable[TopicPartition], start: Start) -> dict[TopicPartition, int]:
+async def resolve_start_offsets(
+    client: Any, partitions: Iterable[TopicPartition], start: Start
+) -> dict[TopicPartition, int]:
     """Returns the offset that `start` selects in each partition: the first one, the end, or that of a timestamp."""
-    asked = list(partitions)
-    if not asked:
+    requested = list(partitions)
+    if not requested:
         return {}
     if start.at == "timestamp":
-        return await at(client, dict.fromkeys(asked, start.timestamp_ms))
-    return await (ends if start.at == "latest" else starts)(client, asked)
+        return await offsets_for_times(client, dict.fromkeys(requested, start.timestamp_ms))
+    return await (fetch_end_offsets if start.at == "latest" else fetch_start_offsets)(client, requested)
 
 
-async def _led(ask: Ask, client: Any, partitions: Collection[TopicPartition]) -> dict[TopicPartition, int]:
-    """Gets the offsets of `partitions` with the function `ask`, and retries after each timeout.
+async def _lookup_with_retry(
+    lookup: OffsetLookup, client: Any, partitions: Collection[TopicPartition]
+) -> dict[TopicPartition, int]:
+    """Gets the offsets of `partitions` with the function `lookup`, and retries after each timeout.
 
     The retries are needed because aiokafka gives up too soon while a partition has no leader.
     """
     while True:
         with contextlib.suppress(kafka.KafkaTimeoutError):
-            return await ask(client, partitions)
+            return await lookup(client, partitions)
 
 
-def _plain(found: Mapping[Any, int]) -> dict[TopicPartition, int]:
-    return {TopicPartition(p.topic, p.partition): offset for p, offset in found.items()}
+def _convert_keys(kafka_offsets: Mapping[Any, int]) -> dict[TopicPartition, int]:
+    return {TopicPartition(p.topic, p.partition): offset for p, offset in kafka_offsets.items()}
 
 
 LOST_AFTER_S = 30.0
 """How long brokers must report a position as beyond the end of a replicated partition before that is believed."""
-AGAIN_S = 0.2
+RETRY_DELAY_S = 0.2
 """Wait before such a position is fetched again."""
-_FORGET_S = 10.0
+_REPORT_EXPIRY_S = 10.0
 
 
-class BeyondTheEnd:
+class LogTruncationDetector:
     """Decides whether a partition has really lost records when a broker reports that an offset is beyond its end.
 
     The broker may only be behind: after a network failure, it lacks the newest records and may still act as the leader.
@@ -104,11 +110,11 @@ class BeyondTheEnd:
         the partition has one replica, the result is True at once. If it has several, the result is True only after
         these reports have continued for `LOST_AFTER_S` seconds.
         """
-        known = client._client.cluster._partitions.get(partition.topic, {}).get(partition.partition)
-        if known is not None and len(known.replicas) == 1:
+        partition_metadata = client._client.cluster._partitions.get(partition.topic, {}).get(partition.partition)
+        if partition_metadata is not None and len(partition_metadata.replicas) == 1:
             return True
         before, first_s, last_s = self._reported.get(partition, (offset, now_s, now_s))
-        if before != offset or now_s - last_s > _FORGET_S:
+        if before != offset or now_s - last_s > _REPORT_EXPIRY_S:
             first_s = now_s
         self._reported[partition] = offset, first_s, now_s
         client._client.force_metadata_update()
@@ -122,7 +128,7 @@ class OffsetReader:
         self._bootstrap = servers
         self._settings = settings
         self._client: Any = None
-        self._opening = asyncio.Lock()
+        self._open_lock = asyncio.Lock()
         self._closed = False
 
     async def close(self) -> None:
@@ -130,37 +136,40 @@ class OffsetReader:
         self._closed = True
         client, self._client = self._client, None
         if client is not None:
-            await connection.stop(client.stop(), client._client, STOP_S)
+            await connection.stop(client.stop(), client._client, STOP_TIMEOUT_S)
 
-    async def ranges(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, Offsets]:
+    async def fetch_ranges(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, Offsets]:
         """Returns the range of readable offsets of each partition. Sends two requests to each broker."""
-        client = await self.client()
-        with connection.translated(self._bootstrap, "reading the offsets of partitions"):
+        client = await self.get_client()
+        with connection.translate_errors(self._bootstrap, "reading the offsets of partitions"):
             async with asyncio.timeout(self._settings.leader_timeout_s):
-                first, last = await _led(starts, client, partitions), await _led(ends, client, partitions)
+                first, last = (
+                    await _lookup_with_retry(fetch_start_offsets, client, partitions),
+                    await _lookup_with_retry(fetch_end_offsets, client, partitions),
+                )
         return {partition: Offsets(first[partition], last[partition]) for partition in partitions}
 
-    async def client(self) -> Any:
+    async def get_client(self) -> Any:
         """The started aiokafka consumer used for the requests."""
-        async with self._opening:
+        async with self._open_lock:
             if self._closed:
                 raise errors.UsageError("the bus is not open while reading offsets; use it inside `async with`")
             if self._client is None:
                 client = AIOKafkaConsumer(
-                    bootstrap_servers=await connection.reachable_brokers(
+                    bootstrap_servers=await connection.find_reachable_brokers(
                         self._bootstrap, self._settings.connect_timeout_s
                     ),
                     enable_auto_commit=False,
                     isolation_level="read_committed",
                     request_timeout_ms=int(self._settings.request_timeout_s * 1000),
                     retry_backoff_ms=self._settings.retry_backoff_ms,
-                    **auth.options(self._settings),
+                    **auth.build_options(self._settings),
                 )
                 try:
-                    with connection.translated(self._bootstrap, "reading offsets"):
+                    with connection.translate_errors(self._bootstrap, "reading offsets"):
                         await connection.start(client, self._settings.request_timeout_s)
                 except BaseException:
-                    await connection.stop(client.stop(), client._client, STOP_S)
+                    await connection.stop(client.stop(), client._client, STOP_TIMEOUT_S)
                     raise
                 self._client = client
             return self._client

@@ -32,7 +32,7 @@ from sixfold.bus.kafka.state import changelog
 
 # Delivery timeouts. aiokafka would try forever to reach a missing broker or topic.
 
-CHECK_S = 2.0
+CHECK_INTERVAL_S = 2.0
 """Interval at which a waiting delivery is checked."""
 
 
@@ -51,7 +51,7 @@ class DeliveryTimeouts:
     async def wait(self, future: asyncio.Future[Any], topic: str) -> Any:
         """Waits for `future`, the delivery of a record to `topic`, and returns its result.
 
-        During the wait, the check function that was given to the constructor is called every `CHECK_S` seconds, with
+        During the wait, the check function that was given to the constructor is called every `CHECK_INTERVAL_S` seconds, with
         the topic and the time waited. If the check raises an error, this method raises it too.
         """
         if not future.done():
@@ -73,14 +73,14 @@ class DeliveryTimeouts:
 
     async def _watch(self) -> None:
         while True:
-            await asyncio.sleep(CHECK_S)
+            await asyncio.sleep(CHECK_INTERVAL_S)
             if not self._waiting:
                 self._task = None
                 return
             now_s = self._clock.monotonic()
             overdue: dict[str, list[tuple[asyncio.Future[Any], float]]] = {}
             for future, (topic, since_s) in self._waiting.items():
-                if now_s - since_s >= CHECK_S:
+                if now_s - since_s >= CHECK_INTERVAL_S:
                     overdue.setdefault(topic, []).append((future, now_s - since_s))
             for topic, futures in overdue.items():
                 try:
@@ -93,13 +93,13 @@ class DeliveryTimeouts:
 
 # Creating and closing aiokafka's producers.
 
-STOP_S = 5.0
+STOP_TIMEOUT_S = 5.0
 """How long a closing producer may take to flush."""
 REQUEST_BYTES_MAX = 100_000_000
 """Brokers reject larger requests (`socket.request.max.bytes`). The topic's own limit is checked before."""
 
 
-def new(
+def create_producer(
     bootstrap: str,
     settings: KafkaSettings,
     *,
@@ -107,7 +107,7 @@ def new(
     transactional_id: str | None = None,
 ) -> Any:
     """Creates an idempotent producer, which must be started. Its retries never store a record twice."""
-    options: dict[str, Any] = auth.options(settings)
+    options: dict[str, Any] = auth.build_options(settings)
     if transactional_id is not None:
         options["transactional_id"] = transactional_id
         options["transaction_timeout_ms"] = int(settings.transaction_timeout_s * 1000)
@@ -128,12 +128,12 @@ def new(
     return producer
 
 
-async def stop(producer: Any, timeout_s: float = STOP_S) -> None:
+async def stop(producer: Any, timeout_s: float = STOP_TIMEOUT_S) -> None:
     """Flushes and closes the producer.
 
     Undelivered records are dropped; their publishers have already got an error.
     """
-    await connection.shielded(_stop(producer, timeout_s))
+    await connection.run_shielded(_stop(producer, timeout_s))
 
 
 async def _stop(producer: Any, timeout_s: float) -> None:
@@ -141,18 +141,18 @@ async def _stop(producer: Any, timeout_s: float) -> None:
         return
     # aiokafka waits forever for batches that no broker accepts. Fail them, so that its own tasks end.
     accumulator = producer._message_accumulator
-    batches = set(_batches(accumulator))
+    batches = set(_iter_unacked_batches(accumulator))
     accumulator._pending_batches.update(batches)
     accumulator.fail_all(kafka.ProducerClosed())
     with contextlib.suppress(Exception):
         await connection.stop(_drop(producer), producer.client, timeout_s)
-    for batch in batches.union(_batches(accumulator)):
+    for batch in batches.union(_iter_unacked_batches(accumulator)):
         drained = batch._drain_waiter
         if drained.done() and not drained.cancelled():
             drained.exception()  # the publishers know the error; prevents a warning of asyncio
 
 
-def _batches(accumulator: Any) -> Iterator[Any]:
+def _iter_unacked_batches(accumulator: Any) -> Iterator[Any]:
     """Yields the record batches in an aiokafka producer's `accumulator` that no broker has acknowledged yet."""
     yield from accumulator._pending_batches
     for queue in accumulator._batches.values():
@@ -177,10 +177,10 @@ KEYS_CACHED = 65_536
 
 async def send(producer: Any, record: NewRecord, partition: int, now_ms: int) -> asyncio.Future[Any]:
     """Hands one record to the producer, which batches it with others. The future is done when Kafka has stored it."""
-    _follow(producer, record.topic)
-    stamp = now_ms if record.timestamp_ms is None else record.timestamp_ms
+    _track_topic(producer, record.topic)
+    timestamp_ms = now_ms if record.timestamp_ms is None else record.timestamp_ms
     future: asyncio.Future[Any] = await producer.send(
-        record.topic, record.value, record.key, partition, stamp, list(record.headers)
+        record.topic, record.value, record.key, partition, timestamp_ms, list(record.headers)
     )
     return future
 
@@ -196,8 +196,8 @@ async def append(producer: Any, records: Sequence[tuple[NewRecord, int]], now_ms
     positions: list[Position | None] = [None] * len(records)
     waits = []
     for (topic, partition), indexes in by_partition.items():
-        own = len(indexes) >= BATCHED_RECORDS_MIN or any(_is_bare(records[i][0]) for i in indexes)
-        work = _append_batches if own else _append_each
+        use_batches = len(indexes) >= BATCHED_RECORDS_MIN or any(_is_bare(records[i][0]) for i in indexes)
+        work = _append_batches if use_batches else _append_individually
         waits.append(work(producer, topic, partition, [(i, records[i][0]) for i in indexes], positions, now_ms))
     if len(waits) == 1:
         await waits[0]
@@ -209,29 +209,29 @@ async def append(producer: Any, records: Sequence[tuple[NewRecord, int]], now_ms
     return positions  # type: ignore[return-value]  # every place is filled, or an error was raised
 
 
-async def append_rows(producer: Any, share: changelog.Share, now_ms: int) -> int:
-    """Appends the table rows in `share` to one partition of a changelog topic. Returns the offset of the last row."""
-    topic, partition = share.log
-    _follow(producer, topic)
-    headers, none, carrier = list(share.headers), list[Header](), share.carrier
-    rows, offset = share.rows, -1
+async def append_rows(producer: Any, write: changelog.ChangelogWrite, now_ms: int) -> int:
+    """Appends the table rows in `write` to one partition of a changelog topic. Returns the offset of the last row."""
+    topic, partition = write.log
+    _track_topic(producer, topic)
+    headers, no_headers, carrier = list(write.headers), list[Header](), write.carrier
+    rows, offset = write.rows, -1
     while rows:
         builder = producer.create_batch()
         # Only the inner `append` of a batch is fast enough for ten thousand rows per second.
         fill, count = builder._builder.append, 0
         for key, value in rows.items():
-            if fill(count, now_ms, key, value, headers if key is carrier else none) is None:
+            if fill(count, now_ms, key, value, headers if key is carrier else no_headers) is None:
                 break
             count += 1
         builder._relative_offset = count
         builder.close()
-        stored = await (await producer.send_batch(builder, topic, partition=partition))
-        offset = stored.offset + count - 1
+        record_metadata = await (await producer.send_batch(builder, topic, partition=partition))
+        offset = record_metadata.offset + count - 1
         rows = dict(itertools.islice(rows.items(), count, None))
     return int(offset)
 
 
-async def _append_each(
+async def _append_individually(
     producer: Any,
     topic: str,
     partition: int,
@@ -249,7 +249,7 @@ async def _append_each(
             positions[index] = Position(topic, partition, (await future).offset)
     except BaseException:
         for _, future in sent:
-            future.add_done_callback(_looked_at)
+            future.add_done_callback(_retrieve_exception)
         raise
 
 
@@ -265,26 +265,26 @@ async def _append_batches(
 
     Each item of `records` is (index, record). The position of the stored record is put into `positions[index]`.
     """
-    _follow(producer, topic)
+    _track_topic(producer, topic)
     start = 0
     while start < len(records):
         builder = producer.create_batch()
         fill, count = builder._builder.append, 0  # as in `append_rows`
         for _, record in itertools.islice(records, start, None):
-            stamp = now_ms if record.timestamp_ms is None else record.timestamp_ms
-            if fill(count, stamp, record.key, record.value, list(record.headers)) is None:
+            timestamp_ms = now_ms if record.timestamp_ms is None else record.timestamp_ms
+            if fill(count, timestamp_ms, record.key, record.value, list(record.headers)) is None:
                 break
             count += 1
         builder._relative_offset = count
         builder.close()
         end = start + count
-        stored = await (await producer.send_batch(builder, topic, partition=partition))
-        for place in range(start, end):
-            positions[records[place][0]] = Position(topic, partition, stored.offset + place - start)
+        record_metadata = await (await producer.send_batch(builder, topic, partition=partition))
+        for index in range(start, end):
+            positions[records[index][0]] = Position(topic, partition, record_metadata.offset + index - start)
         start = end
 
 
-def _follow(producer: Any, topic: str) -> None:
+def _track_topic(producer: Any, topic: str) -> None:
     """Makes the producer refresh the metadata of `topic`.
 
     aiokafka reads all topics at the start, but refreshes only those that it had to look up. Batches for another topic
@@ -299,13 +299,13 @@ def _is_bare(record: NewRecord) -> bool:
     return record.value is None and record.key is None
 
 
-def _looked_at(future: asyncio.Future[Any]) -> None:
+def _retrieve_exception(future: asyncio.Future[Any]) -> None:
     """Retrieves a future's exception, so that asyncio does not warn that it was never retrieved."""
     if not future.cancelled():
         future.exception()
 
 
-class Publisher:
+class KafkaProducer:
     """Publishes records to Kafka: checks them, selects their partitions, and waits until they are stored."""
 
     def __init__(self, servers: str, clock: clocks.Clock, settings: KafkaSettings, admin: admin.TopicAdmin) -> None:
@@ -314,77 +314,77 @@ class Publisher:
         self._settings = settings
         self._admin = admin
         self._producers: dict[int, Any] = {}
-        self._starting = asyncio.Lock()
+        self._start_lock = asyncio.Lock()
         self._retiring: set[asyncio.Task[None]] = set()
-        self._turns: dict[str, int] = {}
-        self._overdue = DeliveryTimeouts(clock, self._check)
+        self._round_robin: dict[str, int] = {}
+        self._delivery_timeouts = DeliveryTimeouts(clock, self._check)
         self._closed = False
         self._partition_for = functools.lru_cache(KEYS_CACHED)(partitioner.partition_for)
 
     async def close(self) -> None:
         """Flushes and closes the producers."""
         self._closed = True
-        former, self._producers = list(self._producers.values()), {}
-        await asyncio.gather(*(stop(producer) for producer in former), *self._retiring)
-        await self._overdue.close()
+        producers, self._producers = list(self._producers.values()), {}
+        await asyncio.gather(*(stop(producer) for producer in producers), *self._retiring)
+        await self._delivery_timeouts.close()
 
     async def refresh(self) -> None:
         """Refreshes the metadata of the producers, because a topic has more partitions."""
         for producer in self._producers.values():
             await producer.client.force_metadata_update()
 
-    async def place(self, records: Sequence[NewRecord]) -> list[tuple[NewRecord, int]]:
+    async def assign_partitions(self, records: Sequence[NewRecord]) -> list[tuple[NewRecord, int]]:
         """Returns each record with its target partition. Stores nothing; raises an error for an invalid record."""
         names = {record.topic for record in records}
         if len(names) > 1:
             await self._admin.confirm(names)
-        placed = []
+        assigned = []
         for record in records:
-            topic = self._admin.known(record.topic) or await self._admin.find(record.topic)
+            topic = self._admin.get_cached(record.topic) or await self._admin.find(record.topic)
             if record.partition is not None and record.partition >= topic.partitions:
-                topic = await self._admin.again(record.topic)  # it may have more partitions meanwhile
+                topic = await self._admin.refresh(record.topic)  # it may have more partitions meanwhile
                 await self.refresh()
             size = validation.size_bytes(record.key, record.value, record.headers)
             if size > topic.record_bytes_max:
-                topic = await self._admin.again(record.topic)  # its limit may have been raised meanwhile
+                topic = await self._admin.refresh(record.topic)  # its limit may have been raised meanwhile
             if size > topic.record_bytes_max:
                 raise RecordTooLargeError(
                     f"a record for topic {record.topic!r} has {size} bytes, the topic allows "
                     f"{topic.record_bytes_max}; make it smaller, or raise the topic's record_bytes_max"
                 )
             if record.key is None and topic.compacted:
-                raise validation.keyless(record.topic)
-            placed.append((record, self._partition(record, topic.partitions)))
-        return placed
+                raise validation.missing_key_error(record.topic)
+            assigned.append((record, self._select_partition(record, topic.partitions)))
+        return assigned
 
-    def split(self, placed: Sequence[tuple[NewRecord, int]]) -> list[Sequence[tuple[NewRecord, int]]]:
-        """Splits the result of `place` into groups that a transaction appends one after another.
+    def split(self, assigned: Sequence[tuple[NewRecord, int]]) -> list[Sequence[tuple[NewRecord, int]]]:
+        """Splits the result of `assign_partitions` into groups that a transaction appends one after another.
 
         A transaction's producer builds large batches, and a broker applies a topic's size limit to the whole batch. So
         a group has at most `small_batch_bytes`, or one record, for topics with a small limit.
         """
-        small = set(filter(self._is_small, {record.topic for record, _ in placed}))
+        small = set(filter(self._is_small, {record.topic for record, _ in assigned}))
         groups, start, total = [], 0, 0
-        for index, (record, _) in enumerate(placed if small else ()):
+        for index, (record, _) in enumerate(assigned if small else ()):
             if record.topic in small:
                 size = validation.size_bytes(record.key, record.value, record.headers)
                 size += FRAME_BYTES * (1 + len(record.headers))
                 if total and total + size > self._settings.small_batch_bytes:
-                    groups.append(placed[start:index])
+                    groups.append(assigned[start:index])
                     start, total = index, 0
                 total += size
-        return [*groups, placed[start:]] if placed else []
+        return [*groups, assigned[start:]] if assigned else []
 
-    def _partition(self, record: NewRecord, partitions: int) -> int:
+    def _select_partition(self, record: NewRecord, partitions: int) -> int:
         if record.partition is not None:
             if not 0 <= record.partition < partitions:
-                raise validation.no_partition(record.topic, record.partition, partitions)
+                raise validation.unknown_partition_error(record.topic, record.partition, partitions)
             return record.partition
         if record.key is not None:
             return self._partition_for(record.key, partitions)
-        turn = self._turns.get(record.topic, os.getpid())  # processes start with different partitions
-        self._turns[record.topic] = turn + 1
-        return turn % partitions
+        counter = self._round_robin.get(record.topic, os.getpid())  # processes start with different partitions
+        self._round_robin[record.topic] = counter + 1
+        return counter % partitions
 
     async def publish(self, records: Sequence[NewRecord]) -> list[Position]:
         """Stores records durably, in the given order within each partition. Returns the position of each record."""
@@ -392,9 +392,9 @@ class Publisher:
             return []
         if self._closed:
             raise errors.UsageError("the bus is not open while publishing; use it inside `async with`")
-        placed = await self.place(records)
+        assigned = await self.assign_partitions(records)
         try:
-            return await self._send(placed)
+            return await self._send(assigned)
         except (UnknownTopicError, RecordTooLargeError) as error:
             names = {record.topic for record in records}
             for name in names:
@@ -408,43 +408,45 @@ class Publisher:
                 ) from error
             raise
 
-    async def _send(self, placed: Sequence[tuple[NewRecord, int]]) -> list[Position]:
+    async def _send(self, assigned: Sequence[tuple[NewRecord, int]]) -> list[Position]:
         now_ms = clocks.now_ms(self._clock)
         small: list[tuple[int, tuple[NewRecord, int]]] = []
         large: list[tuple[int, tuple[NewRecord, int]]] = []
-        for index, pair in enumerate(placed):
+        for index, pair in enumerate(assigned):
             (small if self._is_small(pair[0].topic) else large).append((index, pair))
         if not small:
-            return await self._deliver_by(self._settings.batch_bytes, placed, now_ms)
+            return await self._deliver_by(self._settings.batch_bytes, assigned, now_ms)
         positions: dict[int, Position] = {}
-        for share, batch_bytes in ((large, self._settings.batch_bytes), (small, self._settings.small_batch_bytes)):
-            if share:
-                stored = await self._deliver_by(batch_bytes, [pair for _, pair in share], now_ms)
-                positions.update(zip((index for index, _ in share), stored, strict=True))
-        return [positions[index] for index in range(len(placed))]
+        for subset, batch_bytes in ((large, self._settings.batch_bytes), (small, self._settings.small_batch_bytes)):
+            if subset:
+                stored = await self._deliver_by(batch_bytes, [pair for _, pair in subset], now_ms)
+                positions.update(zip((index for index, _ in subset), stored, strict=True))
+        return [positions[index] for index in range(len(assigned))]
 
     def _is_small(self, topic: str) -> bool:
-        known = self._admin.known(topic)
+        cached_topic = self._admin.get_cached(topic)
         return (
-            known is not None
-            and known.record_bytes_max + topic_config.RECORD_OVERHEAD_BYTES < self._settings.batch_bytes
+            cached_topic is not None
+            and cached_topic.record_bytes_max + topic_config.RECORD_OVERHEAD_BYTES < self._settings.batch_bytes
         )
 
-    async def _producer(self, batch_bytes: int) -> Any:
+    async def _get_producer(self, batch_bytes: int) -> Any:
         producer = self._producers.get(batch_bytes)
         if producer is not None and not producer._sender.sender_task.done():
             return producer
-        async with self._starting:
+        async with self._start_lock:
             broken = self._producers.get(batch_bytes)
             # stopped by an error from which aiokafka does not recover
             if broken is not None and broken._sender.sender_task.done():
                 del self._producers[batch_bytes]
                 await stop(broken)
             if batch_bytes not in self._producers:
-                begin = await connection.reachable_brokers(self._bootstrap, self._settings.connect_timeout_s)
-                producer = new(begin, self._settings, batch_bytes=batch_bytes)
+                bootstrap_servers = await connection.find_reachable_brokers(
+                    self._bootstrap, self._settings.connect_timeout_s
+                )
+                producer = create_producer(bootstrap_servers, self._settings, batch_bytes=batch_bytes)
                 try:
-                    with connection.translated(self._bootstrap, "opening a producer"):
+                    with connection.translate_errors(self._bootstrap, "opening a producer"):
                         await connection.start(producer, self._settings.request_timeout_s)
                 except BaseException:
                     await stop(producer)
@@ -453,11 +455,11 @@ class Publisher:
             return self._producers[batch_bytes]
 
     async def _deliver_by(
-        self, batch_bytes: int, placed: Sequence[tuple[NewRecord, int]], now_ms: int
+        self, batch_bytes: int, assigned: Sequence[tuple[NewRecord, int]], now_ms: int
     ) -> list[Position]:
-        producer = await self._producer(batch_bytes)
+        producer = await self._get_producer(batch_bytes)
         try:
-            return await self._deliver(producer, placed, now_ms)
+            return await self._deliver(producer, assigned, now_ms)
         except BusUnavailableError as error:
             if not isinstance(error.__cause__, kafka.OutOfOrderSequenceNumber):
                 raise
@@ -468,39 +470,41 @@ class Publisher:
                 retiring = asyncio.create_task(stop(producer), name="retire a producer")
                 self._retiring.add(retiring)
                 retiring.add_done_callback(self._retiring.discard)
-            if len(placed) > 1:  # some may be stored
+            if len(assigned) > 1:  # some may be stored
                 raise
-        return await self._deliver(await self._producer(batch_bytes), placed, now_ms)
+        return await self._deliver(await self._get_producer(batch_bytes), assigned, now_ms)
 
-    async def _deliver(self, producer: Any, placed: Sequence[tuple[NewRecord, int]], now_ms: int) -> list[Position]:
-        doing = f"publishing to {placed[0][0].topic}"
-        with connection.translated(self._bootstrap, doing):
-            if len(placed) < BATCHED_RECORDS_MIN and not any(_is_bare(record) for record, _ in placed):
-                return await self._deliver_few(producer, placed, now_ms)
-            storing = asyncio.ensure_future(append(producer, placed, now_ms))
-            names = {record.topic for record, _ in placed}
+    async def _deliver(self, producer: Any, assigned: Sequence[tuple[NewRecord, int]], now_ms: int) -> list[Position]:
+        operation = f"publishing to {assigned[0][0].topic}"
+        with connection.translate_errors(self._bootstrap, operation):
+            if len(assigned) < BATCHED_RECORDS_MIN and not any(_is_bare(record) for record, _ in assigned):
+                return await self._deliver_few(producer, assigned, now_ms)
+            append_task = asyncio.ensure_future(append(producer, assigned, now_ms))
+            names = {record.topic for record, _ in assigned}
             waited_s = 0.0
             try:
-                while not (await asyncio.wait({storing}, timeout=CHECK_S))[0]:
-                    waited_s += CHECK_S
+                while not (await asyncio.wait({append_task}, timeout=CHECK_INTERVAL_S))[0]:
+                    waited_s += CHECK_INTERVAL_S
                     for name in names:
                         await self._check(name, waited_s)
-                return storing.result()
+                return append_task.result()
             finally:
-                storing.cancel()
+                append_task.cancel()
 
-    async def _deliver_few(self, producer: Any, placed: Sequence[tuple[NewRecord, int]], now_ms: int) -> list[Position]:
+    async def _deliver_few(
+        self, producer: Any, assigned: Sequence[tuple[NewRecord, int]], now_ms: int
+    ) -> list[Position]:
         futures: list[asyncio.Future[Any]] = []
         try:
-            for record, partition in placed:
+            for record, partition in assigned:
                 futures.append(await send(producer, record, partition, now_ms))
             return [
-                Position(record.topic, partition, (await self._overdue.wait(future, record.topic)).offset)
-                for (record, partition), future in zip(placed, futures, strict=True)
+                Position(record.topic, partition, (await self._delivery_timeouts.wait(future, record.topic)).offset)
+                for (record, partition), future in zip(assigned, futures, strict=True)
             ]
         except BaseException:
             for future in futures:
-                future.add_done_callback(_looked_at)
+                future.add_done_callback(_retrieve_exception)
             raise
 
     async def _check(self, topic: str, waited_s: float) -> None:
@@ -516,7 +520,7 @@ class Publisher:
                 return  # unknown whether the topic still exists; the broker may be restarting
             raise
         if waited_s >= self._settings.publish_timeout_s:
-            raise connection.unavailable(
+            raise connection.unavailable_error(
                 self._bootstrap,
                 f"publishing to {topic}",
                 f"no response for {waited_s:.0f} s; the record may still be stored",

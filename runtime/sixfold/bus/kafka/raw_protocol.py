@@ -33,30 +33,32 @@ FETCH, FETCH_VERSION = 1, 11
 _INT16 = struct.Struct(">h")
 _INT32 = struct.Struct(">i")
 _PRODUCE = struct.Struct(">hhii")  # transactional id (none), acks, timeout, topics
-_PART = struct.Struct(">ii")
-_STORED = struct.Struct(">ihqqq")  # partition, error, base offset, append time, log start
+_PRODUCE_PARTITION = struct.Struct(">ii")
+_PRODUCE_RESULT = struct.Struct(">ihqqq")  # partition, error, base offset, append time, log start
 # replica, max wait, min bytes, max bytes, isolation, session, session epoch, topics
 _FETCH = struct.Struct(">iiiibiii")
-_WANTED = struct.Struct(">iiiqqi")  # partitions, partition, leader epoch, offset, log start, max bytes
-_FOUND = struct.Struct(">ihqqqi")  # partition, error, high watermark, last stable, log start, aborted transactions
+_FETCH_PARTITION = struct.Struct(">iiiqqi")  # partitions, partition, leader epoch, offset, log start, max bytes
+_FETCH_RESULT = struct.Struct(
+    ">ihqqqi"
+)  # partition, error, high watermark, last stable, log start, aborted transactions
 NO_ERROR = 0
 
 
-class AnswerError(ValueError):
+class ProtocolError(ValueError):
     """A broker's response does not fit the request."""
 
 
-def _text(text: str) -> bytes:
+def _encode_string(text: str) -> bytes:
     data = text.encode()
     return _INT16.pack(len(data)) + data
 
 
-def request_header(api: int, version: int, number: int, client: str) -> bytes:
-    """Encodes the header of a Kafka request. `number` is the correlation id, which the response repeats."""
-    return struct.pack(">hhi", api, version, number) + _text(client)
+def encode_request_header(api: int, version: int, correlation_id: int, client: str) -> bytes:
+    """Encodes the header of a Kafka request. `correlation_id` is the correlation id, which the response repeats."""
+    return struct.pack(">hhi", api, version, correlation_id) + _encode_string(client)
 
 
-def batch(records: Sequence[NewRecord], now_ms: int, bytes_max: int) -> tuple[bytes, int]:
+def encode_batch(records: Sequence[NewRecord], now_ms: int, bytes_max: int) -> tuple[bytes, int]:
     """Encodes as many of `records` as `bytes_max` allows, but at least one, as a batch.
 
     Returns the batch and the number of its records.
@@ -64,155 +66,162 @@ def batch(records: Sequence[NewRecord], now_ms: int, bytes_max: int) -> tuple[by
     builder = DefaultRecordBatchBuilder(2, 0, 0, -1, -1, -1, bytes_max)
     count = 0
     for record in records:
-        stamp = now_ms if record.timestamp_ms is None else record.timestamp_ms
-        if builder.append(count, stamp, record.key, record.value, list(record.headers)) is None:
+        timestamp_ms = now_ms if record.timestamp_ms is None else record.timestamp_ms
+        if builder.append(count, timestamp_ms, record.key, record.value, list(record.headers)) is None:
             break
         count += 1
     return builder.build(), count
 
 
-def produce(topic: str, batches: Iterable[tuple[int, bytes]], *, acks: int, timeout_ms: int) -> list[bytes]:
+def encode_produce_request(
+    topic: str, batches: Iterable[tuple[int, bytes]], *, acks: int, timeout_ms: int
+) -> list[bytes]:
     """Encodes a Kafka Produce request that stores one record batch in each of several partitions.
 
     Returns pieces of bytes, to be sent one after another.
     """
     parts = [b""]
     for partition, data in batches:
-        parts.append(_PART.pack(partition, len(data)))
+        parts.append(_PRODUCE_PARTITION.pack(partition, len(data)))
         parts.append(data)
-    parts[0] = _PRODUCE.pack(-1, acks, timeout_ms, 1) + _text(topic) + _INT32.pack(len(parts) // 2)
+    parts[0] = _PRODUCE.pack(-1, acks, timeout_ms, 1) + _encode_string(topic) + _INT32.pack(len(parts) // 2)
     return parts
 
 
-def stored(answer: bytes) -> dict[int, int]:
+def decode_produce_response(response: bytes) -> dict[int, int]:
     """Decodes a Produce response: the error code of each partition."""
     try:
-        topics, name_bytes = struct.unpack_from(">ih", answer)
-        at = 6 + name_bytes
-        (count,) = _INT32.unpack_from(answer, at)
+        topics, name_bytes = struct.unpack_from(">ih", response)
+        position = 6 + name_bytes
+        (count,) = _INT32.unpack_from(response, position)
         if topics != 1:
-            raise AnswerError(f"expected one topic, found {topics}")
-        found = [_STORED.unpack_from(answer, at + 4 + number * _STORED.size) for number in range(count)]
+            raise ProtocolError(f"expected one topic, found {topics}")
+        results = [
+            _PRODUCE_RESULT.unpack_from(response, position + 4 + index * _PRODUCE_RESULT.size) for index in range(count)
+        ]
     except struct.error as error:
-        raise AnswerError(f"invalid Produce response of {len(answer)} bytes: {error}") from error
-    return {partition: code for partition, code, *_ in found}
+        raise ProtocolError(f"invalid Produce response of {len(response)} bytes: {error}") from error
+    return {partition: code for partition, code, *_ in results}
 
 
-def fetch(place: TopicPartition, offset: int, *, wait_ms: int, bytes_min: int, bytes_max: int) -> list[bytes]:
-    """Encodes a Fetch request for the partition `place`. The broker responds as soon as it has `bytes_min` bytes."""
+def encode_fetch_request(
+    partition: TopicPartition, offset: int, *, wait_ms: int, bytes_min: int, bytes_max: int
+) -> list[bytes]:
+    """Encodes a Fetch request for the partition `partition`. The broker responds as soon as it has `bytes_min` bytes."""
     return [
         _FETCH.pack(-1, wait_ms, bytes_min, bytes_max, 0, 0, -1, 1),
-        _text(place.topic),
-        _WANTED.pack(1, place.partition, -1, offset, -1, bytes_max),
+        _encode_string(partition.topic),
+        _FETCH_PARTITION.pack(1, partition.partition, -1, offset, -1, bytes_max),
         b"\0\0\0\0\0\0",  # no topics to forget, no rack
     ]
 
 
-class Fetched(NamedTuple):
+class FetchResponse(NamedTuple):
     """The content of a Fetch response."""
 
     error: int
     records: bytes
 
 
-def fetched(answer: bytes) -> Fetched:
+def decode_fetch_response(response: bytes) -> FetchResponse:
     """Decodes a Fetch response."""
     try:
-        _, error, _, topics = struct.unpack_from(">ihii", answer)  # throttle time, error, session, topics
+        _, error, _, topics = struct.unpack_from(">ihii", response)  # throttle time, error, session, topics
         if error or not topics:
-            return Fetched(error, b"")
-        (name_bytes,) = _INT16.unpack_from(answer, 14)
-        at = 20 + name_bytes
-        _, error, _, _, _, aborted = _FOUND.unpack_from(answer, at)
-        at += _FOUND.size + 16 * max(aborted, 0) + 4  # skips the preferred replica
-        (size,) = _INT32.unpack_from(answer, at)
+            return FetchResponse(error, b"")
+        (name_bytes,) = _INT16.unpack_from(response, 14)
+        position = 20 + name_bytes
+        _, error, _, _, _, aborted = _FETCH_RESULT.unpack_from(response, position)
+        position += _FETCH_RESULT.size + 16 * max(aborted, 0) + 4  # skips the preferred replica
+        (size,) = _INT32.unpack_from(response, position)
     except struct.error as problem:
-        raise AnswerError(f"invalid Fetch response of {len(answer)} bytes: {problem}") from problem
-    return Fetched(error, answer[at + 4 : at + 4 + size] if size > 0 else b"")
+        raise ProtocolError(f"invalid Fetch response of {len(response)} bytes: {problem}") from problem
+    return FetchResponse(error, response[position + 4 : position + 4 + size] if size > 0 else b"")
 
 
-def records(data: bytes, place: TopicPartition, offset: int) -> tuple[list[Record], int]:
-    """Decodes the Kafka record batches in `data`, which come from the partition `place`.
+def decode_records(data: bytes, partition: TopicPartition, offset: int) -> tuple[list[Record], int]:
+    """Decodes the Kafka record batches in `data`, which come from the partition `partition`.
 
-    Returns the records from `offset` on, and the next offset to read. Raises AnswerError if a batch is damaged.
+    Returns the records from `offset` on, and the next offset to read. Raises ProtocolError if a batch is damaged.
     """
-    topic, number = place
-    found: list[Record] = []
+    topic, index = partition
+    records: list[Record] = []
     batches = MemoryRecords(data)
     while batches.has_next():
-        one = batches.next_batch()
-        assert one is not None
-        if not one.validate_crc():
-            raise AnswerError(f"{topic}:{number}: wrong checksum of a batch after offset {offset}")
-        if not one.is_control_batch:
-            found.extend(
-                Record(topic, number, each.offset, each.timestamp or 0, each.key, each.value, tuple(each.headers))
-                for each in one
-                if each.offset >= offset
+        batch = batches.next_batch()
+        assert batch is not None
+        if not batch.validate_crc():
+            raise ProtocolError(f"{topic}:{index}: wrong checksum of a batch after offset {offset}")
+        if not batch.is_control_batch:
+            records.extend(
+                Record(
+                    topic, index, record.offset, record.timestamp or 0, record.key, record.value, tuple(record.headers)
+                )
+                for record in batch
+                if record.offset >= offset
             )
-        offset = max(offset, one.next_offset)
-    return found, offset
+        offset = max(offset, batch.next_offset)
+    return records, offset
 
 
 # A connection to a broker that sends and receives bytes, with responses in order.
-#
 # aiokafka opens it, including TLS and authentication. Then this class replaces aiokafka's reader, which wakes a task
 # twice per response.
 
-CLIENT = "sixfold"
+CLIENT_ID = "sixfold"
 _SIZE = struct.Struct(">i")
-_HEAD = struct.Struct(">ii")  # size, number
-LOOK_S = 5.0
+_RESPONSE_HEADER = struct.Struct(">ii")  # size, number
+POLL_INTERVAL_S = 5.0
 """Interval between checks for overdue responses. A timer per request would cost as much as the request."""
 
 
-class Link(asyncio.Protocol):
+class RawConnection(asyncio.Protocol):
     """A connection to one Kafka broker that sends encoded requests and returns the raw responses.
 
-    Create it with `open_link`.
+    Create it with `open_connection`.
     """
 
-    def __init__(self, opened: Any, lost: Callable[[], None]) -> None:
-        """Takes over aiokafka's open connection `opened`. `lost` is called once if the connection breaks."""
-        self._opened = opened
-        self._lost = lost
-        self._transport: Any = opened._writer.transport
+    def __init__(self, kafka_connection: Any, on_disconnect: Callable[[], None]) -> None:
+        """Takes over aiokafka's open connection `kafka_connection`. `on_disconnect` is called once if the connection breaks."""
+        self._kafka_connection = kafka_connection
+        self._on_disconnect = on_disconnect
+        self._transport: Any = kafka_connection._writer.transport
         self._waiting: collections.deque[tuple[int, float, asyncio.Future[bytes]]] = collections.deque()
         """Waiting requests: number, deadline, and future of the response."""
         self._buffer = bytearray()
-        self._number = 0
+        self._correlation_id = 0
         self.is_open = True
         self._loop = asyncio.get_running_loop()
-        self._timer = self._loop.call_later(LOOK_S, self._look)
-        opened._read_task.cancel()
+        self._timer = self._loop.call_later(POLL_INTERVAL_S, self._check_timeout)
+        kafka_connection._read_task.cancel()
         self._transport.set_protocol(self)
 
-    def tell(self, api: int, version: int, body: Sequence[bytes]) -> int:
+    def send(self, api: int, version: int, body: Sequence[bytes]) -> int:
         """Sends a request without waiting for a response, and returns its correlation id.
 
         Raises ConnectionError if the connection is broken.
         """
         if not self.is_open:
             raise ConnectionResetError("the connection to the broker is closed")
-        self._number = (self._number + 1) & 0x7FFFFFFF
-        head = request_header(api, version, self._number, CLIENT)
-        self._transport.writelines([_SIZE.pack(len(head) + sum(map(len, body))) + head, *body])
-        return self._number
+        self._correlation_id = (self._correlation_id + 1) & 0x7FFFFFFF
+        header = encode_request_header(api, version, self._correlation_id, CLIENT_ID)
+        self._transport.writelines([_SIZE.pack(len(header) + sum(map(len, body))) + header, *body])
+        return self._correlation_id
 
-    def ask(self, api: int, version: int, body: Sequence[bytes], timeout_s: float) -> asyncio.Future[bytes]:
+    def request(self, api: int, version: int, body: Sequence[bytes], timeout_s: float) -> asyncio.Future[bytes]:
         """Sends a request, and returns a future for the response.
 
         The future gets a ConnectionError if the connection breaks, or a few seconds after `timeout_s` has passed.
         """
-        answer: asyncio.Future[bytes] = self._loop.create_future()
-        self._waiting.append((self.tell(api, version, body), self._loop.time() + timeout_s, answer))
-        return answer
+        future: asyncio.Future[bytes] = self._loop.create_future()
+        self._waiting.append((self.send(api, version, body), self._loop.time() + timeout_s, future))
+        return future
 
-    def _look(self) -> None:
+    def _check_timeout(self) -> None:
         if self._waiting and self._waiting[0][1] < self._loop.time():
             self._transport.abort()  # later requests would not be answered either
         else:
-            self._timer = self._loop.call_later(LOOK_S, self._look)
+            self._timer = self._loop.call_later(POLL_INTERVAL_S, self._check_timeout)
 
     def data_received(self, data: bytes) -> None:
         if self._buffer:
@@ -221,59 +230,62 @@ class Link(asyncio.Protocol):
                 return
             data = bytes(self._buffer)
             self._buffer.clear()
-        at = 0
-        while len(data) - at >= 8:
-            size, number = _HEAD.unpack_from(data, at)
-            end = at + 4 + size
+        position = 0
+        while len(data) - position >= 8:
+            size, correlation_id = _RESPONSE_HEADER.unpack_from(data, position)
+            end = position + 4 + size
             if len(data) < end:
                 break
-            self._answered(number, data[at + 8 : end])
-            at = end
-        self._buffer += data[at:]
+            self._on_response(correlation_id, data[position + 8 : end])
+            position = end
+        self._buffer += data[position:]
 
-    def _answered(self, number: int, answer: bytes) -> None:
-        if not self._waiting or self._waiting[0][0] != number:
+    def _on_response(self, correlation_id: int, response: bytes) -> None:
+        if not self._waiting or self._waiting[0][0] != correlation_id:
             self._transport.abort()  # the callers get the error of the connection
             return
-        waiting = self._waiting.popleft()[2]
-        if not waiting.done():
-            waiting.set_result(answer)
+        future = self._waiting.popleft()[2]
+        if not future.done():
+            future.set_result(response)
 
     def connection_lost(self, error: Exception | None) -> None:
         self.is_open = False
         self._timer.cancel()
         waiting, self._waiting = self._waiting, collections.deque()
-        for _, _, each in waiting:
-            if not each.done():
-                each.set_exception(
+        for _, _, future in waiting:
+            if not future.done():
+                future.set_exception(
                     ConnectionResetError(f"the broker closed the connection: {error or 'no reason given'}")
                 )
-        self._opened._reader = self._opened._writer = None  # prevents aiokafka's warning about unclosed connections
-        self._lost()
+        self._kafka_connection._reader = self._kafka_connection._writer = (
+            None  # prevents aiokafka's warning about unclosed connections
+        )
+        self._on_disconnect()
 
     def close(self) -> None:
         """Disconnects. Waiting requests fail."""
         self._transport.abort()
 
 
-async def open_link(host: str, port: int, settings: KafkaSettings, lost: Callable[[], None]) -> Link:
+async def open_connection(
+    host: str, port: int, settings: KafkaSettings, on_disconnect: Callable[[], None]
+) -> RawConnection:
     """Connects to a broker. Raises OSError, TimeoutError and errors of aiokafka.
 
-    The callback `lost` is called once if the connection breaks later.
+    The callback `on_disconnect` is called once if the connection breaks later.
     """
-    opened = await conn.create_conn(
+    kafka_connection = await conn.create_conn(
         host,
         port,
-        client_id=CLIENT,
+        client_id=CLIENT_ID,
         request_timeout_ms=int(settings.request_timeout_s * 1000),
-        **auth.options(settings),
+        **auth.build_options(settings),
     )
-    connection.close_when_silent(opened)
-    return Link(opened, lost)
+    connection.set_tcp_timeouts(kafka_connection)
+    return RawConnection(kafka_connection, on_disconnect)
 
 
 # Topic ids: a topic that is deleted and created again gets a new id.
-#
 # aiokafka supports the Metadata request up to version 5, but ids need version 10 (KIP-516, Kafka 2.8). This is that
 # version; only the fields in use have names.
 
@@ -372,7 +384,7 @@ class TopicVersion(NamedTuple):
     partitions: int
 
 
-def versions(response: Any) -> dict[str, TopicVersion]:
+def parse_topic_versions(response: Any) -> dict[str, TopicVersion]:
     """Returns the id and partition count of each topic in a Metadata response. Missing topics are omitted."""
     return {
         topic["topic"]: TopicVersion(topic["topic_id"], len(topic["partitions"]))

@@ -18,16 +18,16 @@ from aiokafka import errors as kafka
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.bus.base import BusRefusedError, BusUnavailableError, FencedError, Listener, TopicPartition
+from sixfold.bus.base import BusRejectedError, BusUnavailableError, FencedError, Listener, TopicPartition
 from sixfold.bus.kafka import admin, connection, raw_protocol
 
 _log = logging.getLogger(__name__)
-_Look = Callable[[Mapping[str, raw_protocol.TopicVersion]], None]
+_TopicCallback = Callable[[Mapping[str, raw_protocol.TopicVersion]], None]
 
-LOOK_S = 2.0
+POLL_INTERVAL_S = 2.0
 """Interval between checks for new partitions. Each is one request per process, as cheap as a fetch or a heartbeat."""
-RETRY_S = 0.2
-LEAVE_S = 10.0
+RETRY_DELAY_S = 0.2
+LEAVE_TIMEOUT_S = 10.0
 """How long a consumer's takeover of partitions may continue after the consumer was closed. It must first close the
 clients that it opened."""
 
@@ -41,29 +41,31 @@ class TopicWatcher:
     def __init__(self, admin: admin.TopicAdmin, clock: clocks.Clock) -> None:
         self._admin = admin
         self._clock = clock
-        self._readers: dict[_Look, Sequence[str]] = {}
-        self._watching: asyncio.Task[None] | None = None
+        self._callbacks: dict[_TopicCallback, Sequence[str]] = {}
+        self._watch_task: asyncio.Task[None] | None = None
 
-    def add(self, names: Sequence[str], look: _Look) -> None:
-        """Watches the topics `names`: calls `look` with their ids and partition counts every `LOOK_S` seconds."""
-        self._readers[look] = names
-        if self._watching is None:
-            self._watching = asyncio.create_task(self._watch(), name="watch topics")
+    def add(self, names: Sequence[str], callback: _TopicCallback) -> None:
+        """Watches the topics `names`: calls `callback` with their ids and partition counts every `POLL_INTERVAL_S` seconds."""
+        self._callbacks[callback] = names
+        if self._watch_task is None:
+            self._watch_task = asyncio.create_task(self._watch(), name="watch topics")
 
-    def remove(self, look: _Look) -> None:
-        """Unregisters the callback `look`. Does nothing if it is not registered."""
-        self._readers.pop(look, None)
-        if not self._readers and self._watching is not None:
-            self._watching.cancel()
-            self._watching = None
+    def remove(self, callback: _TopicCallback) -> None:
+        """Unregisters the callback `callback`. Does nothing if it is not registered."""
+        self._callbacks.pop(callback, None)
+        if not self._callbacks and self._watch_task is not None:
+            self._watch_task.cancel()
+            self._watch_task = None
 
     async def _watch(self) -> None:
         while True:
-            await self._clock.sleep(LOOK_S)
+            await self._clock.sleep(POLL_INTERVAL_S)
             with contextlib.suppress(errors.SixfoldError):  # the bus is unavailable, which others log
-                now = await self._admin.versions({name for names in self._readers.values() for name in names})
-                for look in list(self._readers):
-                    look(now)
+                versions = await self._admin.fetch_versions(
+                    {name for names in self._callbacks.values() for name in names}
+                )
+                for callback in list(self._callbacks):
+                    callback(versions)
 
 
 class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka has no types
@@ -84,13 +86,13 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
         self._release = release
         self._revoke_timeout_s = revoke_timeout_s
         self._client: Any = None
-        self._taking: asyncio.Task[None] | None = None
-        self._telling: asyncio.Task[None] | None = None
+        self._takeover_task: asyncio.Task[None] | None = None
+        self._listener_task: asyncio.Task[None] | None = None
         self._leaving = False
-        self.taken_over = False
+        self.is_prepared = False
         """Whether the takeover of the assigned partitions is complete, so that their tables can be read."""
         self.owned: frozenset[TopicPartition] = frozenset()
-        self._numbers_of = self.owned
+        self._numbers_assignment = self.owned
         self._numbers: frozenset[int] = frozenset()
         self.ready = asyncio.Event()
         """Set while the partitions can be fetched."""
@@ -103,8 +105,8 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
     @property
     def numbers(self) -> frozenset[int]:
         """Numbers of the owned partitions."""
-        if self._numbers_of is not self.owned:
-            self._numbers_of = self.owned
+        if self._numbers_assignment is not self.owned:
+            self._numbers_assignment = self.owned
             self._numbers = frozenset(partition.partition for partition in self.owned)
         return self._numbers
 
@@ -113,13 +115,13 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
         self._client = client
         abort = client._subscription.abort_waiters
 
-        def aborted(error: BaseException) -> None:
+        def on_abort(error: BaseException) -> None:
             abort(error)
-            self._refused(error)
+            self._on_rejected(error)
 
-        client._subscription.abort_waiters = aborted
+        client._subscription.abort_waiters = on_abort
 
-    def _refused(self, error: BaseException) -> None:
+    def _on_rejected(self, error: BaseException) -> None:
         """Handles the error with which the Kafka brokers reject this member of the consumer group.
 
         aiokafka itself would raise the error only during a fetch, and a member without partitions does not fetch.
@@ -127,13 +129,13 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
         if isinstance(error, kafka.GroupAuthorizationFailedError) and not self.changed.is_set():
             group = error.args[0] if error.args else "this one"
             self._fail(
-                BusRefusedError(
+                BusRejectedError(
                     f"Kafka denies this user access to group {group}; it needs Read on the group (see "
                     "`sixfold kafka-acls`)"
                 )
             )
 
-    def hold(self) -> None:
+    def pause_assigned(self) -> None:
         """Pauses newly assigned partitions, so that nothing is fetched until they are prepared for reading.
 
         Call it right after the assignment, with no `await` in between.
@@ -142,13 +144,13 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
             self._client.pause(partition)
             self._client._subscription.seek(partition, 0)  # any position, so that aiokafka does not search for one
 
-    def take(self, partitions: Iterable[TopicPartition]) -> None:
+    def start_prepare(self, partitions: Iterable[TopicPartition]) -> None:
         """Starts a task that prepares newly assigned partitions for reading."""
         self.owned = frozenset(partitions)
-        self.taken_over = False
-        self._taking = asyncio.create_task(self._take(sorted(self.owned)))
+        self.is_prepared = False
+        self._takeover_task = asyncio.create_task(self._take_over(sorted(self.owned)))
 
-    async def _take(self, partitions: Sequence[TopicPartition]) -> None:
+    async def _take_over(self, partitions: Sequence[TopicPartition]) -> None:
         while True:
             try:
                 await self._prepare(partitions)
@@ -162,8 +164,8 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
                     self._fail(error)
                     return
                 _log.warning("cannot take over %s yet: %s", partitions, error)
-                await self._clock.sleep(RETRY_S)
-        self.taken_over = True
+                await self._clock.sleep(RETRY_DELAY_S)
+        self.is_prepared = True
         if self._listener is not None and partitions:
             try:
                 await self._listener.on_assigned(partitions)
@@ -172,52 +174,52 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
                 return
         self.ready.set()
         self.changed.set()
-        self._client.resume(*(admin.kafka_partition(p) for p in partitions if p not in self.paused))
+        self._client.resume(*(admin.to_kafka_partition(p) for p in partitions if p not in self.paused))
 
     def _fail(self, error: BaseException) -> None:
         self.failure = error
         self.ready.set()
         self.changed.set()
 
-    async def give_up(self, *, lost: bool) -> None:
+    async def revoke(self, *, lost: bool) -> None:
         """Releases this consumer's partitions.
 
         The rebalance listener may finish its work on them first, unless the partitions are already `lost`.
         """
-        if self._taking is not None:
-            if not self.taken_over:
-                self._taking.cancel()
+        if self._takeover_task is not None:
+            if not self.is_prepared:
+                self._takeover_task.cancel()
             # A listener whose event loop is blocked by a handler must not block the whole group.
             with contextlib.suppress(asyncio.CancelledError):
-                await asyncio.wait({self._taking}, timeout=self._revoke_timeout_s)
-            if not self._taking.done():
-                self._taking.cancel()
+                await asyncio.wait({self._takeover_task}, timeout=self._revoke_timeout_s)
+            if not self._takeover_task.done():
+                self._takeover_task.cancel()
                 lost = True
-            self._taking = None
+            self._takeover_task = None
         partitions = sorted(self.owned)
         self.ready.clear()
         try:
-            if partitions and self.taken_over and self._listener is not None and not self._leaving:
-                await self._tell(self._listener, partitions, lost=lost)
+            if partitions and self.is_prepared and self._listener is not None and not self._leaving:
+                await self._notify_listener(self._listener, partitions, lost=lost)
         finally:
             self.owned = frozenset()
             self.paused.clear()
             await self._release()
 
-    async def _tell(self, listener: Listener, partitions: Sequence[TopicPartition], *, lost: bool) -> None:
+    async def _notify_listener(self, listener: Listener, partitions: Sequence[TopicPartition], *, lost: bool) -> None:
         if lost:
             self.owned = frozenset()
         call = listener.on_lost if lost else listener.on_revoked
-        self._telling = asyncio.ensure_future(call(partitions))
-        done, _ = await asyncio.wait({self._telling}, timeout=self._revoke_timeout_s)
-        if not done:
+        self._listener_task = asyncio.ensure_future(call(partitions))
+        finished_tasks, _ = await asyncio.wait({self._listener_task}, timeout=self._revoke_timeout_s)
+        if not finished_tasks:
             _log.warning("released %s after %g s, before its work was finished", partitions, self._revoke_timeout_s)
-            self._telling.cancel()
+            self._listener_task.cancel()
             self.owned = frozenset()
             await listener.on_lost(partitions)
-        elif not self._telling.cancelled() and (error := self._telling.exception()):
+        elif not self._listener_task.cancelled() and (error := self._listener_task.exception()):
             self.failure = error
-        self._telling = None
+        self._listener_task = None
 
     async def leave(self) -> None:
         """Cancels the work of a rebalance that is still running. Called when the consumer closes.
@@ -226,17 +228,17 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
         not told that the consumer leaves.
         """
         self._leaving = True
-        if self._telling is not None:
-            self._telling.cancel()
-        if self._taking is not None:
-            await connection.end(self._taking, LEAVE_S)
-            self._taking = None
+        if self._listener_task is not None:
+            self._listener_task.cancel()
+        if self._takeover_task is not None:
+            await connection.cancel_and_wait(self._takeover_task, LEAVE_TIMEOUT_S)
+            self._takeover_task = None
         self.ready.clear()
 
     async def on_partitions_revoked(self, revoked: Any) -> None:
         """Releases all partitions. aiokafka calls this before it joins the group again."""
-        await self.give_up(lost=self._client._coordinator.generation <= 0)
+        await self.revoke(lost=self._client._coordinator.generation <= 0)
 
     async def on_partitions_assigned(self, assigned: Any) -> None:
         """Starts the takeover of the `assigned` partitions. aiokafka calls this after a rebalance."""
-        self.take(TopicPartition(partition.topic, partition.partition) for partition in assigned)
+        self.start_prepare(TopicPartition(partition.topic, partition.partition) for partition in assigned)

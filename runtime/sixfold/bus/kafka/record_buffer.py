@@ -22,7 +22,7 @@ from sixfold.bus.base import Record, TopicPartition
 from sixfold.bus.kafka import connection
 
 
-class Portion(NamedTuple):
+class FetchedBatches(NamedTuple):
     """Batches of one partition from one fetch response."""
 
     partition: TopicPartition
@@ -61,12 +61,12 @@ class _FetchResults(OrderedDict[Any, Any]):
             except CorruptRecordException as error:
                 result = FetchError(error=error, backoff=result._backoff)
             else:
-                records._consumer_record, records._records = _record, _Batches(batches)
-                result.getall = functools.partial(_taken_whole, result, batches[-1].next_offset)
+                records._consumer_record, records._records = _build_record, _Batches(batches)
+                result.getall = functools.partial(_take_all_undecoded, result, batches[-1].next_offset)
         super().__setitem__(partition, result)
 
 
-def _taken_whole(result: Any, next_offset: int, records_max: int | None = None) -> list[Any]:
+def _take_all_undecoded(result: Any, next_offset: int, records_max: int | None = None) -> list[Any]:
     """Returns all undecoded records of a fetch response as one list item. Replaces aiokafka's `FetchResult.getall`."""
     partition = result._topic_partition
     if not result.check_assignment(partition) or not result.has_more():
@@ -88,7 +88,7 @@ _LOG_APPEND_TIME = 1
 """Kafka's flag in a batch's attributes."""
 
 
-def _record(partition: Any, raw: Any) -> Record:
+def _build_record(partition: Any, raw: Any) -> Record:
     return Record(
         partition.topic,
         partition.partition,
@@ -124,31 +124,33 @@ class RecordBuffer:
         self._is_ready = is_ready
         self._fetch = fetch
         self._seek = seek
-        self._portions: list[Portion] = []
+        self._fetched: list[FetchedBatches] = []
         self._paused: set[TopicPartition] = set()
-        self._broken: tuple[Portion, Exception] | None = None
+        self._decode_failure: tuple[FetchedBatches, Exception] | None = None
         self.assignment: Collection[TopicPartition] = ()
         """The consumer's partitions at the last assignment that the worker knows. The buffered records belong to it."""
 
     def clear(self, assignment: Collection[TopicPartition] = ()) -> None:
         """Empties the buffer after a rebalance. Afterwards, it accepts only records fetched for `assignment`."""
-        self._portions.clear()
+        self._fetched.clear()
         self._paused.clear()
-        self._broken = None
+        self._decode_failure = None
         self.assignment = assignment
 
-    def add(self, portions: Sequence[Portion]) -> None:
+    def add(self, fetched: Sequence[FetchedBatches]) -> None:
         """Adds fetched record batches to the buffer. Ignores those that were fetched before the last rebalance."""
-        self._portions += [each for each in portions if each.assignment is self.assignment]
+        self._fetched += [batches for batches in fetched if batches.assignment is self.assignment]
 
     def drop(self, partition: TopicPartition) -> None:
         """Discards the records of `partition`."""
-        self._portions = [each for each in self._portions if each.partition != partition]
+        self._fetched = [batches for batches in self._fetched if batches.partition != partition]
 
     def position(self, partition: TopicPartition) -> int | None:
         """The offset after the last returned record; None if no records of the partition are buffered."""
-        here = self._portions if self._broken is None else [self._broken[0], *self._portions]
-        return next((int(each.records.next_fetch_offset) for each in here if each.partition == partition), None)
+        buffered = self._fetched if self._decode_failure is None else [self._decode_failure[0], *self._fetched]
+        return next(
+            (int(batches.records.next_fetch_offset) for batches in buffered if batches.partition == partition), None
+        )
 
     def pause(self, partitions: Collection[TopicPartition]) -> None:
         """Pauses `partitions`: their records stay in the buffer and are not returned until they are resumed."""
@@ -165,39 +167,41 @@ class RecordBuffer:
         until_s = self._clock.monotonic() + wait_s
         while True:
             if self._is_ready():
-                if self._broken is not None:
-                    await self._raise_broken(*self._broken)
-                if found := self._take(records_max):
-                    return found
+                if self._decode_failure is not None:
+                    await self._raise_decode_failure(*self._decode_failure)
+                if records_by_partition := self._take(records_max):
+                    return records_by_partition
             if not await self._fetch(max(0.0, until_s - self._clock.monotonic())):
                 return {}
 
-    async def _raise_broken(self, portion: Portion, error: Exception) -> None:
-        """Raises `error`, which occurred while decoding `portion`.
+    async def _raise_decode_failure(self, batches: FetchedBatches, error: Exception) -> None:
+        """Raises `error`, which occurred while decoding `batches`.
 
         First seeks back to the damaged records, so that they are fetched again and not skipped.
         """
-        await self._seek(portion.partition, portion.records.next_fetch_offset)
-        self._broken = None
-        with connection.translated(self._bootstrap, f"reading {portion.partition.topic}:{portion.partition.partition}"):
+        await self._seek(batches.partition, batches.records.next_fetch_offset)
+        self._decode_failure = None
+        with connection.translate_errors(
+            self._bootstrap, f"reading {batches.partition.topic}:{batches.partition.partition}"
+        ):
             raise error
 
     def _take(self, records_max: int) -> dict[TopicPartition, list[Record]]:
-        found: dict[TopicPartition, list[Record]] = {}
-        for portion in list(self._portions):
-            if portion.partition in self._paused:
+        records_by_partition: dict[TopicPartition, list[Record]] = {}
+        for batches in list(self._fetched):
+            if batches.partition in self._paused:
                 continue
-            taken: list[Record] = []
+            records: list[Record] = []
             try:
-                taken.extend(itertools.islice(portion.records, records_max))  # keeps the records before an error
+                records.extend(itertools.islice(batches.records, records_max))  # keeps the records before an error
             except Exception as error:
-                self._portions.remove(portion)
-                self._broken = (portion, error)
-                return {**found, portion.partition: taken} if taken else found
-            records_max -= len(taken)
-            if taken:
-                found[portion.partition] = found.get(portion.partition, []) + taken
+                self._fetched.remove(batches)
+                self._decode_failure = (batches, error)
+                return {**records_by_partition, batches.partition: records} if records else records_by_partition
+            records_max -= len(records)
+            if records:
+                records_by_partition[batches.partition] = records_by_partition.get(batches.partition, []) + records
             if not records_max:
                 break
-            self._portions.remove(portion)
-        return found
+            self._fetched.remove(batches)
+        return records_by_partition

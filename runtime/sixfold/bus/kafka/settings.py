@@ -14,7 +14,6 @@ from pathlib import Path
 from sixfold import errors
 
 # Access to a secured cluster. Only this module reads it from the environment and the data directory.
-#
 # Each setting is a variable `SIXFOLD_KAFKA_…`, or a key in `kafka.toml` in the data directory, which only its owner may
 # read. None is part of a URL or a command-line option, because process lists show those. Processes started by `sixfold
 # up` inherit the variables and share the directory.
@@ -24,7 +23,7 @@ ZONE = "SIXFOLD_ZONE"
 """Zone of this machine. Kafka consumers read from replicas in this zone if the brokers have a `replica.selector.class`.
 A read replica of a volume reads from a storage node in this zone."""
 FILE = "kafka.toml"
-"""File in the data folder. The line `user = "alice"` has the same effect as `SIXFOLD_KAFKA_USER=alice`. The environment
+"""File in the data directory. The line `user = "alice"` has the same effect as `SIXFOLD_KAFKA_USER=alice`. The environment
 has priority."""
 VARIABLES = {
     "TLS": "`true` or `false`. By default `true` if a certificate file, a user or a token is set, else `false`.",
@@ -48,7 +47,7 @@ VARIABLES = {
     "COMPRESSION": "Compression of published records: `none` (default), `gzip`, `snappy`, `lz4` or `zstd`.",
 }
 """Every variable that is read, by its name after `PREFIX`, with its description for the documentation."""
-OF_OTHERS = ("IMAGE", "LIBS")
+FOREIGN_VARIABLES = ("IMAGE", "LIBS")
 """Variables with the same prefix that `compose.yaml` and the scripts for a local Kafka read."""
 MECHANISMS = ("SCRAM-SHA-256", "SCRAM-SHA-512", "PLAIN", "OAUTHBEARER")
 COMPRESSIONS = ("gzip", "snappy", "lz4", "zstd")
@@ -97,7 +96,7 @@ OPEN = Security()
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Read:
+class ClientSettings:
     """The Kafka client settings that were read from environment variables and from the data directory."""
 
     security: Security = OPEN
@@ -105,38 +104,40 @@ class Read:
     rack: str | None = None
 
 
-def read(environ: Mapping[str, str], data_dir: Path) -> Read:
+def read(environ: Mapping[str, str], data_dir: Path) -> ClientSettings:
     """Reads the settings from `environ` and from the file in `data_dir`.
 
     Raises UsageError for an unknown or invalid setting, and for a file that cannot be read.
     """
     unknown = [
-        name for name in environ if name.startswith(PREFIX) and name[len(PREFIX) :] not in (*VARIABLES, *OF_OTHERS)
+        name
+        for name in environ
+        if name.startswith(PREFIX) and name[len(PREFIX) :] not in (*VARIABLES, *FOREIGN_VARIABLES)
     ]
     if unknown:
-        known = ", ".join(PREFIX + name for name in VARIABLES)
-        raise errors.UsageError(f"{unknown[0]} is not a setting; expected one of: {known}")
-    filed = _filed(data_dir / FILE)
-    given = {name: environ[PREFIX + name].strip() for name in VARIABLES if environ.get(PREFIX + name, "").strip()}
-    for source in (filed, given):
-        _one_of(source, *((name, f"{name}_FILE") for name in _SECRETS), _TOKENS)
+        valid_names = ", ".join(PREFIX + name for name in VARIABLES)
+        raise errors.UsageError(f"{unknown[0]} is not a setting; expected one of: {valid_names}")
+    file_values = _read_file(data_dir / FILE)
+    env_values = {name: environ[PREFIX + name].strip() for name in VARIABLES if environ.get(PREFIX + name, "").strip()}
+    for source in (file_values, env_values):
+        _check_exclusive(source, *((name, f"{name}_FILE") for name in _SECRETS), _TOKENS)
     for names in (*((name, f"{name}_FILE") for name in _SECRETS), _TOKENS):
-        if any(name in given for name in names):  # an alternative to these settings
-            filed = {name: text for name, text in filed.items() if name not in names}
-    found = {**filed, **given}
-    return Read(
-        security=_security(found),
-        compression=_compression(found.get("COMPRESSION", "")),
-        rack=environ.get(ZONE, "").strip() or filed.get("ZONE") or None,
+        if any(name in env_values for name in names):  # an alternative to these settings
+            file_values = {name: text for name, text in file_values.items() if name not in names}
+    values = {**file_values, **env_values}
+    return ClientSettings(
+        security=_parse_security(values),
+        compression=_parse_compression(values.get("COMPRESSION", "")),
+        rack=environ.get(ZONE, "").strip() or file_values.get("ZONE") or None,
     )
 
 
-def _filed(path: Path) -> dict[str, str]:
+def _read_file(path: Path) -> dict[str, str]:
     try:
         with path.open("rb") as file:
-            state = os.fstat(file.fileno())
-            if state.st_mode & (stat.S_IRWXG | stat.S_IRWXO):
-                mode = stat.S_IMODE(state.st_mode)
+            status = os.fstat(file.fileno())
+            if status.st_mode & (stat.S_IRWXG | stat.S_IRWXO):
+                mode = stat.S_IMODE(status.st_mode)
                 raise errors.UsageError(f"other users may read {path} (mode {mode:04o}); run chmod 600 {path}")
             entries = tomllib.load(file)
     except (FileNotFoundError, NotADirectoryError):
@@ -154,88 +155,90 @@ def _filed(path: Path) -> dict[str, str]:
     return {name.upper(): str(value).strip() for name, value in entries.items() if str(value).strip()}
 
 
-def _one_of(source: Mapping[str, str], *choices: tuple[str, ...]) -> None:
+def _check_exclusive(source: Mapping[str, str], *choices: tuple[str, ...]) -> None:
     for names in choices:
-        found = [name for name in names if name in source]
-        if len(found) > 1:
-            raise errors.UsageError(f"{' and '.join(PREFIX + name for name in found)} are both set; remove one")
+        present_names = [name for name in names if name in source]
+        if len(present_names) > 1:
+            raise errors.UsageError(f"{' and '.join(PREFIX + name for name in present_names)} are both set; remove one")
 
 
-def _security(found: Mapping[str, str]) -> Security:
+def _parse_security(values: Mapping[str, str]) -> Security:
     for name in _FILES:
-        if name in found:
-            _text_of(found[name], name)
+        if name in values:
+            _read_text(values[name], name)
     secrets = {
-        name: _text_of(found[f"{name}_FILE"], f"{name}_FILE") if f"{name}_FILE" in found else found.get(name, "")
+        name: _read_text(values[f"{name}_FILE"], f"{name}_FILE") if f"{name}_FILE" in values else values.get(name, "")
         for name in _SECRETS
     }
-    mechanism = _mechanism(found)
-    made = Security(
-        tls=_tls(found, bool(mechanism)),
-        ca_file=found.get("CA_FILE", ""),
-        certificate_file=found.get("CERTIFICATE_FILE", ""),
-        key_file=found.get("KEY_FILE", ""),
+    mechanism = _parse_mechanism(values)
+    security = Security(
+        tls=_parse_tls(values, bool(mechanism)),
+        ca_file=values.get("CA_FILE", ""),
+        certificate_file=values.get("CERTIFICATE_FILE", ""),
+        key_file=values.get("KEY_FILE", ""),
         key_password=secrets["KEY_PASSWORD"],
         mechanism=mechanism,
-        user=found.get("USER", ""),
+        user=values.get("USER", ""),
         password=secrets["PASSWORD"],
-        token_command=found.get("TOKEN_COMMAND", ""),
-        token_file=found.get("TOKEN_FILE", ""),
-        token_url=found.get("TOKEN_URL", ""),
-        client_id=found.get("CLIENT_ID", ""),
+        token_command=values.get("TOKEN_COMMAND", ""),
+        token_file=values.get("TOKEN_FILE", ""),
+        token_url=values.get("TOKEN_URL", ""),
+        client_id=values.get("CLIENT_ID", ""),
         client_secret=secrets["CLIENT_SECRET"],
-        scope=found.get("SCOPE", ""),
+        scope=values.get("SCOPE", ""),
     )
-    _check(made)
-    return made
+    _check(security)
+    return security
 
 
-def _mechanism(found: Mapping[str, str]) -> str:
-    named = found.get("MECHANISM", "").upper()
-    if named and named not in MECHANISMS:
-        raise errors.UsageError(f"{PREFIX}MECHANISM: expected one of {', '.join(MECHANISMS)}, found {named!r}")
-    return named or ("SCRAM-SHA-512" if "USER" in found else "OAUTHBEARER" if set(_TOKENS) & set(found) else "")
+def _parse_mechanism(values: Mapping[str, str]) -> str:
+    mechanism = values.get("MECHANISM", "").upper()
+    if mechanism and mechanism not in MECHANISMS:
+        raise errors.UsageError(f"{PREFIX}MECHANISM: expected one of {', '.join(MECHANISMS)}, found {mechanism!r}")
+    return mechanism or ("SCRAM-SHA-512" if "USER" in values else "OAUTHBEARER" if set(_TOKENS) & set(values) else "")
 
 
-def _tls(found: Mapping[str, str], named: bool) -> bool:
-    text = found.get("TLS", "").lower()
+def _parse_tls(values: Mapping[str, str], has_mechanism: bool) -> bool:
+    text = values.get("TLS", "").lower()
     if text and text not in (*_TRUE, *_FALSE):
         raise errors.UsageError(f"{PREFIX}TLS: expected true or false, found {text!r}")
-    asked = [name for name in _FILES if name in found]
-    if text in _FALSE and asked:
-        raise errors.UsageError(f"{PREFIX}TLS is {text}, but {PREFIX}{asked[0]} is set; remove one of them")
+    tls_files = [name for name in _FILES if name in values]
+    if text in _FALSE and tls_files:
+        raise errors.UsageError(f"{PREFIX}TLS is {text}, but {PREFIX}{tls_files[0]} is set; remove one of them")
     # A password is sent unencrypted only if TLS was explicitly disabled.
-    return text not in _FALSE if text else bool(asked) or named
+    return text not in _FALSE if text else bool(tls_files) or has_mechanism
 
 
-def _check(made: Security) -> None:
-    if made.key_file and not made.certificate_file:
+def _check(security: Security) -> None:
+    if security.key_file and not security.certificate_file:
         raise errors.UsageError(f"{PREFIX}KEY_FILE is set without {PREFIX}CERTIFICATE_FILE; set both")
-    token = made.token_command or made.token_file or made.token_url
-    if made.mechanism == "OAUTHBEARER":
+    token = security.token_command or security.token_file or security.token_url
+    if security.mechanism == "OAUTHBEARER":
         if not token:
             names = ", ".join(PREFIX + name for name in _TOKENS)
             raise errors.UsageError(f"OAUTHBEARER needs a token; set one of {names}")
-    elif made.mechanism and not (made.user and made.password):
-        raise errors.UsageError(f"{made.mechanism} needs {PREFIX}USER and {PREFIX}PASSWORD (or {PREFIX}PASSWORD_FILE)")
-    if token and made.mechanism != "OAUTHBEARER":
+    elif security.mechanism and not (security.user and security.password):
         raise errors.UsageError(
-            f"a token is set, but the mechanism is {made.mechanism}; remove the token, or {PREFIX}USER"
+            f"{security.mechanism} needs {PREFIX}USER and {PREFIX}PASSWORD (or {PREFIX}PASSWORD_FILE)"
+        )
+    if token and security.mechanism != "OAUTHBEARER":
+        raise errors.UsageError(
+            f"a token is set, but the mechanism is {security.mechanism}; remove the token, or {PREFIX}USER"
         )
     try:
-        shlex.split(made.token_command)
+        shlex.split(security.token_command)
     except ValueError as error:  # its message does not quote the command, which may contain a secret
         raise errors.UsageError(f"{PREFIX}TOKEN_COMMAND: expected words as in a shell ({error}); correct it") from None
-    if made.token_url:
-        place = urllib.parse.urlsplit(made.token_url)
-        near = place.scheme == "http" and place.hostname in ("127.0.0.1", "::1", "localhost")
-        if not place.hostname or not (place.scheme == "https" or near):
+    if security.token_url:
+        url = urllib.parse.urlsplit(security.token_url)
+        is_loopback = url.scheme == "http" and url.hostname in ("127.0.0.1", "::1", "localhost")
+        if not url.hostname or not (url.scheme == "https" or is_loopback):
             raise errors.UsageError(f"{PREFIX}TOKEN_URL: expected https://…, because a secret is sent there")
-        if not (made.client_id and made.client_secret):
+        if not (security.client_id and security.client_secret):
             raise errors.UsageError(f"{PREFIX}TOKEN_URL needs {PREFIX}CLIENT_ID and {PREFIX}CLIENT_SECRET")
 
 
-def _compression(text: str) -> str | None:
+def _parse_compression(text: str) -> str | None:
     name = text.lower()
     if name in ("", "none"):
         return None
@@ -244,7 +247,7 @@ def _compression(text: str) -> str | None:
     return name
 
 
-def _text_of(path: str, name: str) -> str:
+def _read_text(path: str, name: str) -> str:
     try:
         return Path(path).read_text().strip()
     except OSError as error:
@@ -267,7 +270,7 @@ class KafkaSettings:
 
     connect_timeout_s: float = 3.0
     """How long to try to connect before `BusUnavailableError`. Short, because a person may wait for the message."""
-    answer_timeout_s: float = 20.0
+    response_timeout_s: float = 20.0
     """How long a broker that accepts connections may take to respond. A busy or starting broker needs seconds."""
     request_timeout_s: float = 15.0
     """Timeout of a request. Shorter than aiokafka's 40 s, to detect a missing broker earlier."""

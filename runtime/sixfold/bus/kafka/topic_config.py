@@ -24,7 +24,7 @@ def is_internal(name: str) -> bool:
     return name.startswith("__") or name.endswith(CHANGELOG_SUFFIX)
 
 
-def configs(spec: TopicSpec, settings: KafkaSettings) -> dict[str, str]:
+def to_configs(spec: TopicSpec, settings: KafkaSettings) -> dict[str, str]:
     """Returns Kafka's topic configuration for `spec`.
 
     Segments are limited to a fraction of the retained size, because brokers delete and compact only closed segments.
@@ -49,7 +49,7 @@ def configs(spec: TopicSpec, settings: KafkaSettings) -> dict[str, str]:
     return entries
 
 
-def spec_of(name: str, partitions: int, replication: int, entries: Mapping[str, str]) -> TopicSpec:
+def to_spec(name: str, partitions: int, replication: int, entries: Mapping[str, str]) -> TopicSpec:
     """Builds a `TopicSpec` from `entries`, a topic's settings as Kafka reports them."""
     retention_ms = int(entries.get("retention.ms", "-1"))
     retention_bytes = int(entries.get("retention.bytes", "-1"))
@@ -69,7 +69,7 @@ def record_bytes_max(entries: Mapping[str, str]) -> int:
     return max(1, int(entries.get("max.message.bytes", "1048588")) - RECORD_OVERHEAD_BYTES)
 
 
-def place(spec: TopicSpec, racks: Mapping[int, str]) -> dict[int, list[int]]:
+def assign_replicas(spec: TopicSpec, racks: Mapping[int, str]) -> dict[int, list[int]]:
     """Selects the brokers for the replicas of each partition. Returns their node ids by partition, leader first.
 
     `racks` has the brokers' zones by node id. The leader of partition p is in the zone `spec.replica_zones[p]`. For the
@@ -82,19 +82,19 @@ def place(spec: TopicSpec, racks: Mapping[int, str]) -> dict[int, list[int]]:
         by_zone.setdefault(rack, []).append(node)
     if not zones or not set(zones) <= set(by_zone):
         return {}
-    copies = min(spec.replication or 1, len(racks))
-    placed = {}
+    replica_count = min(spec.replication or 1, len(racks))
+    assignments = {}
     for partition in range(spec.partitions):
         zone = zones[partition % len(zones)]
         nodes = by_zone[zone]
         leader = nodes[partition // len(zones) % len(nodes)]
         others = [node for node in sorted(racks) if node != leader]
         others.sort(key=lambda node: racks[node] == zone)
-        placed[partition] = [leader, *others[: copies - 1]]
-    return placed
+        assignments[partition] = [leader, *others[: replica_count - 1]]
+    return assignments
 
 
-def conflict(spec: TopicSpec, partitions: int) -> TopicConflictError:
+def conflict_error(spec: TopicSpec, partitions: int) -> TopicConflictError:
     """The error for an existing topic with another number of partitions."""
     return TopicConflictError(
         f"topic {spec.name!r} exists with {partitions} partitions, but {spec.partitions} were declared. The "

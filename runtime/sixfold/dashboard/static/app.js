@@ -28,12 +28,12 @@ async function signIn(ticket) {
   open();
 }
 
-function askForKey(refusal = "") {
+function askForKey(rejection = "") {
   watching.abort();
   sessionStorage.removeItem("token");
   clear();
   for (const each of ["#head", "#menu nav", "#user"]) one(each).replaceChildren();
-  [form.hidden, one("#leave").hidden, one("#refusal").textContent, document.title] = [false, true, refusal, "Sign in · Sixfold"];
+  [form.hidden, one("#leave").hidden, one("#rejection").textContent, document.title] = [false, true, rejection, "Sign in · Sixfold"];
   one("fieldset").hidden = !crypto.subtle; // browsers sign only on HTTPS and on localhost
 }
 
@@ -180,8 +180,8 @@ function toast(text, tone) {
 
 /** Resolves to the typed text, or to null if the person cancels. */
 function confirmed(button) {
-  const { confirm, ask } = button.dataset, field = one("dialog textarea");
-  [one("#question").textContent, one("dialog label span").textContent, one("dialog label").hidden, field.value] = [confirm, ask ?? "", !ask, ""];
+  const { confirm, prompt } = button.dataset, field = one("dialog textarea");
+  [one("#question").textContent, one("dialog label span").textContent, one("dialog label").hidden, field.value] = [confirm, prompt ?? "", !prompt, ""];
   Object.assign(one("#confirm"), { textContent: button.textContent, className: button.className || "good" });
   dialog.returnValue = "";
   dialog.showModal();

@@ -38,8 +38,8 @@ const CELLS = {
           html("summary", {}, html("code", {}, `${text.slice(0, FOLDED_CHARS)}…`)), html("pre", {}, indented(text)))
       : text && html("code", {}, text),
   // With its key, a button is replaced if its meaning changes. So a key press cannot hit another one.
-  action: ({ id, label, confirm, ask, tone }) =>
-    html("button", { class: tone, "data-key": id, "data-action": id, "data-confirm": confirm, "data-ask": ask }, label),
+  action: ({ id, label, confirm, prompt, tone }) =>
+    html("button", { class: tone, "data-key": id, "data-action": id, "data-confirm": confirm, "data-prompt": prompt }, label),
 };
 
 export function cell(value, folds = false) {

@@ -69,9 +69,9 @@ export function graph({ nodes, edges }, chosen) {
   return svg("svg", { class: fit, width, height, viewBox: `0 0 ${width} ${height}` }, svg("defs", {}, arrow), lines, drawn);
 }
 
-export function quorum({ copies, durable_lsn, caption }, cell) {
-  // The bars show the end of the log, where the copies differ.
-  const lsns = copies.map((each) => each.lsn), high = Math.max(durable_lsn, ...lsns), low = Math.min(durable_lsn, ...lsns);
+export function quorum({ nodes, durable_lsn, caption }, cell) {
+  // The bars show the end of the log, where the nodes differ.
+  const lsns = nodes.map((each) => each.lsn), high = Math.max(durable_lsn, ...lsns), low = Math.min(durable_lsn, ...lsns);
   const top = (lsn) => (!lsn ? 100 : high === low ? 16 : 76 - (60 * (lsn - low)) / (high - low));
   const bar = ({ name, status, lsn }) => html("li", { class: status.tone ?? false },
     svg("svg", { viewBox: "0 0 100 100", preserveAspectRatio: "none", "aria-hidden": "true" },
@@ -79,8 +79,8 @@ export function quorum({ copies, durable_lsn, caption }, cell) {
       svg("rect", { class: "held", x: 22, width: 56, y: top(lsn), height: 100 - top(lsn) }),
       svg("line", { x1: 0, x2: 100, y1: top(durable_lsn), y2: top(durable_lsn) })),
     html("strong", {}, name), html("span", {}, `LSN ${number(lsn)}`), cell(status));
-  const zones = [...new Set(copies.map((each) => each.zone))].map((zone) =>
-    html("div", { class: "zone" }, html("h3", {}, `Zone ${zone}`), html("ul", {}, copies.filter((each) => each.zone === zone).map(bar))));
+  const zones = [...new Set(nodes.map((each) => each.zone))].map((zone) =>
+    html("div", { class: "zone" }, html("h3", {}, `Zone ${zone}`), html("ul", {}, nodes.filter((each) => each.zone === zone).map(bar))));
   return html("figure", { class: "quorum" }, html("div", { class: "zones" }, zones), html("figcaption", {}, `Quorum line: ${caption}`));
 }
 

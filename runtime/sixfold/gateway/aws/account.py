@@ -21,12 +21,12 @@ DEFAULT = "000000000000"
 
 def read(environ: Mapping[str, str]) -> str:
     """Reads the account id. Raises UsageError for an invalid one."""
-    found = environ.get(VARIABLE, "").strip() or DEFAULT
-    if not re.fullmatch(r"\d{12}", found, re.ASCII):
+    account_id = environ.get(VARIABLE, "").strip() or DEFAULT
+    if not re.fullmatch(r"\d{12}", account_id, re.ASCII):
         raise errors.UsageError(
-            f"{VARIABLE}={found[:64]}: expected twelve digits, for example 123456789012; the default is {DEFAULT}"
+            f"{VARIABLE}={account_id[:64]}: expected twelve digits, for example 123456789012; the default is {DEFAULT}"
         )
-    return found
+    return account_id
 
 
 ACCOUNT = read(os.environ)

@@ -21,26 +21,25 @@ from starlette.types import Scope
 from sixfold import errors
 from sixfold.files.credentials import Principal
 from sixfold.gateway.aws import parser, serializer, service, validation
-from sixfold.gateway.aws.service import Address, AwsError, Call, Handler, Refused, Service, UnknownOperation
+from sixfold.gateway.aws.service import Address, AwsError, Call, Handler, RejectionCallback, Service, UnknownOperation
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import BODY_BYTES_MAX as ROUTE_BODY_BYTES_MAX
-from sixfold.gateway.routes import BODY_S
+from sixfold.gateway.routes import BODY_TIMEOUT_S
 
 # Codecs of AWS's wire formats. Another format needs another codec.
-#
-# The JSON protocol has the operation in `X-Amz-Target`, the query protocol in the form (`Action`, `Version`). Sources:
+# The JSON protocol has the operation in `X-Amz-Target`, the query protocol in the form (`Action`, `SubjectVersion`). Sources:
 # Smithy's awsJson1_1 and awsQuery protocols.
 
 FORM = "application/x-www-form-urlencoded"
 
 
-class Asked(NamedTuple):
+class RequestTarget(NamedTuple):
     """Which AWS service and operation a request names, with its parameters still unparsed."""
 
     address: Address
     operation: str
     content: Any
-    """Input for `Codec.parameters`."""
+    """Input for `Codec.parse_parameters`."""
 
 
 class Codec(Protocol):
@@ -57,22 +56,22 @@ class Codec(Protocol):
     unknown: str
     """Error code for unknown operations."""
 
-    def asked(self, headers: Mapping[str, str], body: bytes) -> Asked | None:
+    def target(self, headers: Mapping[str, str], body: bytes) -> RequestTarget | None:
         """Reads which service and operation a request names. Raises AwsError if the request is invalid.
 
         Returns None if the request uses another protocol.
         """
         ...
 
-    def parameters(self, operation: OperationModel, content: Any) -> dict[str, Any]:
+    def parse_parameters(self, operation: OperationModel, content: Any) -> dict[str, Any]:
         """Parses the parameters of `operation` from a request's `content`. Raises AwsError if they are invalid."""
         ...
 
-    def answer(self, operation: OperationModel, result: Mapping[str, Any], request_id: str) -> bytes:
+    def serialize_response(self, operation: OperationModel, result: Mapping[str, Any], request_id: str) -> bytes:
         """Encodes the body of a response."""
         ...
 
-    def fault(self, fault: AwsError, model: ServiceModel | None, status: int, request_id: str) -> bytes:
+    def error(self, error: AwsError, model: ServiceModel | None, status: int, request_id: str) -> bytes:
         """Encodes the body of an error; `model` is None if the service is unknown."""
         ...
 
@@ -86,25 +85,25 @@ class Json11:
     unscoped = "InvalidSignatureException"
     unknown = "UnknownOperationException"
 
-    def asked(self, headers: Mapping[str, str], body: bytes) -> Asked | None:
+    def target(self, headers: Mapping[str, str], body: bytes) -> RequestTarget | None:
         """Reads the service and the operation from the header X-Amz-Target; None if the header is missing."""
         target = headers.get("x-amz-target")
         if target is None:
             return None
         prefix, _, operation = target.rpartition(".")
-        return Asked(Address("json", prefix), operation, body)
+        return RequestTarget(Address("json", prefix), operation, body)
 
-    def parameters(self, operation: OperationModel, content: Any) -> dict[str, Any]:
+    def parse_parameters(self, operation: OperationModel, content: Any) -> dict[str, Any]:
         """Parses the JSON body `content` as the parameters of `operation`. Raises AwsError."""
-        return parser.json(operation.input_shape, content)
+        return parser.parse_json(operation.input_shape, content)
 
-    def answer(self, operation: OperationModel, result: Mapping[str, Any], request_id: str) -> bytes:
+    def serialize_response(self, operation: OperationModel, result: Mapping[str, Any], request_id: str) -> bytes:
         """Encodes `result` as a JSON body. The body is empty for an operation without output, as at AWS."""
-        return b"" if operation.output_shape is None else serializer.json(operation.output_shape, result)
+        return b"" if operation.output_shape is None else serializer.serialize_json(operation.output_shape, result)
 
-    def fault(self, fault: AwsError, model: ServiceModel | None, status: int, request_id: str) -> bytes:
-        """Encodes the error `fault` as a JSON body."""
-        return serializer.json_fault(fault, model)
+    def error(self, error: AwsError, model: ServiceModel | None, status: int, request_id: str) -> bytes:
+        """Encodes the error `error` as a JSON body."""
+        return serializer.serialize_json_error(error, model)
 
 
 class Query:
@@ -119,23 +118,23 @@ class Query:
     unscoped = "SignatureDoesNotMatch"
     unknown = "InvalidAction"
 
-    def asked(self, headers: Mapping[str, str], body: bytes) -> Asked | None:
-        """Reads the API version and the operation from the form fields `Version` and `Action`."""
+    def target(self, headers: Mapping[str, str], body: bytes) -> RequestTarget | None:
+        """Reads the API version and the operation from the form fields `SubjectVersion` and `Action`."""
         kind = headers.get("content-type", "").partition(";")[0].strip().lower()
-        fields = parser.form(body) if kind == FORM else {}
-        return Asked(Address("query", fields.get("Version", "")), fields.get("Action", ""), fields)
+        fields = parser.parse_form(body) if kind == FORM else {}
+        return RequestTarget(Address("query", fields.get("Version", "")), fields.get("Action", ""), fields)
 
-    def parameters(self, operation: OperationModel, content: Any) -> dict[str, Any]:
+    def parse_parameters(self, operation: OperationModel, content: Any) -> dict[str, Any]:
         """Converts the form fields `content` to the parameters of `operation`. Raises AwsError."""
-        return parser.query(operation.input_shape, content)
+        return parser.parse_query(operation.input_shape, content)
 
-    def answer(self, operation: OperationModel, result: Mapping[str, Any], request_id: str) -> bytes:
+    def serialize_response(self, operation: OperationModel, result: Mapping[str, Any], request_id: str) -> bytes:
         """Encodes `result` as an XML body."""
-        return serializer.query(operation, result, request_id)
+        return serializer.serialize_query(operation, result, request_id)
 
-    def fault(self, fault: AwsError, model: ServiceModel | None, status: int, request_id: str) -> bytes:
-        """Encodes the error `fault` as an XML body."""
-        return serializer.query_fault(fault, model, status, request_id)
+    def error(self, error: AwsError, model: ServiceModel | None, status: int, request_id: str) -> bytes:
+        """Encodes the error `error` as an XML body."""
+        return serializer.serialize_query_error(error, model, status, request_id)
 
 
 QUERY_CODES: Mapping[str, str] = {
@@ -151,7 +150,7 @@ CODECS: tuple[Codec, ...] = (Json11(), Query())
 """All codecs in the order in which they are tried."""
 
 
-def codec_of(headers: Mapping[str, str]) -> Codec:
+def select_codec(headers: Mapping[str, str]) -> Codec:
     """Chooses the protocol of a request by its headers alone: JSON 1.1 if it has X-Amz-Target, else query."""
     return CODECS[0] if "x-amz-target" in headers else CODECS[-1]
 
@@ -177,7 +176,7 @@ class AwsRequest(NamedTuple):
     region: str
     service: str
     """Service and region in the signature; empty for unsigned requests."""
-    by_tls: bool = False
+    is_tls: bool = False
     """Whether the client used TLS, as reported by a trusted proxy."""
     is_presigned: bool = False
     """Whether the signature came in a presigned URL."""
@@ -192,95 +191,99 @@ class AwsResponse(NamedTuple):
     request_id: str
 
 
-class Aws:
+class AwsEndpoint:
     """The endpoint `POST /` for AWS clients. It passes each call to the handler of its service and operation."""
 
-    def __init__(self, services: Sequence[Service], recorders: Sequence[Refused]) -> None:
-        self._services = {each.name: each for each in services}
-        self._known = service.Services(
-            [each.name for each in services if not each.addresses],
-            {address: each.name for each in services for address in each.addresses},
+    def __init__(self, services: Sequence[Service], recorders: Sequence[RejectionCallback]) -> None:
+        self._services = {aws_service.name: aws_service for aws_service in services}
+        self._models = service.ServiceModels(
+            [aws_service.name for aws_service in services if not aws_service.addresses],
+            {address: aws_service.name for aws_service in services for address in aws_service.addresses},
         )
         self._recorders = recorders
 
-    async def answer(self, request: Request) -> Response:
+    async def handle(self, request: Request) -> Response:
         """Executes the AWS API call in a Starlette request, and returns the HTTP response."""
         client = request.client
-        came = AwsRequest(
+        aws_request = AwsRequest(
             request.headers,
             request.scope.get("principal"),
             "" if client is None else client.host,
             request.scope.get("aws_region", ""),
             request.scope.get("aws_service", ""),
-            is_by_tls(request.scope),
+            is_tls(request.scope),
             "aws_presigned" in request.scope,
         )
-        takes_files = came.service in self._services and self._services[came.service].takes_files
-        bytes_max = ROUTE_BODY_BYTES_MAX if takes_files else BODY_BYTES_MAX
-        return _response(await self.answered(came, lambda: _body(request, bytes_max)))
+        allows_large_bodies = (
+            aws_request.service in self._services and self._services[aws_request.service].allows_large_bodies
+        )
+        bytes_max = ROUTE_BODY_BYTES_MAX if allows_large_bodies else BODY_BYTES_MAX
+        return _to_http_response(await self.dispatch(aws_request, lambda: _read_body(request, bytes_max)))
 
     async def reject_get(self, _request: Request) -> Response:
         """Answers `GET /` with an error in S3's format, because S3 clients send this request to list buckets."""
-        names = ", ".join(sorted(each.upper() for each in self._services))
-        fault = f"<Code>NotImplemented</Code><Message>this endpoint serves {names}, by POST</Message>"
-        return Response(f"<Error>{fault}</Error>", 501, media_type="text/xml")
+        names = ", ".join(sorted(name.upper() for name in self._services))
+        error_xml = f"<Code>NotImplemented</Code><Message>this endpoint serves {names}, by POST</Message>"
+        return Response(f"<Error>{error_xml}</Error>", 501, media_type="text/xml")
 
-    async def answered(self, came: AwsRequest, read: Callable[[], Awaitable[bytes]]) -> AwsResponse:
+    async def dispatch(self, request: AwsRequest, read: Callable[[], Awaitable[bytes]]) -> AwsResponse:
         """Executes an AWS API call and returns its encoded result or error.
 
         `read` returns the body of the request, or raises AwsError.
         """
         request_id = str(uuid.uuid4())
-        codec = codec_of(came.headers)
+        codec = select_codec(request.headers)
         model: ServiceModel | None = None
         operation = ""
         try:
             try:
                 body = await read()
-                codec, asked = _asked(came.headers, body)
-                operation = asked.operation[:NAME_CHARS_MAX]
-                model = self._known.find(asked.address)
+                codec, target = _parse_target(request.headers, body)
+                operation = target.operation[:NAME_CHARS_MAX]
+                model = self._models.find(target.address)
                 if model is not None:
-                    service.check_scope(model, came.service, codec.unscoped)
-                found, handler, call = self._call(codec, asked, came, request_id)
-            except AwsError as fault:
+                    service.check_scope(model, request.service, codec.unscoped)
+                operation_model, handler, call = self._prepare_call(codec, target, request, request_id)
+            except AwsError as aws_error:
                 for record in self._recorders:
-                    await record(UnknownOperation(request_id, operation, came.principal), fault)
+                    await record(UnknownOperation(request_id, operation, request.principal), aws_error)
                 raise
             result = await handler(call)
-        except AwsError as fault:
-            return _told(codec, fault, model, request_id)
+        except AwsError as aws_error:
+            return _encode_error(codec, aws_error, model, request_id)
         except errors.SixfoldError as error:
             structlog.get_logger().error(
                 "AWS call failed with a server error", action="aws.unavailable", operation=operation, reason=str(error)
             )
-            return _told(codec, AwsError("ServiceUnavailable", str(error)), model, request_id)
+            return _encode_error(codec, AwsError("ServiceUnavailable", str(error)), model, request_id)
         except Exception as error:
             structlog.get_logger().error(
                 "unexpected error in an AWS call", action="aws.failed", operation=operation, exc_info=error
             )
-            return _told(
+            return _encode_error(
                 codec, AwsError("InternalFailure", "The call failed; see the gateway's log"), model, request_id
             )
-        return AwsResponse(200, codec.media_type, codec.answer(found, result, request_id), request_id)
+        return AwsResponse(
+            200, codec.media_type, codec.serialize_response(operation_model, result, request_id), request_id
+        )
 
-    def _call(
-        self, codec: Codec, asked: Asked, came: AwsRequest, request_id: str
+    def _prepare_call(
+        self, codec: Codec, target: RequestTarget, request: AwsRequest, request_id: str
     ) -> tuple[OperationModel, Handler, Call]:
         """Finds the operation and its handler, and validates the call. Raises AwsError."""
-        model = self._known.find(asked.address)
+        model = self._models.find(target.address)
         service = None if model is None else self._services[model.service_name]
-        operation = self._known.operation(asked.address, asked.operation)
-        if came.principal is None and (service is None or asked.operation not in service.proving):
+        operation = self._models.find_operation(target.address, target.operation)
+        if request.principal is None and (service is None or target.operation not in service.unsigned_operations):
             raise AwsError(codec.unsigned, "Request is missing Authentication Token")
-        if came.is_presigned and (service is None or asked.operation not in service.presigned):
-            name = asked.operation[:NAME_CHARS_MAX]
+        if request.is_presigned and (service is None or target.operation not in service.presigned):
+            name = target.operation[:NAME_CHARS_MAX]
             raise AwsError("AccessDenied", f"{name} cannot be called by a presigned URL; sign the request's headers")
-        handler = service.handlers.get(asked.operation) if service is not None else None
+        handler = service.handlers.get(target.operation) if service is not None else None
         if operation is None or service is None or handler is None:
-            name, version = asked.operation[:NAME_CHARS_MAX], asked.address.version[:NAME_CHARS_MAX]
+            name, version = target.operation[:NAME_CHARS_MAX], target.address.version[:NAME_CHARS_MAX]
             raise AwsError(codec.unknown, f"Could not find operation {name} for version {version}")
-        parameters = codec.parameters(operation, asked.content)
+        parameters = codec.parse_parameters(operation, target.content)
         if not service.validates:
             validation.check(operation.input_shape, parameters, code=codec.invalid)
         return (
@@ -291,16 +294,16 @@ class Aws:
                 service.name,
                 operation.name,
                 parameters,
-                came.principal,
-                came.source_ip,
-                came.headers.get("user-agent", "")[:256],
-                came.region,
-                came.by_tls,
+                request.principal,
+                request.source_ip,
+                request.headers.get("user-agent", "")[:256],
+                request.region,
+                request.is_tls,
             ),
         )
 
 
-def is_by_tls(scope: Scope) -> bool:
+def is_tls(scope: Scope) -> bool:
     """Whether a request used TLS.
 
     The client's headers are ignored: uvicorn takes the scheme only from trusted proxies.
@@ -308,52 +311,54 @@ def is_by_tls(scope: Scope) -> bool:
     return bool(scope["scheme"] == "https")
 
 
-def refusal(scope: Scope, problem: Problem) -> Response | None:
+def to_rejection_response(scope: Scope, problem: Problem) -> Response | None:
     """Returns `problem` as an error response in AWS's format if the request is `POST /`; otherwise None."""
     if scope["method"] != "POST" or scope["path"] != "/":
         return None
-    return _response(refused(Headers(scope=scope), problem))
+    return _to_http_response(error_response(Headers(scope=scope), problem))
 
 
-def refused(headers: Mapping[str, str], problem: Problem) -> AwsResponse:
+def error_response(headers: Mapping[str, str], problem: Problem) -> AwsResponse:
     """Encodes `problem` as an AWS error response, in the protocol that the request's `headers` indicate."""
-    codec = codec_of(headers)
+    codec = select_codec(headers)
     code = problem.headers.get("x-amzn-ErrorType") or _CODES.get(problem.status, "InternalFailure")
     if isinstance(codec, Query):
         code = QUERY_CODES.get(code, code)
-    return _told(codec, AwsError(code, str(problem), status=problem.status), None, str(uuid.uuid4()))
+    return _encode_error(codec, AwsError(code, str(problem), status=problem.status), None, str(uuid.uuid4()))
 
 
-def _asked(headers: Mapping[str, str], body: bytes) -> tuple[Codec, Asked]:
+def _parse_target(headers: Mapping[str, str], body: bytes) -> tuple[Codec, RequestTarget]:
     for codec in CODECS:
-        asked = codec.asked(headers, body)
-        if asked is not None:
-            return codec, asked
+        target = codec.target(headers, body)
+        if target is not None:
+            return codec, target
     raise AssertionError("the last codec takes every request")
 
 
-async def _body(request: Request, bytes_max: int) -> bytes:
+async def _read_body(request: Request, bytes_max: int) -> bytes:
     body = bytearray()
     try:
-        async with asyncio.timeout(BODY_S):
+        async with asyncio.timeout(BODY_TIMEOUT_S):
             async for chunk in request.stream():
                 body += chunk
                 if len(body) > bytes_max:
                     raise AwsError("RequestEntityTooLarge", f"The request is larger than {bytes_max} bytes")
     except (TimeoutError, ClientDisconnect) as error:
-        raise AwsError("RequestTimeout", f"The request's body did not come within {BODY_S:g} s", status=408) from error
+        raise AwsError(
+            "RequestTimeout", f"The request's body did not come within {BODY_TIMEOUT_S:g} s", status=408
+        ) from error
     return bytes(body)
 
 
-def _told(codec: Codec, fault: AwsError, model: ServiceModel | None, request_id: str) -> AwsResponse:
-    status = service.status_of(fault, model)
-    return AwsResponse(status, codec.media_type, codec.fault(fault, model, status, request_id), request_id)
+def _encode_error(codec: Codec, error: AwsError, model: ServiceModel | None, request_id: str) -> AwsResponse:
+    status = service.get_status(error, model)
+    return AwsResponse(status, codec.media_type, codec.error(error, model, status, request_id), request_id)
 
 
-def _response(answered: AwsResponse) -> Response:
+def _to_http_response(response: AwsResponse) -> Response:
     return Response(
-        answered.body,
-        status_code=answered.status,
-        headers={"x-amzn-RequestId": answered.request_id, "Cache-Control": "no-store"},
-        media_type=answered.media_type,
+        response.body,
+        status_code=response.status,
+        headers={"x-amzn-RequestId": response.request_id, "Cache-Control": "no-store"},
+        media_type=response.media_type,
     )

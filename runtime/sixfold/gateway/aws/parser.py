@@ -31,7 +31,7 @@ _T = TypeVar("_T")
 _INTEGERS = {"integer": 2**31, "long": 2**63}
 
 
-def json(shape: StructureShape | None, body: bytes) -> dict[str, Any]:
+def parse_json(shape: StructureShape | None, body: bytes) -> dict[str, Any]:
     """Parses a JSON request body to the parameters that botocore's `shape` describes.
 
     An empty body gives no parameters. Raises AwsError (SerializationException).
@@ -39,11 +39,11 @@ def json(shape: StructureShape | None, body: bytes) -> dict[str, Any]:
     try:
         data = msgspec.json.decode(body) if body.strip() else {}
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        raise _unreadable("the body is not JSON") from None
+        raise _serialization_error("the body is not JSON") from None
     if not isinstance(data, dict):
-        raise _unreadable("expected a JSON object as the body")
-    found: dict[str, Any] = {} if shape is None else _reader(shape)(data, 0)
-    return found
+        raise _serialization_error("expected a JSON object as the body")
+    parameters: dict[str, Any] = {} if shape is None else _get_reader(shape)(data, 0)
+    return parameters
 
 
 Reader = Callable[[Any, int], Any]
@@ -51,24 +51,30 @@ Reader = Callable[[Any, int], Any]
 
 
 @functools.cache
-def _reader(shape: Shape) -> Reader:
+def _get_reader(shape: Shape) -> Reader:
     """Returns a function that converts a JSON value to the Python type of botocore's `shape`. Cached."""
     if isinstance(shape, StructureShape):
         return _structure_reader(shape)
     if isinstance(shape, ListShape):
-        return lambda data, depth: [_reader(shape.member)(each, depth + 1) for each in _of(list, data, shape)]
+        return lambda data, depth: [
+            _get_reader(shape.member)(element, depth + 1) for element in _require_type(list, data, shape)
+        ]
     if isinstance(shape, MapShape):
         return _map_reader(shape)
     read = _SCALARS[shape.type_name]
-    if read is _string:
-        return lambda data, depth: data if isinstance(data, str) else _string(data, shape)
+    if read is _read_string:
+        return lambda data, depth: data if isinstance(data, str) else _read_string(data, shape)
     return lambda data, depth: read(data, shape)
 
 
 def _map_reader(shape: MapShape) -> Reader:
     def read(data: Any, depth: int) -> dict[str, Any]:
-        value = _reader(shape.value)
-        return {key: value(each, depth + 1) for key, each in _of(dict, data, shape).items() if each is not None}
+        value = _get_reader(shape.value)
+        return {
+            key: value(member_value, depth + 1)
+            for key, member_value in _require_type(dict, data, shape).items()
+            if member_value is not None
+        }
 
     return read
 
@@ -80,90 +86,92 @@ def _structure_reader(shape: StructureShape) -> Reader:
 
     def read(data: Any, depth: int) -> dict[str, Any]:
         if depth > DEPTH_MAX:
-            raise _unreadable(f"members are nested deeper than {DEPTH_MAX}")
-        found = {}
-        for name, each in _of(dict, data, shape).items():
-            if each is not None and name in members:
+            raise _serialization_error(f"members are nested deeper than {DEPTH_MAX}")
+        structure = {}
+        for name, member_value in _require_type(dict, data, shape).items():
+            if member_value is not None and name in members:
                 if name not in readers:
-                    readers[name] = _reader(members[name])
-                found[name] = readers[name](each, depth + 1)
-        return found
+                    readers[name] = _get_reader(members[name])
+                structure[name] = readers[name](member_value, depth + 1)
+        return structure
 
     return read
 
 
-def _of(kind: type[_T], data: Any, shape: Shape) -> _T:
+def _require_type(kind: type[_T], data: Any, shape: Shape) -> _T:
     if not isinstance(data, kind):
-        raise _unreadable(f"{shape.name}: expected {_KINDS[kind]}, found {_kind(data)}")
+        raise _serialization_error(f"{shape.name}: expected {_KINDS[kind]}, found {_describe_type(data)}")
     return data
 
 
-def _string(data: Any, shape: Shape) -> str:
-    return _of(str, data, shape)
+def _read_string(data: Any, shape: Shape) -> str:
+    return _require_type(str, data, shape)
 
 
-def _blob(data: Any, shape: Shape) -> bytes:
+def _read_blob(data: Any, shape: Shape) -> bytes:
     try:
-        return base64.b64decode(_of(str, data, shape), validate=True)
+        return base64.b64decode(_require_type(str, data, shape), validate=True)
     except (binascii.Error, ValueError):
-        raise _unreadable(f"{shape.name}: expected base64") from None
+        raise _serialization_error(f"{shape.name}: expected base64") from None
 
 
-def _boolean(data: Any, shape: Shape) -> bool:
-    return _of(bool, data, shape)
+def _read_boolean(data: Any, shape: Shape) -> bool:
+    return _require_type(bool, data, shape)
 
 
-def _integer(data: Any, shape: Shape) -> int:
+def _read_integer(data: Any, shape: Shape) -> int:
     limit = _INTEGERS[shape.type_name]
     if isinstance(data, float) and data.is_integer():
         data = int(data)
     if isinstance(data, bool) or not isinstance(data, int) or not -limit <= data < limit:
-        raise _unreadable(f"{shape.name}: expected a whole number of {limit.bit_length()} bits, found {_kind(data)}")
+        raise _serialization_error(
+            f"{shape.name}: expected a whole number of {limit.bit_length()} bits, found {_describe_type(data)}"
+        )
     return data
 
 
-def _float(data: Any, shape: Shape) -> float:
+def _read_float(data: Any, shape: Shape) -> float:
     if isinstance(data, bool) or not isinstance(data, int | float) or not math.isfinite(data):
-        raise _unreadable(f"{shape.name}: expected a number, found {_kind(data)}")
+        raise _serialization_error(f"{shape.name}: expected a number, found {_describe_type(data)}")
     return float(data)
 
 
-def _timestamp(data: Any, shape: Shape) -> datetime.datetime:
+def _read_timestamp(data: Any, shape: Shape) -> datetime.datetime:
     try:
         if isinstance(data, str):
             moment = datetime.datetime.fromisoformat(data)
             return moment.replace(tzinfo=moment.tzinfo or datetime.UTC).astimezone(datetime.UTC)
-        return datetime.datetime.fromtimestamp(_float(data, shape), datetime.UTC)
+        return datetime.datetime.fromtimestamp(_read_float(data, shape), datetime.UTC)
     except (ValueError, OverflowError, OSError):
-        raise _unreadable(f"{shape.name}: expected a time, found {str(data)[:64]!r}") from None
+        raise _serialization_error(f"{shape.name}: expected a time, found {str(data)[:64]!r}") from None
 
 
 _SCALARS: Mapping[str, Callable[[Any, Shape], Any]] = {
-    "string": _string,
-    "character": _string,
-    "blob": _blob,
-    "boolean": _boolean,
-    "integer": _integer,
-    "long": _integer,
-    "float": _float,
-    "double": _float,
-    "timestamp": _timestamp,
+    "string": _read_string,
+    "character": _read_string,
+    "blob": _read_blob,
+    "boolean": _read_boolean,
+    "integer": _read_integer,
+    "long": _read_integer,
+    "float": _read_float,
+    "double": _read_float,
+    "timestamp": _read_timestamp,
 }
 _KINDS: Mapping[type, str] = {dict: "an object", list: "a list", str: "a string", bool: "true or false"}
 
 
-def _kind(data: Any) -> str:
+def _describe_type(data: Any) -> str:
     return "null" if data is None else _KINDS.get(type(data), "a number")
 
 
-def _unreadable(why: str) -> AwsError:
-    return AwsError("SerializationException", why)
+def _serialization_error(reason: str) -> AwsError:
+    return AwsError("SerializationException", reason)
 
 
 # The query protocol.
 
 
-def form(body: bytes) -> dict[str, str]:
+def parse_form(body: bytes) -> dict[str, str]:
     """Parses the fields of a form. Raises AwsError (MalformedQueryString), also for duplicate fields."""
     try:
         pairs = parse_qsl(
@@ -181,7 +189,7 @@ def form(body: bytes) -> dict[str, str]:
     return fields
 
 
-def query(shape: StructureShape | None, fields: Mapping[str, str]) -> dict[str, Any]:
+def parse_query(shape: StructureShape | None, fields: Mapping[str, str]) -> dict[str, Any]:
     """Converts a form's fields to parameters. Raises AwsError (MalformedInput, MalformedQueryString)."""
     if shape is None:
         return {}
@@ -205,12 +213,12 @@ class _Branch:
 
     def add(self, parts: list[str], value: str) -> None:
         """Stores `value` in the tree. `parts` is the name of its form field, split at the dots."""
-        at = self
+        node = self
         for part in parts:
-            at = at.branches.setdefault(part, _Branch())
-        at.value = value
+            node = node.branches.setdefault(part, _Branch())
+        node.value = value
 
-    def numbered(self) -> list[_Branch]:
+    def list_items(self) -> list[_Branch]:
         """Returns the items of a list parameter, such as `Tags.member.1` and `Tags.member.2`, sorted by their numbers.
 
         Raises AwsError for a name that is not a number. The numbers may have gaps, because an empty structure has no
@@ -222,16 +230,16 @@ class _Branch:
 
 
 def _query_structure(shape: StructureShape, branch: _Branch) -> dict[str, Any]:
-    found = {}
+    structure = {}
     for name, member in shape.members.items():
         flat = isinstance(member, ListShape) and member.serialization.get("flattened")
-        told = str(member.serialization.get("name", name))
+        wire_name = str(member.serialization.get("name", name))
         if flat and isinstance(member, ListShape):
-            told = str(member.member.serialization.get("name", told))
-        given = branch.branches.get(told)
-        if given is not None:
-            found[name] = _query_value(member, given)
-    return found
+            wire_name = str(member.member.serialization.get("name", wire_name))
+        child = branch.branches.get(wire_name)
+        if child is not None:
+            structure[name] = _query_value(member, child)
+    return structure
 
 
 def _query_value(shape: Shape, branch: _Branch) -> Any:
@@ -240,14 +248,15 @@ def _query_value(shape: Shape, branch: _Branch) -> Any:
     if isinstance(shape, ListShape):
         if not shape.serialization.get("flattened"):
             branch = branch.branches.get(str(shape.member.serialization.get("name", "member")), _Branch())
-        return [_query_value(shape.member, each) for each in branch.numbered()]
+        return [_query_value(shape.member, element) for element in branch.list_items()]
     if isinstance(shape, MapShape):
         if not shape.serialization.get("flattened"):
             branch = branch.branches.get("entry", _Branch())
         key, value = (
-            str(each.serialization.get("name", name)) for each, name in ((shape.key, "key"), (shape.value, "value"))
+            str(member_shape.serialization.get("name", name))
+            for member_shape, name in ((shape.key, "key"), (shape.value, "value"))
         )
-        entries = [each.branches for each in branch.numbered()]
+        entries = [entry_branch.branches for entry_branch in branch.list_items()]
         if not all(key in entry for entry in entries):
             raise AwsError("MalformedInput", f"Each entry of a map has a {key}")
         return {
@@ -256,23 +265,23 @@ def _query_value(shape: Shape, branch: _Branch) -> Any:
         }
     if branch.value is None:
         raise AwsError("MalformedInput", f"{shape.name}: expected a value, found members")
-    return text(shape, branch.value)
+    return parse_text(shape, branch.value)
 
 
-def text(shape: Shape, given: str, *, code: str = "MalformedInput") -> Any:
-    """Converts the text of a request parameter, `given`, to the type that `shape` declares in the API model.
+def parse_text(shape: Shape, text: str, *, code: str = "MalformedInput") -> Any:
+    """Converts the text of a request parameter, `text`, to the type that `shape` declares in the API model.
 
     If the text is invalid, raises AwsError with the error code `code`.
     """
     try:
         if shape.type_name == "boolean":
-            return {"true": True, "false": False}[given]
+            return {"true": True, "false": False}[text]
         if shape.type_name in _INTEGERS:
-            return _integer(int(given), shape)
+            return _read_integer(int(text), shape)
         if shape.type_name in ("float", "double"):
-            return _float(float(given), shape)
-        return _SCALARS[shape.type_name](given, shape)
+            return _read_float(float(text), shape)
+        return _SCALARS[shape.type_name](text, shape)
     except (ValueError, KeyError):
-        raise AwsError(code, f"{shape.name}: {given[:64]!r} is not a valid {shape.type_name}") from None
-    except AwsError as fault:
-        raise AwsError(code, fault.message) from None
+        raise AwsError(code, f"{shape.name}: {text[:64]!r} is not a valid {shape.type_name}") from None
+    except AwsError as error:
+        raise AwsError(code, error.message) from None

@@ -27,36 +27,40 @@ from sixfold.gateway.routes import Endpoint, Route
 JSON = "application/json"
 
 
-def routes(service: Service, *, body_bytes_max: int, invalid: str, own: str = "") -> list[Route]:
+def routes(service: Service, *, body_bytes_max: int, invalid_code: str, arn_prefix: str = "") -> list[Route]:
     """Creates one HTTP route for each operation of an AWS REST service. Only operators may call them.
 
-    The argument `invalid` is the error code for request parameters that violate botocore's model of the service. The
-    argument `own` is the prefix of this system's ARNs. This prefix is removed from text parameters before they are
+    The argument `invalid_code` is the error code for request parameters that violate botocore's model of the service. The
+    argument `arn_prefix` is the prefix of this system's ARNs. This prefix is removed from text parameters before they are
     checked and handled, because the model accepts only ARNs with AWS's regions.
     """
-    model = models.service(service.name)
+    model = models.load_model(service.name)
     return [
         Route(path=path, endpoint=endpoint, methods=(operation.http["method"],), body_bytes_max=body_bytes_max)
-        for operation, handler in ((model.operation_model(name), each) for name, each in service.handlers.items())
-        for endpoint in (_endpoint(operation, handler, invalid, own),)
+        for operation, handler in (
+            (model.operation_model(name), operation_handler) for name, operation_handler in service.handlers.items()
+        )
+        for endpoint in (_build_endpoint(operation, handler, invalid_code, arn_prefix),)
         # Older clients end some paths with a slash, which AWS also accepts.
         for path in (operation.http["requestUri"], f"{operation.http['requestUri']}/")
     ]
 
 
-def _endpoint(operation: OperationModel, handler: Handler, invalid: str, own: str) -> Endpoint:
+def _build_endpoint(operation: OperationModel, handler: Handler, invalid_code: str, arn_prefix: str) -> Endpoint:
     model = operation.service_model
 
-    async def answer(request: Request) -> Response:
+    async def handle(request: Request) -> Response:
         request_id = str(uuid.uuid4())
         try:
             models.check_scope(model, request.scope.get("aws_service", ""))
-            parameters = _parameters(operation, request, await request.body(), invalid)
-            parameters |= {name: text.removeprefix(own) for name, text in parameters.items() if isinstance(text, str)}
-            validation.check(operation.input_shape, parameters, code=invalid)
-            result = await handler(_call(operation, request, request_id, parameters))
-        except AwsError as fault:
-            return _refused(fault, model, request_id)
+            parameters = _parse_parameters(operation, request, await request.body(), invalid_code)
+            parameters |= {
+                name: text.removeprefix(arn_prefix) for name, text in parameters.items() if isinstance(text, str)
+            }
+            validation.check(operation.input_shape, parameters, code=invalid_code)
+            result = await handler(_build_call(operation, request, request_id, parameters))
+        except AwsError as aws_error:
+            return _build_error_response(aws_error, model, request_id)
         except errors.SixfoldError as error:
             structlog.get_logger().error(
                 "AWS call failed with a server error",
@@ -64,13 +68,13 @@ def _endpoint(operation: OperationModel, handler: Handler, invalid: str, own: st
                 operation=operation.name,
                 reason=str(error),
             )
-            return _refused(AwsError("ServiceException", str(error), status=503), model, request_id)
-        return _answered(operation, result, request_id)
+            return _build_error_response(AwsError("ServiceException", str(error), status=503), model, request_id)
+        return _build_response(operation, result, request_id)
 
-    return answer
+    return handle
 
 
-def _call(operation: OperationModel, request: Request, request_id: str, parameters: Mapping[str, Any]) -> Call:
+def _build_call(operation: OperationModel, request: Request, request_id: str, parameters: Mapping[str, Any]) -> Call:
     return Call(
         request_id,
         operation.service_model.service_name,
@@ -80,56 +84,56 @@ def _call(operation: OperationModel, request: Request, request_id: str, paramete
         "" if request.client is None else request.client.host,
         request.headers.get("user-agent", "")[:256],
         request.scope.get("aws_region", ""),
-        endpoint.is_by_tls(request.scope),
+        endpoint.is_tls(request.scope),
     )
 
 
-def _parameters(operation: OperationModel, request: Request, body: bytes, invalid: str) -> dict[str, Any]:
+def _parse_parameters(operation: OperationModel, request: Request, body: bytes, invalid_code: str) -> dict[str, Any]:
     """Collects the parameters of `operation` from the request's path, query, headers and body. Raises AwsError."""
     shape = operation.input_shape
     if shape is None:
         return {}
-    places: dict[str, Mapping[str, str]] = {
+    locations: dict[str, Mapping[str, str]] = {
         "uri": request.path_params,
         "querystring": request.query_params,
         "header": request.headers,
     }
     payload = shape.serialization.get("payload")
-    found = {} if payload else parser.json(shape, body)
+    parameters = {} if payload else parser.parse_json(shape, body)
     for name, member in shape.members.items():
-        place = member.serialization.get("location")
-        if place is not None:
-            found.pop(name, None)
-            text = places[place].get(member.serialization["name"])
+        location = member.serialization.get("location")
+        if location is not None:
+            parameters.pop(name, None)
+            text = locations[location].get(member.serialization["name"])
             if text is not None:
-                found[name] = parser.text(member, text, code=invalid)
+                parameters[name] = parser.parse_text(member, text, code=invalid_code)
     if payload and body:
         member = shape.members[payload]
-        found[payload] = parser.json(member, body) if isinstance(member, StructureShape) else body
-    return found
+        parameters[payload] = parser.parse_json(member, body) if isinstance(member, StructureShape) else body
+    return parameters
 
 
-def _answered(operation: OperationModel, result: Mapping[str, Any], request_id: str) -> Response:
+def _build_response(operation: OperationModel, result: Mapping[str, Any], request_id: str) -> Response:
     shape = operation.output_shape
     status, headers = operation.http.get("responseCode", 200), {"x-amzn-RequestId": request_id}
     if shape is None:
         return Response(status_code=status, headers=headers)
-    inside = {}
+    body_members = {}
     for name, value in result.items():
         serialization = shape.members[name].serialization
-        place = serialization.get("location")
-        if place == "statusCode":
+        location = serialization.get("location")
+        if location == "statusCode":
             status = value
-        elif place == "header":
+        elif location == "header":
             headers[serialization["name"]] = value
         else:
-            inside[name] = value
+            body_members[name] = value
     payload = shape.serialization.get("payload")
-    body = inside.get(payload, b"") if payload else serializer.json(shape, inside)
+    body = body_members.get(payload, b"") if payload else serializer.serialize_json(shape, body_members)
     return Response(body, status, headers, JSON if body else None)
 
 
-def _refused(fault: AwsError, model: ServiceModel, request_id: str) -> Response:
-    status = service.status_of(fault, model)
-    headers = {"x-amzn-ErrorType": fault.code, "x-amzn-RequestId": request_id}
-    return Response(serializer.rest_fault(fault, model, status), status, headers, JSON)
+def _build_error_response(error: AwsError, model: ServiceModel, request_id: str) -> Response:
+    status = service.get_status(error, model)
+    headers = {"x-amzn-ErrorType": error.code, "x-amzn-RequestId": request_id}
+    return Response(serializer.serialize_rest_error(error, model, status), status, headers, JSON)

@@ -22,17 +22,17 @@ from sixfold.gateway.aws.service import AwsError
 _NO_XML = re.compile("[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
 
 
-def json(shape: StructureShape | None, result: Mapping[str, Any]) -> bytes:
+def serialize_json(shape: StructureShape | None, result: Mapping[str, Any]) -> bytes:
     """Encodes a JSON response. Members that are None are omitted."""
     if shape is None:
         return b"{}"
     # msgspec encodes bytes as base64, which the protocol requires.
-    plain = result.keys() <= _plain(shape) and None not in result.values()
-    return msgspec.json.encode(result if plain else _json_structure(shape, result))
+    is_plain = result.keys() <= _get_plain_members(shape) and None not in result.values()
+    return msgspec.json.encode(result if is_plain else _json_structure(shape, result))
 
 
 @functools.cache
-def _plain(shape: StructureShape) -> frozenset[str]:
+def _get_plain_members(shape: StructureShape) -> frozenset[str]:
     """Returns the names of the members of `shape` whose values msgspec can encode as JSON without conversion."""
     kinds = ("string", "blob", "boolean", "integer", "long")
     return frozenset(name for name, member in shape.members.items() if member.type_name in kinds)
@@ -40,16 +40,20 @@ def _plain(shape: StructureShape) -> frozenset[str]:
 
 def _json_structure(shape: StructureShape, value: Mapping[str, Any]) -> dict[str, Any]:
     members = shape.members
-    return {name: _json_value(members[name], each) for name, each in value.items() if each is not None}
+    return {
+        name: _json_value(members[name], member_value)
+        for name, member_value in value.items()
+        if member_value is not None
+    }
 
 
 def _json_value(shape: Shape, value: Any) -> Any:
     if isinstance(shape, StructureShape):
         return _json_structure(shape, value)
     if isinstance(shape, ListShape):
-        return [_json_value(shape.member, each) for each in value]
+        return [_json_value(shape.member, element) for element in value]
     if isinstance(shape, MapShape):
-        return {key: _json_value(shape.value, each) for key, each in value.items()}
+        return {key: _json_value(shape.value, member_value) for key, member_value in value.items()}
     if shape.type_name == "blob":
         return base64.b64encode(value).decode("ascii")
     if shape.type_name == "timestamp":
@@ -57,51 +61,51 @@ def _json_value(shape: Shape, value: Any) -> Any:
     return value
 
 
-def json_fault(fault: AwsError, model: ServiceModel | None) -> bytes:
+def serialize_json_error(error: AwsError, model: ServiceModel | None) -> bytes:
     """Encodes an error body of AWS's JSON protocol: `__type`, the message, and the error's additional members."""
-    shape = None if model is None else model.shape_for_error_code(fault.code)
-    members: dict[str, Any] = {"__type": fault.code if shape is None else shape.name}
-    told = "Message" if shape is not None and "Message" in shape.members else "message"
-    if fault.message or shape is None:
-        members[told] = fault.message
+    shape = None if model is None else model.shape_for_error_code(error.code)
+    members: dict[str, Any] = {"__type": error.code if shape is None else shape.name}
+    message_key = "Message" if shape is not None and "Message" in shape.members else "message"
+    if error.message or shape is None:
+        members[message_key] = error.message
     if shape is not None:
-        members.update(_json_structure(shape, fault.members))
+        members.update(_json_structure(shape, error.members))
     return msgspec.json.encode(members)
 
 
-def rest_fault(fault: AwsError, model: ServiceModel, status: int) -> bytes:
+def serialize_rest_error(error: AwsError, model: ServiceModel, status: int) -> bytes:
     """Encodes an error body of AWS's REST-JSON protocol. The error code is not in it, but in a header.
 
     The body has the message and `Type`, which is "User" for a status below 500, else "Service".
     """
-    shape = model.shape_for_error_code(fault.code)
+    shape = model.shape_for_error_code(error.code)
     names = ("Type", "message") if shape is None else tuple(shape.members)
-    told = {"Type": "User" if status < 500 else "Service", "message": fault.message, "Message": fault.message}
-    return msgspec.json.encode({name: told[name] for name in names if name in told})
+    members = {"Type": "User" if status < 500 else "Service", "message": error.message, "Message": error.message}
+    return msgspec.json.encode({name: members[name] for name in names if name in members})
 
 
-def query(operation: OperationModel, result: Mapping[str, Any], request_id: str) -> bytes:
+def serialize_query(operation: OperationModel, result: Mapping[str, Any], request_id: str) -> bytes:
     """Encodes an operation's result as an XML response of AWS's query protocol."""
     name, shape = operation.name, operation.output_shape
     inner = ""
     if shape is not None:
         wrapper = str(shape.serialization.get("resultWrapper", f"{name}Result"))
         inner = f"<{wrapper}>{_xml_structure(shape, result)}</{wrapper}>"
-    space = operation.service_model.metadata["xmlNamespace"]
+    namespace = operation.service_model.metadata["xmlNamespace"]
     return (
-        f'<{name}Response xmlns="{space}">{inner}'
+        f'<{name}Response xmlns="{namespace}">{inner}'
         f"<ResponseMetadata><RequestId>{escape(request_id)}</RequestId></ResponseMetadata></{name}Response>"
     ).encode()
 
 
-def query_fault(fault: AwsError, model: ServiceModel | None, status: int, request_id: str) -> bytes:
+def serialize_query_error(error: AwsError, model: ServiceModel | None, status: int, request_id: str) -> bytes:
     """Encodes an error of the query protocol."""
-    shape = None if model is None else model.shape_for_error_code(fault.code)
-    told = "" if shape is None else _xml_structure(shape, fault.members)
-    space = "" if model is None else f' xmlns="{model.metadata["xmlNamespace"]}"'
+    shape = None if model is None else model.shape_for_error_code(error.code)
+    members_xml = "" if shape is None else _xml_structure(shape, error.members)
+    namespace = "" if model is None else f' xmlns="{model.metadata["xmlNamespace"]}"'
     return (
-        f"<ErrorResponse{space}><Error><Type>{'Receiver' if status >= 500 else 'Sender'}</Type>"
-        f"<Code>{escape(fault.code)}</Code><Message>{escape(_printable(fault.message))}</Message>{told}</Error>"
+        f"<ErrorResponse{namespace}><Error><Type>{'Receiver' if status >= 500 else 'Sender'}</Type>"
+        f"<Code>{escape(error.code)}</Code><Message>{escape(_sanitize_xml(error.message))}</Message>{members_xml}</Error>"
         f"<RequestId>{escape(request_id)}</RequestId></ErrorResponse>"
     ).encode()
 
@@ -110,18 +114,18 @@ def _xml_structure(shape: StructureShape, value: Mapping[str, Any]) -> str:
     members = shape.members
     return "".join(
         part
-        for name, each in value.items()
-        if each is not None
-        for part in _xml_member(members[name], str(members[name].serialization.get("name", name)), each)
+        for name, member_value in value.items()
+        if member_value is not None
+        for part in _xml_member(members[name], str(members[name].serialization.get("name", name)), member_value)
     )
 
 
 def _xml_member(shape: Shape, name: str, value: Any) -> Iterator[str]:
     """Encodes one field of an AWS structure as XML. A flattened list becomes one element for each entry."""
     if isinstance(shape, ListShape) and shape.serialization.get("flattened"):
-        told = str(shape.member.serialization.get("name", name))
-        for each in value:
-            yield f"<{told}>{_xml_value(shape.member, each)}</{told}>"
+        tag = str(shape.member.serialization.get("name", name))
+        for element in value:
+            yield f"<{tag}>{_xml_value(shape.member, element)}</{tag}>"
     elif isinstance(shape, MapShape) and shape.serialization.get("flattened"):
         for entry in _xml_entries(shape, value):
             yield f"<{name}>{entry}</{name}>"
@@ -131,12 +135,13 @@ def _xml_member(shape: Shape, name: str, value: Any) -> Iterator[str]:
 
 def _xml_entries(shape: MapShape, value: Mapping[str, Any]) -> Iterator[str]:
     key_name, value_name = (
-        str(each.serialization.get("name", name)) for each, name in ((shape.key, "key"), (shape.value, "value"))
+        str(member_shape.serialization.get("name", name))
+        for member_shape, name in ((shape.key, "key"), (shape.value, "value"))
     )
-    for key, each in value.items():
+    for key, member_value in value.items():
         yield (
             f"<{key_name}>{_xml_value(shape.key, key)}</{key_name}>"
-            f"<{value_name}>{_xml_value(shape.value, each)}</{value_name}>"
+            f"<{value_name}>{_xml_value(shape.value, member_value)}</{value_name}>"
         )
 
 
@@ -145,22 +150,22 @@ def _xml_value(shape: Shape, value: Any) -> str:
         return _xml_structure(shape, value)
     if isinstance(shape, ListShape):
         name = str(shape.member.serialization.get("name", "member"))
-        return "".join(f"<{name}>{_xml_value(shape.member, each)}</{name}>" for each in value)
+        return "".join(f"<{name}>{_xml_value(shape.member, element)}</{name}>" for element in value)
     if isinstance(shape, MapShape):
         return "".join(f"<entry>{entry}</entry>" for entry in _xml_entries(shape, value))
     if shape.type_name == "blob":
         return base64.b64encode(value).decode("ascii")
     if shape.type_name == "timestamp":
-        return _moment(value)
+        return _format_timestamp(value)
     if shape.type_name == "boolean":
         return "true" if value else "false"
-    return escape(_printable(str(value)))
+    return escape(_sanitize_xml(str(value)))
 
 
-def _moment(value: datetime.datetime) -> str:
+def _format_timestamp(value: datetime.datetime) -> str:
     return f"{value.astimezone(datetime.UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
-def _printable(text: str) -> str:
+def _sanitize_xml(text: str) -> str:
     """Replaces characters that XML 1.0 does not allow (section 2.2)."""
     return _NO_XML.sub(" ", text)

@@ -40,19 +40,18 @@ class AwsError(Exception):
         self.members = members
 
 
-def status_of(fault: AwsError, model: ServiceModel | None) -> int:
+def get_status(error: AwsError, model: ServiceModel | None) -> int:
     """The HTTP status of an error."""
-    if fault.status is not None:
-        return fault.status
-    shape = None if model is None else model.shape_for_error_code(fault.code)
+    if error.status is not None:
+        return error.status
+    shape = None if model is None else model.shape_for_error_code(error.code)
     if shape is None:
-        return STATUS.get(fault.code, 400)
-    told = shape.metadata.get("error", {}).get("httpStatusCode")
-    return int(told) if told else 500 if shape.metadata.get("fault") else 400
+        return STATUS.get(error.code, 400)
+    status_code = shape.metadata.get("error", {}).get("httpStatusCode")
+    return int(status_code) if status_code else 500 if shape.metadata.get("fault") else 400
 
 
 # Service models of botocore: operations, shapes, limits, errors.
-#
 # They are files in the botocore package (Apache-2.0, by AWS), each loaded at first use. No connection is opened.
 
 
@@ -63,15 +62,15 @@ class _ModelFiles(JSONFileLoader):  # type: ignore[misc]  # botocore has no type
         if not Path(full_path).is_file():
             return None
         with open_method(full_path, "rb") as file:
-            return json.loads(file.read(), object_pairs_hook=_undocumented)
+            return json.loads(file.read(), object_pairs_hook=_strip_documentation)
 
 
-def _undocumented(members: list[tuple[str, Any]]) -> dict[str, Any]:
+def _strip_documentation(members: list[tuple[str, Any]]) -> dict[str, Any]:
     return {name: value for name, value in members if name != "documentation" or not isinstance(value, str)}
 
 
 @functools.cache
-def service(name: str) -> ServiceModel:
+def load_model(name: str) -> ServiceModel:
     """Loads botocore's description of the API of the AWS service `name`, such as `kms` or `sts`."""
     return ServiceModel(Loader(file_loader=_ModelFiles()).load_service_model(name, "service-2"), name)
 
@@ -99,13 +98,13 @@ class Address(NamedTuple):
     version: str
 
 
-def address_of(model: ServiceModel) -> Address:
+def get_address(model: ServiceModel) -> Address:
     """Returns the protocol and the target prefix or API version that identify an AWS service in requests."""
     protocol = str(model.metadata["protocol"])
     return Address(protocol, str(model.metadata["targetPrefix" if protocol == "json" else "apiVersion"]))
 
 
-class Services:
+class ServiceModels:
     """Finds the AWS service and the operation that a request to the gateway names."""
 
     def __init__(self, names: Iterable[str], addresses: Mapping[Address, str] | None = None) -> None:
@@ -113,23 +112,23 @@ class Services:
 
         `addresses` names further services, whose models are loaded at first use.
         """
-        self._names = {**{address_of(service(name)): name for name in names}, **(addresses or {})}
+        self._names = {**{get_address(load_model(name)): name for name in names}, **(addresses or {})}
         self._operations: dict[tuple[Address, str], OperationModel] = {}
         """Cached operations."""
 
     def find(self, address: Address) -> ServiceModel | None:
         """Returns the AWS service that a request names by `address` (protocol, and API version or prefix), or None."""
         name = self._names.get(address)
-        return None if name is None else service(name)
+        return None if name is None else load_model(name)
 
-    def operation(self, address: Address, name: str) -> OperationModel | None:
+    def find_operation(self, address: Address, name: str) -> OperationModel | None:
         """Returns botocore's model of the operation `name` of the AWS service at `address`; None if it is unknown."""
-        found = self._operations.get((address, name))
-        if found is None:
+        operation = self._operations.get((address, name))
+        if operation is None:
             model = self.find(address)
             if model is not None and name in model.operation_names:
-                found = self._operations[address, name] = model.operation_model(name)
-        return found
+                operation = self._operations[address, name] = model.operation_model(name)
+        return operation
 
 
 class Call(NamedTuple):
@@ -147,7 +146,7 @@ class Call(NamedTuple):
     user_agent: str
     region: str
     """Region in the signature; empty for unsigned calls."""
-    by_tls: bool = False
+    is_tls: bool = False
     """Whether the client used TLS. The gateway uses plain HTTP, so this comes from a trusted proxy."""
 
 
@@ -162,7 +161,7 @@ class Service(NamedTuple):
     handlers: Mapping[str, Handler]
     """Handlers by operation. A handler whose calls must be audited records them itself. Operations without a handler
     are answered as unknown."""
-    proving: frozenset[str] = frozenset()
+    unsigned_operations: frozenset[str] = frozenset()
     """Operations that need no signature, because their calls contain their own proof of identity."""
     presigned: frozenset[str] = frozenset()
     """Operations that can be called by a presigned URL. Others cannot, because proxies and logs may see the URL."""
@@ -170,7 +169,7 @@ class Service(NamedTuple):
     """How requests name the service. If given, its model takes no memory until the first call."""
     validates: bool = False
     """Whether the handlers check the parameters against the model themselves, because AWS has special error codes."""
-    takes_files: bool = False
+    allows_large_bodies: bool = False
     """Whether calls contain files. A request that is signed for the service may then be as large as any other."""
 
 
@@ -183,5 +182,5 @@ class UnknownOperation(NamedTuple):
     principal: Principal | None
 
 
-Refused = Callable[[UnknownOperation, AwsError], Awaitable[None]]
+RejectionCallback = Callable[[UnknownOperation, AwsError], Awaitable[None]]
 """Callback for a call that reaches no handler, before the response. Raises AwsError if it cannot be recorded."""

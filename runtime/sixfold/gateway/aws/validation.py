@@ -19,7 +19,7 @@ from botocore.model import ListShape, MapShape, Shape, StringShape, StructureSha
 
 from sixfold.gateway.aws.service import AwsError
 
-TOLD_MAX = 10
+REPORTED_VIOLATIONS_MAX = 10
 """Maximum number of violations per response, so that a long list of invalid members gives a short response."""
 VALUE_CHARS_MAX = 2_048
 """Maximum length of a value in a message; longer ones are truncated."""
@@ -33,68 +33,71 @@ class Violation(NamedTuple):
     path: str
     constraint: str
     value: Any = None
-    shown: str = ""
+    value_text: str = ""
     """The value as the message has it; empty if it is omitted."""
 
     def __str__(self) -> str:
-        return f"Value {self.shown}at '{self.path}' failed to satisfy constraint: {self.constraint}"
+        return f"Value {self.value_text}at '{self.path}' failed to satisfy constraint: {self.constraint}"
 
 
 def check(shape: StructureShape | None, parameters: Mapping[str, Any], *, code: str = "ValidationException") -> None:
     """Raises AwsError with `code` if `parameters` violate `shape`."""
-    fits = None if shape is None else _fits(shape)
+    fits = None if shape is None else _compile_test(shape)
     if shape is not None and fits is not None and not fits(parameters):
-        refuse(violations(shape, parameters), code)
+        reject(find_violations(shape, parameters), code)
 
 
-def refuse(found: Iterable[Violation], code: str = "ValidationException") -> None:
+def reject(violations: Iterable[Violation], code: str = "ValidationException") -> None:
     """Raises AwsError with `code` if there are violations."""
-    if told := [str(each) for each in itertools.islice(found, TOLD_MAX)]:
-        noun = "error" if len(told) == 1 else "errors"
-        raise AwsError(code, f"{len(told)} validation {noun} detected: {'; '.join(told)}")
+    if messages := [str(violation) for violation in itertools.islice(violations, REPORTED_VIOLATIONS_MAX)]:
+        noun = "error" if len(messages) == 1 else "errors"
+        raise AwsError(code, f"{len(messages)} validation {noun} detected: {'; '.join(messages)}")
 
 
-def violation(shape: Shape, value: Any, name: str) -> str:
+def describe_violation(shape: Shape, value: Any, name: str) -> str:
     """Returns the error message for the first constraint of `shape` that `value` violates; empty if it is valid.
 
     `name` is the name of the parameter in the message.
     """
-    fits = _fits(shape)
-    return "" if fits is None or fits(value) else str(next(_value(shape, value, name), ""))
+    fits = _compile_test(shape)
+    return "" if fits is None or fits(value) else str(next(_find_value_violations(shape, value, name), ""))
 
 
 Test = Callable[[Any], bool]
 
 
 @functools.cache
-def _own(shape: Shape) -> tuple[tuple[Test, str], ...]:
+def _get_constraints(shape: Shape) -> tuple[tuple[Test, str], ...]:
     """Returns the length, range, pattern and enum constraints of `shape`, each as (test, error message).
 
     Constraints of its members are not included.
     """
-    return tuple(_constraints(shape))
+    return tuple(_build_constraints(shape))
 
 
 @functools.cache
-def _fits(shape: Shape) -> Test | None:
+def _compile_test(shape: Shape) -> Test | None:
     """Returns a fast test of whether a value meets all constraints of `shape`; None if there are no constraints."""
     if isinstance(shape, StructureShape):
-        return _structure_fits(shape)
-    tests = [test for test, _ in _own(shape)]
+        return _compile_structure_test(shape)
+    tests = [test for test, _ in _get_constraints(shape)]
     if isinstance(shape, ListShape):
-        tests += _each(_fits(shape.member), iter)
+        tests += _test_members(_compile_test(shape.member), iter)
     elif isinstance(shape, MapShape):
-        tests += [*_each(_fits(shape.key), iter), *_each(_fits(shape.value), lambda value: value.values())]
+        tests += [
+            *_test_members(_compile_test(shape.key), iter),
+            *_test_members(_compile_test(shape.value), lambda value: value.values()),
+        ]
     if len(tests) < 2:
         return tests[0] if tests else None
     return lambda value: all([test(value) for test in tests])  # noqa: C419 (a list costs half of a generator)
 
 
-def _each(test: Test | None, members: Callable[[Any], Iterable[Any]]) -> list[Test]:
+def _test_members(test: Test | None, members: Callable[[Any], Iterable[Any]]) -> list[Test]:
     return [] if test is None else [lambda value: all(map(test, members(value)))]
 
 
-def _structure_fits(shape: StructureShape) -> Test:
+def _compile_structure_test(shape: StructureShape) -> Test:
     required, members = tuple(shape.required_members), shape.members
     tests: dict[str, Test | None] = {}
     """Checks by member, created at first use, because a structure may contain itself."""
@@ -103,102 +106,106 @@ def _structure_fits(shape: StructureShape) -> Test:
         for name in required:
             if value.get(name) is None:
                 return False
-        for name, given in value.items():
+        for name, member_value in value.items():
             if name not in tests:
-                tests[name] = _fits(members[name]) if name in members else None
+                tests[name] = _compile_test(members[name]) if name in members else None
             test = tests[name]
-            if test is not None and given is not None and not test(given):
+            if test is not None and member_value is not None and not test(member_value):
                 return False
         return True
 
     return fits
 
 
-def violations(shape: StructureShape, value: Mapping[str, Any], path: str = "") -> Iterator[Violation]:
+def find_violations(shape: StructureShape, value: Mapping[str, Any], path: str = "") -> Iterator[Violation]:
     """Yields each constraint of `shape` that `value` or a nested member violates. `path` prefixes member names."""
     for name in shape.required_members:
         if value.get(name) is None:
-            yield Violation(f"{path}{_told(name)}", "Member must not be null", shown="null ")
+            yield Violation(f"{path}{_to_camel_case(name)}", "Member must not be null", value_text="null ")
     for name, member in shape.members.items():
-        given = value.get(name)
-        if given is not None:
-            yield from _value(member, given, f"{path}{_told(name)}")
+        member_value = value.get(name)
+        if member_value is not None:
+            yield from _find_value_violations(member, member_value, f"{path}{_to_camel_case(name)}")
 
 
-def _value(shape: Shape, value: Any, path: str) -> Iterator[Violation]:
+def _find_value_violations(shape: Shape, value: Any, path: str) -> Iterator[Violation]:
     if isinstance(shape, StructureShape):
-        yield from violations(shape, value, f"{path}.")
+        yield from find_violations(shape, value, f"{path}.")
         return
-    for holds, told in _own(shape):
-        if not holds(value):
-            yield Violation(path, told, value, _shown(shape, value))
+    for test, message in _get_constraints(shape):
+        if not test(value):
+            yield Violation(path, message, value, _format_value(shape, value))
     if isinstance(shape, ListShape):
         for index, member in enumerate(value, start=1):
-            yield from _value(shape.member, member, f"{path}.{index}.member")
+            yield from _find_value_violations(shape.member, member, f"{path}.{index}.member")
     elif isinstance(shape, MapShape):
         for key, member in value.items():
-            yield from _value(shape.key, key, f"{path}.key")
-            yield from _value(shape.value, member, f"{path}.{key[:VALUE_CHARS_MAX]}.member")
+            yield from _find_value_violations(shape.key, key, f"{path}.key")
+            yield from _find_value_violations(shape.value, member, f"{path}.{key[:VALUE_CHARS_MAX]}.member")
 
 
-def _constraints(shape: Shape) -> Iterator[tuple[Test, str]]:
-    least, most = shape.metadata.get("min"), shape.metadata.get("max")
+def _build_constraints(shape: Shape) -> Iterator[tuple[Test, str]]:
+    minimum, maximum = shape.metadata.get("min"), shape.metadata.get("max")
     if shape.type_name in ("string", "blob", "list", "map"):
-        if least is not None:
-            yield lambda value: len(value) >= least, f"Member must have length greater than or equal to {least}"
-        if most is not None:
-            yield lambda value: len(value) <= most, f"Member must have length less than or equal to {most}"
+        if minimum is not None:
+            yield lambda value: len(value) >= minimum, f"Member must have length greater than or equal to {minimum}"
+        if maximum is not None:
+            yield lambda value: len(value) <= maximum, f"Member must have length less than or equal to {maximum}"
     elif shape.type_name not in ("boolean", "timestamp", "structure"):
-        if least is not None:
-            yield lambda value: value >= least, f"Member must have value greater than or equal to {least}"
-        if most is not None:
-            yield lambda value: value <= most, f"Member must have value less than or equal to {most}"
+        if minimum is not None:
+            yield lambda value: value >= minimum, f"Member must have value greater than or equal to {minimum}"
+        if maximum is not None:
+            yield lambda value: value <= maximum, f"Member must have value less than or equal to {maximum}"
     if isinstance(shape, StringShape):
         pattern, enum = shape.metadata.get("pattern"), frozenset(shape.enum)
         if pattern:
-            told = f"Member must satisfy regular expression pattern: {pattern}"
-            yield lambda value: _matches(pattern, value), told
+            message = f"Member must satisfy regular expression pattern: {pattern}"
+            yield lambda value: _matches(pattern, value), message
         if enum:
             yield lambda value: value in enum, f"Member must satisfy enum value set: [{', '.join(shape.enum)}]"
 
 
 def _matches(pattern: str, value: str) -> bool:
     try:
-        return _compiled(pattern).fullmatch(value, timeout=PATTERN_S_MAX) is not None
+        return _compile_pattern(pattern).fullmatch(value, timeout=PATTERN_S_MAX) is not None
     except TimeoutError:
         return False
 
 
 @functools.cache
-def _compiled(pattern: str) -> regex.Pattern[str]:
+def _compile_pattern(pattern: str) -> regex.Pattern[str]:
     return regex.compile(pattern, regex.ASCII if r"\p" not in pattern else 0)
 
 
-def _shown(shape: Shape, value: Any) -> str:
+def _format_value(shape: Shape, value: Any) -> str:
     if shape.type_name == "blob" or shape.metadata.get("sensitive"):
         return ""
     text = str(value) if shape.type_name != "boolean" else str(value).lower()
     return f"'{text[:VALUE_CHARS_MAX]}' "
 
 
-def _told(name: str) -> str:
+def _to_camel_case(name: str) -> str:
     """Spells a parameter's name as AWS's error messages do: `NumberOfBytes` becomes `numberOfBytes`."""
     return name[:1].lower() + name[1:]
 
 
-def shaped_answer(shape: Shape | None, members: Mapping[str, Any]) -> Mapping[str, Any]:
+def filter_output(shape: Shape | None, members: Mapping[str, Any]) -> Mapping[str, Any]:
     """Converts `members` to a result that fits an operation's output `shape`.
 
     Drops members that are None or not in the shape. Converts timestamps from Unix seconds to datetimes.
     """
-    answer: Mapping[str, Any] = {} if shape is None else _shaped(shape, members)
-    return answer
+    output: Mapping[str, Any] = {} if shape is None else _conform_to_shape(shape, members)
+    return output
 
 
-def _shaped(shape: Shape, value: Any) -> Any:
+def _conform_to_shape(shape: Shape, value: Any) -> Any:
     if isinstance(shape, StructureShape):
-        known = shape.members
-        return {name: _shaped(known[name], each) for name, each in value.items() if name in known and each is not None}
+        members = shape.members
+        return {
+            name: _conform_to_shape(members[name], member_value)
+            for name, member_value in value.items()
+            if name in members and member_value is not None
+        }
     if isinstance(shape, ListShape):
-        return [_shaped(shape.member, each) for each in value]
+        return [_conform_to_shape(shape.member, element) for element in value]
     return datetime.datetime.fromtimestamp(value, datetime.UTC) if shape.type_name == "timestamp" else value

@@ -26,7 +26,7 @@ from sixfold import clock
 from sixfold_events.types.pipeline import ActionReported, Artifact, BuildRequested, Origin
 from sixfold_functions import sandbox
 from sixfold_functions.iam.capability import capability as iam
-from sixfold_functions.pipeline.build import build_user, folders, handlers, logs
+from sixfold_functions.pipeline.build import build_user, directories, handlers, logs
 from sixfold_functions.pipeline.model import IN_PROGRESS, Action, BuildOptions, Files, TypeId, Work
 
 ROLE = "arn:aws:iam::000000000000:role/builder"
@@ -42,19 +42,19 @@ class Machine(Checkout):
 
     async def push(self, files: dict[str, str], branch: str = "main") -> str:
         for name, content in files.items():
-            self.commit = await self.git.commit(self.folder, name, content)
-        await self.git("push", "--quiet", "origin", f"HEAD:{branch}", cwd=self.folder)
+            self.commit = await self.git.commit(self.directory, name, content)
+        await self.git("push", "--quiet", "origin", f"HEAD:{branch}", cwd=self.directory)
         return self.commit
 
-    def work(self, *commands: str, outputs: tuple[str, ...] = (), **settings: Any) -> Work:
+    def create_work(self, *commands: str, outputs: tuple[str, ...] = (), **settings: Any) -> Work:
         """The work of `Commands`, or without commands of `CodeBuild`. `settings` are fields of it or of its parts."""
 
-        def of(kind: type[msgspec.Struct]) -> dict[str, Any]:
+        def pop_fields(kind: type[msgspec.Struct]) -> dict[str, Any]:
             return {name: settings.pop(name) for name in kind.__struct_fields__ if name in settings}
 
         ref = settings.pop("ref", "refs/heads/main")
-        origin = Origin(**{"repository": "web", "commit": self.commit, "ref": ref} | of(Origin))
-        options, of_work = of(BuildOptions), of(Work)
+        origin = Origin(**{"repository": "web", "commit": self.commit, "ref": ref} | pop_fields(Origin))
+        options, work_fields = pop_fields(BuildOptions), pop_fields(Work)
         action: dict[str, Any] = {
             "name": "build",
             "action_type_id": TypeId(category="Build", provider="Commands" if commands else "CodeBuild"),
@@ -69,7 +69,7 @@ class Machine(Checkout):
             "stage": "build",
             "run": str(uuid.uuid4()),
             "origin": origin,
-            "lane": ref,
+            "concurrency_group": ref,
             "revision": "",
             "role_arn": "",
             "in_file": True,
@@ -78,40 +78,40 @@ class Machine(Checkout):
             "actor": "operator:bootstrap",
             "started_at_ms": clock.now_ms(self.harness.clock),
         }
-        return Work(**work | of_work)
+        return Work(**work | work_fields)
 
     async def start(self, work: Work) -> Work:
         await self.harness.publish(BuildRequested(run=work.run, work=msgspec.json.encode(work).decode()))
         return work
 
     async def reports(self, work: Work) -> list[ActionReported]:
-        return [each for each in await self.harness.emitted(ActionReported) if each.run == work.run]
+        return [report for report in await self.harness.emitted(ActionReported) if report.run == work.run]
 
-    async def result(self, work: Work) -> ActionReported:
-        async def ended() -> list[ActionReported]:
-            return [each for each in await self.reports(work) if each.status != IN_PROGRESS]
+    async def wait_for_result(self, work: Work) -> ActionReported:
+        async def read_final_reports() -> list[ActionReported]:
+            return [report for report in await self.reports(work) if report.status != IN_PROGRESS]
 
-        return (await eventually(ended, "the build has ended", 60))[-1]
+        return (await eventually(read_final_reports, "the build has ended", 60))[-1]
 
     async def build(self, *commands: str, **settings: Any) -> tuple[ActionReported, str]:
         """The result of a build, and the output of its commands."""
-        work = await self.start(self.work(*commands, **settings))
-        report = await self.result(work)
+        work = await self.start(self.create_work(*commands, **settings))
+        report = await self.wait_for_result(work)
         lines = (await self.log(work.run)).splitlines()
         return report, "\n".join(line for line in lines if not line.startswith("== "))
 
     async def log(self, run: str) -> str:
         return b"".join([chunk async for chunk in logs.follow(self.harness.process, run)]).decode()
 
-    async def names_in(self, artifact: Artifact) -> list[str]:
+    async def list_members(self, artifact: Artifact) -> list[str]:
         with tarfile.open(fileobj=BytesIO(await self.harness.process.objects.get(artifact.digest))) as archive:
             return archive.getnames()
 
-    async def waiting(self, work: Work) -> Path:
+    async def wait_until_running(self, work: Work) -> Path:
         """The working copy of a build, once it runs `WAIT`."""
-        folder = folders.of_run(self.harness.data_dir, work.run) / folders.FILES / "work"
-        await eventually((folder / "begun").exists, "the build runs")
-        return folder
+        directory = directories.run_directory(self.harness.data_dir, work.run) / directories.FILES / "work"
+        await eventually((directory / "begun").exists, "the build runs")
+        return directory
 
     async def allow(self, *actions: str, **statement: Any) -> None:
         """Defines `ROLE`, which trusts the pipeline `web`."""
@@ -120,14 +120,14 @@ class Machine(Checkout):
 
     def gateway(self) -> contextlib.AbstractAsyncContextManager[str]:
         """The URL of a gateway with IAM and STS."""
-        return local_server.gateway(self.harness.process, iam)
+        return local_server.run_gateway(self.harness.process, iam)
 
 
 @contextlib.asynccontextmanager
-async def started(folder: Path, *, builds: bool = True) -> AsyncIterator[Machine]:
-    """A machine whose data folder is `folder/data`."""
-    async with Machine.started(folder, *[handlers.build] * builds) as machine:
-        machine.commit = await machine.git.head(machine.folder)
+async def start_machine(directory: Path, *, builds: bool = True) -> AsyncIterator[Machine]:
+    """A machine whose data directory is `directory/data`."""
+    async with Machine.open(directory, *[handlers.build] * builds) as machine:
+        machine.commit = await machine.git.head(machine.directory)
         await machine.push({})
         yield machine
 
@@ -139,6 +139,6 @@ async def main(data_dir: Path) -> None:
 
 if __name__ == "__main__":
     if "bare" in sys.argv:
-        sandbox.missing = lambda: "switched off"  # type: ignore[assignment]
+        sandbox.unavailable_reason = lambda: "switched off"  # type: ignore[assignment]
         build_user._is_possible = lambda: False
     asyncio.run(main(Path(sys.argv[1])))

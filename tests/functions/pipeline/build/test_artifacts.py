@@ -18,7 +18,7 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(artifacts, "FILES_MAX", 10)
 
 
-def make(root: Path, *paths: str) -> None:
+def create_files(root: Path, *paths: str) -> None:
     for path in paths:
         (root / path).parent.mkdir(parents=True, exist_ok=True)
         (root / path).write_text(path)
@@ -42,50 +42,50 @@ def pack(root: Path, target: Path, base: str = ".", *patterns: str) -> list[str]
     ],
 )
 def test_patterns_choose_files(tmp_path: Path, base: str, patterns: tuple[str, ...], names: list[str]) -> None:
-    make(tmp_path / "root", "a.txt", "d/b.py", "d/e/c.txt", ".git/config")
+    create_files(tmp_path / "root", "a.txt", "d/b.py", "d/e/c.txt", ".git/config")
     assert pack(tmp_path / "root", tmp_path / "out", base, *patterns) == names
 
 
 def test_a_pattern_of_many_stars_costs_no_more_than_its_length(tmp_path: Path) -> None:
     deep = "a/" * 45
-    make(tmp_path / "root", f"{deep}c")
-    begun_s = time.process_time()
+    create_files(tmp_path / "root", f"{deep}c")
+    started_s = time.process_time()
     assert pack(tmp_path / "root", tmp_path / "out", ".", "**/" * 7 + "b", "**/c") == [f"{deep}c"]
-    assert time.process_time() - begun_s < 1
+    assert time.process_time() - started_s < 1
 
 
-def test_what_leads_out_is_refused(tmp_path: Path) -> None:
+def test_links_that_point_outside_are_rejected(tmp_path: Path) -> None:
     root = tmp_path / "root"
-    make(root, "a", "d/b")
+    create_files(root, "a", "d/b")
     (root / "d" / "inside").symlink_to("../a")
     assert pack(root, tmp_path / "out") == ["a", "d/b", "d/inside"]
     with pytest.raises(artifacts.ArtifactError, match="points outside"):
         pack(root, tmp_path / "out", "d")
     (root / "out").symlink_to(tmp_path.parent)
-    with pytest.raises(artifacts.ArtifactError, match="no folder"):
+    with pytest.raises(artifacts.ArtifactError, match="no directory"):
         pack(root, tmp_path / "out", "out")
-    make(root, *(f"many/{number}" for number in range(11)))
+    create_files(root, *(f"many/{index}" for index in range(11)))
     with pytest.raises(artifacts.ArtifactError, match="or 10 files"):
         pack(root, tmp_path / "out2", "many")
 
 
 def test_a_loop_of_links_and_a_very_deep_path_are_not_unpacked(tmp_path: Path) -> None:
     root = tmp_path / "root"
-    make(root, "..data", "a/" * archive.DEPTH_MAX + "deep")
-    for name, aim in (("good", "..data"), ("good-too", "absent"), ("loop", "loop")):
-        (root / name).symlink_to(aim)
+    create_files(root, "..data", "a/" * archive.DEPTH_MAX + "deep")
+    for name, target in (("good", "..data"), ("good-too", "absent"), ("loop", "loop")):
+        (root / name).symlink_to(target)
     pack(root, tmp_path / "out", ".", "good*", "..data")
     archive.unpack(tmp_path / "out", tmp_path / "unpacked")
     assert (tmp_path / "unpacked" / "good").read_text() == "..data"
-    for pattern, words in (("loop", "link loop -> loop"), ("**/deep", "at most 128 levels")):
+    for pattern, message in (("loop", "link loop -> loop"), ("**/deep", "at most 128 levels")):
         pack(root, tmp_path / "out", ".", pattern)
-        with pytest.raises(archive.ArchiveError, match=words):
+        with pytest.raises(archive.ArchiveError, match=message):
             archive.unpack(tmp_path / "out", tmp_path / "unpacked")
 
 
-def test_a_file_that_is_too_large_is_refused_before_it_is_packed(tmp_path: Path) -> None:
+def test_a_file_that_is_too_large_is_rejected_before_it_is_packed(tmp_path: Path) -> None:
     root = tmp_path / "root"
-    make(root, "a")
+    create_files(root, "a")
     with (root / "huge").open("wb") as file:
         file.truncate(1 << 40)
     with pytest.raises(artifacts.ArtifactError, match="more than 10000 bytes"):
@@ -94,12 +94,12 @@ def test_a_file_that_is_too_large_is_refused_before_it_is_packed(tmp_path: Path)
     assert pack(root, tmp_path / "out", ".", "a") == ["a"], "it is left out, so it does not count"
 
 
-def test_a_log_keeps_its_beginning_and_its_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_log_keeps_its_start_and_its_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(logs, "BYTES_MAX", 100)
     monkeypatch.setattr(logs, "END_BYTES", 50)
     log = logs.BuildLog(tmp_path / "log")
-    for number in range(1000):
-        log.write(b"%04d\n" % number)
+    for index in range(1000):
+        log.write(b"%04d\n" % index)
     assert log.tail().endswith("0999\n")
     log.close()
     text = (tmp_path / "log").read_text()

@@ -1,4 +1,4 @@
-"""`buildspec.yml` is read and run as CodeBuild does it; what cannot be done is refused with its line."""
+"""`buildspec.yml` is read and run as CodeBuild does it; what cannot be done is rejected with its line."""
 
 from __future__ import annotations
 
@@ -39,18 +39,18 @@ async def test_phases_follow_each_other_as_in_codebuild(machine: Machine) -> Non
             for name, letter in reversed(list(zip(buildspec.PHASES, "ipbo", strict=True)))
         }
         text = json.dumps({"version": 0.2, "phases": phases})
-        report, shown = await machine.build(configuration={"BuildspecOverride": text})
-        assert (" ".join(shown.split()), report.status) == (expected, "Failed" if failing else "Succeeded")
+        report, stdout = await machine.build(configuration={"BuildspecOverride": text})
+        assert (" ".join(stdout.split()), report.status) == (expected, "Failed" if failing else "Succeeded")
 
 
 async def test_the_buildspec_in_the_documentation_works(machine: Machine) -> None:
-    (text,) = [each.text for each in Page(ROOT / "docs/services/builds.md").blocks if "phases:" in each.text]
+    (text,) = [block.text for block in Page(ROOT / "docs/services/builds.md").blocks if "phases:" in block.text]
     check = "mkdir -p out; echo '<testsuite><testcase/></testsuite>' >out/unit.xml"
     await machine.push({"buildspec.yml": text, "check.sh": check, "src/app.py": "", "src/tests/test_app.py": ""})
     report, _ = await machine.build(outputs=("app",))
     assert report.variables == {"VERSION": "1.4.7"}, report.log_tail
     assert report.summary.endswith("; tests: 1 passed")
-    assert logs.tests_of(machine.harness.process, report.run)
+    assert logs.read_tests(machine.harness.process, report.run)
     assert report.artifacts["app"].summary.startswith("2 files")
 
 
@@ -63,9 +63,9 @@ artifacts:
   secondary-artifacts: {flat: {files: "**/*", base-directory: out*, discard-paths: yes, exclude-paths: ["*.map"]}}
 """
     configuration = {"BuildspecOverride": text, "EnvironmentVariables": json.dumps([{"name": "B", "value": "action"}])}
-    report, shown = await machine.build(configuration=configuration, outputs=("flat",))
-    assert shown == "file action $HOME"
-    assert await machine.names_in(report.artifacts["flat"]) == ["x", "y"]
+    report, stdout = await machine.build(configuration=configuration, outputs=("flat",))
+    assert stdout == "file action $HOME"
+    assert await machine.list_members(report.artifacts["flat"]) == ["x", "y"]
 
 
 async def test_a_buildspec_may_be_at_another_path_and_version_0_1_has_a_shell_for_each_command(
@@ -79,7 +79,7 @@ async def test_a_buildspec_may_be_at_another_path_and_version_0_1_has_a_shell_fo
 
 
 async def test_an_action_that_cannot_be_built_says_why(machine: Machine) -> None:
-    (machine.folder / "link.yml").symlink_to("/etc/passwd")
+    (machine.directory / "link.yml").symlink_to("/etc/passwd")
     await machine.push({"bad.yml": "version: 0.3\nphases: {}"})
     cases: list[tuple[dict[str, Any], str]] = [
         ({}, "has no file 'buildspec.yml'"),
@@ -91,7 +91,7 @@ async def test_an_action_that_cannot_be_built_says_why(machine: Machine) -> None
         ({"MemoryMb": "1"}, "expected memory_mb from 16 to"),
         ({"Cache": "a, ../b"}, "cannot cache '../b'"),
         ({"Image": "--privileged"}, "expected an image as"),
-        ({"Image": "dir:folder"}, "expected an image as"),
+        ({"Image": "dir:directory"}, "expected an image as"),
         ({"BatchEnabled": "true"}, "BatchEnabled is not supported"),
     ]
     for configuration, expected in cases:
@@ -108,11 +108,11 @@ async def test_an_action_that_cannot_be_built_says_why(machine: Machine) -> None
         (BUILD + "    finally:\n      - echo a: b", "6: phases.build.finally[0]: expected a command, found keys"),
         (BUILD + "env:\n  parameter-store: {A: b}", "6: env.parameter-store: not supported: Sixfold has no such"),
         (BUILD + "env: {variables: {a;b: 1}}", "5: env.variables.a;b: expected a variable's name"),
-        (BUILD + "env: {exported-variables: [AWS_REGION]}", "names that begin with AWS_ are reserved"),
+        (BUILD + "env: {exported-variables: [AWS_REGION]}", "names that start with AWS_ are reserved"),
         (BUILD + "cache: {paths: [/var/cache/apt/**/*]}", "5: cache.paths[0]: cannot cache"),
     ],
 )
-def test_what_cannot_be_done_is_refused_with_its_line(text: str, expected: str) -> None:
-    with pytest.raises(DocumentError, match=r"^buildspec\.yml:") as refused:
+def test_what_cannot_be_done_is_rejected_with_its_line(text: str, expected: str) -> None:
+    with pytest.raises(DocumentError, match=r"^buildspec\.yml:") as rejected:
         buildspec.parse(text.encode())
-    assert expected in str(refused.value)
+    assert expected in str(rejected.value)

@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 from tests.conftest import missing
-from tests.functions.deploy.local_system import written
-from tests.functions.pipeline.build.machine import ROLE, WAIT, Machine, started
+from tests.functions.deploy.local_system import write_files
+from tests.functions.pipeline.build.machine import ROLE, WAIT, Machine, start_machine
 from tests.support import leftovers, users
 
 from sixfold_events.types.iam import IamCallRecorded
@@ -35,13 +35,13 @@ Check = Callable[[Machine], Awaitable[None]]
 def as_each_user(check: Check) -> Callable[[str], None]:
     """Makes a test that runs `check` where Sixfold is a process of root, and where it is one of an ordinary user."""
 
-    async def run(folder: Path) -> None:
-        async with started(folder) as machine:
+    async def run(directory: Path) -> None:
+        async with start_machine(directory) as machine:
             await check(machine)
 
     def test(user: str) -> None:
         with tempfile.TemporaryDirectory(prefix="sixfold-builds-") as name:
-            users.give(Path(name), user)
+            users.chown_tree(Path(name), user)
             assert users.run_as(user, lambda: str(asyncio.run(run(Path(name))))) == "None"
 
     test.__doc__ = check.__doc__
@@ -50,16 +50,16 @@ def as_each_user(check: Check) -> Callable[[str], None]:
 
 @as_each_user
 async def test_a_build_sees_its_own_files_and_no_others(machine: Machine) -> None:
-    """No secret, no other repository, no process from outside; and it writes to its own folders only."""
+    """No secret, no other repository, no process from outside; and it writes to its own directories only."""
     data_dir = machine.harness.data_dir
     await GitRepositories(data_dir).create("other")
-    report, shown = await machine.build(f"find {data_dir} -maxdepth 2 -mindepth 1 -printf '%P\\n' | sort")
-    assert shown.split() == ["git", "git/web.git", "pipeline", "pipeline/builds"], report.log_tail
+    report, stdout = await machine.build(f"find {data_dir} -maxdepth 2 -mindepth 1 -printf '%P\\n' | sort")
+    assert stdout.split() == ["git", "git/web.git", "pipeline", "pipeline/builds"], report.log_tail
     assert "Permission denied" in (await machine.build("cat /etc/shadow"))[1]
     assert int((await machine.build("ls -d /proc/[0-9]* | wc -l"))[1]) < 8
     closed = [f"{place}/made" for place in (data_dir / "git" / "web.git", data_dir, "/usr", "/etc", "/dev", "")]
-    _, shown = await machine.build(f"touch made /tmp/made ~/made /dev/shm/made {' '.join(closed)}")
-    assert [line.split("'")[1] for line in shown.splitlines()] == closed
+    _, stdout = await machine.build(f"touch made /tmp/made ~/made /dev/shm/made {' '.join(closed)}")
+    assert [line.split("'")[1] for line in stdout.splitlines()] == closed
 
 
 @as_each_user
@@ -68,7 +68,7 @@ async def test_nothing_outlives_its_build_wherever_it_went(machine: Machine) -> 
     daemon = f"env -i setsid sh -c 'touch begun; sleep 600; :' {name} >/dev/null 2>&1 &"
     closed = "mkdir -p a/b; touch a/b/c; chmod 0 a/b a"
     report, _ = await machine.build(daemon, "while [ ! -e begun ]; do sleep 0.01; done", closed)
-    assert (report.status, leftovers.processes_of(Path(name))) == ("Succeeded", {})
+    assert (report.status, leftovers.find_processes(Path(name))) == ("Succeeded", {})
     assert not list(machine.harness.data_dir.glob("pipeline/builds/*/files"))
 
 
@@ -80,14 +80,14 @@ async def check_limits(machine: Machine, **settings: Any) -> None:
         ("exec 3>a 4>b; rm a b; head -c 3M /dev/zero | tee /dev/fd/3 >&4; sleep 600", *disk),
         ("cat /dev/zero >a", *disk),
     ]
-    for command, code, said in cases:
+    for command, code, limit_text in cases:
         report, _ = await machine.build(command, memory_mb=80, disk_mb=5, **settings)
-        assert (report.error_code, report.summary.rpartition("more than ")[2]) == (code, said), report.log_tail
-        assert processes.marked(report.run) == []
+        assert (report.error_code, report.summary.rpartition("more than ")[2]) == (code, limit_text), report.log_tail
+        assert processes.find_marked(report.run) == []
 
 
 @as_each_user
-async def test_a_build_is_stopped_at_its_limits_and_is_told_which(machine: Machine) -> None:
+async def test_a_build_is_stopped_at_its_limits_and_its_report_names_the_limit(machine: Machine) -> None:
     await check_limits(machine)
 
 
@@ -106,24 +106,26 @@ async def test_a_build_has_its_roles_credentials_and_the_gateway_but_no_network(
         assert report.status == "Succeeded"
 
 
-async def test_aws_sdks_find_the_credentials_and_nobody_else_sees_them(machine: Machine) -> None:
+async def test_aws_sdks_find_the_credentials_and_no_other_process_sees_them(machine: Machine) -> None:
     await machine.allow("sixfold:BuildNetwork")
-    who = sys.executable + ' -c \'import boto3; print(boto3.client("sts").get_caller_identity()["Arn"])\''
+    identity_command = sys.executable + ' -c \'import boto3; print(boto3.client("sts").get_caller_identity()["Arn"])\''
     show = 'KEPT=$(cat ../aws/credentials.json); echo "$KEPT"'
     async with machine.gateway():
         settings: dict[str, Any] = {"role_arn": ROLE, "actor": "user:ann", "output_variables": ["KEPT"]}
-        work = await machine.start(machine.work(who, show, WAIT, **settings))
-        folder = await machine.waiting(work)
-        issued = json.loads((folder.parent / "aws" / "credentials.json").read_text())
-        assert leftovers.processes_of(Path(issued["SecretAccessKey"])) == {}
-        (folder / "go").touch()
-        report = await machine.result(work)
+        work = await machine.start(machine.create_work(identity_command, show, WAIT, **settings))
+        directory = await machine.wait_until_running(work)
+        issued = json.loads((directory.parent / "aws" / "credentials.json").read_text())
+        assert leftovers.find_processes(Path(issued["SecretAccessKey"])) == {}
+        (directory / "go").touch()
+        report = await machine.wait_for_result(work)
         assert (await machine.build("true", network=True, **settings))[0].status == "Succeeded"
     log = await machine.log(work.run)
     assert f"assumed-role/builder/build-{work.run}\n" in log
-    assert all('"SecretAccessKey":"***","SessionToken":"***"' in each for each in (log, report.variables["KEPT"]))
+    assert all('"SecretAccessKey":"***","SessionToken":"***"' in text for text in (log, report.variables["KEPT"]))
     calls = await machine.harness.emitted(IamCallRecorded)
-    assert ("AssumeRole", ROLE, issued["AccessKeyId"]) in [(c.action, c.resource, c.access_key_id) for c in calls]
+    assert ("AssumeRole", ROLE, issued["AccessKeyId"]) in [
+        (call.action, call.resource, call.access_key_id) for call in calls
+    ]
 
 
 async def test_credentials_are_renewed_while_the_build_runs(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -133,8 +135,8 @@ async def test_credentials_are_renewed_while_the_build_runs(machine: Machine, mo
     await machine.allow()
     wait = "cp ../aws/credentials.json old; while cmp -s ../aws/credentials.json old; do sleep 0.02; done"
     async with machine.gateway():
-        report, shown = await machine.build(wait, "cat ../aws/credentials.json", role_arn=ROLE)
-    assert (report.status, shown.count("***")) == ("Succeeded", 2)
+        report, stdout = await machine.build(wait, "cat ../aws/credentials.json", role_arn=ROLE)
+    assert (report.status, stdout.count("***")) == ("Succeeded", 2)
 
 
 async def test_a_builder_apart_from_the_gateway_builds_without_credentials_and_says_so(machine: Machine) -> None:
@@ -148,28 +150,30 @@ async def test_a_builder_apart_from_the_gateway_builds_without_credentials_and_s
 
 async def test_a_build_does_not_reach_the_gateway_as_a_client_on_its_machine(machine: Machine) -> None:
     await machine.allow()
-    async with await asyncio.start_server(lambda _, writer: answer_with_address(writer), "127.0.0.1", 0) as server:
+    async with await asyncio.start_server(lambda _, writer: respond_with_address(writer), "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
         (machine.harness.data_dir / "gateway.json").write_text(json.dumps({"url": f"http://127.0.0.1:{port}"}))
-        ask = f"python3 -c 'import socket; print(socket.create_connection((\"127.0.0.1\", {port})).recv(99).decode())'"
-        assert (await machine.build(ask, role_arn=ROLE))[1] == "127.0.0.2"
+        connect_command = (
+            f"python3 -c 'import socket; print(socket.create_connection((\"127.0.0.1\", {port})).recv(99).decode())'"
+        )
+        assert (await machine.build(connect_command, role_arn=ROLE))[1] == "127.0.0.2"
 
 
-def answer_with_address(writer: asyncio.StreamWriter) -> None:
+def respond_with_address(writer: asyncio.StreamWriter) -> None:
     writer.write(writer.get_extra_info("peername")[0].encode())
     writer.close()
 
 
 async def test_a_container_starts_only_after_the_checkout(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    def plan(_: Path, __: str, folder: Path, *___: object) -> None:
-        raise isolation.IsolationError(f"checked out: {(folder / 'work' / 'README.md').exists()}")
+    def plan(_: Path, __: str, directory: Path, *___: object) -> None:
+        raise isolation.IsolationError(f"checked out: {(directory / 'work' / 'README.md').exists()}")
 
     monkeypatch.setattr(isolation, "plan", plan)
     assert (await machine.build("true", image="tools"))[0].summary == "checked out: True"
 
 
 @as_each_user
-async def test_a_closed_folder_counts_for_the_size_of_a_cache(machine: Machine) -> None:
+async def test_a_closed_directory_counts_for_the_size_of_a_cache(machine: Machine) -> None:
     report, _ = await machine.build("mkdir -p a/b; head -c 2M /dev/urandom >a/b/c; chmod 0 a/b", cache=["a"])
     assert "== stored 2.0 MiB in the cache" in await machine.log(report.run)
 
@@ -180,9 +184,9 @@ async def test_no_link_leads_an_artifact_or_a_cache_out(machine: Machine) -> Non
     (outside / "secret").write_text(SECRET)
     for link in (f"ln -s {outside} dist", f"cd ..; rm -rf work; ln -s {outside} work; mkdir -p {outside}/dist || true"):
         report, _ = await machine.build(link, outputs=("app",))
-        assert "has no folder 'dist'" in report.summary
+        assert "has no directory 'dist'" in report.summary
     await machine.build(f"ln -s {outside} a; mkdir -p b/c; touch b/c/made", cache=["a", "b/c"])
-    (machine.folder / "b").symlink_to(outside)
+    (machine.directory / "b").symlink_to(outside)
     await machine.push({"new": "1"})
     assert (await machine.build("ls", cache=["a", "b/c"]))[1].split() == ["README.md", "b", "new"]
     assert [path.name for path in outside.iterdir()] == ["secret"]
@@ -191,8 +195,8 @@ async def test_no_link_leads_an_artifact_or_a_cache_out(machine: Machine) -> Non
 async def test_a_program_that_the_sandbox_lacks_can_be_named(
     machine: Machine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    tool = written(tmp_path / "elsewhere", {"tool.sh": "#!/bin/sh\necho it runs\n"}) / "tool.sh"
-    assert (await machine.build(str(tool)))[0].summary.endswith("name its folder in SIXFOLD_SANDBOX_TOOLS")
+    tool = write_files(tmp_path / "elsewhere", {"tool.sh": "#!/bin/sh\necho it runs\n"}) / "tool.sh"
+    assert (await machine.build(str(tool)))[0].summary.endswith("name its directory in SIXFOLD_SANDBOX_TOOLS")
     monkeypatch.setenv("SIXFOLD_SANDBOX_TOOLS", str(tool.parent))
     assert (await machine.build(str(tool)))[1] == "it runs"
 
@@ -207,25 +211,25 @@ async def test_a_build_finds_the_sixfold_that_runs_it(machine: Machine, monkeypa
 async def test_each_build_of_root_has_its_user(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     if os.geteuid() != 0:
         missing("only root can give builds users of their own")
-    monkeypatch.setattr(sandbox, "missing", lambda: "there is no bubblewrap")
+    monkeypatch.setattr(sandbox, "unavailable_reason", lambda: "there is no bubblewrap")
     data_dir = machine.harness.data_dir
     (data_dir / "secret").write_text(SECRET)
-    report, shown = await machine.build(
+    report, stdout = await machine.build(
         "touch $HOME/left $TMPDIR/made; env -i setsid tail -f $HOME/left >/dev/null 2>&1 &",
         f"id -u; cat {data_dir}/secret || true; ls {data_dir}/git || true; git log --oneline; mkdir dist; pwd >dist/a",
         actor="user:ann",
         outputs=("app",),
     )
-    assert (report.status, shown.count("Permission denied")) == ("Succeeded", 2)
-    assert int(shown.split()[0]) in build_user.UIDS
-    assert processes.marked(report.run) == []
-    await leftovers.none_left(build_user.FOLDERS / shown.split()[0] / "home" / "left", 30)
+    assert (report.status, stdout.count("Permission denied")) == ("Succeeded", 2)
+    assert int(stdout.split()[0]) in build_user.UIDS
+    assert processes.find_marked(report.run) == []
+    await leftovers.wait_until_none_left(build_user.DIRECTORIES / stdout.split()[0] / "home" / "left", 30)
 
 
 async def test_without_a_sandbox_only_operators_pushes_are_built(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sandbox, "missing", lambda: "there is no bubblewrap; install it")
+    monkeypatch.setattr(sandbox, "unavailable_reason", lambda: "there is no bubblewrap; install it")
     monkeypatch.setattr(build_user, "_is_possible", lambda: False)
     report, _ = await machine.build("true", actor="user:ann")
     assert report.summary.startswith("this commit was not pushed by an operator; builds run without a sandbox")
@@ -245,7 +249,7 @@ async def test_a_build_in_a_container_is_not_root_and_has_the_same_limits(machin
     assert "do not allow sixfold:BuildImage" in (await build("true", image="localhost/other"))[0].summary
     health = "import os, urllib.request as r; print(r.urlopen(os.environ['AWS_ENDPOINT_URL'] + '/health').status)"
     async with machine.gateway():
-        report, shown = await build(
+        report, stdout = await build(
             "mkdir dist; cd dist; export A=1",
             "echo $A >a; git rev-parse HEAD; grep -c : /proc/net/dev; grep -c Token ../../aws/credentials.json",
             f'python3 -c "{health}"',
@@ -253,11 +257,11 @@ async def test_a_build_in_a_container_is_not_root_and_has_the_same_limits(machin
             image=image,
             outputs=("app",),
         )
-    assert shown.split()[:6] == [machine.commit, "1", "1", "200", "0" * 16, "1"], report.log_tail
-    assert (int(shown.split()[-1]) != 0, list(report.artifacts)) == (True, ["app"])
+    assert stdout.split()[:6] == [machine.commit, "1", "1", "200", "0" * 16, "1"], report.log_tail
+    assert (int(stdout.split()[-1]) != 0, list(report.artifacts)) == (True, ["app"])
     assert (await machine.build("grep -c : /proc/net/dev", image=image, network=True))[1] == "2"
     await check_limits(machine, image=image)
-    listed = ["podman", "ps", "--all", "--quiet", f"--filter=name={report.run}"]
-    assert await asyncio.to_thread(subprocess.check_output, listed) == b""
+    list_command = ["podman", "ps", "--all", "--quiet", f"--filter=name={report.run}"]
+    assert await asyncio.to_thread(subprocess.check_output, list_command) == b""
     report, _ = await machine.build("true", image="127.0.0.1:1/absent")
     assert report.summary.startswith("the container did not start; the log says why")

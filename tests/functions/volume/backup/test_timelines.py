@@ -13,8 +13,16 @@ from unittest import mock
 import pytest
 from tests.functions.kms.local_system import System
 from tests.functions.volume import in_process_cluster
-from tests.functions.volume.backup.sample_backups import BEGAN_MS, DAY_MS, backing_up, chunks, opened, read, records
-from tests.functions.volume.in_process_cluster import InsideVolume
+from tests.functions.volume.backup.sample_backups import (
+    DAY_MS,
+    START_MS,
+    backing_up,
+    chunks,
+    open_archive,
+    read,
+    read_records,
+)
+from tests.functions.volume.in_process_cluster import InProcessVolume
 from tests.functions.volume.sample_events import E1
 from tests.support import waiting
 from tests.support.object_store import MemoryStore
@@ -22,7 +30,7 @@ from tests.support.waiting import eventually
 
 from sixfold_functions.volume import client, services, settings
 from sixfold_functions.volume.backup import keys, restore, snapshots, uploader, verify
-from sixfold_functions.volume.backup.chain import Batch
+from sixfold_functions.volume.backup.chain import BackupBatch
 from sixfold_functions.volume.backup.restore import RestoreError
 from sixfold_functions.volume.encryption.settings import KeySettings
 from sixfold_functions.volume.protocol import placement
@@ -30,7 +38,7 @@ from sixfold_functions.volume.storage.ancestor import AncestorMismatchError
 
 
 @contextlib.asynccontextmanager
-async def backup_service(volume: InsideVolume) -> AsyncIterator[None]:
+async def backup_service(volume: InProcessVolume) -> AsyncIterator[None]:
     """The service as `sixfold up` runs it."""
     process = volume.process("volume.backup", volume.options)
     task = asyncio.create_task(services.run_backup(process))
@@ -41,73 +49,75 @@ async def backup_service(volume: InsideVolume) -> AsyncIterator[None]:
         await task
 
 
-async def test_a_lost_volume_comes_back_at_an_earlier_time_and_its_survivors_are_fenced(
-    volume: InsideVolume, tmp_path: Path
+async def test_a_lost_volume_is_restored_to_an_earlier_time_and_its_survivors_are_fenced(
+    volume: InProcessVolume, tmp_path: Path
 ) -> None:
     store = tmp_path / "store"
     old = client.Snapshots(volume.process("owner"), url=str(store))
     await volume.append_each([b"1", b"2", b"3"])
-    at_ms = await waiting.passed()
+    at_ms = await waiting.wait_for_next_ms()
     await volume.append_each([b"lost 4", b"lost 5"])
     for lsn in (2, 5):
         await old.save(lsn, chunks(b"state at %d" % lsn))
-    async with in_process_cluster.opened(tmp_path / "new") as new:
-        async with backing_up(volume, opened(store)) as survivor:
-            await eventually(lambda: opened(store).chain.last_lsn == 5, "all is in the backup")
+    async with in_process_cluster.open_volume(tmp_path / "new") as new:
+        async with backing_up(volume, open_archive(store)) as survivor:
+            await eventually(lambda: open_archive(store).chain.last_lsn == 5, "all is in the backup")
             with pytest.raises(RestoreError, match="only where nothing of it is left"):
                 await client.restore_volumes(volume.process("restore"), str(store), at_ms)
             for _ in range(2):  # as after an interruption
-                [back] = await client.restore_volumes(new.process("restore"), str(store), at_ms)
-                assert (back.volume, back.last_lsn) == ("default", 3)
+                [restored] = await client.restore_volumes(new.process("restore"), str(store), at_ms)
+                assert (restored.volume, restored.last_lsn) == ("default", 3)
             with pytest.raises(client.FencedError, match="was restored under its own name"):
                 await asyncio.wait_for(survivor, waiting.DEADLINE_S)
         with pytest.raises(client.FencedError):
             await old.save(4, chunks(b"state at 4"))
-        await new.start(*placement.COPIES)
+        await new.start(*placement.NODES)
         await new.append_each([b"4"])
         assert await new.read(first_lsn=2) == [b"2", b"3", b"4"]
         assert (await new.status()).epoch.startswith("100002.")
         async with backup_service(new):
-            await eventually(lambda: client.volume_backups(str(store))[0].last_lsn == 4, "the backup continues", 60.0)
-        assert [each.lsn for each in await client.Snapshots(new.process("owner")).all()] == [2]
+            await eventually(
+                lambda: client.list_volume_backups(str(store))[0].last_lsn == 4, "the backup continues", 60.0
+            )
+        assert [snapshot.lsn for snapshot in await client.Snapshots(new.process("owner")).all()] == [2]
         await new.lose("a1")
         await volume.stop("a1")
-        shutil.copytree(volume.folder("a1"), new.folder("a1"))
+        shutil.copytree(volume.directory("a1"), new.directory("a1"))
         with pytest.raises(AncestorMismatchError, match="is from the time before"):
             await new.run_to_end("a1")
-    assert records(opened(store)) == [b"1", b"2", b"3", b"4"]
-    assert [each.findings for each in await client.verify_volumes(str(store))] == [[]]
+    assert read_records(open_archive(store)) == [b"1", b"2", b"3", b"4"]
+    assert [report.findings for report in await client.verify_volumes(str(store))] == [[]]
 
 
 @pytest.mark.slow
-async def test_an_encrypted_volume_comes_back_when_its_services_start(
+async def test_an_encrypted_volume_is_restored_when_its_services_start(
     kms: System, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store, secret = tmp_path / "store", b"the secret of the owner"
-    async with in_process_cluster.opened(tmp_path) as new, in_process_cluster.opened(tmp_path / "old") as old:
+    async with in_process_cluster.open_volume(tmp_path) as new, in_process_cluster.open_volume(tmp_path / "old") as old:
         monkeypatch.setenv("SIXFOLD_VOLUME_GATEWAY_URL", kms.url)
-        kept, named = opened(store), KeySettings(kms_key="alias/volume", gateway_url=kms.url)
-        await keys.unlock(new.process("backup"), kept, named, making=True)
-        await old.start(*placement.COPIES)
+        backup, key_settings = open_archive(store), KeySettings(kms_key="alias/volume", gateway_url=kms.url)
+        await keys.unlock(new.process("backup"), backup, key_settings, create_if_missing=True)
+        await old.start(*placement.NODES)
         await old.append_each([secret] * 2)
-        async with backing_up(old, kept):
-            await eventually(lambda: opened(store).chain.last_lsn == 2, "all is in the backup")
+        async with backing_up(old, backup):
+            await eventually(lambda: open_archive(store).chain.last_lsn == 2, "all is in the backup")
         await old.close()
-        [back] = await client.restore_volumes(new.process("restore"), str(store))
-        assert back.last_lsn is None
-        await new.start(*placement.COPIES)
+        [restored] = await client.restore_volumes(new.process("restore"), str(store))
+        assert restored.last_lsn is None
+        await new.start(*placement.NODES)
         assert await new.read() == [secret] * 2
         owner = client.Snapshots(new.process("owner"))
-        made = await owner.save(2, chunks(secret))
-        await keys.rotate(new.process("backup"), kept, named, reencrypt=True)
-        assert [list(snapshots.reencrypt(kept, made)) for _ in range(2)] == [[True], [False]]
+        snapshot = await owner.save(2, chunks(secret))
+        await keys.rotate(new.process("backup"), backup, key_settings, reencrypt=True)
+        assert [list(snapshots.reencrypt(backup, snapshot)) for _ in range(2)] == [[True], [False]]
         assert await read(owner, 2) == secret
-        files = [path for folder in (store, new.folder("a1")) for path in folder.rglob("*") if path.is_file()]
+        files = [path for directory in (store, new.directory("a1")) for path in directory.rglob("*") if path.is_file()]
         assert not any(secret in path.read_bytes() for path in files)
         for process in (None, new.process("verify")):
-            [found] = await client.verify_volumes(str(store), process)
-            assert (found.snapshots, found.findings) == (1, [])
-        kept.store.replace(made.part_name(1), kept.store.read(made.part_name(1))[:-1])
+            [report] = await client.verify_volumes(str(store), process)
+            assert (report.snapshots, report.findings) == (1, [])
+        backup.store.replace(snapshot.part_name(1), backup.store.read(snapshot.part_name(1))[:-1])
         assert "is incomplete" in (await client.verify_volumes(str(store)))[0].findings[0].problem
 
 
@@ -115,53 +125,56 @@ async def test_an_encrypted_volume_comes_back_when_its_services_start(
 def test_each_time_gives_the_records_that_the_volume_had_then(seed: int) -> None:
     """Through returns to random times, while survivors add and merge objects. Appends may continue in the next batch."""
     rng, store = random.Random(seed), MemoryStore()
-    now_ms, epoch, last_epoch = BEGAN_MS, E1, 0
+    now_ms, epoch, last_epoch = START_MS, E1, 0
     log: list[bytes] = []
-    truth: dict[int, list[bytes]] = {}
-    for life in range(5):
-        kept = opened(store)
+    expected_by_time: dict[int, list[bytes]] = {}
+    for incarnation in range(5):
+        backup = open_archive(store)
         for _ in range(4):
             group = []
             for _ in range(rng.randint(1, 3)):
                 now_ms += 200_000
-                payloads = [b"%d in life %d" % (len(log) + number, life) for number in (1, 2, 3)]
+                payloads = [b"%d in life %d" % (len(log) + number, incarnation) for number in (1, 2, 3)]
                 point = len(log) + rng.randint(1, 3)
-                group.append(Batch(len(log) + 1, epoch, last_epoch, now_ms, [point], payloads))
+                group.append(BackupBatch(len(log) + 1, epoch, last_epoch, now_ms, [point], payloads))
                 log, last_epoch = [*log, *payloads], epoch
-                truth[now_ms] = log[:point]
-            kept.add(group)
+                expected_by_time[now_ms] = log[:point]
+            backup.add(group)
             if rng.random() < 0.5:
-                kept.compact(retention_ms=DAY_MS)
-        del truth[now_ms]  # a later record may have the same time
-        assert (records(opened(store)), verify.verify(opened(store)).findings) == (log, [])
-        at_ms, back = rng.choice(sorted(truth)), opened(store)
+                backup.compact(retention_ms=DAY_MS)
+        del expected_by_time[now_ms]  # a later record may have the same time
+        assert (read_records(open_archive(store)), verify.verify(open_archive(store)).findings) == (log, [])
+        at_ms, reopened = rng.choice(sorted(expected_by_time)), open_archive(store)
         now_ms += 1_000
-        origin = restore.begin_timeline(back, restore.choose_time(back, at_ms), now_ms)
+        origin = restore.start_timeline(reopened, restore.choose_time(reopened, at_ms), now_ms)
         assert origin.epoch > epoch
-        kept.add([Batch(len(log) + 1, epoch, epoch, now_ms + DAY_MS, [len(log) + 1], [b"of a survivor"])])
-        kept.compact(retention_ms=0)
-        log, epoch, last_epoch = truth[at_ms], origin.epoch, origin.last_epoch
-        assert opened(store).tail()[:2] == (len(log), last_epoch)
-    for at_ms, expected in truth.items():
-        kept = opened(store)
-        origin = restore.find(kept, at_ms, volume="again")
-        events = restore.events(kept.batches(1, origin.last_lsn), origin)
+        backup.add([BackupBatch(len(log) + 1, epoch, epoch, now_ms + DAY_MS, [len(log) + 1], [b"of a survivor"])])
+        backup.compact(retention_ms=0)
+        log, epoch, last_epoch = expected_by_time[at_ms], origin.epoch, origin.last_epoch
+        assert open_archive(store).read_tail()[:2] == (len(log), last_epoch)
+    for at_ms, expected in expected_by_time.items():
+        backup = open_archive(store)
+        origin = restore.find_origin(backup, at_ms, volume="again")
+        events = restore.to_redo_events(backup.read_batches(1, origin.last_lsn), origin)
         assert [payload for event in events for payload in event.payloads] == expected
 
 
-async def test_a_running_backup_moves_to_the_place_that_is_set(
-    volume: InsideVolume, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+async def test_a_running_backup_moves_to_the_configured_location(
+    volume: InProcessVolume, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     init = settings.BackupSettings.__init__
     monkeypatch.setattr(init, "__kwdefaults__", {**(init.__kwdefaults__ or {}), "every_s": 0.05, "empty_every_s": 0.05})
-    url, report = str(tmp_path / "store"), mock.AsyncMock(wraps=uploader.report)
-    monkeypatch.setattr(uploader, "report", report)
+    url, report = str(tmp_path / "store"), mock.AsyncMock(wraps=uploader.report_progress)
+    monkeypatch.setattr(uploader, "report_progress", report)
     async with backup_service(volume):
-        await eventually(lambda: bool(client.volume_backups(str(tmp_path / "backups"))), "the backup has begun")
+        await eventually(lambda: bool(client.list_volume_backups(str(tmp_path / "backups"))), "the backup has begun")
         client.back_up_volumes(tmp_path, url)
-        at_ms = await waiting.passed()
-        await eventually(lambda: any(each.latest_ms > at_ms for each in client.volume_backups(url)), "it has moved")
+        at_ms = await waiting.wait_for_next_ms()
+        await eventually(
+            lambda: any(volume_backup.latest_ms > at_ms for volume_backup in client.list_volume_backups(url)),
+            "it has moved",
+        )
         await volume.append_each([b"1"])
-        await eventually(lambda: client.volume_backups(url)[0].last_lsn == 1, "the record is in the backup")
-    told = [(Path(call.args[2]).name, call.args[3]) for call in report.call_args_list]
-    assert told.index(("store", 0)) < told.index(("backups", 1 << 62)), "some place always holds the records"
+        await eventually(lambda: client.list_volume_backups(url)[0].last_lsn == 1, "the record is in the backup")
+    reports = [(Path(call.args[2]).name, call.args[3]) for call in report.call_args_list]
+    assert reports.index(("store", 0)) < reports.index(("backups", 1 << 62)), "some place always holds the records"

@@ -9,11 +9,11 @@ from typing import Any
 import msgspec
 import pytest
 from tests.support import buses, naming, waiting
-from tests.support.records import contents, everything, make, values
+from tests.support.records import create_topic, read_records, read_values, values
 
 from sixfold import errors
 from sixfold.bus.base import (
-    NOTE_CHARS_MAX,
+    OFFSET_METADATA_CHARS_MAX,
     ROW_BYTES_MAX,
     Bus,
     Consumer,
@@ -26,17 +26,17 @@ from sixfold.bus.base import (
 
 @pytest.mark.parametrize("atomic", [False, True])
 async def test_a_commit_stores_records_rows_and_offsets(
-    place: buses.Place, bus: Bus, names: naming.Names, *, atomic: bool
+    sandbox: buses.BusLocation, bus: Bus, names: naming.Names, *, atomic: bool
 ) -> None:
     """Of several partitions and tables, while the same consumer commits other partitions."""
-    topic, output = await make(bus, names("t"), 4), await make(bus, names("out"), 2)
+    topic, output = await create_topic(bus, names("t"), 4), await create_topic(bus, names("out"), 2)
     partitions = [TopicPartition(topic, number) for number in range(4)]
 
     async def commit(consumer: Consumer, own: list[TopicPartition], to: int) -> None:
         for step in (1, 2, 3):
             await consumer.commit(
                 records=[NewRecord(output, b"%d" % step, partition=to)],
-                state={(table, each.partition): {b"step": b"%d" % step} for table in "ab" for each in own},
+                state={(table, partition.partition): {b"step": b"%d" % step} for table in "ab" for partition in own},
                 offsets=dict.fromkeys(own, step),
                 atomic=atomic,
             )
@@ -44,20 +44,20 @@ async def test_a_commit_stores_records_rows_and_offsets(
 
     async with waiting.member(bus, names("g"), [topic], 4) as consumer:
         await asyncio.gather(commit(consumer, partitions[:2], 0), commit(consumer, partitions[2:], 1))
-    await waiting.becomes(lambda: bus.committed(names("g")), dict.fromkeys(partitions, 3))
-    found = sorted(await everything(bus, output, 6, 2), key=lambda record: record.partition)
-    assert values(found) == [1, 2, 3, 1, 2, 3]
-    async with buses.open_bus(place) as elsewhere, elsewhere.assign(partitions, group=names("g")) as reader:
+    await waiting.wait_until_equal(lambda: bus.committed(names("g")), dict.fromkeys(partitions, 3))
+    records = sorted(await read_records(bus, output, 6, 2), key=lambda record: record.partition)
+    assert values(records) == [1, 2, 3, 1, 2, 3]
+    async with buses.open_bus(sandbox) as elsewhere, elsewhere.assign(partitions, group=names("g")) as reader:
         rows = [await reader.scan_rows(table, number) for table in "ab" for number in range(4)]
     assert rows == [[(b"step", b"3")]] * 8
 
 
-@pytest.mark.parametrize("flaw", ["too large", "unknown topic"])
-async def test_a_failed_atomic_commit_stores_nothing(bus: Bus, names: naming.Names, *, flaw: str) -> None:
-    topic, output = await make(bus, names("t")), await make(bus, names("out"), record_bytes_max=1000)
+@pytest.mark.parametrize("defect", ["too large", "unknown topic"])
+async def test_a_failed_atomic_commit_stores_nothing(bus: Bus, names: naming.Names, *, defect: str) -> None:
+    topic, output = await create_topic(bus, names("t")), await create_topic(bus, names("out"), record_bytes_max=1000)
     partition = TopicPartition(topic, 0)
-    bad = NewRecord(output, bytes(5000)) if flaw == "too large" else NewRecord(names("never"), b"x")
-    expected = RecordTooLargeError if flaw == "too large" else UnknownTopicError
+    bad = NewRecord(output, bytes(5000)) if defect == "too large" else NewRecord(names("never"), b"x")
+    expected = RecordTooLargeError if defect == "too large" else UnknownTopicError
     async with waiting.member(bus, names("g"), [topic], 1) as consumer:
         with pytest.raises(expected):
             await consumer.commit(
@@ -68,40 +68,45 @@ async def test_a_failed_atomic_commit_stores_nothing(bus: Bus, names: naming.Nam
             )
         assert await consumer.scan_rows("table", 0) == []
         assert await bus.committed(names("g")) == {}
-        assert await contents(bus, output) == []
+        assert await read_values(bus, output) == []
         await consumer.commit(records=[NewRecord(output, b"good")], offsets={partition: 3}, atomic=True)
-    await waiting.becomes(lambda: contents(bus, output), [b"good"])
-    await waiting.becomes(lambda: bus.committed(names("g")), {partition: 3})
+    await waiting.wait_until_equal(lambda: read_values(bus, output), [b"good"])
+    await waiting.wait_until_equal(lambda: bus.committed(names("g")), {partition: 3})
 
 
 @pytest.mark.parametrize("atomic", [False, True])
 async def test_the_next_owner_reads_the_metadata_of_the_last_commit(
     bus: Bus, names: naming.Names, *, atomic: bool
 ) -> None:
-    topic = await make(bus, names("t"), 2)
+    topic = await create_topic(bus, names("t"), 2)
     first, second = TopicPartition(topic, 0), TopicPartition(topic, 1)
-    long = "gaps:" + "A" * (NOTE_CHARS_MAX - len("gaps:"))
+    long = "gaps:" + "A" * (OFFSET_METADATA_CHARS_MAX - len("gaps:"))
     steps: list[tuple[dict[TopicPartition, str], dict[TopicPartition, str]]] = [
         ({first: "gaps:one", second: long}, {first: "gaps:one", second: long}),
         ({second: "gaps:two"}, {first: "", second: "gaps:two"}),
         ({}, {first: "", second: ""}),
     ]
-    for step, (notes, expected) in enumerate(steps, 1):
+    for step, (metadata, expected) in enumerate(steps, 1):
         async with waiting.member(bus, names("g"), [topic], 2) as consumer:
-            await consumer.commit(offsets={first: step, second: step}, metadata=notes, atomic=atomic)
-            await waiting.becomes(lambda: bus.committed(names("g")), {first: step, second: step})
+            await consumer.commit(offsets={first: step, second: step}, metadata=metadata, atomic=atomic)
+            await waiting.wait_until_equal(lambda: bus.committed(names("g")), {first: step, second: step})
         async with waiting.member(bus, names("g"), [topic], 2) as consumer:
-            assert {each: await consumer.metadata(each) for each in (first, second)} == expected
+            assert {partition: await consumer.metadata(partition) for partition in (first, second)} == expected
         async with bus.assign([second], group=names("g")) as consumer:
             assert await consumer.metadata(second) == expected[second]
 
 
 async def test_an_atomic_commit_may_be_larger_than_the_record_limit_of_a_topic(bus: Bus, names: naming.Names) -> None:
-    source = TopicPartition(await make(bus, names("t")), 0)
-    output, sent = await make(bus, names("out"), record_bytes_max=10_000), [bytes([n]) * 9_000 for n in range(15)]
+    source = TopicPartition(await create_topic(bus, names("t")), 0)
+    output, sent = (
+        await create_topic(bus, names("out"), record_bytes_max=10_000),
+        [bytes([n]) * 9_000 for n in range(15)],
+    )
     async with bus.assign([source], group=names("g")) as consumer:
-        await consumer.commit(records=[NewRecord(output, each) for each in sent], offsets={source: 0}, atomic=True)
-    assert [record.value for record in await everything(bus, output, len(sent))] == sent
+        await consumer.commit(
+            records=[NewRecord(output, payload) for payload in sent], offsets={source: 0}, atomic=True
+        )
+    assert [record.value for record in await read_records(bus, output, len(sent))] == sent
 
 
 async def put(
@@ -111,46 +116,48 @@ async def put(
 
 
 async def test_a_row_can_be_replaced_and_deleted(bus: Bus, names: naming.Names) -> None:
-    topic = await make(bus, names("t"))
+    topic = await create_topic(bus, names("t"))
     async with waiting.member(bus, names("g"), [topic], 1) as consumer:
         await put(consumer, topic, 0, {b"a": b"1", b"b": b"1", b"c": b"1"})
         await put(consumer, topic, 0, {b"a": b"2", b"b": None, b"c": b""})
         assert await consumer.scan_rows("table", 0) == [(b"a", b"2"), (b"c", b"")]
         assert await consumer.get_row("table", 0, b"b") is None
         assert await consumer.get_row("table", 0, b"c") == b""
-        if (now := consumer.get_row_nowait) is not None:
-            assert [now("table", 0, key) for key in (b"a", b"b", b"c")] == [b"2", None, b""]
+        if (get_row_nowait := consumer.get_row_nowait) is not None:
+            assert [get_row_nowait("table", 0, key) for key in (b"a", b"b", b"c")] == [b"2", None, b""]
     async with waiting.member(bus, names("g"), [topic], 1) as consumer:
         assert await consumer.scan_rows("table", 0) == [(b"a", b"2"), (b"c", b"")]
 
 
-async def test_others_can_look_at_rows_without_disturbing_their_owner(bus: Bus, names: naming.Names) -> None:
-    topic = await make(bus, names("t"))
+async def test_sampling_rows_does_not_affect_their_owner(bus: Bus, names: naming.Names) -> None:
+    topic = await create_topic(bus, names("t"))
     assert await bus.sample_rows(names("g"), "table", 0, 10) == []
     async with waiting.member(bus, names("g"), [topic], 1) as consumer:
         await put(consumer, topic, 0, {b"a": b"1", b"b": b"1", b"c": b"1"})
-        await waiting.becomes(lambda: bus.sample_rows(names("g"), "table", 0, 2), [(b"a", b"1"), (b"b", b"1")])
+        await waiting.wait_until_equal(lambda: bus.sample_rows(names("g"), "table", 0, 2), [(b"a", b"1"), (b"b", b"1")])
         await put(consumer, topic, 0, {b"a": b"2", b"b": None})
-        await waiting.becomes(lambda: bus.sample_rows(names("g"), "table", 0, 10), [(b"a", b"2"), (b"c", b"1")])
+        await waiting.wait_until_equal(
+            lambda: bus.sample_rows(names("g"), "table", 0, 10), [(b"a", b"2"), (b"c", b"1")]
+        )
 
 
 async def test_rows_are_separate_by_group_partition_and_table(bus: Bus, names: naming.Names) -> None:
     """The name of a group may be any text."""
-    topic, odd = await make(bus, names("t"), 2), names("größe: ключ/группа 😀")
-    async with waiting.member(bus, names("g"), [topic], 2) as one, waiting.member(bus, odd, [topic], 2) as two:
-        await put(one, topic, 0, {b"k": b"g0"})
-        await put(one, topic, 1, {b"k": b"g1"})
-        await put(one, topic, 1, {b"k": b"other"}, table="other")
-        await put(two, topic, 0, {b"k": b"h0"})
-        assert [await one.get_row("table", number, b"k") for number in range(2)] == [b"g0", b"g1"]
-        assert [await one.get_row("other", number, b"k") for number in range(2)] == [None, b"other"]
-        assert [await two.get_row("table", number, b"k") for number in range(2)] == [b"h0", None]
-    await waiting.becomes(lambda: bus.committed(odd), {TopicPartition(topic, 0): 1})
+    topic, odd = await create_topic(bus, names("t"), 2), names("größe: ключ/группа 😀")
+    async with waiting.member(bus, names("g"), [topic], 2) as first, waiting.member(bus, odd, [topic], 2) as second:
+        await put(first, topic, 0, {b"k": b"g0"})
+        await put(first, topic, 1, {b"k": b"g1"})
+        await put(first, topic, 1, {b"k": b"other"}, table="other")
+        await put(second, topic, 0, {b"k": b"h0"})
+        assert [await first.get_row("table", number, b"k") for number in range(2)] == [b"g0", b"g1"]
+        assert [await first.get_row("other", number, b"k") for number in range(2)] == [None, b"other"]
+        assert [await second.get_row("table", number, b"k") for number in range(2)] == [b"h0", None]
+    await waiting.wait_until_equal(lambda: bus.committed(odd), {TopicPartition(topic, 0): 1})
 
 
 @pytest.mark.parametrize(("atomic", "standby"), [(False, True), (True, False)])
 async def test_rows_move_with_their_partition(bus: Bus, names: naming.Names, *, atomic: bool, standby: bool) -> None:
-    topic = await make(bus, names("t"), 2)
+    topic = await create_topic(bus, names("t"), 2)
 
     async def add(consumer: Consumer) -> dict[int, int]:
         counts = {}
@@ -163,19 +170,19 @@ async def test_rows_move_with_their_partition(bus: Bus, names: naming.Names, *, 
             counts[number] = count
         return counts
 
-    async with waiting.member(bus, names("g"), [topic], 2, standby=standby) as one:
-        assert await add(one) == {0: 1, 1: 1}
-        async with bus.subscribe(names("g"), [topic], standby=standby) as two:
-            await waiting.assigned(one, 1)
-            await waiting.assigned(two, 1)
-            assert {**await add(one), **await add(two)} == {0: 2, 1: 2}
-        await waiting.assigned(one, 2)
-        assert await add(one) == {0: 3, 1: 3}
+    async with waiting.member(bus, names("g"), [topic], 2, standby=standby) as first:
+        assert await add(first) == {0: 1, 1: 1}
+        async with bus.subscribe(names("g"), [topic], standby=standby) as second:
+            await waiting.wait_for_assignment(first, 1)
+            await waiting.wait_for_assignment(second, 1)
+            assert {**await add(first), **await add(second)} == {0: 2, 1: 2}
+        await waiting.wait_for_assignment(first, 2)
+        assert await add(first) == {0: 3, 1: 3}
 
 
 async def test_row_bytes_max_is_the_size_of_the_largest_row(bus: Bus, names: naming.Names) -> None:
     """It limits each row, not their sum."""
-    topic = await make(bus, names("t"))
+    topic = await create_topic(bus, names("t"))
     rows = {b"k": bytes(ROW_BYTES_MAX - 1), b"l" * 600_000: b"row"}
     async with waiting.member(bus, names("g"), [topic], 1) as consumer:
         await put(consumer, topic, 0, {**rows})
@@ -186,15 +193,15 @@ async def test_row_bytes_max_is_the_size_of_the_largest_row(bus: Bus, names: nam
 
 
 async def test_a_new_partition_has_tables(bus: Bus, names: naming.Names) -> None:
-    topic = await make(bus, names("t"))
+    topic = await create_topic(bus, names("t"))
     async with waiting.member(bus, names("g"), [topic], 1) as consumer:
         await put(consumer, topic, 0, {b"k": b"old"})
     await bus.alter_topic(msgspec.structs.replace((await bus.topics())[topic], partitions=3))
     async with waiting.member(bus, names("g"), [topic], 3) as consumer:
         await put(consumer, topic, 2, {b"k": b"new"})
     async with waiting.member(bus, names("g"), [topic], 3) as consumer:
-        found = [await consumer.scan_rows("table", number) for number in range(3)]
-        assert found == [[(b"k", b"old")], [], [(b"k", b"new")]]
+        rows = [await consumer.scan_rows("table", number) for number in range(3)]
+        assert rows == [[(b"k", b"old")], [], [(b"k", b"new")]]
 
 
 async def test_a_table_keeps_the_partition_count_of_its_creation(bus: Bus, names: naming.Names) -> None:
@@ -205,7 +212,7 @@ async def test_a_table_keeps_the_partition_count_of_its_creation(bus: Bus, names
 
 
 INVALID: dict[str, Any] = {
-    "a note too long": lambda one, two: {"offsets": {one: 1}, "metadata": {one: "x" * (NOTE_CHARS_MAX + 1)}},
+    "a note too long": lambda one, two: {"offsets": {one: 1}, "metadata": {one: "x" * (OFFSET_METADATA_CHARS_MAX + 1)}},
     "a note not of ASCII": lambda one, two: {"offsets": {one: 1}, "metadata": {one: "größe"}},
     "a note with spaces": lambda one, two: {"offsets": {one: 1}, "metadata": {one: "two words"}},
     "a note without its offset": lambda one, two: {"offsets": {one: 1}, "metadata": {two: "note"}},
@@ -219,27 +226,27 @@ INVALID: dict[str, Any] = {
 }
 
 
-@pytest.mark.parametrize("given", INVALID.values(), ids=INVALID)
+@pytest.mark.parametrize("build_args", INVALID.values(), ids=INVALID)
 async def test_an_invalid_commit_stores_nothing(
-    bus: Bus, names: naming.Names, given: Callable[[TopicPartition, TopicPartition], dict[str, Any]]
+    bus: Bus, names: naming.Names, build_args: Callable[[TopicPartition, TopicPartition], dict[str, Any]]
 ) -> None:
-    topic = await make(bus, names("t"), 2)
-    one, two = TopicPartition(topic, 0), TopicPartition(topic, 1)
-    async with bus.assign([one, two], group=names("g")) as consumer:
+    topic = await create_topic(bus, names("t"), 2)
+    first, second = TopicPartition(topic, 0), TopicPartition(topic, 1)
+    async with bus.assign([first, second], group=names("g")) as consumer:
         with pytest.raises(errors.UsageError):
-            await consumer.commit(records=[NewRecord(topic, b"never", partition=0)], **given(one, two))
+            await consumer.commit(records=[NewRecord(topic, b"never", partition=0)], **build_args(first, second))
         with pytest.raises(errors.UsageError):
-            await consumer.seek(one, -1)
+            await consumer.seek(first, -1)
         with pytest.raises(errors.UsageError):
             await consumer.get_row("a.b", 0, b"key")
         assert await consumer.scan_rows("table", 1) == []
     assert await bus.committed(names("g")) == {}
-    assert await contents(bus, topic) == []
+    assert await read_values(bus, topic) == []
 
 
 async def test_all_rows_of_a_table_are_sorted_by_their_keys(bus: Bus, names: naming.Names) -> None:
     """Thousands of them, with any bytes as keys."""
-    topic = await make(bus, names("t"))
+    topic = await create_topic(bus, names("t"))
     odd = [b"b", b"", b"\xff" * 300, b"a", "größe/ключ".encode(), b"ab", b"\x00", b"B"]
     keys = [*odd, *(b"%05d" % (number * 7919 % 2_500) for number in range(2_500))]
     rows = {key: b"v" + key + bytes(1_000) for key in keys}

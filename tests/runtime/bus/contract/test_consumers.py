@@ -9,7 +9,7 @@ from collections.abc import Awaitable
 
 import pytest
 from tests.support import naming, waiting
-from tests.support.records import everything, make, numbered, values
+from tests.support.records import create_topic, publish_numbers, read_records, values
 
 from sixfold import errors
 from sixfold.bus import reader
@@ -21,7 +21,7 @@ STAMP_MS = 1_700_000_000_000
 
 
 async def test_fetch_skips_a_paused_partition_until_it_is_resumed(bus: Bus, names: naming.Names) -> None:
-    topic = await make(bus, names("t"), 2)
+    topic = await create_topic(bus, names("t"), 2)
     zero, one = TopicPartition(topic, 0), TopicPartition(topic, 1)
     await bus.publish([NewRecord(topic, b"%d" % i, partition=i % 2) for i in range(10)])
     async with waiting.member(bus, names("g"), [topic], 2) as consumer:
@@ -34,19 +34,19 @@ async def test_fetch_skips_a_paused_partition_until_it_is_resumed(bus: Bus, name
 
 
 async def test_assigned_partitions_are_read_without_a_group(bus: Bus, names: naming.Names) -> None:
-    topic = await make(bus, names("t"), 3)
+    topic = await create_topic(bus, names("t"), 3)
     await bus.publish([NewRecord(topic, b"%d" % i, partition=i % 3) for i in range(9)])
     two = TopicPartition(topic, 2)
-    async with bus.assign([two]) as consumer, bus.assign([two]) as beside:
+    async with bus.assign([two]) as consumer, bus.assign([two]) as second_consumer:
         assert consumer.assignment() == {two}
         assert values(await waiting.collect(consumer, 3)) == [2, 5, 8]
-        assert values(await waiting.collect(beside, 3)) == [2, 5, 8]
+        assert values(await waiting.collect(second_consumer, 3)) == [2, 5, 8]
         with pytest.raises(errors.UsageError):
             await consumer.commit(offsets={two: 3})
 
 
 async def test_lag_is_the_number_of_uncommitted_records(bus: Bus, names: naming.Names) -> None:
-    topic = await make(bus, names("t"), 2)
+    topic = await create_topic(bus, names("t"), 2)
     zero, one = TopicPartition(topic, 0), TopicPartition(topic, 1)
     await bus.publish([NewRecord(topic, b"x", partition=i % 2) for i in range(10)])
     assert await bus.lag(names("g"), [topic]) == {zero: 5, one: 5}
@@ -58,66 +58,69 @@ async def test_lag_is_the_number_of_uncommitted_records(bus: Bus, names: naming.
     assert await bus.lag(names("other"), [topic]) == {zero: 5, one: 5}
 
 
-async def test_start_latest_reads_the_topics_in_whole_from_the_first_record(bus: Bus, names: naming.Names) -> None:
-    latest, whole = await make(bus, names("t")), await make(bus, names("u"))
-    await numbered(bus, latest, 0, 2)
-    await numbered(bus, whole, 5, 2)
-    start, partitions = LATEST._replace(whole=(whole,)), [TopicPartition(latest, 0), TopicPartition(whole, 0)]
-    member = waiting.member(bus, names("g"), [latest, whole], 2, start=start)
+async def test_start_latest_reads_from_beginning_topics_from_the_first_record(bus: Bus, names: naming.Names) -> None:
+    latest, from_start = await create_topic(bus, names("t")), await create_topic(bus, names("u"))
+    await publish_numbers(bus, latest, 0, 2)
+    await publish_numbers(bus, from_start, 5, 2)
+    start, partitions = (
+        LATEST._replace(from_beginning=(from_start,)),
+        [TopicPartition(latest, 0), TopicPartition(from_start, 0)],
+    )
+    member = waiting.member(bus, names("g"), [latest, from_start], 2, start=start)
     async with bus.assign(partitions, start=start) as one, member as two:
-        await numbered(bus, latest, 2, 1)
-        assert [sorted(values(await waiting.collect(each, 3))) for each in (one, two)] == [[2, 5, 6]] * 2
+        await publish_numbers(bus, latest, 2, 1)
+        assert [sorted(values(await waiting.collect(consumer, 3))) for consumer in (one, two)] == [[2, 5, 6]] * 2
 
 
 async def test_offset_at_finds_the_first_record_by_offset_if_times_do_not_rise(bus: Bus, names: naming.Names) -> None:
-    topic = await make(bus, names("t"), 2, retention_ms=None)
+    topic = await create_topic(bus, names("t"), 2, retention_ms=None)
     partition = TopicPartition(topic, 0)
     stamps = [5_000, 1_000, 9_000, 0, 7_000]
     for part in (stamps[:2], stamps[2:]):
         await bus.publish([NewRecord(topic, b"x", partition=0, timestamp_ms=stamp) for stamp in part])
-    assert [record.timestamp_ms for record in await everything(bus, topic, 5)] == stamps
-    asked = [0, 1_000, 5_000, 5_001, 7_000, 9_000, 9_001]
-    assert [await bus.offset_at(partition, stamp) for stamp in asked] == [0, 0, 0, 2, 2, 2, 5]
+    assert [record.timestamp_ms for record in await read_records(bus, topic, 5)] == stamps
+    timestamps = [0, 1_000, 5_000, 5_001, 7_000, 9_000, 9_001]
+    assert [await bus.offset_at(partition, stamp) for stamp in timestamps] == [0, 0, 0, 2, 2, 2, 5]
     assert await bus.offset_at(TopicPartition(topic, 1), 0) == 0
 
 
 async def test_a_reader_reaches_the_end_after_retention_deleted_all_records(bus: Bus, names: naming.Names) -> None:
-    topic = await make(bus, names("t"), retention_ms=60_000)
+    topic = await create_topic(bus, names("t"), retention_ms=60_000)
     partition = TopicPartition(topic, 0)
     async with bus.assign([partition]) as consumer:
         consumer.pause([partition])
-        await numbered(bus, topic, 0, 5, stamp_ms=STAMP_MS)
-        await waiting.becomes(lambda: bus.offsets(partition), (5, 5), 45)
+        await publish_numbers(bus, topic, 0, 5, stamp_ms=STAMP_MS)
+        await waiting.wait_until_equal(lambda: bus.offsets(partition), (5, 5), 45)
         consumer.resume([partition])
-        async with asyncio.timeout(reader.STALLED_S / 3):  # the end is reached, not given up
-            found = [record async for batch in reader.read_to_end(consumer, {partition: 5}) for record in batch]
-        assert values(found) in ([], [0, 1, 2, 3, 4])  # what was fetched ahead is still given
+        async with asyncio.timeout(reader.STALL_TIMEOUT_S / 3):  # the end is reached, not given up
+            records = [record async for batch in reader.read_to_end(consumer, {partition: 5}) for record in batch]
+        assert values(records) in ([], [0, 1, 2, 3, 4])  # what was fetched ahead is still given
         assert consumer.position(partition) == 5
 
 
 async def test_the_oldest_record_at_each_position_is_found_and_read_once(bus: Bus, names: naming.Names) -> None:
-    topic = await make(bus, names("ages"), 2, retention_ms=None)
-    await numbered(bus, topic, 0, 5, stamp_ms=0)
+    topic = await create_topic(bus, names("ages"), 2, retention_ms=None)
+    await publish_numbers(bus, topic, 0, 5, stamp_ms=0)
     zero, one = TopicPartition(topic, 0), TopicPartition(topic, 1)
     ages = OldestRecordTimes(bus, SystemClock())
-    found = await ages.first([(zero, -1), (zero, 3), (zero, 5), (one, 0)])
-    assert found == {(zero, -1): 0, (zero, 3): 3000, (zero, 5): None, (one, 0): None}
-    await numbered(bus, topic, 5, 1, stamp_ms=0)
-    assert await ages.first([(zero, 5), (zero, 3)]) == {(zero, 5): 5000, (zero, 3): 3000}
+    times = await ages.get_timestamps([(zero, -1), (zero, 3), (zero, 5), (one, 0)])
+    assert times == {(zero, -1): 0, (zero, 3): 3000, (zero, 5): None, (one, 0): None}
+    await publish_numbers(bus, topic, 5, 1, stamp_ms=0)
+    assert await ages.get_timestamps([(zero, 5), (zero, 3)]) == {(zero, 5): 5000, (zero, 3): 3000}
     await bus.delete_topic(topic)
-    assert await ages.first([(zero, 5), (zero, 3)]) == {(zero, 5): 5000, (zero, 3): 3000}, "asked the bus"
+    assert await ages.get_timestamps([(zero, 5), (zero, 3)]) == {(zero, 5): 5000, (zero, 3): 3000}, "asked the bus"
 
 
 async def test_each_position_gets_its_turn_to_be_read_and_keeps_its_time_until_then(
     bus: Bus, names: naming.Names, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("sixfold.gateway.function_status.PARTITIONS_MAX", 1)
-    monkeypatch.setattr("sixfold.gateway.function_status.AGAIN_S", 0)
+    monkeypatch.setattr("sixfold.gateway.function_status.CACHE_TTL_S", 0)
     monkeypatch.setattr("sixfold.gateway.function_status.WAIT_S", 60)
-    topic = await make(bus, names("turns"), retention_ms=None)
-    await numbered(bus, topic, 0, 2, stamp_ms=0)
-    ages, wanted = OldestRecordTimes(bus, SystemClock()), [(TopicPartition(topic, 0), offset) for offset in (0, 1)]
-    assert [sorted(await ages.first(wanted)) for _ in range(3)] == [wanted[:1], wanted, wanted]
+    topic = await create_topic(bus, names("turns"), retention_ms=None)
+    await publish_numbers(bus, topic, 0, 2, stamp_ms=0)
+    ages, positions = OldestRecordTimes(bus, SystemClock()), [(TopicPartition(topic, 0), offset) for offset in (0, 1)]
+    assert [sorted(await ages.get_timestamps(positions)) for _ in range(3)] == [positions[:1], positions, positions]
 
 
 @pytest.mark.parametrize(
@@ -129,23 +132,23 @@ async def test_each_position_gets_its_turn_to_be_read_and_keeps_its_time_until_t
 async def test_reading_starts_at_the_given_position(
     bus: Bus, names: naming.Names, start: Start, first: int, *, pinned: bool
 ) -> None:
-    topic = await make(bus, names("t"), retention_ms=None)
-    await numbered(bus, topic, 0, 4, stamp_ms=STAMP_MS)
+    topic = await create_topic(bus, names("t"), retention_ms=None)
+    await publish_numbers(bus, topic, 0, 4, stamp_ms=STAMP_MS)
     partition = TopicPartition(topic, 0)
     consumer = bus.assign([partition], start=start) if pinned else bus.subscribe(names("g"), [topic], start=start)
     async with consumer:
-        await waiting.assigned(consumer, 1)
+        await waiting.wait_for_assignment(consumer, 1)
         assert consumer.position(partition) == first
-        await numbered(bus, topic, 4, 1)
+        await publish_numbers(bus, topic, 4, 1)
         assert values(await waiting.collect(consumer, 5 - first)) == list(range(first, 5))
 
 
 @pytest.mark.parametrize(("offset", "first"), [(0, 0), (3, 3), (100, 0)])
 async def test_a_committed_offset_overrides_start(bus: Bus, names: naming.Names, offset: int, first: int) -> None:
     """One beyond the end starts at the first record: the log may have lost its tail or been created again."""
-    topic, group = await make(bus, names("t")), names("g")
+    topic, group = await create_topic(bus, names("t")), names("g")
     partition = TopicPartition(topic, 0)
-    await numbered(bus, topic, 0, 5)
+    await publish_numbers(bus, topic, 0, 5)
     async with bus.assign([partition], group=group) as consumer:
         await consumer.commit(offsets={partition: 5})
         await consumer.commit(offsets={partition: offset})
@@ -157,9 +160,9 @@ async def test_a_committed_offset_overrides_start(bus: Bus, names: naming.Names,
 
 async def test_seek_continues_at_the_given_offset(bus: Bus, names: naming.Names) -> None:
     """Back, forward, to the end, and while the partition is paused."""
-    topic = await make(bus, names("t"))
+    topic = await create_topic(bus, names("t"))
     partition = TopicPartition(topic, 0)
-    await numbered(bus, topic, 0, 20)
+    await publish_numbers(bus, topic, 0, 20)
     async with bus.assign([partition]) as consumer:
         assert values((await consumer.fetch(records_max=3, wait_s=10))[partition]) == [0, 1, 2]
         assert consumer.position(partition) == 3, "records that were fetched ahead do not count"
@@ -176,63 +179,63 @@ async def test_seek_continues_at_the_given_offset(bus: Bus, names: naming.Names)
         assert values(await waiting.collect(consumer, 3)) == [17, 18, 19]
         await consumer.seek(partition, 0)
         await consumer.seek(partition, (await bus.offsets(partition)).end)
-        await numbered(bus, topic, 20, 2)
+        await publish_numbers(bus, topic, 20, 2)
         assert values(await waiting.collect(consumer, 2)) == [20, 21]
 
 
 async def test_fetch_returns_at_its_deadline_or_with_the_first_record(bus: Bus, names: naming.Names) -> None:
-    topic = await make(bus, names("t"))
+    topic = await create_topic(bus, names("t"))
     async with waiting.member(bus, names("g"), [topic], 1) as consumer:
         loop = asyncio.get_running_loop()
-        begun = loop.time()
+        started_s = loop.time()
         assert await consumer.fetch(wait_s=0.4) == {}
-        assert 0.35 <= loop.time() - begun < 3
-        begun = loop.time()
+        assert 0.35 <= loop.time() - started_s < 3
+        started_s = loop.time()
         fetching = asyncio.create_task(consumer.fetch(wait_s=20))
-        await numbered(bus, topic, 0, 1)
+        await publish_numbers(bus, topic, 0, 1)
         assert values((await fetching)[TopicPartition(topic, 0)]) == [0]
-        assert loop.time() - begun < 5
+        assert loop.time() - started_s < 5
 
 
 async def test_records_max_limits_a_fetch_and_loses_no_record(bus: Bus, names: naming.Names) -> None:
-    topic = await make(bus, names("t"), 2)
+    topic = await create_topic(bus, names("t"), 2)
     for number in range(2):
-        await numbered(bus, topic, 20 * number, 20, partition=number)
-    found: list[Record] = []
+        await publish_numbers(bus, topic, 20 * number, 20, partition=number)
+    records: list[Record] = []
     async with bus.assign([TopicPartition(topic, number) for number in range(2)]) as consumer:
-        while len(found) < 40:
+        while len(records) < 40:
             batches = await consumer.fetch(records_max=7, wait_s=waiting.DEADLINE_S)
             assert 0 < sum(map(len, batches.values())) <= 7
-            found += [record for batch in batches.values() for record in batch]
-    assert values(sorted(found, key=lambda record: record.partition)) == list(range(40))
+            records += [record for batch in batches.values() for record in batch]
+    assert values(sorted(records, key=lambda record: record.partition)) == list(range(40))
 
 
 async def test_a_cancelled_fetch_loses_no_record(bus: Bus, names: naming.Names) -> None:
-    topic = await make(bus, names("t"))
+    topic = await create_topic(bus, names("t"))
     async with bus.assign([TopicPartition(topic, 0)]) as consumer:
-        found: list[int] = []
+        received: list[int] = []
         for number in range(10):
             fetching = asyncio.create_task(consumer.fetch(wait_s=5))
             await asyncio.sleep(0)
-            await numbered(bus, topic, number, 1)
+            await publish_numbers(bus, topic, number, 1)
             fetching.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 for records in (await fetching).values():
-                    found += values(records)
-        while len(found) < 10:
-            found += values(await waiting.collect(consumer, 10 - len(found)))
-        assert found == list(range(10))
+                    received += values(records)
+        while len(received) < 10:
+            received += values(await waiting.collect(consumer, 10 - len(received)))
+        assert received == list(range(10))
 
 
 async def test_an_unknown_partition_is_an_error(bus: Bus, names: naming.Names) -> None:
-    topic = await make(bus, names("t"), 2)
+    topic = await create_topic(bus, names("t"), 2)
     for number in (2, -1):
-        strange = TopicPartition(topic, number)
+        unknown = TopicPartition(topic, number)
         calls: list[Awaitable[object]] = [
             bus.publish([NewRecord(topic, b"good"), NewRecord(topic, b"bad", partition=number)]),
-            bus.assign([strange]).__aenter__(),
-            bus.offsets(strange),
-            bus.offset_at(strange, 0),
+            bus.assign([unknown]).__aenter__(),
+            bus.offsets(unknown),
+            bus.offset_at(unknown, 0),
         ]
         for call in calls:
             with pytest.raises(errors.UsageError, match="0 to 1"):
@@ -242,32 +245,32 @@ async def test_an_unknown_partition_is_an_error(bus: Bus, names: naming.Names) -
 
 async def test_an_unassigned_partition_has_no_position_and_no_rows(bus: Bus, names: naming.Names) -> None:
     """Pause and resume ignore it, as it may just have been revoked."""
-    topic = await make(bus, names("t"), 2)
-    mine, other = TopicPartition(topic, 0), TopicPartition(topic, 1)
-    await numbered(bus, topic, 0, 2)
-    async with bus.assign([mine], group=names("g")) as consumer:
+    topic = await create_topic(bus, names("t"), 2)
+    assigned, other = TopicPartition(topic, 0), TopicPartition(topic, 1)
+    await publish_numbers(bus, topic, 0, 2)
+    async with bus.assign([assigned], group=names("g")) as consumer:
         with pytest.raises(errors.UsageError):
             consumer.position(other)
         for call in (consumer.seek(other, 0), consumer.get_row("table", 1, b"k"), consumer.scan_rows("table", 1)):
             with pytest.raises(FencedError):
                 await call
         assert await consumer.metadata(other) == ""
-        consumer.pause([other, mine])
-        consumer.resume([mine, other])
+        consumer.pause([other, assigned])
+        consumer.resume([assigned, other])
         assert values(await waiting.collect(consumer, 2)) == [0, 1]
 
 
 async def test_an_idle_consumer_does_not_grow_memory(bus: Bus, names: naming.Names) -> None:
-    topic = await make(bus, names("t"), 3)
+    topic = await create_topic(bus, names("t"), 3)
 
-    def alive() -> int:
+    def count_futures() -> int:
         gc.collect()
-        return sum(isinstance(each, asyncio.Future) for each in gc.get_objects())
+        return sum(isinstance(tracked, asyncio.Future) for tracked in gc.get_objects())
 
     async with waiting.member(bus, names("g"), [topic], 3) as consumer:
         for _ in range(20):
             await consumer.fetch(wait_s=0.002)
-        before = alive()
+        before = count_futures()
         for _ in range(60):
             assert await consumer.fetch(wait_s=0.002) == {}
-        assert alive() < before + 20
+        assert count_futures() < before + 20

@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 from tests.support import buses, members, naming, waiting
 from tests.support.listener import Recorder
-from tests.support.records import contents, make, numbered, values
+from tests.support.records import create_topic, publish_numbers, read_values, values
 
 from sixfold import errors
 from sixfold.bus.base import Bus, FencedError, NewRecord, TopicPartition
@@ -17,108 +17,110 @@ from sixfold.bus.embedded import group_coordinator
 
 
 async def test_a_new_member_gets_half_and_equal_numbers_stay_together(bus: Bus, names: naming.Names) -> None:
-    topics = [await make(bus, names(name), 4) for name in "ab"]
+    topics = [await create_topic(bus, names(name), 4) for name in "ab"]
     async with waiting.member(bus, names("g"), topics, 8) as one, waiting.member(bus, names("g"), topics, 4) as two:
-        parts = [{each.partition for each in await waiting.assigned(member, 4)} for member in (one, two)]
+        parts = [
+            {partition.partition for partition in await waiting.wait_for_assignment(member, 4)} for member in (one, two)
+        ]
         assert sorted([*parts[0], *parts[1]]) == [0, 1, 2, 3]
         for number in range(4):
-            await numbered(bus, topics[0], number, 1, partition=number)
+            await publish_numbers(bus, topics[0], number, 1, partition=number)
         assert [set(values(await waiting.collect(member, 2))) for member in (one, two)] == parts
 
 
 async def test_partitions_of_a_member_that_leaves_are_reassigned_at_once(bus: Bus, names: naming.Names) -> None:
-    topic = await make(bus, names("t"), 4)
+    topic = await create_topic(bus, names("t"), 4)
     async with waiting.member(bus, names("g"), [topic], 4) as stays:
         for member in (None, "static"):
             async with waiting.member(bus, names("g"), [topic], 2, member=member):
-                await waiting.assigned(stays, 2)
-            await waiting.assigned(stays, 4, deadline_s=5)
+                await waiting.wait_for_assignment(stays, 2)
+            await waiting.wait_for_assignment(stays, 4, deadline_s=5)
 
 
 async def test_on_revoked_returns_before_another_member_gets_the_partition(bus: Bus, names: naming.Names) -> None:
-    topic, listener = await make(bus, names("t"), 2), Recorder()
+    topic, listener = await create_topic(bus, names("t"), 2), Recorder()
     for number in range(2):
-        await numbered(bus, topic, 10 * number, 5, partition=number)
+        await publish_numbers(bus, topic, 10 * number, 5, partition=number)
     async with bus.subscribe(names("g"), [topic], listener=listener) as one:
         await waiting.collect(one, 10)
         listener.gate = asyncio.Event()
         two = bus.subscribe(names("g"), [topic])
         joining = asyncio.create_task(two.__aenter__())
         await asyncio.wait_for(listener.revoking.wait(), 20)
-        (going,) = [numbers for what, numbers in listener.told if what == "revoked"]
-        await one.commit(offsets={TopicPartition(topic, number): 3 for number in going})
+        (revoked,) = [numbers for event, numbers in listener.calls if event == "revoked"]
+        await one.commit(offsets={TopicPartition(topic, number): 3 for number in revoked})
         if joining.done():  # a back end may let members in before they get partitions
             assert await two.fetch(wait_s=0.3) == {}
         assert two.assignment() == frozenset()
         assert not listener.returned.is_set()
         listener.gate.set()
         await joining
-        (moved,) = await waiting.assigned(two, 1)
+        (moved,) = await waiting.wait_for_assignment(two, 1)
         assert listener.returned.is_set()
-        assert moved.partition in going
+        assert moved.partition in revoked
         assert values(await waiting.collect(two, 2)) == [10 * moved.partition + 3, 10 * moved.partition + 4]
         await two.__aexit__(None, None, None)
 
 
 async def test_a_member_that_exceeds_revoke_timeout_s_loses_the_partition(bus: Bus, names: naming.Names) -> None:
-    topic, listener = await make(bus, names("t"), 2), Recorder()
+    topic, listener = await create_topic(bus, names("t"), 2), Recorder()
     async with waiting.member(bus, names("g"), [topic], 2, listener=listener, revoke_timeout_s=0.5) as slow:
         listener.gate = asyncio.Event()
         async with bus.subscribe(names("g"), [topic]) as quick:
-            (moved,) = await waiting.assigned(quick, 1)
+            (moved,) = await waiting.wait_for_assignment(quick, 1)
             with pytest.raises(FencedError):
                 await slow.commit(offsets={moved: 1})
             assert await bus.committed(names("g")) == {}
             listener.gate.set()
 
-            def told() -> bool:
-                return any(what == "lost" and moved.partition in numbers for what, numbers in listener.told)
+            def is_loss_reported() -> bool:
+                return any(event == "lost" and moved.partition in numbers for event, numbers in listener.calls)
 
-            await waiting.eventually(told, "the slow one is told")
+            await waiting.eventually(is_loss_reported, "the slow one is told")
 
 
 @pytest.mark.parametrize("atomic", [False, True])
 async def test_the_former_owner_of_a_partition_is_fenced(bus: Bus, names: naming.Names, *, atomic: bool) -> None:
-    topic, output, group = await make(bus, names("t"), 2), await make(bus, names("out")), names("g")
+    topic, output, group = await create_topic(bus, names("t"), 2), await create_topic(bus, names("out")), names("g")
     both = [TopicPartition(topic, number) for number in range(2)]
     async with waiting.member(bus, group, [topic], 2) as one:
         await one.commit(state={("table", 0): {b"k": b"v"}, ("table", 1): {b"k": b"v"}}, offsets=dict.fromkeys(both, 0))
         async with waiting.member(bus, group, [topic], 1) as two:
             ((_, moved),) = two.assignment()
-            await waiting.assigned(one, 1)
+            await waiting.wait_for_assignment(one, 1)
             records, state = [NewRecord(output, b"never")], {("table", moved): {b"k": b"never"}}
             with pytest.raises(FencedError):
                 await one.commit(records=records, state=state, offsets=dict.fromkeys(both, 7), atomic=atomic)
             with pytest.raises(FencedError):
                 await one.get_row("table", moved, b"k")
-            if (now := one.get_row_nowait) is not None:
+            if (get_row_nowait := one.get_row_nowait) is not None:
                 with pytest.raises(FencedError):
-                    now("table", moved, b"k")
+                    get_row_nowait("table", moved, b"k")
             assert await two.get_row("table", moved, b"k") == b"v"
     assert await bus.committed(group) == dict.fromkeys(both, 0)
     assert await bus.offsets(TopicPartition(output, 0)) == (0, 0)
 
 
 async def test_no_record_is_returned_before_on_assigned_has_returned(bus: Bus, names: naming.Names) -> None:
-    topic, told = await make(bus, names("t")), Recorder()
-    told.gate = asyncio.Event()
-    await numbered(bus, topic, 0, 3)
-    consumer = bus.subscribe(names("g"), [topic], listener=told)
+    topic, listener = await create_topic(bus, names("t")), Recorder()
+    listener.gate = asyncio.Event()
+    await publish_numbers(bus, topic, 0, 3)
+    consumer = bus.subscribe(names("g"), [topic], listener=listener)
     opening = asyncio.create_task(consumer.__aenter__())
-    await waiting.eventually(lambda: told.told == [("assigned", frozenset({0}))], "the listener is told")
+    await waiting.eventually(lambda: listener.calls == [("assigned", frozenset({0}))], "the listener is told")
     if opening.done():  # a back end may open before there are partitions
         assert await consumer.fetch(wait_s=0.2) == {}
-    told.gate.set()
+    listener.gate.set()
     await opening
     assert values(await waiting.collect(consumer, 3)) == [0, 1, 2]
     await consumer.__aexit__(None, None, None)
 
 
 async def test_an_error_of_a_listener_is_raised_by_fetch_or_subscribe(bus: Bus, names: naming.Names) -> None:
-    topic, told = await make(bus, names("t")), Recorder(ValueError("the listener's own"))
+    topic, listener = await create_topic(bus, names("t")), Recorder(ValueError("the listener's own"))
 
     async def use() -> None:
-        async with bus.subscribe(names("g"), [topic], listener=told) as consumer:
+        async with bus.subscribe(names("g"), [topic], listener=listener) as consumer:
             while True:
                 await consumer.fetch(wait_s=5)
 
@@ -127,7 +129,7 @@ async def test_an_error_of_a_listener_is_raised_by_fetch_or_subscribe(bus: Bus, 
 
 
 async def test_an_error_in_on_revoked_is_raised_by_fetch_and_delays_no_rebalance(bus: Bus, names: naming.Names) -> None:
-    topic, group, broken = await make(bus, names("t"), 2), names("g"), mock.AsyncMock()
+    topic, group, broken = await create_topic(bus, names("t"), 2), names("g"), mock.AsyncMock()
     broken.on_revoked.side_effect = ValueError("the listener's own")
     async with (
         waiting.member(bus, group, [topic], 2, listener=broken, revoke_timeout_s=600) as one,
@@ -139,51 +141,51 @@ async def test_an_error_in_on_revoked_is_raised_by_fetch_and_delays_no_rebalance
 
 async def test_a_partition_that_is_assigned_again_starts_at_its_committed_offset(bus: Bus, names: naming.Names) -> None:
     """It is not paused any more."""
-    topic = await make(bus, names("t"), 2)
+    topic = await create_topic(bus, names("t"), 2)
     for number in range(2):
-        await numbered(bus, topic, 10 * number, 3, partition=number)
+        await publish_numbers(bus, topic, 10 * number, 3, partition=number)
     async with bus.subscribe(names("g"), [topic]) as one:
-        both = await waiting.assigned(one, 2)
+        both = await waiting.wait_for_assignment(one, 2)
         await waiting.collect(one, 6)
         await one.commit(offsets=dict.fromkeys(both, 2))
         one.pause(sorted(both))
         async with bus.subscribe(names("g"), [topic]) as two:
-            (moved,) = await waiting.assigned(two, 1)
-            await waiting.assigned(one, 1)
+            (moved,) = await waiting.wait_for_assignment(two, 1)
+            await waiting.wait_for_assignment(one, 1)
             assert values(await waiting.collect(two, 1)) == [10 * moved.partition + 2]
             await two.commit(offsets={moved: 1})
-        await waiting.assigned(one, 2)
+        await waiting.wait_for_assignment(one, 2)
         assert one.position(moved) == 1
-        found = [record for record in await waiting.collect(one, 2) if record.partition == moved.partition]
-        assert [record.offset for record in found][:2] == [1, 2]
+        records = [record for record in await waiting.collect(one, 2) if record.partition == moved.partition]
+        assert [record.offset for record in records][:2] == [1, 2]
 
 
 async def test_members_of_one_group_may_read_different_topics(bus: Bus, names: naming.Names) -> None:
-    old, new = await make(bus, names("old"), 2), await make(bus, names("new"), 2)
-    every = {TopicPartition(topic, number) for topic in (old, new) for number in range(2)}
+    old, new = await create_topic(bus, names("old"), 2), await create_topic(bus, names("new"), 2)
+    all_partitions = {TopicPartition(topic, number) for topic in (old, new) for number in range(2)}
     async with bus.subscribe(names("g"), [old]) as one, bus.subscribe(names("g"), [old, new]) as two:
 
         def all_owned() -> bool:
-            return one.assignment() | two.assignment() == every and not one.assignment() & two.assignment()
+            return one.assignment() | two.assignment() == all_partitions and not one.assignment() & two.assignment()
 
         await waiting.eventually(all_owned, "every partition has one owner")
         assert {partition.topic for partition in one.assignment()} == {old}
 
 
 async def test_closing_a_consumer_ends_its_fetch_and_calls_no_listener(bus: Bus, names: naming.Names) -> None:
-    topic, listener = await make(bus, names("t")), Recorder()
+    topic, listener = await create_topic(bus, names("t")), Recorder()
     async with waiting.member(bus, names("g"), [topic], 1, listener=listener) as consumer:
         fetching = asyncio.create_task(consumer.fetch(wait_s=60))
         await asyncio.wait({fetching}, timeout=0.05)
     with contextlib.suppress(errors.SixfoldError):
         assert await asyncio.wait_for(fetching, 5) == {}
     await consumer.__aexit__(None, None, None)  # may be closed twice
-    assert {what for what, _ in listener.told} == {"assigned"}
+    assert {event for event, _ in listener.calls} == {"assigned"}
     assert consumer.assignment() == frozenset()
 
 
 async def test_a_cancelled_subscribe_leaves_no_member(bus: Bus, names: naming.Names) -> None:
-    topic = await make(bus, names("t"), 2)
+    topic = await create_topic(bus, names("t"), 2)
     for pause_s in (0, 0.005, 0.02, 0.05):
         joining = asyncio.create_task(bus.subscribe(names("g"), [topic]).__aenter__())
         await asyncio.wait({joining}, timeout=pause_s)
@@ -191,37 +193,41 @@ async def test_a_cancelled_subscribe_leaves_no_member(bus: Bus, names: naming.Na
         with contextlib.suppress(asyncio.CancelledError):
             await (await joining).__aexit__(None, None, None)
     async with bus.subscribe(names("g"), [topic]) as consumer:
-        await waiting.assigned(consumer, 2, deadline_s=5)
+        await waiting.wait_for_assignment(consumer, 2, deadline_s=5)
 
 
 async def test_a_cancelled_atomic_commit_stores_all_or_nothing(bus: Bus, names: naming.Names) -> None:
-    topic, output = await make(bus, names("t")), await make(bus, names("out"))
+    topic, output = await create_topic(bus, names("t")), await create_topic(bus, names("out"))
     partition = TopicPartition(topic, 0)
-    done = 0
+    committed_count = 0
     for pause_s in (0, 0.001, 0.003, 0.006, 0.012, 0.025):
         async with waiting.member(bus, names("g"), [topic], 1) as consumer:
-            settling = asyncio.create_task(
+            commit_task = asyncio.create_task(
                 consumer.commit(
-                    records=[NewRecord(output, b"%d" % done)],
-                    state={("count", 0): {b"n": b"%d" % (done + 1)}},
-                    offsets={partition: done + 1},
+                    records=[NewRecord(output, b"%d" % committed_count)],
+                    state={("count", 0): {b"n": b"%d" % (committed_count + 1)}},
+                    offsets={partition: committed_count + 1},
                     atomic=True,
                 )
             )
-            await asyncio.wait({settling}, timeout=pause_s)
-            settling.cancel()
+            await asyncio.wait({commit_task}, timeout=pause_s)
+            commit_task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
-                await settling
+                await commit_task
         async with waiting.member(bus, names("g"), [topic], 1) as consumer:
-            found = int(await consumer.get_row("count", 0, b"n") or b"0")
-            await waiting.becomes(lambda: bus.committed(names("g")), {partition: found} if found else {}, 10)
-            await waiting.becomes(lambda: contents(bus, output), [b"%d" % number for number in range(found)], 10)
-            assert found in (done, done + 1)
-            done = found
+            stored_count = int(await consumer.get_row("count", 0, b"n") or b"0")
+            await waiting.wait_until_equal(
+                lambda: bus.committed(names("g")), {partition: stored_count} if stored_count else {}, 10
+            )
+            await waiting.wait_until_equal(
+                lambda: read_values(bus, output), [b"%d" % number for number in range(stored_count)], 10
+            )
+            assert stored_count in (committed_count, committed_count + 1)
+            committed_count = stored_count
 
 
 async def test_a_cancelled_publish_stores_a_record_at_most_once(bus: Bus, names: naming.Names) -> None:
-    topic = await make(bus, names("t"))
+    topic = await create_topic(bus, names("t"))
     for number in range(12):
         publishing = asyncio.create_task(bus.publish([NewRecord(topic, b"%d" % number)]))
         for _ in range(number):
@@ -229,14 +235,16 @@ async def test_a_cancelled_publish_stores_a_record_at_most_once(bus: Bus, names:
         publishing.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await publishing
-    await numbered(bus, topic, 99, 1)
-    found = [int(value or b"-1") for value in await contents(bus, topic)]
-    assert found == sorted(set(found))
-    assert found[-1] == 99
+    await publish_numbers(bus, topic, 99, 1)
+    numbers = [int(value or b"-1") for value in await read_values(bus, topic)]
+    assert numbers == sorted(set(numbers))
+    assert numbers[-1] == 99
 
 
-async def test_a_closed_consumer_or_bus_raises_an_error(place: buses.Place, bus: Bus, names: naming.Names) -> None:
-    topic = await make(bus, names("t"))
+async def test_a_closed_consumer_or_bus_raises_an_error(
+    sandbox: buses.BusLocation, bus: Bus, names: naming.Names
+) -> None:
+    topic = await create_topic(bus, names("t"))
     partition = TopicPartition(topic, 0)
     consumer = bus.assign([partition], group=names("g"))
     for _ in range(2):  # before it was opened as after it was closed
@@ -246,69 +254,72 @@ async def test_a_closed_consumer_or_bus_raises_an_error(place: buses.Place, bus:
             await consumer.commit(offsets={partition: 1})
         async with consumer:
             pass
-    async with buses.open_bus(place) as other:
-        assert other.url == place.url
+    async with buses.open_bus(sandbox) as other:
+        assert other.url == sandbox.url
         await other.publish([NewRecord(topic, b"1")])
     with pytest.raises(errors.SixfoldError):
         await other.publish([NewRecord(topic, b"2")])
     with pytest.raises(errors.SixfoldError):
         await other.offsets(partition)
     assert await bus.committed(names("g")) == {}
-    assert await contents(bus, topic) == [b"1"]
+    assert await read_values(bus, topic) == [b"1"]
 
 
 async def test_a_survivor_continues_from_the_last_commit_of_a_killed_member(
-    place: buses.Place, bus: Bus, names: naming.Names
+    sandbox: buses.BusLocation, bus: Bus, names: naming.Names
 ) -> None:
-    topic, group = await make(bus, names("t"), 2), names("g")
-    async with members.joined(place, group, [topic]) as member, waiting.member(bus, group, [topic], 1) as survivor:
-        (taken,) = await member.assigned(1)
-        await numbered(bus, topic, 0, 3, partition=taken)
+    topic, group = await create_topic(bus, names("t"), 2), names("g")
+    async with (
+        members.join_group(sandbox, group, [topic]) as member,
+        waiting.member(bus, group, [topic], 1) as survivor,
+    ):
+        (partition,) = await member.wait_for_assignment(1)
+        await publish_numbers(bus, topic, 0, 3, partition=partition)
         await member.fetch(3)
-        await member.commit({TopicPartition(topic, taken): 1}, state=[("table", taken, "key", "row")])
+        await member.commit({TopicPartition(topic, partition): 1}, state=[("table", partition, "key", "row")])
         await member.kill()
         assert values(await waiting.collect(survivor, 2)) == [1, 2]
-        assert await survivor.scan_rows("table", taken) == [(b"key", b"row")]
+        assert await survivor.scan_rows("table", partition) == [(b"key", b"row")]
 
 
 async def test_a_member_killed_in_an_atomic_commit_stores_all_or_nothing(
-    place: buses.Place, bus: Bus, names: naming.Names
+    sandbox: buses.BusLocation, bus: Bus, names: naming.Names
 ) -> None:
-    topic, output, group = await make(bus, names("t")), await make(bus, names("out")), names("g")
+    topic, output, group = await create_topic(bus, names("t")), await create_topic(bus, names("out")), names("g")
     partition = TopicPartition(topic, 0)
     for first, kill_at in ((0, 40), (150, 180)):
-        await numbered(bus, topic, first, 150)
-        async with members.joined(place, group, [topic], member="copier") as member:
+        await publish_numbers(bus, topic, first, 150)
+        async with members.join_group(sandbox, group, [topic], member="copier") as member:
             copying = asyncio.create_task(member.call("copy", output=output))
 
-            async def reached(goal: int = kill_at) -> bool:
+            async def has_reached_goal(goal: int = kill_at) -> bool:
                 return (await bus.committed(group)).get(partition, 0) >= goal
 
-            await waiting.eventually(reached, f"{kill_at} records are copied")
+            await waiting.eventually(has_reached_goal, f"{kill_at} records are copied")
             await member.kill()
             with pytest.raises(AssertionError, match="gone"):
                 await copying
         async with waiting.member(bus, group, [topic], 1, member="copier") as consumer:
-            done = (await bus.committed(group)).get(partition, 0)
-            assert await contents(bus, output) == [b"%d" % i for i in range(done)]
-            assert int(await consumer.get_row("count", 0, b"records") or b"0") == done
-    assert done >= 180
+            committed_count = (await bus.committed(group)).get(partition, 0)
+            assert await read_values(bus, output) == [b"%d" % i for i in range(committed_count)]
+            assert int(await consumer.get_row("count", 0, b"records") or b"0") == committed_count
+    assert committed_count >= 180
 
 
-async def test_a_static_member_keeps_its_partitions_unless_it_stays_away(
-    place: buses.Place, bus: Bus, names: naming.Names, monkeypatch: pytest.MonkeyPatch
+async def test_a_static_member_keeps_its_partitions_until_its_session_times_out(
+    sandbox: buses.BusLocation, bus: Bus, names: naming.Names, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    topic, group, moves = await make(bus, names("t"), 4), names("g"), Recorder()
+    topic, group, moves = await create_topic(bus, names("t"), 4), names("g"), Recorder()
     async with (
-        members.joined(place, group, [topic], member="host.f.0") as first,
+        members.join_group(sandbox, group, [topic], member="host.f.0") as first,
         waiting.member(bus, group, [topic], 2, listener=moves, member="host.f.1") as survivor,
     ):
-        had, kept = await first.assigned(2), survivor.assignment()
-        moves.told.clear()
+        first_assignment, survivor_assignment = await first.wait_for_assignment(2), survivor.assignment()
+        moves.calls.clear()
         await first.kill()
-        async with members.joined(place, group, [topic], member="host.f.0") as second:
-            await waiting.becomes(lambda: second.call("assignment"), had)
-            assert survivor.assignment() == kept
-            assert {what for what, _ in moves.told} <= {"assigned"}
-            monkeypatch.setattr(group_coordinator, "STATIC_S", 0.1)
-        await waiting.assigned(survivor, 4)
+        async with members.join_group(sandbox, group, [topic], member="host.f.0") as second:
+            await waiting.wait_until_equal(lambda: second.call("assignment"), first_assignment)
+            assert survivor.assignment() == survivor_assignment
+            assert {event for event, _ in moves.calls} <= {"assigned"}
+            monkeypatch.setattr(group_coordinator, "STATIC_SESSION_TIMEOUT_S", 0.1)
+        await waiting.wait_for_assignment(survivor, 4)

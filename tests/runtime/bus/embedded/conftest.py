@@ -14,22 +14,22 @@ from sixfold.bus.embedded.bus import EmbeddedBus
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def directory(tmp_path: Path) -> Path:
     return tmp_path / "bus"
 
 
 @pytest.fixture
-async def bus(folder: Path) -> AsyncIterator[EmbeddedBus]:
+async def bus(directory: Path) -> AsyncIterator[EmbeddedBus]:
     """The owner of the log, with a topic `t` of two partitions."""
-    async with EmbeddedBus(folder, clock=clocks.SystemClock()) as opened:
-        await opened.create_topics([TopicSpec(name="t", partitions=2)])
-        yield opened
+    async with EmbeddedBus(directory, clock=clocks.SystemClock()) as embedded_bus:
+        await embedded_bus.create_topics([TopicSpec(name="t", partitions=2)])
+        yield embedded_bus
 
 
 @pytest.fixture
-def processes(folder: Path, tmp_path: Path) -> Iterator[Processes]:
+def processes(directory: Path, tmp_path: Path) -> Iterator[Processes]:
     notes = tmp_path / "notes"
     notes.mkdir()
-    started = Processes(folder, notes)
-    yield started
-    started.close()
+    process_group = Processes(directory, notes)
+    yield process_group
+    process_group.close()

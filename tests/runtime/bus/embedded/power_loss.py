@@ -1,7 +1,7 @@
 """A disk that forgets what was not fsynced: an apsw VFS under the log, for tests of power loss.
 
 Writes are seen at once and kept apart until an fsync of their file. A file's name is kept apart likewise, until an fsync
-of its folder, and the folder's until one of the folder above: a file that was fsynced but not entered anywhere is gone.
+of its directory, and the directory's until one of the directory above: a file that was fsynced but not entered anywhere is gone.
 `after_power_loss` is what a machine finds when it starts again: all that was fsynced, and any part of the rest, or
 nothing of it, since a disk may have written some of it in any order.
 """
@@ -30,68 +30,68 @@ def _apply(content: bytearray, writes: list[_Write]) -> bytearray:
 
 
 class Disk(apsw.VFS):
-    """A VFS of files in memory. Without a `folder`, each name is durable at once."""
+    """A VFS of files in memory. Without a `directory`, each name is durable at once."""
 
-    def __init__(self, name: str, content: dict[str, bytes] | None = None, *, folder: Path | None = None) -> None:
+    def __init__(self, name: str, content: dict[str, bytes] | None = None, *, directory: Path | None = None) -> None:
         super().__init__(name, base="")
         self.name = name
-        self._folder = folder
-        self._folder_entered = folder is None
+        self._directory = directory
+        self._directory_entered = directory is None
         self._entered = set(content or {})
         self._lock = threading.Lock()
         self._durable = dict(content or {})
         self._pending: dict[str, list[_Write]] = {}
-        self._seen = {name: bytearray(content) for name, content in self._durable.items()}
+        self._visible = {name: bytearray(content) for name, content in self._durable.items()}
 
-    def after_power_loss(self, chance: random.Random, share: float) -> dict[str, bytes]:
+    def after_power_loss(self, rng: random.Random, share: float) -> dict[str, bytes]:
         """The files after a power loss, with about `share` of the writes that were not synced."""
         with self._lock:
-            left: dict[str, bytes] = {}
-            if not self._folder_entered:
-                return left
-            for name in self._seen if self._folder is None else self._entered:
-                written = [write for write in self._pending.get(name, []) if chance.random() < share]
-                left[name] = bytes(_apply(bytearray(self._durable.get(name, b"")), written))
-            return left
+            files: dict[str, bytes] = {}
+            if not self._directory_entered:
+                return files
+            for name in self._visible if self._directory is None else self._entered:
+                written = [write for write in self._pending.get(name, []) if rng.random() < share]
+                files[name] = bytes(_apply(bytearray(self._durable.get(name, b"")), written))
+            return files
 
     def fsync(self, descriptor: int) -> None:
-        """Replaces `os.fsync`: makes the names in a folder durable.
+        """Replaces `os.fsync`: makes the names in a directory durable.
 
-        SQLite's own VFS syncs the folder when it makes a write-ahead log. It promises that nowhere, so this one does not.
+        SQLite's own VFS syncs the directory when it makes a write-ahead log. It promises that nowhere, so this one does not.
         """
         path = Path(os.readlink(f"/proc/self/fd/{descriptor}"))
         with self._lock:
-            if path == self._folder:
-                self._entered.update(self._seen)
-            elif self._folder is not None and path == self._folder.parent:
-                self._folder_entered = True
+            if path == self._directory:
+                self._entered.update(self._visible)
+            elif self._directory is not None and path == self._directory.parent:
+                self._directory_entered = True
 
     def write(self, name: str, write: _Write) -> None:
         with self._lock:
-            _apply(self._seen.setdefault(name, bytearray()), [write])
+            _apply(self._visible.setdefault(name, bytearray()), [write])
             self._pending.setdefault(name, []).append(write)
 
     def sync(self, name: str) -> None:
         with self._lock:
-            self._durable[name] = bytes(self._seen[name])
+            self._durable[name] = bytes(self._visible[name])
             self._pending.pop(name, None)
 
     def content(self, name: str) -> bytearray:
-        return self._seen[name]
+        return self._visible[name]
 
     def xOpen(self, name: str | apsw.URIFilename | None, flags: list[int]) -> apsw.VFSFile:
         path = Path(name.filename() if isinstance(name, apsw.URIFilename) else str(name)).name
         with self._lock:
-            self._seen.setdefault(path, bytearray())
+            self._visible.setdefault(path, bytearray())
         flags[1] = flags[0]
         return cast("apsw.VFSFile", _File(self, path))
 
     def xAccess(self, pathname: str, flags: int) -> bool:
-        return Path(pathname).name in self._seen
+        return Path(pathname).name in self._visible
 
     def xDelete(self, filename: str, syncdir: bool) -> None:
         with self._lock:
-            for files in (self._seen, self._durable, self._pending):
+            for files in (self._visible, self._durable, self._pending):
                 files.pop(Path(filename).name, None)
             self._entered.discard(Path(filename).name)
 

@@ -20,11 +20,11 @@ from sixfold.bus import embedded
 PROGRAM = Path(__file__).parent / "program.py"
 
 
-def owner_pid(folder: Path) -> int | None:
+def owner_pid(directory: Path) -> int | None:
     """Process that listens on the socket of the bus, or None."""
     with socket.socket(socket.AF_UNIX) as probe:
         try:
-            probe.connect(str(embedded.socket_path(folder)))
+            probe.connect(str(embedded.socket_path(directory)))
         except OSError:
             return None
         pid, _, _ = struct.unpack("3i", probe.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
@@ -32,8 +32,8 @@ def owner_pid(folder: Path) -> int | None:
 
 
 class Processes:
-    def __init__(self, folder: Path, notes: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, notes: Path) -> None:
+        self.directory = directory
         self._notes = notes
         self._count = 0
         self.running: dict[str, tuple[str, subprocess.Popen[bytes]]] = {}
@@ -42,7 +42,7 @@ class Processes:
         """Start a process and wait until its bus is open."""
         self._count += 1
         name = f"{role}{self._count}"
-        command = [sys.executable, "-W", "error", str(PROGRAM), role, str(self.folder), str(self._path(name)), name]
+        command = [sys.executable, "-W", "error", str(PROGRAM), role, str(self.directory), str(self._path(name)), name]
         self.running[name] = (role, await asyncio.to_thread(subprocess.Popen, command))
         await eventually(lambda: any("ready" in note for note in self.notes(name)), f"{name} is ready")
         return name
@@ -63,19 +63,19 @@ class Processes:
 
     async def kill_owner(self) -> str:
         """Kill the owner and wait for the next one. Returns the role of the killed one."""
-        old = owner_pid(self.folder)
+        old = owner_pid(self.directory)
         name, (role, process) = next(item for item in self.running.items() if item[1][1].pid == old)
         process.kill()
         process.wait()
         del self.running[name]
-        await eventually(lambda: owner_pid(self.folder) not in (None, old), f"another owns the bus after {name}")
+        await eventually(lambda: owner_pid(self.directory) not in (None, old), f"another owns the bus after {name}")
         return role
 
     async def stop(self, *roles: str) -> None:
-        chosen = {name: process for name, (role, process) in self.running.items() if role in roles}
-        for process in chosen.values():
+        selected = {name: process for name, (role, process) in self.running.items() if role in roles}
+        for process in selected.values():
             process.send_signal(signal.SIGTERM)
-        for name, process in chosen.items():
+        for name, process in selected.items():
             code = await asyncio.to_thread(process.wait, DEADLINE_S)
             assert code == 0, f"{name} ended with {code}"
             del self.running[name]

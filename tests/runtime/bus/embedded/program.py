@@ -1,4 +1,4 @@
-"""A process on an embedded bus, for tests that kill it: `python program.py ROLE FOLDER OUTPUT NAME`.
+"""A process on an embedded bus, for tests that kill it: `python program.py ROLE DIRECTORY OUTPUT NAME`.
 
 Roles: `idle` only has the bus open; `publish` publishes numbered records from several tasks and writes down each that
 was acknowledged; `consume` is a member of group `g` and writes down each commit that was acknowledged.
@@ -61,11 +61,11 @@ async def _consume(bus: EmbeddedBus, notes: Notes, name: str, stopping: asyncio.
                     notes.write(committed=[partition.partition, records[-1].offset + 1], at=clock.monotonic())
 
 
-async def _main(role: str, folder: Path, output: Path, name: str) -> None:
+async def _main(role: str, directory: Path, output: Path, name: str) -> None:
     stopping = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
     notes = Notes(output)
-    async with EmbeddedBus(folder, clock=clocks.SystemClock()) as bus:
+    async with EmbeddedBus(directory, clock=clocks.SystemClock()) as bus:
         await bus.create_topics([TopicSpec(name=TOPIC, partitions=PARTITIONS)])
         notes.write(ready=name)
         if role == "publish":

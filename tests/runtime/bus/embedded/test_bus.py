@@ -33,26 +33,26 @@ from sixfold.bus.embedded.bus import EmbeddedBus
 CLOCK = clocks.SystemClock()
 
 
-async def test_the_next_bus_takes_over_when_the_first_one_closes(folder: Path) -> None:
-    first = EmbeddedBus(folder, clock=CLOCK)
+async def test_the_next_bus_takes_over_when_the_first_one_closes(directory: Path) -> None:
+    first = EmbeddedBus(directory, clock=CLOCK)
     await first.__aenter__()
-    async with EmbeddedBus(folder, clock=CLOCK) as second:
-        assert (first.owner, second.owner) == (True, False)
+    async with EmbeddedBus(directory, clock=CLOCK) as second:
+        assert (first.is_owner, second.is_owner) == (True, False)
         await first.create_topics([TopicSpec(name="t", partitions=1)])
         await first.__aexit__(None, None, None)
         assert set(await second.topics()) == {"t"}
-        assert second.owner
-    assert not embedded.socket_path(folder).exists()
+        assert second.is_owner
+    assert not embedded.socket_path(directory).exists()
 
 
 async def test_only_this_user_can_reach_the_log(tmp_path: Path) -> None:
-    folder = tmp_path / "data" / "bus"
-    async with EmbeddedBus(folder, clock=CLOCK):
+    directory = tmp_path / "data" / "bus"
+    async with EmbeddedBus(directory, clock=CLOCK):
         modes = await asyncio.to_thread(
-            lambda: {path.name: stat.S_IMODE(path.stat().st_mode) for path in folder.iterdir()}
+            lambda: {path.name: stat.S_IMODE(path.stat().st_mode) for path in directory.iterdir()}
         )
         assert modes == {"lock": 0o600, "bus.sock": 0o600, "log.sqlite": 0o600, "log.sqlite-wal": 0o600}
-        assert {stat.S_IMODE(each.stat().st_mode) for each in (folder, folder.parent)} == {0o700}
+        assert {stat.S_IMODE(path.stat().st_mode) for path in (directory, directory.parent)} == {0o700}
 
 
 async def test_a_file_that_is_not_a_log_is_rejected_unchanged(tmp_path: Path) -> None:
@@ -75,31 +75,31 @@ async def test_a_long_path_has_its_socket_elsewhere(tmp_path: Path, monkeypatch:
     runtime = Path("/tmp") / f"sixfold-test-{tmp_path.name}"
     runtime.mkdir()
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(runtime))
-    folder = tmp_path / ("long" * 30) / "bus"
+    directory = tmp_path / ("long" * 30) / "bus"
     try:
-        async with EmbeddedBus(folder, clock=CLOCK) as first, EmbeddedBus(folder, clock=CLOCK) as second:
-            path = embedded.socket_path(folder)
+        async with EmbeddedBus(directory, clock=CLOCK) as first, EmbeddedBus(directory, clock=CLOCK) as second:
+            path = embedded.socket_path(directory)
             assert path.parent.parent == runtime
             assert stat.S_IMODE(path.parent.stat().st_mode) == 0o700
             await first.create_topics([TopicSpec(name="t")])
             assert set(await second.topics()) == {"t"}
         path.parent.chmod(0o777)
         with pytest.raises(BusUnavailableError, match="0700"):
-            embedded.socket_path(folder)
+            embedded.socket_path(directory)
     finally:
         path.parent.rmdir()
         runtime.rmdir()
 
 
-async def test_an_owner_that_does_not_respond_is_reported(folder: Path) -> None:
-    lock = embedded.acquire(folder)
+async def test_an_owner_that_does_not_respond_is_reported(directory: Path) -> None:
+    lock = embedded.acquire(directory)
     assert lock is not None
-    impatient = Settings(connect_timeout_s=0.2)
+    settings = Settings(connect_timeout_s=0.2)
     with pytest.raises(BusUnavailableError, match="lock"):
-        await EmbeddedBus(folder, clock=CLOCK, settings=impatient).__aenter__()
+        await EmbeddedBus(directory, clock=CLOCK, settings=settings).__aenter__()
     lock.release()
-    async with EmbeddedBus(folder, clock=CLOCK, settings=impatient) as bus:
-        assert bus.owner
+    async with EmbeddedBus(directory, clock=CLOCK, settings=settings) as bus:
+        assert bus.is_owner
 
 
 @pytest.mark.parametrize(
@@ -112,9 +112,9 @@ async def test_an_owner_that_does_not_respond_is_reported(folder: Path) -> None:
     ],
     ids=["another protocol", "a frame too large", "noise", "a request before hello"],
 )
-async def test_an_invalid_request_closes_only_its_own_connection(folder: Path, sent: bytes) -> None:
-    async with EmbeddedBus(folder, clock=CLOCK) as bus:
-        reader, writer = await asyncio.open_unix_connection(str(embedded.socket_path(folder)))
+async def test_an_invalid_request_closes_only_its_own_connection(directory: Path, sent: bytes) -> None:
+    async with EmbeddedBus(directory, clock=CLOCK) as bus:
+        reader, writer = await asyncio.open_unix_connection(str(embedded.socket_path(directory)))
         writer.write(sent)
         with contextlib.suppress(ConnectionResetError):
             assert await asyncio.wait_for(reader.read(), 10) == b""
@@ -122,20 +122,20 @@ async def test_an_invalid_request_closes_only_its_own_connection(folder: Path, s
         assert await bus.topics() == {}
 
 
-async def test_a_client_of_another_version_learns_the_version(folder: Path) -> None:
-    async with EmbeddedBus(folder, clock=CLOCK):
+async def test_a_client_of_another_version_learns_the_version(directory: Path) -> None:
+    async with EmbeddedBus(directory, clock=CLOCK):
         with socket.socket(socket.AF_UNIX) as client:
-            client.connect(str(embedded.socket_path(folder)))
+            client.connect(str(embedded.socket_path(directory)))
             client.sendall(protocol.encode(protocol.Hello(version=protocol.VERSION + 1)))
-            answer = await asyncio.to_thread(client.recv, 100)
-            assert answer == bytes(protocol.encode(protocol.Welcome(version=protocol.VERSION)))
+            response = await asyncio.to_thread(client.recv, 100)
+            assert response == bytes(protocol.encode(protocol.Welcome(version=protocol.VERSION)))
             assert await asyncio.to_thread(client.recv, 100) == b""
 
 
 async def test_a_blocked_event_loop_of_the_owner_does_not_block_others(bus: EmbeddedBus, processes: Processes) -> None:
     await processes.start("publish")
     await eventually(lambda: len(processes.all_notes("acknowledged")) > 10, "the publisher publishes")
-    assert bus.owner
+    assert bus.is_owner
     before = len(processes.all_notes("acknowledged"))
     end = CLOCK.monotonic() + 0.5
     while CLOCK.monotonic() < end:  # a handler that computes, and never gives way
@@ -159,18 +159,18 @@ async def test_a_record_with_invalid_types_is_rejected(bus: EmbeddedBus) -> None
     assert [(await bus.offsets(TopicPartition("t", number))).end for number in range(2)] == [0, 0]
 
 
-async def test_a_call_has_a_size_limit(folder: Path) -> None:
+async def test_a_call_has_a_size_limit(directory: Path) -> None:
     settings = Settings(frame_bytes_max=1_000_000)
-    async with EmbeddedBus(folder, clock=CLOCK, settings=settings) as bus:
+    async with EmbeddedBus(directory, clock=CLOCK, settings=settings) as bus:
         await bus.create_topics([TopicSpec(name="t", partitions=1)])
         with pytest.raises(BusError, match="split it"):
             await bus.publish([NewRecord("t", bytes(300_000)) for _ in range(4)])
         assert (await bus.publish([NewRecord("t", b"small")]))[0].offset == 0
 
 
-async def test_publishing_finds_a_topic_that_was_created_again(bus: EmbeddedBus, folder: Path) -> None:
+async def test_publishing_finds_a_topic_that_was_created_again(bus: EmbeddedBus, directory: Path) -> None:
     await bus.publish([NewRecord("t", b"old")])
-    async with EmbeddedBus(folder, clock=CLOCK) as other:
+    async with EmbeddedBus(directory, clock=CLOCK) as other:
         await other.delete_topic("t")
         await other.create_topics([TopicSpec(name="t", partitions=3)])
         (position,) = await bus.publish([NewRecord("t", b"new", partition=2)])
@@ -197,23 +197,23 @@ async def test_a_reader_of_a_deleted_topic_gets_an_error(bus: EmbeddedBus) -> No
 
 
 async def test_partitions_of_a_deleted_topic_are_lost(bus: EmbeddedBus) -> None:
-    told = Recorder()
-    async with bus.subscribe("g", ["t"], listener=told) as consumer:
-        await eventually(lambda: told.counts == [("assigned", 2)], "assigned")
+    listener = Recorder()
+    async with bus.subscribe("g", ["t"], listener=listener) as consumer:
+        await eventually(lambda: listener.counts == [("assigned", 2)], "assigned")
         await bus.delete_topic("t")
-        await eventually(lambda: told.counts[1:] == [("lost", 2)], "lost")
+        await eventually(lambda: listener.counts[1:] == [("lost", 2)], "lost")
         assert consumer.assignment() == frozenset()
         await bus.create_topics([TopicSpec(name="t", partitions=3)])
-        await eventually(lambda: told.counts[2:] == [("assigned", 3)], "assigned again")
+        await eventually(lambda: listener.counts[2:] == [("assigned", 3)], "assigned again")
         await bus.publish([NewRecord("t", b"new", partition=1)])
         fetched = await consumer.fetch(wait_s=5.0)
         assert [record.value for records in fetched.values() for record in records] == [b"new"]
 
 
-async def test_a_static_member_replaces_its_predecessor(bus: EmbeddedBus, folder: Path) -> None:
+async def test_a_static_member_replaces_its_predecessor(bus: EmbeddedBus, directory: Path) -> None:
     first, second = Recorder(), Recorder()
     async with (
-        EmbeddedBus(folder, clock=CLOCK) as other,
+        EmbeddedBus(directory, clock=CLOCK) as other,
         bus.subscribe("g", ["t"], listener=first, member="worker-1") as old,
     ):
         await eventually(lambda: first.counts == [("assigned", 2)], "the first has them")

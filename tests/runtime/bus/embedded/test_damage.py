@@ -16,7 +16,7 @@ import apsw
 import pytest
 from tests.runtime.bus.embedded.power_loss import Disk
 from tests.support import disks
-from tests.support.records import everything
+from tests.support.records import read_records
 from tests.support.waiting import eventually
 
 from sixfold import clock as clocks
@@ -37,42 +37,42 @@ from sixfold.bus.embedded.bus import EmbeddedBus
 
 CLOCK = clocks.SystemClock()
 PARTITION = TopicPartition("t", 0)
-ANSWER_S = 10.0
+RESPONSE_TIMEOUT_S = 10.0
 
 
 def record(text: str = "v", size: int = 100_000) -> NewRecord:
     return NewRecord("t", text.encode() + bytes(size), key=text.encode(), partition=0)
 
 
-async def make(folder: Path, cleanup: Cleanup = Cleanup.DELETE) -> None:
-    async with EmbeddedBus(folder, clock=CLOCK) as bus:
+async def create_log(directory: Path, cleanup: Cleanup = Cleanup.DELETE) -> None:
+    async with EmbeddedBus(directory, clock=CLOCK) as bus:
         await bus.create_topics([TopicSpec(name="t", partitions=1, cleanup=cleanup)])
         for number in range(40):
             await bus.publish([record(f"k{number % 3}")])
 
 
-def damage(folder: Path) -> None:
+def damage(directory: Path) -> None:
     """Overwrite the middle of the file, which is not read at the start."""
-    path = folder / storage.FILE_NAME
+    path = directory / storage.FILE_NAME
     size = path.stat().st_size
     with path.open("r+b") as file:
         file.seek(size // 3)
         file.write(b"\xa5" * (size // 3))
 
 
-async def read_on(consumer: Consumer) -> None:
+async def read_forever(consumer: Consumer) -> None:
     while True:
         await consumer.fetch(wait_s=1.0)
 
 
-async def test_damage_found_by_a_reader_is_reported_to_all(folder: Path) -> None:
-    await make(folder)
-    damage(folder)
-    message = f"{re.escape(str(folder / storage.FILE_NAME))} is damaged.*restore it from a copy, or move it away"
+async def test_damage_found_by_a_reader_is_reported_to_all(directory: Path) -> None:
+    await create_log(directory)
+    damage(directory)
+    message = f"{re.escape(str(directory / storage.FILE_NAME))} is damaged.*restore it from a copy, or move it away"
     async with (
-        EmbeddedBus(folder, clock=CLOCK) as owner,
-        EmbeddedBus(folder, clock=CLOCK) as other,
-        asyncio.timeout(ANSWER_S),
+        EmbeddedBus(directory, clock=CLOCK) as owner,
+        EmbeddedBus(directory, clock=CLOCK) as other,
+        asyncio.timeout(RESPONSE_TIMEOUT_S),
         other.assign([PARTITION]) as reader,
         other.assign([PARTITION]) as waiting,
     ):
@@ -81,7 +81,7 @@ async def test_damage_found_by_a_reader_is_reported_to_all(folder: Path) -> None
         await asyncio.sleep(0)
         for _ in range(2):
             with pytest.raises(BusError, match=message):
-                await read_on(reader)
+                await read_forever(reader)
         with pytest.raises(BusError, match=message):
             await long_poll
         for bus in (owner, other):
@@ -89,64 +89,64 @@ async def test_damage_found_by_a_reader_is_reported_to_all(folder: Path) -> None
                 await bus.publish([record("more")])
             with pytest.raises(BusError, match=message):
                 await bus.subscribe("g", ["t"]).__aenter__()
-        assert (owner.owner, other.owner) == (True, False)
+        assert (owner.is_owner, other.is_owner) == (True, False)
 
 
-async def test_a_topic_without_partitions_is_reported_as_damage(folder: Path) -> None:
-    await make(folder)
-    with contextlib.closing(apsw.Connection(str(folder / storage.FILE_NAME))) as connection:
+async def test_a_topic_without_partitions_is_reported_as_damage(directory: Path) -> None:
+    await create_log(directory)
+    with contextlib.closing(apsw.Connection(str(directory / storage.FILE_NAME))) as connection:
         connection.execute("DELETE FROM partitions")
     with pytest.raises(BusError, match="is damaged: topic 't' has lost its partitions"):
-        await EmbeddedBus(folder, clock=CLOCK).__aenter__()
+        await EmbeddedBus(directory, clock=CLOCK).__aenter__()
 
 
-async def test_damage_found_by_housekeeping_is_reported_to_all(folder: Path) -> None:
-    await make(folder, Cleanup.COMPACT)
-    damage(folder)
-    tidy = embedded.Settings(housekeeping_s=0.01, dirty_ratio_min=0.0)
-    async with EmbeddedBus(folder, clock=CLOCK, settings=tidy) as bus:
+async def test_damage_found_by_housekeeping_is_reported_to_all(directory: Path) -> None:
+    await create_log(directory, Cleanup.COMPACT)
+    damage(directory)
+    settings = embedded.Settings(housekeeping_s=0.01, dirty_ratio_min=0.0)
+    async with EmbeddedBus(directory, clock=CLOCK, settings=settings) as bus:
 
-        async def told() -> bool:
+        async def is_damage_reported() -> bool:
             try:
                 await bus.topics()
             except BusError as error:
                 return "is damaged" in str(error)
             return False
 
-        await eventually(told, "the damage is told", ANSWER_S)
-        assert bus.owner
+        await eventually(is_damage_reported, "the damage is reported", RESPONSE_TIMEOUT_S)
+        assert bus.is_owner
 
 
-async def test_a_read_error_of_the_disk_is_reported_as_damage(folder: Path) -> None:
+async def test_a_read_error_of_the_disk_is_reported_as_damage(directory: Path) -> None:
     disk, error = Disk("unreadable"), apsw.IOError("the disk does not answer")
     error.extendedresult = apsw.SQLITE_IOERR_READ  # type: ignore[attr-defined]
-    async with open_bus(folder, disk) as bus, asyncio.timeout(ANSWER_S):
+    async with open_bus(directory, disk) as bus, asyncio.timeout(RESPONSE_TIMEOUT_S):
         await bus.create_topics([TopicSpec(name="t", partitions=1)])
         for _ in range(20):  # in all more than SQLite keeps in memory
             await bus.publish([record()] * 20)
         disk.content = mock.Mock(side_effect=error)  # type: ignore[method-assign]
         with pytest.raises(BusError, match="is damaged"):
-            await everything(bus, "t", 400)
+            await read_records(bus, "t", 400)
 
 
 def test_an_undecodable_batch_is_not_skipped() -> None:
-    one = consumer.Buffer(PARTITION, 1, 0)
-    good = record_batch.payload([record_batch.encode_record(NewRecord("t", b"good"), 1)])
+    buffer = consumer.PartitionBuffer(PARTITION, 1, 0)
+    good = record_batch.encode_payload([record_batch.encode_record(NewRecord("t", b"good"), 1)])
     for offset, payload in enumerate((good, b"\xa5" * 20, good)):
-        one.add(protocol.Stored(1, offset, offset, payload))
-    assert [each.offset for each in one.take(10)] == [0]
+        buffer.add(protocol.StoredBatch(1, offset, offset, payload))
+    assert [fetched.offset for fetched in buffer.take(10)] == [0]
     for _ in range(2):
         with pytest.raises(BusError, match=r"cannot read t:0 from offset 1 to 1.*seek to 2"):
-            one.take(10)
-    one.seek(2)
-    one.add(protocol.Stored(1, 2, 2, good))
-    assert [each.offset for each in one.take(10)] == [2]
+            buffer.take(10)
+    buffer.seek(2)
+    buffer.add(protocol.StoredBatch(1, 2, 2, good))
+    assert [fetched.offset for fetched in buffer.take(10)] == [2]
 
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
-    with disks.small(tmp_path / "small", size="4m") as folder:
-        yield folder
+    with disks.small(tmp_path / "small", size="4m") as directory:
+        yield directory
 
 
 async def fill(bus: Bus) -> int:
@@ -173,7 +173,7 @@ async def test_a_full_disk_fails_calls_and_stores_nothing_of_them(small_disk: Pa
             with pytest.raises(DiskFullError):
                 await consumer.commit(offsets={PARTITION: 1}, state=big, records=[record(size=100)])
             assert (await bus.committed("g"), await consumer.scan_rows("table", 0)) == ({}, [])
-        assert len(await everything(bus, "t", stored)) == stored
+        assert len(await read_records(bus, "t", stored)) == stored
 
         ballast.unlink()
         positions = await bus.publish([record()])
@@ -206,22 +206,22 @@ async def test_a_full_disk_does_not_fail_smaller_calls(small_disk: Path) -> None
             return_exceptions=True,
         )
         assert isinstance(results[1], DiskFullError)
-        assert [found for found in results if isinstance(found, BaseException)] == [results[1]]
-        assert [found.key for found in await everything(bus, "t", 2)] == [b"before", b"after"]
+        assert [outcome for outcome in results if isinstance(outcome, BaseException)] == [results[1]]
+        assert [fetched.key for fetched in await read_records(bus, "t", 2)] == [b"before", b"after"]
 
 
-def open_bus(folder: Path, disk: Disk) -> EmbeddedBus:
+def open_bus(directory: Path, disk: Disk) -> EmbeddedBus:
     """A bus on `disk` with frequent checkpoints, so that power losses also happen during them."""
-    return EmbeddedBus(folder, clock=CLOCK, settings=embedded.Settings(vfs=disk.name, checkpoint_pages=40))
+    return EmbeddedBus(directory, clock=CLOCK, settings=embedded.Settings(vfs=disk.name, checkpoint_pages=40))
 
 
-async def check(folder: Path, disk: Disk, acknowledged: list[bytes], committed: int) -> None:
+async def check(directory: Path, disk: Disk, acknowledged: list[bytes], committed: int) -> None:
     """Start again after a power loss, and check that all acknowledged data is there."""
-    async with open_bus(folder, disk) as bus, bus.assign([PARTITION], group="g") as consumer:
+    async with open_bus(directory, disk) as bus, bus.assign([PARTITION], group="g") as consumer:
         end, offset = (await bus.offsets(PARTITION)).end, (await bus.committed("g")).get(PARTITION, 0)
-        found = await everything(bus, "t", end)
-        assert [record.offset for record in found] == list(range(end)), "offsets have gaps"
-        assert set(acknowledged) <= {record.value for record in found}
+        records = await read_records(bus, "t", end)
+        assert [record.offset for record in records] == list(range(end)), "offsets have gaps"
+        assert set(acknowledged) <= {record.value for record in records}
         assert offset >= committed
         row = await consumer.get_row("table", 0, b"key")
         assert int(row or b"0") == offset, "state and the offset that it reflects are stored together"
@@ -230,17 +230,17 @@ async def check(folder: Path, disk: Disk, acknowledged: list[bytes], committed: 
 
 async def test_acknowledged_records_survive_a_power_loss(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """At random moments, with none or half of the writes that were not synced."""
-    chance, disk = random.Random(7), Disk("before", folder=tmp_path / "bus")
+    rng, disk = random.Random(7), Disk("before", directory=tmp_path / "bus")
     monkeypatch.setattr(os, "fsync", disk.fsync)
     async with open_bus(tmp_path / "bus", disk) as bus:
         await bus.create_topics([TopicSpec(name="t", partitions=1)])
         acknowledged: list[bytes] = []
         committed = 0
-        going = asyncio.Event()  # not while a loss is looked at, or the log grows all the time
+        publishing = asyncio.Event()  # not while a loss is looked at, or the log grows all the time
 
         async def publish(number: int) -> None:
             for sequence in itertools.count():
-                await going.wait()
+                await publishing.wait()
                 value = b"%d/%d/" % (number, sequence) + bytes(300 * number)
                 await bus.publish([NewRecord("t", value, partition=0)])
                 acknowledged.append(value)
@@ -256,16 +256,16 @@ async def test_acknowledged_records_survive_a_power_loss(tmp_path: Path, monkeyp
                         committed = offset
 
         async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(each) for each in (*map(publish, range(4)), commit())]
+            tasks = [group.create_task(coroutine) for coroutine in (*map(publish, range(4)), commit())]
             for loss in range(12):
-                goal = len(acknowledged) + chance.randrange(1, 60)
-                going.set()
+                goal = len(acknowledged) + rng.randrange(1, 60)
+                publishing.set()
                 await eventually(lambda goal=goal: len(acknowledged) >= goal, "publishing goes on")  # type: ignore[misc]
-                known, offset = list(acknowledged), committed
-                left = [disk.after_power_loss(chance, share) for share in (0.0, 0.5)]
-                going.clear()
-                for number, content in enumerate(left):
+                acknowledged_snapshot, offset = list(acknowledged), committed
+                disk_images = [disk.after_power_loss(rng, share) for share in (0.0, 0.5)]
+                publishing.clear()
+                for number, content in enumerate(disk_images):
                     after = Disk(f"after {loss}/{number}", content)
-                    await check(tmp_path / f"after-{loss}-{number}", after, known, offset)
+                    await check(tmp_path / f"after-{loss}-{number}", after, acknowledged_snapshot, offset)
             for task in tasks:
                 task.cancel()

@@ -20,8 +20,8 @@ from sixfold.bus.base import BusError, Cleanup, NewRecord, TopicPartition, Topic
 from sixfold.bus.embedded import log_cleaner, protocol, record_batch, storage
 from sixfold.bus.embedded.broker import Broker
 from sixfold.bus.embedded.bus import EmbeddedBus
-from sixfold.bus.embedded.group_coordinator import Action, Group, Verb, assign
-from sixfold.bus.embedded.metadata import Catalogue
+from sixfold.bus.embedded.group_coordinator import ActionKind, Group, RebalanceAction, assign
+from sixfold.bus.embedded.metadata import TopicCatalog
 
 TOPIC = frozenset({"t"})
 PARTITIONS = {"t": [1, 2, 3, 4]}
@@ -48,31 +48,33 @@ def test_a_member_that_returns_keeps_free_partitions() -> None:
     group = Group()
     assert group.join(1, TOPIC, claims=[1, 2]) == [1, 2]
     assert group.join(2, TOPIC, claims=[2, 3]) == [3]
-    assert group.rebalance(PARTITIONS, give=False) == []
-    assert group.rebalance(PARTITIONS) == [Action(Verb.GRANT, 2, (4,))]
+    assert group.rebalance(PARTITIONS, can_assign=False) == []
+    assert group.rebalance(PARTITIONS) == [RebalanceAction(ActionKind.GRANT, 2, (4,))]
 
 
 @given(steps=st.lists(st.tuples(st.sampled_from(["join or leave", "release"]), st.integers(1, 5)), max_size=30))
 def test_a_partition_has_one_owner_in_any_order_of_joins_leaves_and_releases(steps: list[tuple[str, int]]) -> None:
     group = Group()
-    held: dict[int, set[int]] = {}
+    owned: dict[int, set[int]] = {}
     revoked: dict[int, set[int]] = {}
     all_release = [("release", member) for member in range(1, 6)] * 4
     for step, member in steps + all_release:
-        if step == "release" and member in held:
+        if step == "release" and member in owned:
             group.release(member, revoked[member])
-            held[member], revoked[member] = held[member] - revoked[member], set()
-        elif member in held:
-            del held[member], revoked[member]
+            owned[member], revoked[member] = owned[member] - revoked[member], set()
+        elif member in owned:
+            del owned[member], revoked[member]
             group.leave(member)
         elif step != "release":
-            held[member], revoked[member] = set(), set()
+            owned[member], revoked[member] = set(), set()
             group.join(member, TOPIC)
-        for verb, whom, partitions, _ in group.rebalance(PARTITIONS):
-            assert verb is Verb.REVOKE or all(each.isdisjoint(partitions) for each in held.values())
-            (revoked if verb is Verb.REVOKE else held)[whom].update(partitions)
-        assert held == {each: set(group.owned(each)) for each in held}
-    if counts := [len(each) for each in held.values()]:
+        for verb, target_member, partitions, _ in group.rebalance(PARTITIONS):
+            assert verb is ActionKind.REVOKE or all(
+                owned_partitions.isdisjoint(partitions) for owned_partitions in owned.values()
+            )
+            (revoked if verb is ActionKind.REVOKE else owned)[target_member].update(partitions)
+        assert owned == {member_number: set(group.get_owned_partitions(member_number)) for member_number in owned}
+    if counts := [len(owned_partitions) for owned_partitions in owned.values()]:
         assert sum(counts) == 4
         assert max(counts) - min(counts) <= 1
 
@@ -85,8 +87,8 @@ def test_shares_are_even_and_no_more_partitions_move_than_necessary(count: int, 
     share, extra = divmod(len(owners), count)
     fair = [share + 1] * extra + [share] * (count - extra)
     assert sorted((list(after.values()).count(member) for member in members), reverse=True) == fair
-    held = sorted((owners.count(member) for member in members), reverse=True)
-    assert sum(after[each] == owner for each, owner in before.items()) == sum(map(min, held, fair))
+    counts_before = sorted((owners.count(member) for member in members), reverse=True)
+    assert sum(after[partition] == owner for partition, owner in before.items()) == sum(map(min, counts_before, fair))
 
 
 @given(
@@ -100,10 +102,10 @@ def test_partitions_with_the_same_number_go_to_one_subscriber_and_stay_there(
     after = assign(members, partitions, before)
     owners: dict[tuple[frozenset[int], int], int] = {}
     for topic, ids in partitions.items():
-        subscribers = frozenset(member for member, wanted in members.items() if topic in wanted)
-        assert {after.get(each) for each in ids} <= (subscribers or {None})
-        for number, each in enumerate(ids if subscribers else []):
-            assert owners.setdefault((subscribers, number), after[each]) == after[each]
+        subscribers = frozenset(member for member, topics in members.items() if topic in topics)
+        assert {after.get(partition) for partition in ids} <= (subscribers or {None})
+        for number, partition in enumerate(ids if subscribers else []):
+            assert owners.setdefault((subscribers, number), after[partition]) == after[partition]
     assert assign(members, partitions, after) == after
 
 
@@ -112,12 +114,12 @@ QUICK = embedded.Settings(housekeeping_s=0.02, tombstone_ms=0, dirty_age_max_ms=
 PARTITION = TopicPartition("t", 0)
 
 
-async def test_offsets_continue_after_all_records_were_deleted(folder: Path) -> None:
-    async with EmbeddedBus(folder, clock=CLOCK, settings=QUICK) as bus:
+async def test_offsets_continue_after_all_records_were_deleted(directory: Path) -> None:
+    async with EmbeddedBus(directory, clock=CLOCK, settings=QUICK) as bus:
         await bus.create_topics([TopicSpec(name="t", partitions=1, retention_ms=1000)])
         await bus.publish([NewRecord("t", b"old", timestamp_ms=1) for _ in range(5)])
-        await waiting.becomes(lambda: bus.offsets(PARTITION), (5, 5))
-    async with EmbeddedBus(folder, clock=CLOCK, settings=QUICK) as bus:
+        await waiting.wait_until_equal(lambda: bus.offsets(PARTITION), (5, 5))
+    async with EmbeddedBus(directory, clock=CLOCK, settings=QUICK) as bus:
         assert await bus.offsets(PARTITION) == (5, 5)
         assert (await bus.publish([NewRecord("t", b"new")]))[0].offset == 5
         assert await bus.lag("g", ["t"]) == {PARTITION: 1}
@@ -125,47 +127,47 @@ async def test_offsets_continue_after_all_records_were_deleted(folder: Path) -> 
 
 @pytest.mark.parametrize("seed", range(2))
 def test_compaction_keeps_the_newest_record_of_each_key_and_all_offsets(tmp_path: Path, seed: int) -> None:
-    chance = random.Random(seed)
-    with contextlib.closing(storage.Store(tmp_path, embedded.Settings(batch_bytes_max=2000), CLOCK)) as opened:
-        Catalogue(opened).create([TopicSpec(name="t", partitions=1, cleanup=Cleanup.COMPACT)])
-        (partition,) = opened.logs
+    rng = random.Random(seed)
+    with contextlib.closing(storage.Store(tmp_path, embedded.Settings(batch_bytes_max=2000), CLOCK)) as store:
+        TopicCatalog(store).create([TopicSpec(name="t", partitions=1, cleanup=Cleanup.COMPACT)])
+        (partition,) = store.logs
         written: dict[int, tuple[bytes, bytes | None]] = {}
         for _ in range(6):
-            for _ in range(chance.randrange(1, 40)):
+            for _ in range(rng.randrange(1, 40)):
                 records = [
-                    (b"k%d" % chance.randrange(15), chance.choice([None, b"v%d" % chance.randrange(10**6)]))
-                    for _ in range(chance.randrange(1, 12))
+                    (b"k%d" % rng.randrange(15), rng.choice([None, b"v%d" % rng.randrange(10**6)]))
+                    for _ in range(rng.randrange(1, 12))
                 ]
-                base = _append(opened, partition, records)
+                base = _append(store, partition, records)
                 written.update(enumerate(records, base))
             fold = {key: (offset, value) for offset, (key, value) in written.items()}
-            one = log_cleaner.Compaction(opened, partition, now_ms=10**15, tombstone_ms=0, batch_bytes_max=2000)
-            while one.step():  # after every step a reader finds each key's newest value
-                newest = dict(_left(opened, partition).values())
+            compaction = log_cleaner.Compaction(store, partition, now_ms=10**15, tombstone_ms=0, batch_bytes_max=2000)
+            while compaction.step():  # after every step a reader finds each key's newest value
+                newest = dict(_read_remaining(store, partition).values())
                 assert {key: value for key, value in newest.items() if value is not None} == {
                     key: value for key, (_, value) in fold.items() if value is not None
                 }
             last = max(written)
-            stays = {
+            expected = {
                 offset: (key, value) for key, (offset, value) in fold.items() if value is not None or offset == last
             }
-            assert _left(opened, partition) == stays
-            assert opened.logs[partition].end == last + 1
+            assert _read_remaining(store, partition) == expected
+            assert store.logs[partition].end == last + 1
 
 
-def _append(opened: storage.Store, partition: int, records: list[tuple[bytes, bytes | None]]) -> int:
+def _append(store: storage.Store, partition: int, records: list[tuple[bytes, bytes | None]]) -> int:
     encoded = [record_batch.encode_record(NewRecord("t", value, key=key), 1) for key, value in records]
-    with opened.transaction():
-        batch = protocol.Batch(partition, len(encoded), 1, 100, record_batch.payload(encoded))
-        return opened.append(batch, producer=1, sequence=1)
+    with store.transaction():
+        batch = protocol.Batch(partition, len(encoded), 1, 100, record_batch.encode_payload(encoded))
+        return store.append(batch, producer=1, sequence=1)
 
 
-def _left(opened: storage.Store, partition: int) -> dict[int, tuple[bytes | None, bytes | None]]:
+def _read_remaining(store: storage.Store, partition: int) -> dict[int, tuple[bytes | None, bytes | None]]:
     """Keys and values by offset."""
     return {
         offset: (entry[0], entry[1])
-        for batch in opened.read(partition, 0, 10**9)
-        for offset, entry in record_batch.entries(batch.payload, batch.base_offset)
+        for batch in store.read(partition, 0, 10**9)
+        for offset, entry in record_batch.decode_entries(batch.payload, batch.base_offset)
     }
 
 
@@ -176,84 +178,87 @@ def batch(payload: bytes) -> protocol.Batch:
     return protocol.Batch(partition=0, count=3, timestamp_max_ms=5, record_bytes=len(payload), payload=payload)
 
 
-def payloads(opened: storage.Store) -> int:
-    return int(opened.execute("SELECT count(*) FROM payloads").get)
+def payloads(store: storage.Store) -> int:
+    return int(store.execute("SELECT count(*) FROM payloads").get)
 
 
-def contents(opened: storage.Store, partition: int) -> list[bytes]:
-    return [each.payload for each in opened.read(partition, opened.logs[partition].start, 1 << 30)]
+def contents(store: storage.Store, partition: int) -> list[bytes]:
+    return [stored_batch.payload for stored_batch in store.read(partition, store.logs[partition].start, 1 << 30)]
 
 
 def test_an_expired_revocation_grants_the_offset_of_an_accepted_commit(tmp_path: Path) -> None:
-    loop, late, heir = mock.Mock(), mock.Mock(number=1, process=1), mock.Mock(number=2, process=1)
-    with contextlib.closing(storage.Store(tmp_path, SETTINGS, CLOCK)) as opened:
-        Catalogue(opened).create([TopicSpec(name="t", partitions=2)])
-        opened.logs[2].end = 9
-        broker = Broker(opened, SETTINGS, CLOCK, loop=loop, stop=mock.Mock())
-        start: dict[str, Any] = {"start": "earliest", "start_timestamp_ms": 0, "whole": [], "claims": {}}
+    loop, late, successor = mock.Mock(), mock.Mock(number=1, process=1), mock.Mock(number=2, process=1)
+    with contextlib.closing(storage.Store(tmp_path, SETTINGS, CLOCK)) as store:
+        TopicCatalog(store).create([TopicSpec(name="t", partitions=2)])
+        store.logs[2].end = 9
+        broker = Broker(store, SETTINGS, CLOCK, loop=loop, stop=mock.Mock())
+        start: dict[str, Any] = {"start": "earliest", "start_timestamp_ms": 0, "from_beginning": [], "claims": {}}
         join = protocol.Join(consumer=1, group="g", topics=["t"], member=None, revoke_timeout_s=1, **start)
-        for session in (late, heir):
-            broker.request(session, join)
-        broker.request(late, protocol.Write(producer=1, sent_ms=0, consumer=1, group="g", offsets=[(2, 7)]))
+        for session in (late, successor):
+            broker.on_request(session, join)
+        broker.on_request(late, protocol.Write(producer=1, sent_ms=0, consumer=1, group="g", offsets=[(2, 7)]))
         _, expire, *arguments = loop.call_later.call_args.args
         expire(*arguments)
-    assert [grant.offset for grant in heir.push.call_args.args[0].grants] == [7]
+    assert [grant.offset for grant in successor.push.call_args.args[0].grants] == [7]
 
 
-def test_retention_goes_on_while_the_disk_is_too_full_for_compaction(tmp_path: Path) -> None:
-    with contextlib.closing(storage.Store(tmp_path, SETTINGS, CLOCK)) as opened:
-        (topics := Catalogue(opened)).create([TopicSpec(name="t", partitions=1, retention_ms=1000)])
-        _append(opened, 1, [(b"k", b"old")])
-        calls = {"before": mock.Mock(), "broken": mock.Mock()}
-        cleaner = log_cleaner.LogCleaner(opened, topics, SETTINGS, CLOCK, mock.Mock(), first_in_s=0, **calls)
+def test_retention_continues_while_the_disk_is_too_full_for_compaction(tmp_path: Path) -> None:
+    with contextlib.closing(storage.Store(tmp_path, SETTINGS, CLOCK)) as store:
+        (topics := TopicCatalog(store)).create([TopicSpec(name="t", partitions=1, retention_ms=1000)])
+        _append(store, 1, [(b"k", b"old")])
+        calls = {"flush_writes": mock.Mock(), "on_disk_error": mock.Mock()}
+        cleaner = log_cleaner.LogCleaner(store, topics, SETTINGS, CLOCK, mock.Mock(), initial_delay_s=0, **calls)
         cleaner._compaction = mock.Mock(**{"step.side_effect": apsw.FullError})
         for _ in range(2):
-            cleaner._look()
-        assert opened.logs[1].start == 1
+            cleaner._on_timer()
+        assert store.logs[1].start == 1
 
 
 def test_partitions_share_one_copy_of_a_payload(tmp_path: Path) -> None:
     full = batch(bytes(storage.SHARED_BYTES_MIN))
-    with contextlib.closing(storage.Store(tmp_path, SETTINGS, CLOCK)) as opened:
-        Catalogue(opened).create([TopicSpec(name="t", partitions=3)])
-        opened.logs[3].end = storage.OFFSET_MAX
-        with pytest.raises(BusError, match="no offsets left"), opened.transaction():
-            opened.append_to_each([*opened.logs], full)
-        assert (payloads(opened), contents(opened, 1)) == (0, [])
-        with opened.transaction():
-            opened.append_to_each([1, 2], full)
-        assert (payloads(opened), contents(opened, 1)) == (1, [full.payload])
+    with contextlib.closing(storage.Store(tmp_path, SETTINGS, CLOCK)) as store:
+        TopicCatalog(store).create([TopicSpec(name="t", partitions=3)])
+        store.logs[3].end = storage.OFFSET_MAX
+        with pytest.raises(BusError, match="no offsets left"), store.transaction():
+            store.append_to_partitions([*store.logs], full)
+        assert (payloads(store), contents(store, 1)) == (0, [])
+        with store.transaction():
+            store.append_to_partitions([1, 2], full)
+        assert (payloads(store), contents(store, 1)) == (1, [full.payload])
 
 
 @pytest.mark.parametrize("seed", range(2))
 def test_partitions_with_shared_payloads_are_independent(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
-    opened = storage.Store(tmp_path, SETTINGS, CLOCK)
-    topics = Catalogue(opened)
+    store = storage.Store(tmp_path, SETTINGS, CLOCK)
+    topics = TopicCatalog(store)
     topics.create([TopicSpec(name=name, partitions=3) for name in "ab"])
-    model: dict[int, list[tuple[int, bytes]]] = {partition: [] for partition in opened.logs}
+    model: dict[int, list[tuple[int, bytes]]] = {partition: [] for partition in store.logs}
     for _ in range(150):
-        chosen = rng.sample(sorted(model), rng.randint(1, len(model)))
+        partitions = rng.sample(sorted(model), rng.randint(1, len(model)))
         if rng.random() < 0.7:
             payload = rng.randbytes(rng.choice([10, storage.SHARED_BYTES_MIN, 9000]))
-            with opened.transaction():
-                bases = opened.append_to_each(chosen, batch(payload))
-            for partition, base in zip(chosen, bases, strict=True):
+            with store.transaction():
+                bases = store.append_to_partitions(partitions, batch(payload))
+            for partition, base in zip(partitions, bases, strict=True):
                 model[partition].append((base, payload))
-        elif model[chosen[0]]:
-            start = rng.choice(model[chosen[0]])[0]
-            with opened.transaction():
-                opened.truncate(chosen[0], start)
-            model[chosen[0]] = [each for each in model[chosen[0]] if each[0] >= start]
+        elif model[partitions[0]]:
+            start = rng.choice(model[partitions[0]])[0]
+            with store.transaction():
+                store.truncate(partitions[0], start)
+            model[partitions[0]] = [stored for stored in model[partitions[0]] if stored[0] >= start]
         if rng.random() < 0.03:
-            opened.close()
-            opened = storage.Store(tmp_path, SETTINGS, CLOCK)
-            topics = Catalogue(opened)
-        assert all(contents(opened, each) == [payload for _, payload in model[each]] for each in chosen)
+            store.close()
+            store = storage.Store(tmp_path, SETTINGS, CLOCK)
+            topics = TopicCatalog(store)
+        assert all(
+            contents(store, partition_id) == [payload for _, payload in model[partition_id]]
+            for partition_id in partitions
+        )
     for name in "ab":
         topics.delete(name)
-    while opened.execute("SELECT count(*) FROM trash").get:
-        with opened.transaction():
-            log_cleaner.sweep(opened)
-    assert payloads(opened) == opened.execute("SELECT count(*) FROM batches").get == 0
-    opened.close()
+    while store.execute("SELECT count(*) FROM trash").get:
+        with store.transaction():
+            log_cleaner.sweep(store)
+    assert payloads(store) == store.execute("SELECT count(*) FROM batches").get == 0
+    store.close()

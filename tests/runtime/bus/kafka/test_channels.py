@@ -15,27 +15,27 @@ from aiokafka import errors as kafka
 from aiokafka.admin import AIOKafkaAdminClient
 from aiokafka.structs import OffsetAndMetadata
 from tests.support import authorities, naming
-from tests.support.records import make, values
+from tests.support.records import create_topic, values
 from tests.support.waiting import eventually
 
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import open_bus
-from sixfold.bus.base import BusRefusedError, BusUnavailableError, FencedError, NewRecord, Record, TopicPartition
+from sixfold.bus.base import BusRejectedError, BusUnavailableError, FencedError, NewRecord, Record, TopicPartition
 from sixfold.bus.kafka import auth, channel, raw_protocol, settings
-from sixfold.bus.kafka.admin import TopicAdmin, kafka_partition
+from sixfold.bus.kafka.admin import TopicAdmin, to_kafka_partition
 from sixfold.bus.kafka.bus import KafkaBus
 from sixfold.bus.kafka.channel import KafkaChannel
-from sixfold.bus.kafka.record_buffer import Portion, RecordBuffer
+from sixfold.bus.kafka.record_buffer import FetchedBatches, RecordBuffer
 from sixfold.bus.kafka.settings import KafkaSettings
 from sixfold.bus.kafka.transactions import CommitCoordinator
 
 
-def cut(side: channel.Brokers) -> None:
+def disconnect(side: channel.LeaderConnections) -> None:
     """Close all connections, like a broker that restarts."""
-    assert side._links
-    for each in side._links.values():
-        each._transport.abort()
+    assert side._connections
+    for leader in side._connections.values():
+        leader._transport.abort()
 
 
 @pytest.mark.kafka
@@ -43,85 +43,87 @@ async def test_the_last_sent_record_is_sent_again_after_a_disconnect(
     kafka_bootstrap: str, tmp_path: Path, names: naming.Names
 ) -> None:
     async with KafkaBus(kafka_bootstrap, data_dir=tmp_path, clock=clocks.SystemClock()) as bus:
-        topic = await make(bus, names("t"))
+        topic = await create_topic(bus, names("t"))
         async with bus.channel(TopicPartition(topic, 0), 0) as channel:
             assert isinstance(channel, KafkaChannel)
             await channel.send(NewRecord(topic, b"1", partition=0))
             assert values(await channel.receive(wait_s=20)) == [1]
-            cut(channel._outbox._brokers)
+            disconnect(channel._outbox._brokers)
             assert values(await channel.receive(wait_s=20)) == [1]
             waits = asyncio.create_task(channel.receive(wait_s=20))
-            await eventually(lambda: any(each._waiting for each in channel._inbox._brokers._links.values()), "it asks")
-            cut(channel._inbox._brokers)
-            cut(channel._outbox._brokers)
+            await eventually(
+                lambda: any(leader._waiting for leader in channel._inbox._brokers._connections.values()), "it asks"
+            )
+            disconnect(channel._inbox._brokers)
+            disconnect(channel._outbox._brokers)
             await channel.store([NewRecord(topic, b"2")], [0])
-            found = values(await waits)
-            while 2 not in found:
-                found += values(await channel.receive(wait_s=20))
+            numbers = values(await waits)
+            while 2 not in numbers:
+                numbers += values(await channel.receive(wait_s=20))
         await bus.delete_topic(topic)
 
 
-async def test_the_last_record_is_sent_again_with_growing_waits_however_long_the_broker_is_away() -> None:
-    async def refuse(_: object) -> str:
-        outbox._last = outbox._last if next(attempts) else None
-        return "refused"
+async def test_the_last_record_is_resent_with_backoff_while_the_broker_is_unavailable() -> None:
+    async def reject(_: object) -> str:
+        outbox._last_sent = outbox._last_sent if next(attempts) else None
+        return "rejected"
 
     attempts, clock = iter(range(7, -1, -1)), SimpleNamespace(monotonic=lambda: 3600.0, sleep=mock.AsyncMock())
     outbox = channel.Outbox("nowhere:9092", cast("Any", None), cast("Any", clock), KafkaSettings())
-    outbox._last = NewRecord("t", b"1", partition=0)
-    with mock.patch.multiple(outbox._brokers, open=refuse, forget=lambda _: None, to=lambda _: None):
-        await outbox._reach()
+    outbox._last_sent = NewRecord("t", b"1", partition=0)
+    with mock.patch.multiple(outbox._brokers, open=reject, forget=lambda _: None, get_connection=lambda _: None):
+        await outbox._reconnect_and_resend()
     assert [call.args[0] for call in clock.sleep.await_args_list] == [0.05, 0.1, 0.2, 0.4, 0.8, 1.0, 1.0]
 
 
 async def test_a_store_pauses_while_its_leader_is_unreachable() -> None:
     clock = SimpleNamespace(monotonic=iter([0.0, 1.0, 2.0, 3600.0]).__next__, sleep=mock.AsyncMock())
     outbox = channel.Outbox("nowhere:9092", cast("Any", None), cast("Any", clock), KafkaSettings())
-    with mock.patch.object(outbox._brokers, "open", return_value="refused"), pytest.raises(BusUnavailableError):
+    with mock.patch.object(outbox._brokers, "open", return_value="rejected"), pytest.raises(BusUnavailableError):
         await outbox._deliver("t", [0], b"")
     assert clock.sleep.await_count == 2
 
 
-async def test_an_error_of_the_coordinator_is_not_taken_for_a_group_without_offsets() -> None:
+async def test_an_error_of_the_coordinator_is_not_mistaken_for_a_group_without_offsets() -> None:
     admin = TopicAdmin("nowhere:9092", clocks.SystemClock(), KafkaSettings())
-    answer = SimpleNamespace(error_code=kafka.InvalidGroupIdError.errno, topics=[])
+    response = SimpleNamespace(error_code=kafka.InvalidGroupIdError.errno, topics=[])
     admin._client = AIOKafkaAdminClient()
-    patched = {"find_coordinator": mock.AsyncMock(), "_send_request": mock.AsyncMock(return_value=answer)}
-    with mock.patch.multiple(admin._client, **patched), pytest.raises(BusRefusedError):
+    patched = {"find_coordinator": mock.AsyncMock(), "_send_request": mock.AsyncMock(return_value=response)}
+    with mock.patch.multiple(admin._client, **patched), pytest.raises(BusRejectedError):
         await admin.committed("ship")
 
 
-async def test_a_broker_that_does_not_answer_in_time_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(raw_protocol, "LOOK_S", 0.05)
-    heard: asyncio.Queue[asyncio.StreamWriter] = asyncio.Queue()
-    server = await asyncio.start_server(lambda _, writer: heard.put_nowait(writer), "127.0.0.1", 0)
+async def test_a_broker_that_does_not_respond_in_time_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(raw_protocol, "POLL_INTERVAL_S", 0.05)
+    accepted: asyncio.Queue[asyncio.StreamWriter] = asyncio.Queue()
+    server = await asyncio.start_server(lambda _, writer: accepted.put_nowait(writer), "127.0.0.1", 0)
     _, port_number = server.sockets[0].getsockname()
-    opened = mock.Mock()
-    _, opened._writer = await asyncio.open_connection("127.0.0.1", port_number)
-    broker, lost = await heard.get(), mock.Mock()
-    asking = raw_protocol.Link(opened, lost)
-    first = asking.ask(raw_protocol.FETCH, raw_protocol.FETCH_VERSION, [b"?"], 30.0)
+    kafka_connection = mock.Mock()
+    _, kafka_connection._writer = await asyncio.open_connection("127.0.0.1", port_number)
+    broker, lost = await accepted.get(), mock.Mock()
+    raw_connection = raw_protocol.RawConnection(kafka_connection, lost)
+    first = raw_connection.request(raw_protocol.FETCH, raw_protocol.FETCH_VERSION, [b"?"], 30.0)
     broker.write(struct.pack(">ii", 7, 1) + b"yes")
     assert await first == b"yes"
     with pytest.raises(ConnectionResetError):
-        await asking.ask(raw_protocol.FETCH, raw_protocol.FETCH_VERSION, [b"?"], 0.01)
-    assert (asking.is_open, lost.call_count) == (False, 1)
+        await raw_connection.request(raw_protocol.FETCH, raw_protocol.FETCH_VERSION, [b"?"], 0.01)
+    assert (raw_connection.is_open, lost.call_count) == (False, 1)
     broker.close()
     server.close()
     await server.wait_closed()
 
 
 def test_an_invalid_response_is_an_error() -> None:
-    for answer in (b"", b"\0" * 9, b"\0\0\0\1\0\5topic\0\0\0\2"):
-        with pytest.raises(raw_protocol.AnswerError):
-            raw_protocol.stored(answer)
-    for answer in (b"", b"\0" * 13, b"\0" * 10 + b"\0\0\0\1\0\5topic"):
-        with pytest.raises(raw_protocol.AnswerError):
-            raw_protocol.fetched(answer)
+    for response in (b"", b"\0" * 9, b"\0\0\0\1\0\5topic\0\0\0\2"):
+        with pytest.raises(raw_protocol.ProtocolError):
+            raw_protocol.decode_produce_response(response)
+    for response in (b"", b"\0" * 13, b"\0" * 10 + b"\0\0\0\1\0\5topic"):
+        with pytest.raises(raw_protocol.ProtocolError):
+            raw_protocol.decode_fetch_response(response)
 
 
-PLACE = TopicPartition("orders", 0)
-OWNED = frozenset({PLACE})
+PARTITION = TopicPartition("orders", 0)
+OWNED = frozenset({PARTITION})
 
 
 class Batches:
@@ -132,39 +134,39 @@ class Batches:
     def __iter__(self) -> Iterator[Record]:
         for offset in (10, 11):
             self.next_fetch_offset = offset + 1
-            yield Record(PLACE.topic, PLACE.partition, offset, 0, None, b"", ())
+            yield Record(PARTITION.topic, PARTITION.partition, offset, 0, None, b"", ())
         raise ValueError("cannot be decompressed")
 
 
 async def test_the_position_stays_at_an_undecodable_record() -> None:
     async def fetch(wait_s: float) -> bool:
-        buffer.add([Portion(PLACE, Batches(), OWNED)])
+        buffer.add([FetchedBatches(PARTITION, Batches(), OWNED)])
         return True
 
     seek = mock.AsyncMock()
     buffer = RecordBuffer(clocks.SystemClock(), "kafka:9092", is_ready=lambda: True, fetch=fetch, seek=seek)
     buffer.clear(OWNED)
-    assert [record.offset for record in (await buffer.fetch(100, 1.0))[PLACE]] == [10, 11]
-    assert buffer.position(PLACE) == 12
+    assert [record.offset for record in (await buffer.fetch(100, 1.0))[PARTITION]] == [10, 11]
+    assert buffer.position(PARTITION) == 12
     with pytest.raises(ValueError, match="cannot be decompressed"):
         await buffer.fetch(100, 1.0)
-    seek.assert_awaited_once_with(PLACE, 12)
+    seek.assert_awaited_once_with(PARTITION, 12)
 
 
-def coordinator_of(folder: Path, reflected: int) -> CommitCoordinator:
+def create_coordinator(directory: Path, reflected: int) -> CommitCoordinator:
     """Its tables' rows reflect the input up to an offset."""
-    shared = KafkaBus("127.0.0.1:1", data_dir=folder, clock=clocks.SystemClock())._shared()
-    made = CommitCoordinator(shared, "ship", check_owned=lambda partitions: None, rejoin=lambda: None)
-    made.tables = mock.Mock(
-        changelogs=mock.AsyncMock(return_value={}),
+    context = KafkaBus("127.0.0.1:1", data_dir=directory, clock=clocks.SystemClock())._build_context()
+    coordinator = CommitCoordinator(context, "ship", check_owned=lambda partitions: None, rejoin=lambda: None)
+    coordinator.tables = mock.Mock(
+        list_changelogs=mock.AsyncMock(return_value={}),
         restore=mock.AsyncMock(return_value=0),
-        reflected=lambda source: reflected,
+        applied_offset=lambda source: reflected,
     )
-    return made
+    return coordinator
 
 
-def client_of(offset: int, note: str) -> Any:
-    committed = {kafka_partition(PLACE): OffsetAndMetadata(offset, note)}
+def create_client(offset: int, note: str) -> Any:
+    committed = {to_kafka_partition(PARTITION): OffsetAndMetadata(offset, note)}
     fetch = mock.AsyncMock(return_value=committed)
     return SimpleNamespace(_coordinator=SimpleNamespace(fetch_committed_offsets=fetch), commit=mock.AsyncMock())
 
@@ -174,87 +176,93 @@ async def test_metadata_is_ignored_if_reading_starts_after_its_offset(
     reflected: int, note: str, tmp_path: Path
 ) -> None:
     """A process may die after it stored rows and before it committed."""
-    coordinator = coordinator_of(tmp_path, reflected)
-    starts = await coordinator.take_over(client_of(5, "gaps:AQI"), [PLACE], topic_ids={}, renewed=(), fence=True)
-    assert starts == {PLACE: max(5, reflected)}
-    assert coordinator.note(PLACE) == note
+    coordinator = create_coordinator(tmp_path, reflected)
+    starts = await coordinator.take_over(
+        create_client(5, "gaps:AQI"), [PARTITION], topic_ids={}, recreated=(), fence=True
+    )
+    assert starts == {PARTITION: max(5, reflected)}
+    assert coordinator.get_metadata(PARTITION) == note
 
 
 async def test_a_commit_is_fenced_if_its_partition_is_assigned_again_meanwhile(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    client, coordinator = client_of(5, ""), coordinator_of(tmp_path, 0)
+    client, coordinator = create_client(5, ""), create_coordinator(tmp_path, 0)
 
     async def publish(records: object) -> None:
-        await coordinator.take_over(client, [PLACE], topic_ids={}, renewed=(), fence=True)
+        await coordinator.take_over(client, [PARTITION], topic_ids={}, recreated=(), fence=True)
 
-    monkeypatch.setattr(coordinator._shared.publisher, "publish", publish)
+    monkeypatch.setattr(coordinator._context.publisher, "publish", publish)
     with pytest.raises(FencedError):
-        await coordinator.settle(client, [], {}, {PLACE: 9}, {}, atomic=False)
+        await coordinator.commit(client, [], {}, {PARTITION: 9}, {}, atomic=False)
     client.commit.assert_not_awaited()
 
 
 async def test_a_commit_that_kafka_has_is_not_repeated_after_its_check_failed(tmp_path: Path) -> None:
-    coordinator = coordinator_of(tmp_path, 0)
-    await coordinator.take_over(client_of(5, ""), [PLACE], topic_ids={}, renewed=(), fence=True)
+    coordinator = create_coordinator(tmp_path, 0)
+    await coordinator.take_over(create_client(5, ""), [PARTITION], topic_ids={}, recreated=(), fence=True)
     transactions: Any = mock.AsyncMock(is_open=lambda _: transactions.open.called, **{"run.return_value": []})
-    coordinator._transactions, client = transactions, client_of(9, "atomic")  # the commit that seemed to fail
+    coordinator._transactions, client = transactions, create_client(9, "atomic")  # the commit that seemed to fail
     client._coordinator.fetch_committed_offsets.side_effect = [TimeoutError, mock.DEFAULT]
     for expected in (BusUnavailableError, FencedError):
         with pytest.raises(expected):
-            await coordinator.settle(client, [], {}, {PLACE: 9}, {}, atomic=True)
+            await coordinator.commit(client, [], {}, {PARTITION: 9}, {}, atomic=True)
     transactions.run.assert_not_awaited()
 
 
-def said(environ: dict[str, str], folder: Path) -> str:
-    with pytest.raises(errors.UsageError) as found:
-        settings.read({settings.PREFIX + name: value for name, value in environ.items()}, folder)
-    return str(found.value)
+def get_settings_error(environ: dict[str, str], directory: Path) -> str:
+    with pytest.raises(errors.UsageError) as caught:
+        settings.read({settings.PREFIX + name: value for name, value in environ.items()}, directory)
+    return str(caught.value)
 
 
-def filed(folder: Path, text: str, mode: int = 0o600) -> Path:
-    path = folder / settings.FILE
+def write_settings_file(directory: Path, text: str, mode: int = 0o600) -> Path:
+    path = directory / settings.FILE
     path.write_text(text)
     path.chmod(mode)
     return path
 
 
-def test_credentials_go_out_over_tls_unless_somebody_says_otherwise(tmp_path: Path) -> None:
-    assert settings.read({}, tmp_path) == settings.Read()
-    assert auth.options(KafkaSettings()) == {"security_protocol": "PLAINTEXT"}
-    named = {"SIXFOLD_KAFKA_USER": "alice", "SIXFOLD_KAFKA_PASSWORD": "secret"}
-    assert settings.read(named, tmp_path).security.protocol == "SASL_SSL"
-    assert settings.read({**named, "SIXFOLD_KAFKA_TLS": "false"}, tmp_path).security.protocol == "SASL_PLAINTEXT"
+def test_credentials_are_sent_over_tls_unless_it_is_disabled(tmp_path: Path) -> None:
+    assert settings.read({}, tmp_path) == settings.ClientSettings()
+    assert auth.build_options(KafkaSettings()) == {"security_protocol": "PLAINTEXT"}
+    environ = {"SIXFOLD_KAFKA_USER": "alice", "SIXFOLD_KAFKA_PASSWORD": "secret"}
+    assert settings.read(environ, tmp_path).security.protocol == "SASL_SSL"
+    assert settings.read({**environ, "SIXFOLD_KAFKA_TLS": "false"}, tmp_path).security.protocol == "SASL_PLAINTEXT"
     assert settings.read({"SIXFOLD_KAFKA_TOKEN_COMMAND": "x"}, tmp_path).security.mechanism == "OAUTHBEARER"
 
 
 def test_no_secret_is_shown_by_the_settings(tmp_path: Path) -> None:
     environ = {"USER": "alice", "PASSWORD": "secret-1", "KEY_PASSWORD": "secret-2", "CLIENT_SECRET": "secret-3"}
-    found = settings.read({settings.PREFIX + name: value for name, value in environ.items()}, tmp_path)
-    shown = repr(KafkaSettings(security=found.security))
-    assert "alice" in shown
-    assert "secret-" not in shown
+    client_settings = settings.read({settings.PREFIX + name: value for name, value in environ.items()}, tmp_path)
+    text = repr(KafkaSettings(security=client_settings.security))
+    assert "alice" in text
+    assert "secret-" not in text
 
 
 def test_the_environment_has_priority_over_the_file(tmp_path: Path) -> None:
-    filed(tmp_path, 'user = "alice"\npassword = "of-the-file"\ntls = false\nzone = "a"\n')
+    write_settings_file(tmp_path, 'user = "alice"\npassword = "of-the-file"\ntls = false\nzone = "a"\n')
     assert settings.read({}, tmp_path).security.password == "of-the-file"
     assert settings.read({}, tmp_path).rack == "a"
     (tmp_path / "password").write_text("of-the-environment\n")
     environ = {"SIXFOLD_KAFKA_PASSWORD_FILE": str(tmp_path / "password"), settings.ZONE: "b"}
-    found = settings.read(environ, tmp_path)
-    assert (found.security.user, found.security.password, found.rack) == ("alice", "of-the-environment", "b")
+    client_settings = settings.read(environ, tmp_path)
+    assert (client_settings.security.user, client_settings.security.password, client_settings.rack) == (
+        "alice",
+        "of-the-environment",
+        "b",
+    )
 
 
 @pytest.mark.parametrize("mode", [0o640, 0o604, 0o644])
 def test_a_settings_file_that_others_can_read_is_rejected(tmp_path: Path, mode: int) -> None:
-    path = filed(tmp_path, 'user = "alice"\n', mode)
-    assert f"chmod 600 {path}" in said({}, tmp_path)
+    path = write_settings_file(tmp_path, 'user = "alice"\n', mode)
+    assert f"chmod 600 {path}" in get_settings_error({}, tmp_path)
 
 
 def test_an_invalid_settings_file_is_not_quoted(tmp_path: Path) -> None:
-    filed(tmp_path, "password = secret\n")
-    message = said({}, tmp_path)
+    write_settings_file(tmp_path, "password = secret\n")
+    message = get_settings_error({}, tmp_path)
     assert "not valid TOML" in message
     assert "secret" not in message
 
@@ -280,7 +288,7 @@ def test_an_invalid_settings_file_is_not_quoted(tmp_path: Path) -> None:
     ],
 )
 def test_invalid_settings_are_rejected(tmp_path: Path, environ: dict[str, str], expected: str) -> None:
-    assert expected in said(environ, tmp_path)
+    assert expected in get_settings_error(environ, tmp_path)
 
 
 def test_an_unusable_key_or_certificate_is_reported(tmp_path: Path) -> None:
@@ -293,11 +301,11 @@ def test_an_unusable_key_or_certificate_is_reported(tmp_path: Path) -> None:
         (settings.Security(tls=True, ca_file=own), "SIXFOLD_KAFKA_CA_FILE"),
     ):
         with pytest.raises(errors.UsageError, match=message):
-            auth.options(KafkaSettings(security=security))
+            auth.build_options(KafkaSettings(security=security))
 
 
 @pytest.mark.parametrize("scheme", ["kafka", "sasl_ssl"])
 def test_a_password_in_the_url_is_rejected_and_not_repeated(tmp_path: Path, scheme: str) -> None:
-    with pytest.raises(errors.UsageError, match="SIXFOLD_KAFKA_PASSWORD_FILE") as found:
+    with pytest.raises(errors.UsageError, match="SIXFOLD_KAFKA_PASSWORD_FILE") as caught:
         open_bus(f"{scheme}://alice:secret@broker.example:9092", data_dir=tmp_path)
-    assert "secret" not in str(found.value)
+    assert "secret" not in str(caught.value)

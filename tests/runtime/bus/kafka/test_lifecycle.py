@@ -22,7 +22,7 @@ from sixfold.bus.kafka import admin, connection, consumer, offsets, rebalance
 from sixfold.bus.kafka import producer as producers
 from sixfold.bus.kafka.bus import KafkaBus
 from sixfold.bus.kafka.client_thread import ClientThread, ThreadedConsumer, _ThreadedListener
-from sixfold.bus.kafka.record_buffer import Portion
+from sixfold.bus.kafka.record_buffer import FetchedBatches
 
 NEVER_S = 3600.0
 ORDERS = TopicPartition("orders", 0)
@@ -60,9 +60,9 @@ async def test_a_client_that_does_not_close_is_abandoned(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, part: str
 ) -> None:
     for module in (admin, offsets, consumer):
-        monkeypatch.setattr(module, "STOP_S", 0.01)
+        monkeypatch.setattr(module, "STOP_TIMEOUT_S", 0.01)
     monkeypatch.setattr(producers.stop, "__defaults__", (0.01,))
-    monkeypatch.setattr(connection, "CANCEL_S", 0.01)
+    monkeypatch.setattr(connection, "CANCEL_WAIT_S", 0.01)
     bus, stuck = KafkaBus("127.0.0.1:1", data_dir=tmp_path, clock=clocks.SystemClock()), Stuck()
     user: Any = bus.assign([ORDERS]) if part == "consumer" else getattr(bus, part)
     user._client = bus._publisher._producers[0] = stuck
@@ -70,52 +70,54 @@ async def test_a_client_that_does_not_close_is_abandoned(
         await (user.__aexit__(None, None, None) if part == "consumer" else user.close())
     finally:
         stuck.over.set()
-    assert stuck.cancelled >= connection.CANCELS
+    assert stuck.cancelled >= connection.CANCEL_ATTEMPTS_MAX
     stuck.connection.close.assert_called()
     assert "abandoned" in caplog.text
 
 
 async def test_a_takeover_that_hangs_does_not_block_closing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rebalance, "LEAVE_S", 0.01)
-    monkeypatch.setattr(connection, "CANCEL_S", 0.01)
+    monkeypatch.setattr(rebalance, "LEAVE_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(connection, "CANCEL_WAIT_S", 0.01)
     member: Any = KafkaBus("127.0.0.1:1", data_dir=tmp_path, clock=clocks.SystemClock()).assign([ORDERS])
     stuck = Stuck()
-    member._members._taking = asyncio.create_task(stuck.stop())
-    ended, _ = await asyncio.wait({asyncio.create_task(member._members.leave())}, timeout=5)
+    member._membership._takeover_task = asyncio.create_task(stuck.stop())
+    ended, _ = await asyncio.wait({asyncio.create_task(member._membership.leave())}, timeout=5)
     stuck.over.set()
-    assert [each.result() for each in ended] == [None]
+    assert [task.result() for task in ended] == [None]
     assert stuck.cancelled
 
 
-async def test_a_takeover_that_is_fenced_asks_for_a_rebalance(tmp_path: Path) -> None:
+async def test_a_takeover_that_is_fenced_requests_a_rebalance(tmp_path: Path) -> None:
     member: Any = KafkaBus("127.0.0.1:1", data_dir=tmp_path, clock=clocks.SystemClock()).subscribe("g", ["orders"])
-    member._members._prepare = mock.AsyncMock(side_effect=FencedError("by a late request"))
-    member._members.watch(client := mock.Mock())
-    await member._members._take([ORDERS])
+    member._membership._prepare = mock.AsyncMock(side_effect=FencedError("by a late request"))
+    member._membership.watch(client := mock.Mock())
+    await member._membership._take_over([ORDERS])
     client._coordinator.request_rejoin.assert_called_once()
 
 
-async def watched(send: Callable[..., Any]) -> Any:
+async def open_guarded_connection(send: Callable[..., Any]) -> Any:
     """A connection of a started client, whose own method `send` is the argument."""
-    opened = SimpleNamespace(send=send, close=mock.Mock(), _writer=None)
-    client = mock.AsyncMock(**{"_client._get_conn.return_value": opened})
+    kafka_connection = SimpleNamespace(send=send, close=mock.Mock(), _writer=None)
+    client = mock.AsyncMock(**{"_client._get_conn.return_value": kafka_connection})
     await connection.start(client, NEVER_S)
     return await client._client._get_conn(1)
 
 
 async def test_a_request_for_metadata_creates_no_topic() -> None:
     """By default, brokers would create it with one partition and a retention of seven days."""
-    opened = await watched(lambda request: request.prepare({MetadataRequest.API_KEY: (4, 5)}))
-    assert opened.send(MetadataRequest(["orders"])).allow_auto_topic_creation is False
+    kafka_connection = await open_guarded_connection(lambda request: request.prepare({MetadataRequest.API_KEY: (4, 5)}))
+    assert kafka_connection.send(MetadataRequest(["orders"])).allow_auto_topic_creation is False
 
 
 async def test_a_write_to_a_broken_connection_is_a_kafka_error() -> None:
     """Any other error ends the task of aiokafka that sent the request."""
-    opened = await watched(mock.Mock(side_effect=[NotImplementedError(), RuntimeError("the handler is closed")]))
+    kafka_connection = await open_guarded_connection(
+        mock.Mock(side_effect=[NotImplementedError(), RuntimeError("the handler is closed")])
+    )
     for expected in (NotImplementedError, kafka.KafkaConnectionError):
         with pytest.raises(expected):
-            opened.send(MetadataRequest([]))
-    opened.close.assert_called_once()
+            kafka_connection.send(MetadataRequest([]))
+    kafka_connection.close.assert_called_once()
 
 
 async def test_a_cancelled_close_completes() -> None:
@@ -138,7 +140,7 @@ async def test_a_failed_close_still_closes_connections() -> None:
 
 
 @pytest.mark.parametrize(
-    ("servers", "found", "timeout_s"),
+    ("servers", "expected", "timeout_s"),
     [
         ("gone:9092,127.0.0.1:1,{0}", "{0}", 30),
         ("gone:9092,{0},{1}", "{0},{1}", 30),  # the first one may accept connections only
@@ -147,25 +149,27 @@ async def test_a_failed_close_still_closes_connections() -> None:
     ],
 )
 async def test_all_reachable_brokers_are_used_or_all_if_none_is_reachable(
-    monkeypatch: pytest.MonkeyPatch, servers: str, found: str, timeout_s: float
+    monkeypatch: pytest.MonkeyPatch, servers: str, expected: str, timeout_s: float
 ) -> None:
-    over, known = threading.Event(), socket.getaddrinfo
+    over, getaddrinfo = threading.Event(), socket.getaddrinfo
 
     def look_up(host: str, *rest: Any, **more: Any) -> Any:
         """A name server that does not answer for `gone`."""
         if host == "gone":
             over.wait()
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
-        return known(host, *rest, **more)
+        return getaddrinfo(host, *rest, **more)
 
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
     with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as two:
-        both = [f"127.0.0.1:{each.getsockname()[1]}" for each in (one, two)]
+        both = [f"127.0.0.1:{server.getsockname()[1]}" for server in (one, two)]
         try:
-            chosen = await connection.reachable_brokers(servers.format(*both), timeout_s=timeout_s, names_s=timeout_s)
+            reachable = await connection.find_reachable_brokers(
+                servers.format(*both), timeout_s=timeout_s, dns_timeout_s=timeout_s
+            )
         finally:
             over.set()
-    assert sorted(chosen.split(",")) == sorted(found.format(*both).split(","))
+    assert sorted(reachable.split(",")) == sorted(expected.format(*both).split(","))
 
 
 class Member:
@@ -174,14 +178,14 @@ class Member:
     def __init__(self) -> None:
         self.owned = frozenset({ORDERS})
         self.committed: list[dict[TopicPartition, int]] = []
-        self.fetched: list[Portion] = []
+        self.fetched: list[FetchedBatches] = []
         self.is_ready = True
-        self.asked = threading.Event()
+        self.fetch_started = threading.Event()
 
-    async def fetch_portions(self, wait_s: float) -> list[Portion]:
-        portions, self.fetched = self.fetched, []
-        self.asked.set()
-        return portions
+    async def fetch_batches(self, wait_s: float) -> list[FetchedBatches]:
+        batches, self.fetched = self.fetched, []
+        self.fetch_started.set()
+        return batches
 
     async def commit(self, *, offsets: dict[TopicPartition, int]) -> None:
         self.committed.append(offsets)
@@ -219,10 +223,10 @@ async def test_records_that_arrive_while_a_fetch_is_cancelled_are_returned_by_th
     """The client has counted them as read, so it does not fetch them again."""
     consumer, inner, _ = member
     record = Record("orders", 0, 0, 0, None, b"first", ())
-    inner.fetched = [Portion(ORDERS, iter([record]), inner.owned)]
+    inner.fetched = [FetchedBatches(ORDERS, iter([record]), inner.owned)]
     fetching = asyncio.create_task(consumer.fetch(wait_s=5))
     await asyncio.sleep(0)
-    assert inner.asked.wait(waiting.DEADLINE_S)  # blocks this event loop, so the fetch cannot return yet
+    assert inner.fetch_started.wait(waiting.DEADLINE_S)  # blocks this event loop, so the fetch cannot return yet
     fetching.cancel()
     with pytest.raises(asyncio.CancelledError):
         await fetching

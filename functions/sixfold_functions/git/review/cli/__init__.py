@@ -1,1 +1,1 @@
-"""The commands of code review. They call the gateway, so they need no access to the data folder."""
+"""The commands of code review. They call the gateway, so they need no access to the data directory."""

@@ -19,10 +19,10 @@ app = typer.Typer()
 NameArgument = Annotated[str, typer.Argument(help="Name of the repository.")]
 PatternArgument = Annotated[str, typer.Argument(help="Name of a branch or tag; `*` stands for any characters.")]
 TagOption = Annotated[bool, typer.Option("--tag", help="The pattern is for tags instead of branches.")]
-_COLOURS = {"success": "green", "pending": "yellow"}
+_COLORS = {"success": "green", "pending": "yellow"}
 
 
-class State(enum.StrEnum):
+class CommitState(enum.StrEnum):
     """The state of a commit status: the result that a check, such as a build, posts for a commit."""
 
     PENDING = "pending"
@@ -31,20 +31,25 @@ class State(enum.StrEnum):
     ERROR = "error"
 
 
-def coloured(state: str) -> str:
+def format_state(state: str) -> str:
     """Returns the state of a check, such as `success`, with markup that colours it in the terminal."""
-    return f"[{_COLOURS.get(state, 'red')}]{output.literal(state)}[/]"
+    return f"[{_COLORS.get(state, 'red')}]{output.escape_markup(state)}[/]"
 
 
-def _full(pattern: str, is_tag: bool) -> str:
+def _to_full_pattern(pattern: str, is_tag: bool) -> str:
     return pattern if pattern.startswith("refs/") else f"refs/{'tags' if is_tag else 'heads'}/{pattern}"
 
 
-def _table(protections: list[Json]) -> Table:
+def _render_table(protections: list[Json]) -> Table:
     table = Table("pattern", "approvals", "checks", "up to date")
-    for each in protections:
-        cells = (each["pattern"], str(each["approvals"]), ", ".join(each["checks"]), "yes" * each["up_to_date"])
-        table.add_row(*map(output.literal, cells))
+    for protection in protections:
+        cells = (
+            protection["pattern"],
+            str(protection["approvals"]),
+            ", ".join(protection["checks"]),
+            "yes" * protection["up_to_date"],
+        )
+        table.add_row(*map(output.escape_markup, cells))
     return table
 
 
@@ -66,15 +71,20 @@ def protect(
     url: UrlOption = None,
     as_json: output.JsonOption = False,
 ) -> None:
-    """Protect branches or tags: refuse pushes to them, and set what a merge requires.
+    """Protect branches or tags: reject pushes to them, and set what a merge requires.
 
     Replaces an earlier protection with the same pattern.
 
     Example:  sixfold git protect web main --approvals 1 --check pipeline/web
     """
-    body = {"pattern": _full(pattern, is_tag), "approvals": approvals, "checks": checks or [], "up_to_date": up_to_date}
-    stored = remote.run(ctx, url, name, lambda at: at.route("PUT", "protections", body)).json()
-    output.show(stored, as_json=as_json, render=lambda: _table([stored]))
+    body = {
+        "pattern": _to_full_pattern(pattern, is_tag),
+        "approvals": approvals,
+        "checks": checks or [],
+        "up_to_date": up_to_date,
+    }
+    protection = remote.run(ctx, url, name, lambda connection: connection.call_route("PUT", "protections", body)).json()
+    output.show(protection, as_json=as_json, render=lambda: _render_table([protection]))
 
 
 @app.command()
@@ -90,9 +100,13 @@ def unprotect(
 
     Example:  sixfold git unprotect web main
     """
-    full = _full(pattern, is_tag)
-    remote.run(ctx, url, name, lambda at: at.route("DELETE", "protections", pattern=full))
-    output.show({"pattern": full}, as_json=as_json, render=lambda: f"Removed the protection {output.literal(full)}")
+    full_pattern = _to_full_pattern(pattern, is_tag)
+    remote.run(ctx, url, name, lambda connection: connection.call_route("DELETE", "protections", pattern=full_pattern))
+    output.show(
+        {"pattern": full_pattern},
+        as_json=as_json,
+        render=lambda: f"Removed the protection {output.escape_markup(full_pattern)}",
+    )
 
 
 @app.command()
@@ -103,8 +117,8 @@ def protections(
 
     Example:  sixfold git protections web
     """
-    found = remote.run(ctx, url, name, lambda at: at.route("GET", "protections")).json()
-    output.show(found, as_json=as_json, render=lambda: _table(found) if found else "Nothing is protected.")
+    rows = remote.run(ctx, url, name, lambda connection: connection.call_route("GET", "protections")).json()
+    output.show(rows, as_json=as_json, render=lambda: _render_table(rows) if rows else "Nothing is protected.")
 
 
 @app.command()
@@ -112,7 +126,7 @@ def status(
     ctx: typer.Context,
     name: NameArgument,
     revision: Annotated[str, typer.Argument(help="A commit. Without --set, also a branch or tag.")] = "HEAD",
-    state: Annotated[State | None, typer.Option("--set", help="Post this result of a check.")] = None,
+    state: Annotated[CommitState | None, typer.Option("--set", help="Post this result of a check.")] = None,
     context: Annotated[str | None, typer.Option(help="With --set: name of the check.", show_default="default")] = None,
     description: Annotated[str | None, typer.Option(help="With --set: a summary of at most 140 characters.")] = None,
     link: Annotated[str | None, typer.Option(help="With --set: URL of the check's log.")] = None,
@@ -124,29 +138,31 @@ def status(
     Example:  sixfold git status web main
     """
 
-    async def work(at: Remote) -> Json:
+    async def work(connection: Remote) -> Json:
         if state is not None:
             if not re.fullmatch(r"[0-9a-f]{40}", revision):
                 raise errors.UsageError(
                     f"--set needs the commit that was checked, found {revision!r}; see `git rev-parse`"
                 )
             body = {"state": state, "context": context or "default", "description": description, "target_url": link}
-            posted: Json = (await at.route("POST", f"statuses/{revision}", body)).json()
-            return posted
+            posted_status: Json = (await connection.call_route("POST", f"statuses/{revision}", body)).json()
+            return posted_status
         if context or description or link:
             raise errors.UsageError("--context, --description and --link describe a new status; add --set STATE")
-        combined: Json = (await at.route("GET", f"commits/{revision}/status")).json()
-        return combined
+        combined_status: Json = (await connection.call_route("GET", f"commits/{revision}/status")).json()
+        return combined_status
 
-    found = remote.run(ctx, url, name, work)
+    response = remote.run(ctx, url, name, work)
 
     def render() -> Table | str:
-        if not (rows := found.get("statuses", [found])):
-            return f"Commit {found['sha'][:12]} has no statuses."
+        if not (rows := response.get("statuses", [response])):
+            return f"Commit {response['sha'][:12]} has no statuses."
         table = Table("check", "state", "description", "link", "by")
-        for each in rows:
-            cells = (each["description"] or "", each["target_url"] or "", each["creator"]["login"])
-            table.add_row(output.literal(each["context"]), coloured(each["state"]), *map(output.literal, cells))
+        for row in rows:
+            cells = (row["description"] or "", row["target_url"] or "", row["creator"]["login"])
+            table.add_row(
+                output.escape_markup(row["context"]), format_state(row["state"]), *map(output.escape_markup, cells)
+            )
         return output.fit(table)
 
-    output.show(found, as_json=as_json, render=render)
+    output.show(response, as_json=as_json, render=render)

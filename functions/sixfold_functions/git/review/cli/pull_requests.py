@@ -17,8 +17,8 @@ from rich.table import Table
 from sixfold import errors
 from sixfold.cli import output
 from sixfold_functions.git.review.cli import remote
-from sixfold_functions.git.review.cli.protections import coloured
-from sixfold_functions.git.review.cli.remote import Json, RefusedError, Remote, UrlOption
+from sixfold_functions.git.review.cli.protections import format_state
+from sixfold_functions.git.review.cli.remote import GatewayRejectedError, Json, Remote, UrlOption
 
 app = typer.Typer(
     no_args_is_help=True, help="Open, review and merge pull requests.", epilog="Example:  sixfold pr create"
@@ -32,12 +32,12 @@ RepositoryOption = Annotated[
     str | None, typer.Option("--repo", help="Name of the repository.", show_default="that of the working copy")
 ]
 CommitOption = Annotated[
-    str | None, typer.Option("--commit", help="Refuse unless the source is still at this commit, which you have read.")
+    str | None, typer.Option("--commit", help="Reject unless the source is still at this commit, which you have read.")
 ]
 _TITLE_CHARS_MAX = 150
 
 
-class State(enum.StrEnum):
+class PullRequestFilter(enum.StrEnum):
     """Which pull requests to list."""
 
     OPEN = "open"
@@ -48,49 +48,55 @@ class State(enum.StrEnum):
 # Calls.
 
 
-async def _pages(at: Remote, operation: str, member: str, **given: Any) -> AsyncGenerator[Any, None]:
+async def _paginate(connection: Remote, operation: str, member: str, **parameters: Any) -> AsyncGenerator[Any, None]:
     token = None
     while True:
-        page = await at.api(operation, **given, nextToken=token)
-        for each in page.get(member, ()):
-            yield each
+        page = await connection.call_api(operation, **parameters, nextToken=token)
+        for element in page.get(member, ()):
+            yield element
         if not (token := page.get("nextToken")):
             return
 
 
-def _flat(answer: Json) -> Json:
+def _flatten(response: Json) -> Json:
     """Returns the pull request in an API response as one flat dict.
 
     The fields of the only entry in `pullRequestTargets` move to the top level.
     """
-    pull = dict(answer["pullRequest"])
+    pull = dict(response["pullRequest"])
     [target] = pull.pop("pullRequestTargets")
     return {**pull, **target}
 
 
-async def _listed(at: Remote, state: State) -> AsyncGenerator[Json, None]:
-    status = None if state is State.ALL else state.upper()
-    async for each in _pages(
-        at, "ListPullRequests", "pullRequestIds", repositoryName=at.named(), pullRequestStatus=status
+async def _list_pulls(connection: Remote, state: PullRequestFilter) -> AsyncGenerator[Json, None]:
+    status = None if state is PullRequestFilter.ALL else state.upper()
+    async for pull_id in _paginate(
+        connection,
+        "ListPullRequests",
+        "pullRequestIds",
+        repositoryName=connection.require_repository(),
+        pullRequestStatus=status,
     ):
-        yield _flat(await at.api("GetPullRequest", pullRequestId=each))
+        yield _flatten(await connection.call_api("GetPullRequest", pullRequestId=pull_id))
 
 
-async def _find(at: Remote, number: int | None) -> Json:
+async def _find(connection: Remote, number: int | None) -> Json:
     """Returns pull request `number`. Without a number, returns the newest open one of the checked-out branch."""
     if number is not None:
-        pull = _flat(await at.api("GetPullRequest", pullRequestId=str(number)))
-        if at.repository not in ("", pull["repositoryName"]):
+        pull = _flatten(await connection.call_api("GetPullRequest", pullRequestId=str(number)))
+        if connection.repository not in ("", pull["repositoryName"]):
             name = pull["repositoryName"]
-            raise errors.UsageError(f"#{number} is in repository {name}, not in {at.repository}; add --repo {name}")
-        at.repository = pull["repositoryName"]
+            raise errors.UsageError(
+                f"#{number} is in repository {name}, not in {connection.repository}; add --repo {name}"
+            )
+        connection.repository = pull["repositoryName"]
         return pull
     if not (branch := remote.current_branch()):
         raise errors.UsageError(
             "no branch is checked out here; give the number of a pull request from `sixfold pr list`"
         )
-    async for pull in _listed(at, State.OPEN):
-        if _branch(pull, "source") == branch:
+    async for pull in _list_pulls(connection, PullRequestFilter.OPEN):
+        if _get_branch(pull, "source") == branch:
             return pull
     raise errors.UsageError(f"branch {branch} has no open pull request; give a number, or run `sixfold pr create`")
 
@@ -102,91 +108,100 @@ def _with_pull(
     number: int | None,
     work: Callable[[Remote, Json], Awaitable[T]],
 ) -> T:
-    async def found(at: Remote) -> T:
-        return await work(at, await _find(at, number))
+    async def find_and_run(connection: Remote) -> T:
+        return await work(connection, await _find(connection, number))
 
-    return remote.run(ctx, url, repository, found)
-
-
-async def _requirements(at: Remote, pull: Json) -> list[Json]:
-    found: list[Json] = (await at.route("GET", f"pulls/{pull['pullRequestId']}/checks")).json()
-    return found
+    return remote.run(ctx, url, repository, find_and_run)
 
 
-async def _conflicts(at: Remote, pull: Json) -> list[str]:
-    given = {
+async def _fetch_requirements(connection: Remote, pull: Json) -> list[Json]:
+    requirements: list[Json] = (await connection.call_route("GET", f"pulls/{pull['pullRequestId']}/checks")).json()
+    return requirements
+
+
+async def _fetch_conflicts(connection: Remote, pull: Json) -> list[str]:
+    parameters = {
         "repositoryName": pull["repositoryName"],
         "sourceCommitSpecifier": pull["sourceCommit"],
         "destinationCommitSpecifier": pull["destinationCommit"],
         "mergeOption": "THREE_WAY_MERGE",
         "conflictDetailLevel": "LINE_LEVEL",
     }
-    files = _pages(at, "GetMergeConflicts", "conflictMetadataList", **given)
+    files = _paginate(connection, "GetMergeConflicts", "conflictMetadataList", **parameters)
     kinds = ("contentConflict", "fileModeConflict", "objectTypeConflict")
-    return [each["filePath"] async for each in files if any(map(each.get, kinds))]
+    return [file["filePath"] async for file in files if any(map(file.get, kinds))]
 
 
 def _require_commit(pull: Json, commit: str | None) -> None:
     if commit is not None and len(commit) < 12:  # an author can easily make another commit with a shorter prefix
         raise errors.UsageError(f"--commit needs at least 12 digits of the commit's id, found {commit!r}")
     if commit is not None and not pull["sourceCommit"].startswith(commit):
-        found, number = pull["sourceCommit"][:12], pull["pullRequestId"]
+        source_commit, number = pull["sourceCommit"][:12], pull["pullRequestId"]
         raise errors.SixfoldError(
-            f"expected commit {commit!r}, but #{number} is at {found}; read `sixfold pr diff {number}`"
+            f"expected commit {commit!r}, but #{number} is at {source_commit}; read `sixfold pr diff {number}`"
         )
 
 
 # Output.
 
 
-def _branch(pull: Json, side: str) -> str:
+def _get_branch(pull: Json, side: str) -> str:
     return str(pull[f"{side}Reference"]).removeprefix("refs/heads/")
 
 
-def _name(arn: str) -> str:
+def _format_principal(arn: str) -> str:
     return arn.partition("/")[2] or "operator"
 
 
-def _state(pull: Json) -> str:
+def _get_state(pull: Json) -> str:
     return "merged" if pull["mergeMetadata"]["isMerged"] else str(pull["pullRequestStatus"]).lower()
 
 
-def _when(moment_s: float) -> str:
-    return f"{datetime.datetime.fromtimestamp(moment_s, datetime.UTC):%Y-%m-%d %H:%M}"
+def _format_time(time_s: float) -> str:
+    return f"{datetime.datetime.fromtimestamp(time_s, datetime.UTC):%Y-%m-%d %H:%M}"
 
 
-def _headline(pull: Json) -> str:
-    branches = f"{_branch(pull, 'source')} into {_branch(pull, 'destination')}"
-    return f"[bold]#{pull['pullRequestId']} {output.literal(pull['title'])}[/bold] ({output.literal(branches)})"
+def _format_headline(pull: Json) -> str:
+    branches = f"{_get_branch(pull, 'source')} into {_get_branch(pull, 'destination')}"
+    return f"[bold]#{pull['pullRequestId']} {output.escape_markup(pull['title'])}[/bold] ({output.escape_markup(branches)})"
 
 
-def _text(text: str, indent: str = "") -> str:
-    return "\n".join(indent + output.literal(line.expandtabs(4)) for line in text.splitlines())
+def _format_text(text: str, indent: str = "") -> str:
+    return "\n".join(indent + output.escape_markup(line.expandtabs(4)) for line in text.splitlines())
 
 
-def _blocking(requirements: list[Json]) -> list[Json]:
-    return [each for each in requirements if each["required"] and each["state"] != "success"]
+def _filter_blocking(requirements: list[Json]) -> list[Json]:
+    return [
+        requirement for requirement in requirements if requirement["required"] and requirement["state"] != "success"
+    ]
 
 
-def _requirements_table(requirements: list[Json]) -> RenderableType:
+def _render_requirements(requirements: list[Json]) -> RenderableType:
     table = Table("what", "state", "required", "details")
-    for each in requirements:
-        required = "yes" if each["required"] else "no"
-        table.add_row(output.literal(each["name"]), coloured(each["state"]), required, output.literal(each["detail"]))
+    for requirement in requirements:
+        required = "yes" if requirement["required"] else "no"
+        table.add_row(
+            output.escape_markup(requirement["name"]),
+            format_state(requirement["state"]),
+            required,
+            output.escape_markup(requirement["detail"]),
+        )
     return table if requirements else "No checks and no required approvals."
 
 
-def _thread(pull: Json, thread: Json) -> str:
-    place = thread.get("location", {})
-    where = ":".join(str(place[each]) for each in ("filePath", "filePosition") if each in place) or "Comment"
-    if place and thread["afterCommitId"] != pull["sourceCommit"]:
-        where += f" (in the earlier commit {thread['afterCommitId'][:12]})"
-    lines = [f"\n[bold]{output.literal(where)}[/bold]"]
-    for each in thread["comments"]:
+def _format_thread(pull: Json, thread: Json) -> str:
+    location = thread.get("location", {})
+    heading = (
+        ":".join(str(location[member]) for member in ("filePath", "filePosition") if member in location) or "Comment"
+    )
+    if location and thread["afterCommitId"] != pull["sourceCommit"]:
+        heading += f" (in the earlier commit {thread['afterCommitId'][:12]})"
+    lines = [f"\n[bold]{output.escape_markup(heading)}[/bold]"]
+    for post in thread["comments"]:
         lines.append(
-            f"  {output.literal(_name(each['authorArn']))}, {_when(each['creationDate'])} [dim]{each['commentId']}[/]"
+            f"  {output.escape_markup(_format_principal(post['authorArn']))}, {_format_time(post['creationDate'])} [dim]{post['commentId']}[/]"
         )
-        lines.append(_text("(deleted)" if each["deleted"] else each["content"], "    "))
+        lines.append(_format_text("(deleted)" if post["deleted"] else post["content"], "    "))
     return "\n".join(lines)
 
 
@@ -213,38 +228,46 @@ def create(
     Example:  sixfold pr create --title "Add a search box"
     """
 
-    async def work(at: Remote) -> Json:
-        name, branch = at.named(), source or remote.current_branch()
+    async def work(connection: Remote) -> Json:
+        name, branch = connection.require_repository(), source or remote.current_branch()
         if not branch:
             raise errors.UsageError("no branch is checked out here; name one with --from BRANCH")
-        newest = remote.local_git("log", "-1", "--format=%H %s", f"refs/heads/{branch}", "--") if not repository else ""
-        commit, _, subject = newest.partition(" ")
+        newest_commit = (
+            remote.run_git("log", "-1", "--format=%H %s", f"refs/heads/{branch}", "--") if not repository else ""
+        )
+        commit, _, subject = newest_commit.partition(" ")
         target = {"repositoryName": name, "sourceReference": branch}
-        given = {
+        parameters = {
             "title": title or (subject or branch)[:_TITLE_CHARS_MAX],
             "description": description,
             "targets": [target | ({"destinationReference": destination} if destination else {})],
         }
         try:
-            pull = _flat(await at.api("CreatePullRequest", **given, clientRequestToken=uuid.uuid4().hex))
-        except RefusedError as refusal:
-            if refusal.code == "SourceAndDestinationAreSameException":
+            pull = _flatten(
+                await connection.call_api("CreatePullRequest", **parameters, clientRequestToken=uuid.uuid4().hex)
+            )
+        except GatewayRejectedError as rejection:
+            if rejection.code == "SourceAndDestinationAreSameException":
                 raise errors.UsageError(
                     f"{branch} cannot be merged into itself; push your work to a new branch"
                 ) from None
             raise
         if commit and commit != pull["sourceCommit"]:
-            output.errors.print(f"warning: your {output.literal(branch)} differs from the server's; push it or pull it")
+            output.errors.print(
+                f"warning: your {output.escape_markup(branch)} differs from the server's; push it or pull it"
+            )
         return pull
 
     pull = remote.run(ctx, url, repository, work)
-    output.show(pull, as_json=as_json, render=lambda: f"Opened {_headline(pull)}")
+    output.show(pull, as_json=as_json, render=lambda: f"Opened {_format_headline(pull)}")
 
 
 @app.command("list")
 def list_(
     ctx: typer.Context,
-    state: Annotated[State, typer.Option(help="Which ones. Merged ones are closed.")] = State.OPEN,
+    state: Annotated[
+        PullRequestFilter, typer.Option(help="Which ones. Merged ones are closed.")
+    ] = PullRequestFilter.OPEN,
     limit: Annotated[int, typer.Option("-n", "--limit", min=1, max=1000, help="Maximum number.")] = 30,
     repository: RepositoryOption = None,
     url: UrlOption = None,
@@ -255,23 +278,31 @@ def list_(
     Example:  sixfold pr list --state all
     """
 
-    async def work(at: Remote) -> list[Json]:
-        found = []
-        async with contextlib.aclosing(_listed(at, state)) as listed:
-            async for pull in listed:
-                found.append(pull)
-                if len(found) == limit:
+    async def work(connection: Remote) -> list[Json]:
+        pulls = []
+        async with contextlib.aclosing(_list_pulls(connection, state)) as pull_stream:
+            async for pull in pull_stream:
+                pulls.append(pull)
+                if len(pulls) == limit:
                     break
-        return found
+        return pulls
 
     pulls = remote.run(ctx, url, repository, work)
 
     def render() -> RenderableType:
         table = Table("#", "title", "from", "into", "author", "state", "last activity")
-        for each in pulls:
-            cells = (each["title"], _branch(each, "source"), _branch(each, "destination"), _name(each["authorArn"]))
+        for pull in pulls:
+            cells = (
+                pull["title"],
+                _get_branch(pull, "source"),
+                _get_branch(pull, "destination"),
+                _format_principal(pull["authorArn"]),
+            )
             table.add_row(
-                each["pullRequestId"], *map(output.literal, cells), _state(each), _when(each["lastActivityDate"])
+                pull["pullRequestId"],
+                *map(output.escape_markup, cells),
+                _get_state(pull),
+                _format_time(pull["lastActivityDate"]),
             )
         return output.fit(table, "last activity", "into") if pulls else "No pull requests."
 
@@ -291,29 +322,36 @@ def show(
     Example:  sixfold pr show 1
     """
 
-    async def work(at: Remote, pull: Json) -> Json:
-        named, is_open = {"pullRequestId": pull["pullRequestId"]}, _state(pull) == "open"
-        states = await at.api("GetPullRequestApprovalStates", **named, revisionId=pull["revisionId"])
-        threads = _pages(at, "GetCommentsForPullRequest", "commentsForPullRequestData", **named)
+    async def work(connection: Remote, pull: Json) -> Json:
+        pull_parameters, is_open = {"pullRequestId": pull["pullRequestId"]}, _get_state(pull) == "open"
+        states = await connection.call_api(
+            "GetPullRequestApprovalStates", **pull_parameters, revisionId=pull["revisionId"]
+        )
+        threads = _paginate(connection, "GetCommentsForPullRequest", "commentsForPullRequestData", **pull_parameters)
         return pull | {
-            "approvers": [each["userArn"] for each in states["approvals"]],
-            "requirements": await _requirements(at, pull),
-            "conflicts": await _conflicts(at, pull) if is_open and pull.get("mergeBase") else [],
-            "threads": [each async for each in threads],
+            "approvers": [approval["userArn"] for approval in states["approvals"]],
+            "requirements": await _fetch_requirements(connection, pull),
+            "conflicts": await _fetch_conflicts(connection, pull) if is_open and pull.get("mergeBase") else [],
+            "threads": [thread async for thread in threads],
         }
 
     pull = _with_pull(ctx, url, repository, number, work)
 
     def render() -> Group:
-        author, approvers = _name(pull["authorArn"]), ", ".join(map(_name, pull["approvers"])) or "nobody"
+        author, approvers = (
+            _format_principal(pull["authorArn"]),
+            ", ".join(map(_format_principal, pull["approvers"])) or "nobody",
+        )
         parts: list[RenderableType] = [
-            _headline(pull),
-            _text(f"{_state(pull)}; by {author}; at commit {pull['sourceCommit'][:12]}; approved by {approvers}"),
-            *([f"\n{_text(pull['description'])}\n"] if "description" in pull else []),
-            *([f"[red]Conflicts in:[/red] {_text(', '.join(pull['conflicts']))}"] if pull["conflicts"] else []),
-            _requirements_table(pull["requirements"]),
+            _format_headline(pull),
+            _format_text(
+                f"{_get_state(pull)}; by {author}; at commit {pull['sourceCommit'][:12]}; approved by {approvers}"
+            ),
+            *([f"\n{_format_text(pull['description'])}\n"] if "description" in pull else []),
+            *([f"[red]Conflicts in:[/red] {_format_text(', '.join(pull['conflicts']))}"] if pull["conflicts"] else []),
+            _render_requirements(pull["requirements"]),
         ]
-        return Group(*parts, *(_thread(pull, each) for each in pull["threads"]))
+        return Group(*parts, *(_format_thread(pull, thread) for thread in pull["threads"]))
 
     output.show(pull, as_json=as_json, render=render)
 
@@ -331,14 +369,18 @@ def diff(
     Example:  sixfold pr diff 1
     """
     patch = _with_pull(
-        ctx, url, repository, number, lambda at, pull: at.route("GET", f"pulls/{pull['pullRequestId']}/diff")
+        ctx,
+        url,
+        repository,
+        number,
+        lambda connection, pull: connection.call_route("GET", f"pulls/{pull['pullRequestId']}/diff"),
     )
     if as_json:
-        output.line({"patch": patch.text})
+        output.print_json({"patch": patch.text})
     elif output.console.is_terminal:  # control characters in the patch could hide a change from the reviewer
         for line in patch.text.split("\n")[:-1]:
-            colour = {"+": "green", "-": "red", "@": "cyan"}.get(line[:1])
-            typer.secho(output.plain(line.expandtabs()), fg=colour)
+            color = {"+": "green", "-": "red", "@": "cyan"}.get(line[:1])
+            typer.secho(output.escape_control(line.expandtabs()), fg=color)
     else:
         sys.stdout.buffer.write(patch.content)
 
@@ -351,28 +393,28 @@ def comment(
     file: Annotated[str | None, typer.Option(help="Path of the file that it is about.")] = None,
     line: Annotated[int | None, typer.Option(min=1, help="With --file: a line of the file's new version.")] = None,
     reply_to: Annotated[
-        str | None, typer.Option(help="Id of the comment that it answers; see `sixfold pr show`.")
+        str | None, typer.Option(help="Id of the comment that it replies to; see `sixfold pr show`.")
     ] = None,
     repository: RepositoryOption = None,
     url: UrlOption = None,
     as_json: output.JsonOption = False,
 ) -> None:
-    """Comment on a pull request, on a file or a line of it, or answer a comment.
+    """Comment on a pull request, on a file or a line of it, or reply to a comment.
 
     Example:  sixfold pr comment 1 -m "Why not a set?" --file app.py --line 12
     """
 
-    async def work(at: Remote) -> Json:
+    async def work(connection: Remote) -> Json:
         if (line and not file) or (file and reply_to):
             raise errors.UsageError("expected either --file with an optional --line, or --reply-to")
-        given = {"content": text, "clientRequestToken": uuid.uuid4().hex}
+        parameters = {"content": text, "clientRequestToken": uuid.uuid4().hex}
         if reply_to:
-            return await at.api("PostCommentReply", **given, inReplyTo=reply_to)
-        pull = await _find(at, number)
+            return await connection.call_api("PostCommentReply", **parameters, inReplyTo=reply_to)
+        pull = await _find(connection, number)
         base = pull.get("mergeBase", pull["sourceCommit"])
-        return await at.api(
+        return await connection.call_api(
             "PostCommentForPullRequest",
-            **given,
+            **parameters,
             pullRequestId=pull["pullRequestId"],
             repositoryName=pull["repositoryName"],
             beforeCommitId=pull["destinationCommit"] if base == pull["sourceCommit"] else base,
@@ -381,8 +423,8 @@ def comment(
             and {"filePath": file, "relativeFileVersion": "AFTER", **({"filePosition": line} if line else {})},
         )
 
-    posted = remote.run(ctx, url, repository, work)["comment"]
-    output.show(posted, as_json=as_json, render=lambda: f"Added comment {posted['commentId']}")
+    new_comment = remote.run(ctx, url, repository, work)["comment"]
+    output.show(new_comment, as_json=as_json, render=lambda: f"Added comment {new_comment['commentId']}")
 
 
 @app.command()
@@ -400,21 +442,26 @@ def approve(
     Example:  sixfold pr approve 1
     """
 
-    async def work(at: Remote, pull: Json) -> Json:
+    async def work(connection: Remote, pull: Json) -> Json:
         _require_commit(pull, commit)
         revision = {member: pull[member] for member in ("pullRequestId", "revisionId")}
-        await at.api("UpdatePullRequestApprovalState", **revision, approvalState="REVOKE" if revoke else "APPROVE")
-        return pull | {"requirements": await _requirements(at, pull)}
+        await connection.call_api(
+            "UpdatePullRequestApprovalState", **revision, approvalState="REVOKE" if revoke else "APPROVE"
+        )
+        return pull | {"requirements": await _fetch_requirements(connection, pull)}
 
     pull = _with_pull(ctx, url, repository, number, work)
     lines = [
-        f"{'Revoked the approval of' if revoke else 'Approved'} {_headline(pull)} at commit {pull['sourceCommit'][:12]}",
-        *(_text(f"A merge still needs {_missing(each)}") for each in _blocking(pull["requirements"])),
+        f"{'Revoked the approval of' if revoke else 'Approved'} {_format_headline(pull)} at commit {pull['sourceCommit'][:12]}",
+        *(
+            _format_text(f"A merge still needs {_format_requirement(requirement)}")
+            for requirement in _filter_blocking(pull["requirements"])
+        ),
     ]
     output.show(pull, as_json=as_json, render=lambda: "\n".join(lines))
 
 
-def _missing(requirement: Json) -> str:
+def _format_requirement(requirement: Json) -> str:
     return f"{requirement['name']}: {requirement['state']}" + (
         f" ({detail})" if (detail := requirement["detail"]) else ""
     )
@@ -443,31 +490,40 @@ def merge(
     Example:  sixfold pr merge 1 --squash
     """
 
-    async def work(at: Remote, pull: Json) -> Json:
+    async def work(connection: Remote, pull: Json) -> Json:
         if fast_forward and (squash or message):
             raise errors.UsageError("--fast-forward makes no commit; leave out --squash and --message")
         _require_commit(pull, commit)
-        given = {member: pull[member] for member in ("pullRequestId", "repositoryName")}
+        parameters = {member: pull[member] for member in ("pullRequestId", "repositoryName")}
         if not fast_forward:
             subject = f"{pull['title']} (#{pull['pullRequestId']})"
-            given |= {"conflictDetailLevel": "LINE_LEVEL", "commitMessage": message or subject}
-        way = "FastForward" if fast_forward else "Squash" if squash else "ThreeWay"
+            parameters |= {"conflictDetailLevel": "LINE_LEVEL", "commitMessage": message or subject}
+        merge_method = "FastForward" if fast_forward else "Squash" if squash else "ThreeWay"
         try:
-            return _flat(await at.api(f"MergePullRequestBy{way}", **given, sourceCommitId=pull["sourceCommit"]))
-        except RefusedError as refusal:
-            reason = await _reason(at, pull, refusal.code, fast_forward=fast_forward) or str(refusal)
+            return _flatten(
+                await connection.call_api(
+                    f"MergePullRequestBy{merge_method}", **parameters, sourceCommitId=pull["sourceCommit"]
+                )
+            )
+        except GatewayRejectedError as rejection:
+            reason = await _explain_rejection(connection, pull, rejection.code, fast_forward=fast_forward) or str(
+                rejection
+            )
             raise errors.SixfoldError(f"#{pull['pullRequestId']} was not merged. {reason}") from None
 
     pull = _with_pull(ctx, url, repository, number, work)
-    merged = pull["mergeMetadata"]["mergeCommitId"][:12]
-    output.show(pull, as_json=as_json, render=lambda: f"Merged {_headline(pull)} as commit {merged}")
+    merge_commit = pull["mergeMetadata"]["mergeCommitId"][:12]
+    output.show(pull, as_json=as_json, render=lambda: f"Merged {_format_headline(pull)} as commit {merge_commit}")
 
 
-async def _reason(at: Remote, pull: Json, code: str, *, fast_forward: bool) -> str:
-    """Explains a refused merge, for which AWS's messages give no details."""
-    source, destination = (output.plain(_branch(pull, side)) for side in ("source", "destination"))
+async def _explain_rejection(connection: Remote, pull: Json, code: str, *, fast_forward: bool) -> str:
+    """Explains a rejected merge, for which AWS's messages give no details."""
+    source, destination = (output.escape_control(_get_branch(pull, side)) for side in ("source", "destination"))
     if code == "PullRequestApprovalRulesNotSatisfiedException":
-        lines = [f"\n  {output.plain(_missing(each))}" for each in _blocking(await _requirements(at, pull))]
+        lines = [
+            f"\n  {output.escape_control(_format_requirement(requirement))}"
+            for requirement in _filter_blocking(await _fetch_requirements(connection, pull))
+        ]
         return f"It needs:{''.join(lines)}" if lines else ""
     if code != "ManualMergeRequiredException":
         return ""
@@ -475,7 +531,7 @@ async def _reason(at: Remote, pull: Json, code: str, *, fast_forward: bool) -> s
         return f"{source} and {destination} have no commit in common; start a new branch from {destination}."
     if fast_forward:
         return f"{destination} has commits that {source} lacks; rebase {source}, or leave out --fast-forward."
-    files = "".join(f"\n  {output.plain(each)}" for each in await _conflicts(at, pull))
+    files = "".join(f"\n  {output.escape_control(path)}" for path in await _fetch_conflicts(connection, pull))
     return files and f"These files conflict:{files}\nMerge {destination} into {source}, resolve them, and push."
 
 
@@ -492,12 +548,12 @@ def close(
     Example:  sixfold pr close 1
     """
 
-    async def work(at: Remote, pull: Json) -> Json:
-        given = {"pullRequestId": pull["pullRequestId"], "pullRequestStatus": "CLOSED"}
-        return _flat(await at.api("UpdatePullRequestStatus", **given))
+    async def work(connection: Remote, pull: Json) -> Json:
+        parameters = {"pullRequestId": pull["pullRequestId"], "pullRequestStatus": "CLOSED"}
+        return _flatten(await connection.call_api("UpdatePullRequestStatus", **parameters))
 
     pull = _with_pull(ctx, url, repository, number, work)
-    output.show(pull, as_json=as_json, render=lambda: f"Closed {_headline(pull)}")
+    output.show(pull, as_json=as_json, render=lambda: f"Closed {_format_headline(pull)}")
 
 
 @app.command()
@@ -512,7 +568,7 @@ def checks(
 
     Example:  sixfold pr checks 1
     """
-    found = _with_pull(ctx, url, repository, number, _requirements)
-    output.show(found, as_json=as_json, render=lambda: _requirements_table(found))
-    if _blocking(found):
+    requirements = _with_pull(ctx, url, repository, number, _fetch_requirements)
+    output.show(requirements, as_json=as_json, render=lambda: _render_requirements(requirements))
+    if _filter_blocking(requirements):
         raise typer.Exit(1)

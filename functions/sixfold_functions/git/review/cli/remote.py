@@ -38,22 +38,22 @@ UrlOption = Annotated[
         "--url",
         envvar=URL_VARIABLE,
         help="URL of the gateway, for example http://build-server:6480.",
-        show_default="that of the working copy or of the data folder",
+        show_default="that of the working copy or of the data directory",
     ),
 ]
 _CLONE_URL = re.compile(r"(?:(https?://)(?:[^/]*@)?([^/]+)/(?:git|v1/repos)|ssh://.+)/([\w.-]+?)(?:\.git)?/?")
 _TIMEOUT_S = 90.0
 
 
-class RefusedError(errors.SixfoldError):
-    """The gateway refused a call. `code` is AWS's error code, if it has one."""
+class GatewayRejectedError(errors.SixfoldError):
+    """The gateway rejected a call. `code` is AWS's error code, if it has one."""
 
     def __init__(self, code: str, message: str) -> None:
-        super().__init__(output.plain(message))
+        super().__init__(output.escape_control(message))
         self.code = code
 
 
-class _Key(NamedTuple):
+class _AccessKey(NamedTuple):
     origin: str
     access_key: str
     secret: str
@@ -66,32 +66,34 @@ class _Key(NamedTuple):
 class Remote:
     """A repository at a gateway."""
 
-    def __init__(self, http: httpx.AsyncClient, key: _Key, repository: str) -> None:
+    def __init__(self, http: httpx.AsyncClient, key: _AccessKey, repository: str) -> None:
         self._http = http
         self._key = key
         self.repository = repository
         """Empty if neither the command nor the working copy names one."""
 
-    def named(self) -> str:
+    def require_repository(self) -> str:
         """Returns the name of the repository. Raises UsageError if it is not known."""
         if not self.repository:
             raise errors.UsageError("this is no working copy of a Sixfold repository; go to one, or add --repo NAME")
         return self.repository
 
-    async def api(self, operation: str, **given: Any) -> Json:
-        """Calls an operation of CodeCommit's API, without the parameters that are None. Raises RefusedError."""
+    async def call_api(self, operation: str, **parameters: Any) -> Json:
+        """Calls an operation of CodeCommit's API, without the parameters that are None. Raises RejectedError."""
         headers = {"x-amz-target": f"CodeCommit_20150413.{operation}", "content-type": "application/x-amz-json-1.1"}
-        content = _encoded({name: value for name, value in given.items() if value is not None})
-        answer = await self._send(self._http.build_request("POST", "/", headers=headers, content=content))
+        content = _encode({name: value for name, value in parameters.items() if value is not None})
+        response = await self._send(self._http.build_request("POST", "/", headers=headers, content=content))
         try:
-            return msgspec.json.decode(answer.content or b"{}", type=Json)
+            return msgspec.json.decode(response.content or b"{}", type=Json)
         except msgspec.DecodeError:
-            raise errors.SixfoldError(f"{self._http.base_url} answers, but is no gateway; check --url") from None
+            raise errors.SixfoldError(f"{self._http.base_url} responds, but is no gateway; check --url") from None
 
-    async def route(self, method: str, path: str, body: Json | None = None, **query: str) -> httpx.Response:
-        """Sends an HTTP request to the gateway at `/git/<repository>/<path>`. Raises RefusedError."""
-        where = quote(f"/git/{self.named()}/{path}") + (f"?{urlencode(query, quote_via=quote)}" if query else "")
-        return await self._send(self._http.build_request(method, where, content=_encoded(body) if body else None))
+    async def call_route(self, method: str, path: str, body: Json | None = None, **query: str) -> httpx.Response:
+        """Sends an HTTP request to the gateway at `/git/<repository>/<path>`. Raises RejectedError."""
+        target = quote(f"/git/{self.require_repository()}/{path}") + (
+            f"?{urlencode(query, quote_via=quote)}" if query else ""
+        )
+        return await self._send(self._http.build_request(method, target, content=_encode(body) if body else None))
 
     async def _send(self, request: httpx.Request) -> httpx.Response:
         import httpx  # slow, and `--help` does not need it
@@ -100,128 +102,134 @@ class Remote:
         request.headers["x-amz-date"] = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(clocks.SystemClock().now()))
         if key.session_token:
             request.headers["x-amz-security-token"] = key.session_token
-        signed = [
+        signed_headers = [
             (name, value) for name, value in request.headers.items() if name == "host" or name.startswith("x-amz-")
         ]
-        described = sigv4.Request(request.method, path, query, signed)
-        request.headers["authorization"] = sigv4.authorization(
-            key.access_key, key.secret, described, request.content, "codecommit", credential_helper.REGION
+        signable_request = sigv4.Request(request.method, path, query, signed_headers)
+        request.headers["authorization"] = sigv4.build_authorization(
+            key.access_key, key.secret, signable_request, request.content, "codecommit", credential_helper.REGION
         )
         try:
             with Wait(f"waiting for the gateway at {self._http.base_url}"):
-                answer = await self._http.send(request)
+                response = await self._http.send(request)
         except httpx.TransportError as error:
             reason = str(error) or type(error).__name__
             raise errors.SixfoldError(f"{self._http.base_url} does not respond ({reason}); check --url") from None
         try:
-            if answer.is_success:
-                return answer
-            problem = msgspec.json.decode(answer.content, type=Json)
+            if response.is_success:
+                return response
+            problem = msgspec.json.decode(response.content, type=Json)
         except msgspec.DecodeError:
             problem = {}
-        code = str(problem.get("__type") or answer.headers.get("x-amzn-errortype", "")).rpartition("#")[2]
+        code = str(problem.get("__type") or response.headers.get("x-amzn-errortype", "")).rpartition("#")[2]
         message = problem.get("message") or problem.get("Message") or problem.get("detail")
-        message = message or f"expected an answer of a gateway, found HTTP {answer.status_code}; check --url"
+        message = message or f"expected a response from a gateway, found HTTP {response.status_code}; check --url"
         if code == "PullRequestDoesNotExistException":  # AWS's text names a call of the API
             message = "there is no pull request with this number; see `sixfold pr list`"
-        is_about_key = answer.status_code == 401 or code.startswith(
+        is_about_key = response.status_code == 401 or code.startswith(
             ("UnrecognizedClient", "InvalidSignature", "Expired")
         )
-        raise RefusedError(code, f"the gateway refuses the {key!r}: {message}" if is_about_key else str(message))
+        raise GatewayRejectedError(
+            code, f"the gateway rejects the {key!r}: {message}" if is_about_key else str(message)
+        )
 
 
-def _encoded(body: Json) -> bytes:
+def _encode(body: Json) -> bytes:
     return json.dumps(body).encode()
 
 
 def run(ctx: typer.Context, url: str | None, repository: str | None, work: Callable[[Remote], Awaitable[T]]) -> T:
     """Connects to a repository at a gateway, and calls `work` with that connection.
 
-    `url` and `repository` are the command's options. The defaults come from the working copy and the data folder.
+    `url` and `repository` are the command's options. The defaults come from the working copy and the data directory.
     """
 
-    async def connected() -> T:
+    async def connect_and_run() -> T:
         import httpx
 
         data_dir = base.settings(ctx).data_dir
-        local = None
-        with contextlib.suppress(OSError):  # a team member may be unable to read the data folder
-            local = system_file.gateway_url(data_dir)
-        cloned_from, cloned = _origin()
-        chosen = (url or ((local or cloned_from) if repository else (cloned_from or local)) or "").rstrip("/")
-        if not re.fullmatch(r"https?://[\w.\[\]:-]+", chosen):
-            found = f"found {chosen!r}" if chosen else f"and no gateway runs on {data_dir}"
-            raise errors.UsageError(f"expected a working copy or --url http://HOST:6480, {found}")
-        key = _key(chosen, data_dir if chosen == local else None)
+        local_url = None
+        with contextlib.suppress(OSError):  # a team member may be unable to read the data directory
+            local_url = system_file.gateway_url(data_dir)
+        origin_url, origin_repository = _find_origin()
+        gateway_url = (url or ((local_url or origin_url) if repository else (origin_url or local_url)) or "").rstrip(
+            "/"
+        )
+        if not re.fullmatch(r"https?://[\w.\[\]:-]+", gateway_url):
+            detail = f"found {gateway_url!r}" if gateway_url else f"and no gateway runs on {data_dir}"
+            raise errors.UsageError(f"expected a working copy or --url http://HOST:6480, {detail}")
+        key = _find_key(gateway_url, data_dir if gateway_url == local_url else None)
         try:
-            http = httpx.AsyncClient(base_url=chosen, timeout=_TIMEOUT_S, trust_env=False, verify=_tls(chosen))
+            http = httpx.AsyncClient(
+                base_url=gateway_url, timeout=_TIMEOUT_S, trust_env=False, verify=_create_tls_context(gateway_url)
+            )
         except httpx.InvalidURL as error:
-            raise errors.UsageError(f"expected a URL like http://HOST:6480, found {chosen!r}: {error}") from None
+            raise errors.UsageError(f"expected a URL like http://HOST:6480, found {gateway_url!r}: {error}") from None
         async with http:
-            return await work(Remote(http, key, repository or cloned))
+            return await work(Remote(http, key, repository or origin_repository))
 
-    return base.run(connected())
+    return base.run(connect_and_run())
 
 
-def _tls(url: str) -> ssl.SSLContext:
+def _create_tls_context(url: str) -> ssl.SSLContext:
     """Returns a TLS context. It loads the machine's CA certificates only for HTTPS, because that is slow."""
     return ssl.create_default_context() if url.startswith("https:") else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 
 
-def local_git(*arguments: str) -> str:
-    """Runs `git` with `arguments` in the current folder. Returns its output, or an empty string if it fails."""
+def run_git(*arguments: str) -> str:
+    """Runs `git` with `arguments` in the current directory. Returns its output, or an empty string if it fails."""
     try:
-        done = subprocess.run(["git", *arguments], capture_output=True, check=False, timeout=_TIMEOUT_S)
+        completed = subprocess.run(["git", *arguments], capture_output=True, check=False, timeout=_TIMEOUT_S)
     except (OSError, subprocess.TimeoutExpired):
         return ""
-    return "" if done.returncode else done.stdout.decode(errors="replace").strip()
+    return "" if completed.returncode else completed.stdout.decode(errors="replace").strip()
 
 
 def current_branch() -> str:
     """Returns the short name of the branch that is checked out; empty if there is none."""
-    return local_git("branch", "--show-current")
+    return run_git("branch", "--show-current")
 
 
-def _origin() -> tuple[str, str]:
+def _find_origin() -> tuple[str, str]:
     """Returns the gateway URL and the repository name from a git remote of the current working copy.
 
     The URL is empty for an SSH remote.
     """
-    rows = [row.split(" ", 1) for row in local_git("config", "--get-regexp", r"^remote\..*\.url$").splitlines()]
-    found = [(row[0], match) for row in rows if (match := _CLONE_URL.fullmatch(row[-1]))]
-    if not found:
+    rows = [row.split(" ", 1) for row in run_git("config", "--get-regexp", r"^remote\..*\.url$").splitlines()]
+    remotes = [(row[0], match) for row in rows if (match := _CLONE_URL.fullmatch(row[-1]))]
+    if not remotes:
         return "", ""
-    preferred = local_git("config", f"branch.{current_branch()}.remote") if len(found) > 1 else ""
-    _, match = min(found, key=lambda each: (not each[1][1], each[0] != f"remote.{preferred}.url"))
+    preferred = run_git("config", f"branch.{current_branch()}.remote") if len(remotes) > 1 else ""
+    _, match = min(remotes, key=lambda remote: (not remote[1][1], remote[0] != f"remote.{preferred}.url"))
     return (match[1] or "") + (match[2] or ""), match[3]
 
 
-def _key(url: str, data_dir: Path | None) -> _Key:
+def _find_key(url: str, data_dir: Path | None) -> _AccessKey:
     """Returns the first access key that is found.
 
-    The order is: environment variables, `sixfold git login`, the data folder, the AWS CLI's configuration.
+    The order is: environment variables, `sixfold git login`, the data directory, the AWS CLI's configuration.
     """
     if access_key := os.environ.get("AWS_ACCESS_KEY_ID"):
         secret, token = os.environ.get("AWS_SECRET_ACCESS_KEY", ""), os.environ.get("AWS_SESSION_TOKEN", "")
-        return _Key("AWS_ACCESS_KEY_ID", access_key, secret, token)
+        return _AccessKey("AWS_ACCESS_KEY_ID", access_key, secret, token)
     with contextlib.suppress(OSError, ValueError):
-        # `credential_helper.helper` wrote this command.
-        words = shlex.split(local_git("config", "--get-urlmatch", "credential.helper", url).removesuffix("; }; f"))
-        access_key, secret_file = words[words.index(url) + 1 :]
+        # `credential_helper.build_helper_command` wrote this command.
+        args = shlex.split(run_git("config", "--get-urlmatch", "credential.helper", url).removesuffix("; }; f"))
+        access_key, secret_file = args[args.index(url) + 1 :]
         secret, *tokens = Path(secret_file).read_text().split()
-        return _Key("git's login", access_key, secret, "".join(tokens))
+        return _AccessKey("git's login", access_key, secret, "".join(tokens))
     if data_dir is not None:
-        secret = credentials.token(data_dir / credentials.FOLDER / credentials.BOOTSTRAP)
-        return _Key("the data folder", credential_helper.OPERATOR, secret)
+        secret = credentials.read_token(data_dir / credentials.DIRECTORY / credentials.BOOTSTRAP)
+        return _AccessKey("the data directory", credential_helper.OPERATOR, secret)
     import botocore.exceptions
     import botocore.session
 
     session = botocore.session.Session()
     with contextlib.suppress(botocore.exceptions.BotoCoreError):
         session.get_component("credential_provider").remove("iam-role")  # it would wait for EC2's metadata service
-        if configured := session.get_credentials():
-            found = configured.get_frozen_credentials()
-            return _Key(
-                "the AWS CLI's configuration", found.access_key or "", found.secret_key or "", found.token or ""
+        if aws_credentials := session.get_credentials():
+            frozen = aws_credentials.get_frozen_credentials()
+            return _AccessKey(
+                "the AWS CLI's configuration", frozen.access_key or "", frozen.secret_key or "", frozen.token or ""
             )
     raise errors.UsageError(f"found no access key for {url}; run `sixfold git login {url} --access-key AKIA…`")

@@ -5,7 +5,7 @@ offsets. So each gap, which retention, compaction or a transaction has left, is 
 transaction that is then aborted. Readers of committed records never get them. Fillers before a partition's first offset
 are deleted at once, and compaction deletes the others.
 
-Changelogs are written without their gaps, because only local replicas store their offsets, and these are made anew.
+Changelogs are written without their gaps, because only local replicas store their offsets, and these are re-created.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from sixfold.bus.embedded import record_batch
 from sixfold.bus.kafka import admin, connection, offsets, producer, topic_config
 from sixfold.bus.kafka.bus import KafkaBus
 from sixfold.bus.kafka.state import changelog
-from sixfold.bus.kafka.transactions import Shared
+from sixfold.bus.kafka.transactions import ClientContext
 from sixfold.files import private_files
 
 WRITERS = 8
@@ -42,11 +42,11 @@ CHUNK_BYTES = 16 * 1024 * 1024
 """Size limit of a chunk, like `CHUNK_RECORDS`. The gaps of a chunk share a transaction."""
 FILLERS_MAX = 5_000_000
 """A transaction ends after about this many fillers. They take 9 bytes each."""
-TRANSACTION_S = 600.0
+TRANSACTION_TIMEOUT_S = 600.0
 """Brokers allow 15 minutes by default."""
-POLL_S = 0.005
+POLL_INTERVAL_S = 0.005
 
-_Numbered = tuple[int, record_batch.Entry]
+_OffsetEntry = tuple[int, record_batch.Entry]
 """A record with its offset."""
 
 
@@ -78,14 +78,14 @@ class KafkaImporter:
 
     def apply(self, page: changes.Page) -> None:
         if page.topic_ids is not None:
-            self._topics = {each: self._topics[each] for each in self._topics.keys() & page.topic_ids}
+            self._topics = {topic_id: self._topics[topic_id] for topic_id in self._topics.keys() & page.topic_ids}
         self._topics.update({topic.id: topic for topic in page.topics})
         for batch in page.batches:
             partition = self._partitions.setdefault((batch.topic_id, batch.partition), _Partition())
             partition.end = max(partition.end, batch.last_offset + 1)
             partition.batches.extend((batch.base_offset, self._file.tell(), self._file.write(batch.payload)))
             self._payload_bytes_max = max(self._payload_bytes_max, len(batch.payload))
-        self._commits.update({(each.group, each.topic_id, each.partition): each for each in page.commits})
+        self._commits.update({(commit.group, commit.topic_id, commit.partition): commit for commit in page.commits})
 
     def finish(self, progress: Callable[[str], None]) -> None:
         self._file.flush()
@@ -96,41 +96,45 @@ class KafkaImporter:
 
     async def _load(self, progress: Callable[[str], None]) -> None:
         async with self._open_bus() as bus:
-            shared = bus._shared()
+            context = bus._build_context()
             progress("the topics on Kafka")
-            specs = await self._create_topics(bus, shared)
-            new_ids = await shared.admin.ids(specs) if specs else {}
-            private_files.replace(self._journal, " ".join(each.hex() for each in new_ids.values()).encode())
+            specs = await self._create_topics(bus, context)
+            new_ids = await context.admin.fetch_topic_ids(specs) if specs else {}
+            private_files.replace(self._journal, " ".join(topic_id.hex() for topic_id in new_ids.values()).encode())
             sources = {
-                _source(topic.spec.name, bytes.fromhex(topic.id)): _source(topic.spec.name, new_ids[topic.spec.name])
+                _encode_source(topic.spec.name, bytes.fromhex(topic.id)): _encode_source(
+                    topic.spec.name, new_ids[topic.spec.name]
+                )
                 for topic in self._topics.values()
             }
-            await self._write_partitions(shared, sources, progress)
+            await self._write_partitions(context, sources, progress)
             progress("the offsets of groups")
-            await self._commit_offsets(shared)
+            await self._commit_offsets(context)
             progress("the settings of topics")
             for spec in specs.values():
                 await bus.alter_topic(spec)
 
-    async def _create_topics(self, bus: KafkaBus, shared: Shared) -> dict[str, TopicSpec]:
+    async def _create_topics(self, bus: KafkaBus, context: ClientContext) -> dict[str, TopicSpec]:
         """Creates the topics, with retention and compaction turned off. Returns their settings for after the import."""
-        brokers = len((await shared.admin.call("listing brokers", lambda client: client.describe_cluster()))["brokers"])
+        brokers = len(
+            (await context.admin.call("listing brokers", lambda client: client.describe_cluster()))["brokers"]
+        )
         specs = {
             topic.spec.name: msgspec.structs.replace(topic.spec, replication=min(topic.spec.replication or 1, brokers))
             for topic in self._topics.values()
         }
-        own = self._journal.read_text().split() if self._journal.exists() else []
-        found = await shared.admin.versions(await shared.admin.describe(None))
-        remains = [name for name, version in found.items() if version.topic_id.hex() in own]
-        prepared = sorted(specs.keys() & found.keys() - set(remains))
-        places = [TopicPartition(name, number) for name in prepared for number in range(found[name].partitions)]
-        for place, end in (await _ends(shared, places)).items():
-            if end or place.partition >= specs[place.topic].partitions:
+        journaled_ids = self._journal.read_text().split() if self._journal.exists() else []
+        versions = await context.admin.fetch_versions(await context.admin.describe(None))
+        leftover_topics = [name for name, version in versions.items() if version.topic_id.hex() in journaled_ids]
+        prepared = sorted(specs.keys() & versions.keys() - set(leftover_topics))
+        partitions = [TopicPartition(name, index) for name in prepared for index in range(versions[name].partitions)]
+        for partition, end in (await _fetch_ends(context, partitions)).items():
+            if end or partition.partition >= specs[partition.topic].partitions:
                 raise changes.NotEmptyError(
-                    f"expected a cluster without the topics of the backup, found {place.topic!r} at {shared.bootstrap} "
+                    f"expected a cluster without the topics of the backup, found {partition.topic!r} at {context.bootstrap} "
                     f"with {'records' if end else 'more partitions'}; nothing was changed there"
                 )
-        for name in remains:
+        for name in leftover_topics:
             await bus.delete_topic(name)
         unlimited = {
             name: msgspec.structs.replace(
@@ -138,7 +142,7 @@ class KafkaImporter:
                 cleanup=Cleanup.DELETE,
                 retention_ms=None,
                 retention_bytes=None,
-                record_bytes_max=max(self._payload_bytes_max, shared.settings.batch_bytes),
+                record_bytes_max=max(self._payload_bytes_max, context.settings.batch_bytes),
             )
             for name, spec in specs.items()
         }
@@ -148,24 +152,26 @@ class KafkaImporter:
         return specs
 
     async def _write_partitions(
-        self, shared: Shared, sources: Mapping[bytes, bytes], progress: Callable[[str], None]
+        self, context: ClientContext, sources: Mapping[bytes, bytes], progress: Callable[[str], None]
     ) -> None:
-        waiting = ((topic, number) for topic in self._topics.values() for number in range(topic.spec.partitions))
+        pending_partitions = (
+            (topic, index) for topic in self._topics.values() for index in range(topic.spec.partitions)
+        )
         has_readers = {topic_id for _, topic_id, _ in self._commits}
 
         async def work(slot: int) -> None:
             async with contextlib.AsyncExitStack() as stack:
-                producers = _Producers(shared, slot, stack)
-                for topic, number in waiting:
-                    name, start = topic.spec.name, topic.starts[number]
-                    partition = self._partitions.get((topic.id, number), _Partition())
-                    records, end = self._records(partition, start), max(start, partition.end)
+                producers = _Producers(context, slot, stack)
+                for topic, index in pending_partitions:
+                    name, start = topic.spec.name, topic.starts[index]
+                    partition = self._partitions.get((topic.id, index), _Partition())
+                    records, end = self._read_records(partition, start), max(start, partition.end)
                     if name.endswith(topic_config.CHANGELOG_SUFFIX):
                         records = _with_sources(records, sources)
                         if topic.id not in has_readers:
                             records, start, end = enumerate(entry for _, entry in records), 0, 0
-                    writer = _PartitionWriter(shared, producers, TopicPartition(name, number), progress)
-                    with connection.translated(shared.bootstrap, f"restoring {name}:{number}"):
+                    writer = _PartitionWriter(context, producers, TopicPartition(name, index), progress)
+                    with connection.translate_errors(context.bootstrap, f"restoring {name}:{index}"):
                         await writer.write(records, start, end)
 
         tasks = [asyncio.create_task(work(slot)) for slot in range(WRITERS)]
@@ -176,52 +182,54 @@ class KafkaImporter:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _records(self, partition: _Partition, first: int) -> Iterator[_Numbered]:
+    def _read_records(self, partition: _Partition, first: int) -> Iterator[_OffsetEntry]:
         numbers = iter(partition.batches)
         for base_offset, position, size in zip(numbers, numbers, numbers, strict=True):
-            for offset, entry in record_batch.entries(os.pread(self._file.fileno(), size, position), base_offset):
+            for offset, entry in record_batch.decode_entries(
+                os.pread(self._file.fileno(), size, position), base_offset
+            ):
                 if offset >= first:
                     first = offset + 1
                     yield offset, entry
 
-    async def _commit_offsets(self, shared: Shared) -> None:
+    async def _commit_offsets(self, context: ClientContext) -> None:
         groups: dict[str, dict[str, list[tuple[int, int, str]]]] = {}
         for commit in self._commits.values():
             if commit.topic_id in self._topics:
                 entries = groups.setdefault(commit.group, {}).setdefault(self._topics[commit.topic_id].spec.name, [])
                 entries.append((commit.partition, commit.offset, commit.metadata))
         for group, topics in groups.items():
-            await _commit(shared, group, topics)
+            await _commit(context, group, topics)
 
 
-async def _commit(shared: Shared, group: str, topics: Mapping[str, list[tuple[int, int, str]]]) -> None:
+async def _commit(context: ClientContext, group: str, topics: Mapping[str, list[tuple[int, int, str]]]) -> None:
     request = OffsetCommitRequest(group, -1, "", -1, list(topics.items()))
 
-    async def ask(client: Any) -> None:
-        answer = await client._send_request(request, await client.find_coordinator(group))
-        for code in (code for _, partitions in answer.topics for _, code in partitions if code):
+    async def send_commit(client: Any) -> None:
+        response = await client._send_request(request, await client.find_coordinator(group))
+        for code in (code for _, partitions in response.topics for _, code in partitions if code):
             error = kafka.for_code(code)
-            if error in connection.REBALANCED:
-                raise errors.UsageError(f"the group {group!r} has members at {shared.bootstrap}; stop them first")
+            if error in connection.REBALANCE_ERRORS:
+                raise errors.UsageError(f"the group {group!r} has members at {context.bootstrap}; stop them first")
             raise error()
 
-    await shared.admin.call(f"committing the offsets of {group!r}", ask)
+    await context.admin.call(f"committing the offsets of {group!r}", send_commit)
 
 
-async def _ends(shared: Shared, places: list[TopicPartition]) -> dict[TopicPartition, int]:
-    if not places:
+async def _fetch_ends(context: ClientContext, partitions: list[TopicPartition]) -> dict[TopicPartition, int]:
+    if not partitions:
         return {}
-    client = await shared.reader.client()
-    with connection.translated(shared.bootstrap, "reading the offsets of partitions"):
-        async with asyncio.timeout(shared.settings.leader_timeout_s):
-            return await offsets.written(client, places)
+    client = await context.reader.get_client()
+    with connection.translate_errors(context.bootstrap, "reading the offsets of partitions"):
+        async with asyncio.timeout(context.settings.leader_timeout_s):
+            return await offsets.fetch_high_watermarks(client, partitions)
 
 
-def _source(topic: str, topic_id: bytes) -> bytes:
-    return changelog.source(TopicPartition(topic, 0), topic_id).topic.encode()
+def _encode_source(topic: str, topic_id: bytes) -> bytes:
+    return changelog.to_source(TopicPartition(topic, 0), topic_id).topic.encode()
 
 
-def _with_sources(records: Iterable[_Numbered], sources: Mapping[bytes, bytes]) -> Iterator[_Numbered]:
+def _with_sources(records: Iterable[_OffsetEntry], sources: Mapping[bytes, bytes]) -> Iterator[_OffsetEntry]:
     """Yields the records of a changelog, with the old topic ids in their headers replaced by the new ones.
 
     The headers tell how far each input topic was processed. With the old ids, these offsets would be ignored.
@@ -229,7 +237,7 @@ def _with_sources(records: Iterable[_Numbered], sources: Mapping[bytes, bytes]) 
     for offset, entry in records:
         headers = entry[3]
         for index, (name, value) in enumerate(headers):
-            if name == changelog.REFLECTS and value is not None:
+            if name == changelog.APPLIED_OFFSET_HEADER and value is not None:
                 source, colon, reflected = value.rpartition(b":")
                 headers[index] = name, sources.get(source, source) + colon + reflected
         yield offset, entry
@@ -238,88 +246,90 @@ def _with_sources(records: Iterable[_Numbered], sources: Mapping[bytes, bytes]) 
 class _Producers:
     """A plain and a transactional Kafka producer for importing partitions. Each is opened at its first use."""
 
-    def __init__(self, shared: Shared, slot: int, stack: contextlib.AsyncExitStack) -> None:
-        self._shared = shared
+    def __init__(self, context: ClientContext, slot: int, stack: contextlib.AsyncExitStack) -> None:
+        self._context = context
         self._slot = slot
         self._stack = stack
-        self._opened: dict[bool, Any] = {}
+        self._producers: dict[bool, Any] = {}
 
     async def get(self, *, transactional: bool) -> Any:
-        if transactional not in self._opened:
-            settings = dataclasses.replace(self._shared.settings, transaction_timeout_s=TRANSACTION_S)
-            made = producer.new(
-                await connection.reachable_brokers(self._shared.bootstrap, settings.connect_timeout_s),
+        if transactional not in self._producers:
+            settings = dataclasses.replace(self._context.settings, transaction_timeout_s=TRANSACTION_TIMEOUT_S)
+            new_producer = producer.create_producer(
+                await connection.find_reachable_brokers(self._context.bootstrap, settings.connect_timeout_s),
                 settings,
                 batch_bytes=settings.batch_bytes,
                 transactional_id=f"sixfold-restore:{self._slot}" if transactional else None,
             )
-            self._stack.push_async_callback(producer.stop, made)
-            await connection.start(made, settings.leader_timeout_s)
-            self._opened[transactional] = made
-        return self._opened[transactional]
+            self._stack.push_async_callback(producer.stop, new_producer)
+            await connection.start(new_producer, settings.leader_timeout_s)
+            self._producers[transactional] = new_producer
+        return self._producers[transactional]
 
 
 class _PartitionWriter:
     """Imports records into an empty Kafka partition. Its methods raise BusError, TimeoutError and aiokafka's errors."""
 
     def __init__(
-        self, shared: Shared, producers: _Producers, place: TopicPartition, progress: Callable[[str], None]
+        self, context: ClientContext, producers: _Producers, partition: TopicPartition, progress: Callable[[str], None]
     ) -> None:
-        self._shared = shared
+        self._context = context
         self._producers = producers
-        self._place = place
+        self._partition = partition
         self._progress = progress
-        self._next = 0
+        self._next_offset = 0
         self._fillers: int | None = None
         """Number of fillers in the open transaction; None if there is none."""
 
-    async def write(self, records: Iterable[_Numbered], start: int, end: int) -> None:
+    async def write(self, records: Iterable[_OffsetEntry], start: int, end: int) -> None:
         """Writes `records` to the partition, each at its original offset.
 
         Afterwards, the partition's first offset is `start`, and its end offset is at least `end`.
         """
-        while self._next < start:
-            await self._fill(min(start, self._next + FILLERS_MAX), 0, aborts=True)
+        while self._next_offset < start:
+            await self._fill(min(start, self._next_offset + FILLERS_MAX), 0, aborts=True)
             await self._delete_all()
-        stamp_ms = 0
-        for runs in _chunks(records):
+        timestamp_ms = 0
+        for runs in _split_chunks(records):
             for run in runs:
-                stamp_ms = run[0][1][2]
-                await self._fill(run[0][0], stamp_ms, aborts=run is runs[-1])
+                timestamp_ms = run[0][1][2]
+                await self._fill(run[0][0], timestamp_ms, aborts=run is runs[-1])
                 await self._append(run)
-        await self._fill(end, stamp_ms, aborts=True)
+        await self._fill(end, timestamp_ms, aborts=True)
 
     def _step(self) -> asyncio.Timeout:
-        self._progress(f"topic {self._place.topic}, partition {self._place.partition}, offset {self._next:,}")
-        return asyncio.timeout(self._shared.settings.leader_timeout_s)
+        self._progress(
+            f"topic {self._partition.topic}, partition {self._partition.partition}, offset {self._next_offset:,}"
+        )
+        return asyncio.timeout(self._context.settings.leader_timeout_s)
 
     def _advance(self, first: int, count: int) -> None:
         """Notes that the broker has stored `count` records, starting at the offset `first`.
 
         Raises BusError if `first` is not the next offset that the import expects.
         """
-        if first != self._next:
+        if first != self._next_offset:
             raise BusError(
-                f"{self._place.topic}:{self._place.partition}: expected the offset {self._next}, found {first}; stop "
+                f"{self._partition.topic}:{self._partition.partition}: expected the offset {self._next_offset}, found {first}; stop "
                 "all other clients of the cluster, then try again"
             )
-        self._next += count
+        self._next_offset += count
 
-    async def _append(self, run: list[_Numbered]) -> None:
-        topic, number = self._place
-        placed = [(NewRecord(topic, value, key, headers, number, ms), number) for _, (key, value, ms, headers) in run]
+    async def _append(self, run: list[_OffsetEntry]) -> None:
+        topic, index = self._partition
+        assigned = [(NewRecord(topic, value, key, headers, index, ms), index) for _, (key, value, ms, headers) in run]
         sender = await self._producers.get(transactional=False)
         async with self._step():
-            positions = await producer.append(sender, placed, 0)
+            positions = await producer.append(sender, assigned, 0)
         self._advance(positions[-1].offset - len(run) + 1, len(run))
 
-    async def _fill(self, until: int, stamp_ms: int, *, aborts: bool) -> None:
+    async def _fill(self, until: int, timestamp_ms: int, *, aborts: bool) -> None:
         """Fills a gap in the offsets, up to `until` (exclusive), with empty records that consumers will skip.
 
         They are written in a transaction that will be aborted. If `aborts` is true, the abort happens now, and its
         marker takes the last offset of the gap.
         """
-        while (count := until - self._next) > 0:
+        while (count := until - self._next_offset) > 0:
             sender = await self._producers.get(transactional=True)
             async with self._step():
                 if self._fillers is None:
@@ -328,36 +338,38 @@ class _PartitionWriter:
                 if self._fillers >= FILLERS_MAX or (aborts and count == 1):
                     await self._abort(sender)
                 else:
-                    self._fillers += await self._send_fillers(sender, count - aborts, stamp_ms)
+                    self._fillers += await self._send_fillers(sender, count - aborts, timestamp_ms)
 
-    async def _send_fillers(self, sender: Any, count_max: int, stamp_ms: int) -> int:
+    async def _send_fillers(self, sender: Any, count_max: int, timestamp_ms: int) -> int:
         builder = sender.create_batch()
         fill, count = builder._builder.append, 0  # as in `producer.append_rows`
-        while count < count_max and fill(count, stamp_ms, None, None, []) is not None:
+        while count < count_max and fill(count, timestamp_ms, None, None, []) is not None:
             count += 1
         builder._relative_offset = count
         builder.close()
-        stored = await (await sender.send_batch(builder, self._place.topic, partition=self._place.partition))
-        self._advance(stored.offset, count)
+        record_metadata = await (
+            await sender.send_batch(builder, self._partition.topic, partition=self._partition.partition)
+        )
+        self._advance(record_metadata.offset, count)
         return count
 
     async def _abort(self, sender: Any) -> None:
         # A partition that belongs to the transaction gets a marker even if it has got no record.
-        sender._txn_manager.maybe_add_partition_to_txn(admin.kafka_partition(self._place))
+        sender._txn_manager.maybe_add_partition_to_txn(admin.to_kafka_partition(self._partition))
         await sender.abort_transaction()
         self._fillers = None
-        while (end := (await _ends(self._shared, [self._place]))[self._place]) <= self._next:
-            await self._shared.clock.sleep(POLL_S)  # the broker writes the marker after its reply
+        while (end := (await _fetch_ends(self._context, [self._partition]))[self._partition]) <= self._next_offset:
+            await self._context.clock.sleep(POLL_INTERVAL_S)  # the broker writes the marker after its reply
         self._advance(end - 1, 1)
 
     async def _delete_all(self) -> None:
-        wanted = {admin.kafka_partition(self._place): RecordsToDelete(self._next)}
-        await self._shared.admin.call("deleting fillers", lambda client: client.delete_records(wanted))
+        deletions = {admin.to_kafka_partition(self._partition): RecordsToDelete(self._next_offset)}
+        await self._context.admin.call("deleting fillers", lambda client: client.delete_records(deletions))
 
 
-def _chunks(records: Iterable[_Numbered]) -> Iterator[list[list[_Numbered]]]:
+def _split_chunks(records: Iterable[_OffsetEntry]) -> Iterator[list[list[_OffsetEntry]]]:
     """Splits records into chunks of limited size. Each chunk has lists of records with consecutive offsets."""
-    runs: list[list[_Numbered]] = []
+    runs: list[list[_OffsetEntry]] = []
     count = size = 0
     for record in records:
         offset, (key, value, _, _) = record

@@ -17,8 +17,8 @@ from sixfold.bus import validation
 from sixfold.bus.base import Cleanup, Header, Rows, State, TopicPartition, TopicSpec
 from sixfold.bus.kafka import topic_config
 
-REFLECTS = "sixfold-reflects"
-"""Header of a changelog record, `source:offset`: the input offset after the records that the rows of this commit
+APPLIED_OFFSET_HEADER = "sixfold-reflects"
+"""Header of a changelog record, `to_source:offset`: the input offset after the records that the rows of this commit
 reflect."""
 
 _LEGAL = re.compile(r"[A-Za-z0-9._-]{1,180}")
@@ -34,9 +34,9 @@ def group_prefix(group: str) -> str:
     return f"group-{hashlib.blake2s(group.encode(), digest_size=16).hexdigest()}."
 
 
-def topic_of(group: str, table: str) -> str:
+def topic_name(group: str, table: str) -> str:
     """The changelog topic of a table. Raises UsageError for names that are invalid on Kafka."""
-    validation.table(table)
+    validation.check_table_name(table)
     return f"{group_prefix(group)}{table}{topic_config.CHANGELOG_SUFFIX}"
 
 
@@ -45,20 +45,20 @@ def topic_spec(name: str, partitions: int) -> TopicSpec:
     return TopicSpec(name=name, partitions=partitions, cleanup=Cleanup.COMPACT, retention_ms=None)
 
 
-def table_of(group: str, topic: str) -> str | None:
+def parse_table_name(group: str, topic: str) -> str | None:
     """The table whose changelog is `topic`; None if it does not belong to this group."""
     prefix = group_prefix(group)
     if not (topic.startswith(prefix) and topic.endswith(topic_config.CHANGELOG_SUFFIX)):
         return None
     name = topic[len(prefix) : -len(topic_config.CHANGELOG_SUFFIX)]
     try:
-        validation.table(name)
+        validation.check_table_name(name)
     except errors.UsageError:
         return None
     return name
 
 
-class Share(NamedTuple):
+class ChangelogWrite(NamedTuple):
     """The state rows that one commit writes to one partition of a table's changelog topic."""
 
     table: str
@@ -71,7 +71,7 @@ class Share(NamedTuple):
     """The key of that row. It must be the same object as in `rows`."""
 
 
-def source(partition: TopicPartition, topic_id: bytes) -> TopicPartition:
+def to_source(partition: TopicPartition, topic_id: bytes) -> TopicPartition:
     """Returns the name under which changelog records refer to an input partition.
 
     The name contains the topic id, so that old offsets do not apply to a topic that was deleted and created again.
@@ -79,34 +79,36 @@ def source(partition: TopicPartition, topic_id: bytes) -> TopicPartition:
     return partition._replace(topic=f"{partition.topic}#{topic_id[:8].hex()}")
 
 
-def shares(group: str, state: State, offsets: Mapping[TopicPartition, int]) -> list[Share]:
-    """Splits the state rows of a commit by table and partition. Returns one `Share` for each changelog partition.
+def split_writes(group: str, state: State, offsets: Mapping[TopicPartition, int]) -> list[ChangelogWrite]:
+    """Splits the state rows of a commit by table and partition. Returns one `ChangelogWrite` for each changelog partition.
 
     `offsets` has the offsets of the input partitions. The topic names in `offsets` must include the topic id, which the
-    function `source` adds. Raises UsageError for an invalid table name.
+    function `to_source` adds. Raises UsageError for an invalid table name.
     """
     headers: dict[int, list[Header]] = {}
     for partition, offset in offsets.items():
-        headers.setdefault(partition.partition, []).append((REFLECTS, f"{partition.topic}:{offset}".encode()))
-    made = []
-    for (table, number), rows in state.items():
+        headers.setdefault(partition.partition, []).append(
+            (APPLIED_OFFSET_HEADER, f"{partition.topic}:{offset}".encode())
+        )
+    writes = []
+    for (table, index), rows in state.items():
         if rows:
             # Select a row that stays: compaction deletes tombstones after a while, but keeps the newest record of other
             # keys.
             carrier = next((key for key, value in rows.items() if value is not None), next(iter(rows)))
-            log = TopicPartition(topic_of(group, table), number)
-            made.append(Share(table, log, rows, headers[number], carrier))
-    return made
+            log = TopicPartition(topic_name(group, table), index)
+            writes.append(ChangelogWrite(table, log, rows, headers[index], carrier))
+    return writes
 
 
-def reflected(headers: Iterable[Header]) -> dict[str, int]:
+def applied_offsets(headers: Iterable[Header]) -> dict[str, int]:
     """Reads from a changelog record's headers how far the input was processed when the record was written.
 
     Returns the next offset to read for each input topic. The topic names end with `#` and a part of the topic id.
     """
-    found = {}
+    offsets = {}
     for name, value in headers:
-        if name == REFLECTS and value is not None:
+        if name == APPLIED_OFFSET_HEADER and value is not None:
             topic, _, offset = value.decode().rpartition(":")
-            found[topic] = int(offset)
-    return found
+            offsets[topic] = int(offset)
+    return offsets

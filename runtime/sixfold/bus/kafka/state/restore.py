@@ -19,10 +19,10 @@ from sixfold.bus.kafka.settings import KafkaSettings
 from sixfold.bus.kafka.state import changelog, store
 from sixfold.bus.reader import read_to_end
 
-ROWS_AT_ONCE = 1000
+BATCH_ROWS = 1000
 """Rows read, stored or deleted at once. Takes about ten milliseconds, during which no heartbeat is sent."""
-END_AGAIN_S = 0.05
-TOLD_AFTER_S = 2.0
+END_RETRY_DELAY_S = 0.05
+LOG_INTERVAL_S = 2.0
 """A longer restore is logged repeatedly, because its partitions are paused meanwhile."""
 
 Logs = Mapping[TopicPartition, str]
@@ -33,7 +33,7 @@ class RestoreRange(NamedTuple):
     """The offsets of a changelog partition that must still be read to bring a table's local replica up to date."""
 
     topic_id: bytes | None
-    begin: int
+    start: int
     end: int
     synced_ms: int
     """When the replica was last complete."""
@@ -47,41 +47,46 @@ Spans = Mapping[TopicPartition, RestoreRange]
 class RestoreProgress:
     """Tracks and logs the progress of restoring state tables from their changelog topics."""
 
-    def __init__(self, clock: clocks.Clock, group: str, *, what: str = "tables", rest: float = 0.0) -> None:
-        """Starts to track one restore. `what` names the restored data in log messages.
+    def __init__(self, clock: clocks.Clock, group: str, *, subject: str = "tables", pause_factor: float = 0.0) -> None:
+        """Starts to track one restore. `subject` names the restored data in log messages.
 
-        `rest` slows the restore down: the pause after each batch is `rest` times the time needed to store the batch.
+        `pause_factor` slows the restore down: the pause after each batch is `pause_factor` times the time needed to store the batch.
         """
-        self.left: dict[TopicPartition, int] = {}
+        self.remaining: dict[TopicPartition, int] = {}
         """Remaining offsets, which are an upper bound of the remaining records."""
-        self.rest = rest
+        self.pause_factor = pause_factor
         self.rows = 0
         self._clock = clock
-        self._what = what
+        self._subject = subject
         self._log = structlog.get_logger().bind(group=group)
-        self._begun_s = self._told_s = clock.monotonic()
+        self._started_s = self._logged_s = clock.monotonic()
 
-    def took(self, rows: int) -> None:
-        """Adds `rows` to the number of restored rows. Logs the progress at most once in `TOLD_AFTER_S` seconds."""
+    def add_rows(self, rows: int) -> None:
+        """Adds `rows` to the number of restored rows. Logs the progress at most once in `LOG_INTERVAL_S` seconds."""
         self.rows += rows
-        if self._clock.monotonic() - self._told_s >= TOLD_AFTER_S:
-            self._told_s = self._clock.monotonic()
-            offsets_left = sum(self.left.values())
+        if self._clock.monotonic() - self._logged_s >= LOG_INTERVAL_S:
+            self._logged_s = self._clock.monotonic()
+            offsets_left = sum(self.remaining.values())
             self._log.info(
-                f"restoring {self._what}", action=f"{self._what}.restoring", rows=self.rows, offsets_left=offsets_left
+                f"restoring {self._subject}",
+                action=f"{self._subject}.restoring",
+                rows=self.rows,
+                offsets_left=offsets_left,
             )
 
-    def over(self) -> None:
+    def finish(self) -> None:
         """Logs how many rows were restored and how long it took, if there were any."""
         if not self.rows:
             return
-        seconds = self._clock.monotonic() - self._begun_s
-        tell = self._log.info if seconds >= TOLD_AFTER_S else self._log.debug
-        tell(f"{self._what} restored", action=f"{self._what}.restored", rows=self.rows, seconds=round(seconds, 3))
+        seconds = self._clock.monotonic() - self._started_s
+        write_log = self._log.info if seconds >= LOG_INTERVAL_S else self._log.debug
+        write_log(
+            f"{self._subject} restored", action=f"{self._subject}.restored", rows=self.rows, seconds=round(seconds, 3)
+        )
 
 
 class Restorer:
-    """Restores the state tables of `group`: copies their changelog topics into `kept`, the replicas on local disk."""
+    """Restores the state tables of `group`: copies their changelog topics into `state_store`, the replicas on local disk."""
 
     def __init__(
         self,
@@ -91,7 +96,7 @@ class Restorer:
         reader: offsets.OffsetReader,
         clock: clocks.Clock,
         settings: KafkaSettings,
-        kept: store.StateStore,
+        state_store: store.StateStore,
     ) -> None:
         self._group = group
         self._bus = bus
@@ -99,18 +104,18 @@ class Restorer:
         self._reader = reader
         self._clock = clock
         self._settings = settings
-        self._copies = kept
+        self._store = state_store
 
-    async def changelogs(self) -> Logs:
+    async def list_changelogs(self) -> Logs:
         """The partitions of all existing changelogs of the group."""
-        found = {}
+        tables = {}
         for name, entry in (await self._admin.describe(None)).items():
-            table = changelog.table_of(self._group, name)
+            table = changelog.parse_table_name(self._group, name)
             if table is not None:
-                found.update({TopicPartition(name, number): table for number in range(len(entry["partitions"]))})
-        return found
+                tables.update({TopicPartition(name, index): table for index in range(len(entry["partitions"]))})
+        return tables
 
-    async def spans(
+    async def plan_ranges(
         self, logs: Collection[TopicPartition], written: Mapping[TopicPartition, int]
     ) -> dict[TopicPartition, RestoreRange]:
         """Returns, for each changelog partition in `logs`, the offsets that its local replica has not read yet.
@@ -121,92 +126,94 @@ class Restorer:
         if not logs:
             return {}
         now_ms = clocks.now_ms(self._clock)  # read before the ends, so that later deletions have a later time
-        topic_ids = await self._admin.ids({log.topic for log in logs})
+        topic_ids = await self._admin.fetch_topic_ids({log.topic for log in logs})
         deadline_s = self._clock.monotonic() + self._settings.leader_timeout_s
         while True:
-            found = await self._reader.ranges(logs)
-            if not (behind := [log for log, offset in written.items() if found[log].end <= offset]):
+            ranges = await self._reader.fetch_ranges(logs)
+            if not (behind := [log for log, offset in written.items() if ranges[log].end <= offset]):
                 break
             if self._clock.monotonic() >= deadline_s:
                 raise BusUnavailableError(f"a broker still reports an old end of {behind[0]}; check that it is in sync")
-            (await self._reader.client())._client.force_metadata_update()
-            await self._clock.sleep(END_AGAIN_S)
-        return {log: self._span(log, topic_ids.get(log.topic), found[log], now_ms) for log in logs}
+            (await self._reader.get_client())._client.force_metadata_update()
+            await self._clock.sleep(END_RETRY_DELAY_S)
+        return {log: self._plan_range(log, topic_ids.get(log.topic), ranges[log], now_ms) for log in logs}
 
-    def _span(self, log: TopicPartition, topic_id: bytes | None, offsets: Offsets, now_ms: int) -> RestoreRange:
-        copy = self._copies.find(*log)
-        if copy is not None and topic_id is not None and copy.topic_id == topic_id:
+    def _plan_range(self, log: TopicPartition, topic_id: bytes | None, offsets: Offsets, now_ms: int) -> RestoreRange:
+        checkpoint = self._store.find(*log)
+        if checkpoint is not None and topic_id is not None and checkpoint.topic_id == topic_id:
             # A tombstone is kept for `delete_retention_ms` after compaction first saw it. Half of this is a margin for
             # clock differences.
-            age_ms, age_ms_max = now_ms - copy.synced_ms, self._settings.delete_retention_ms // 2
-            nothing_new = copy.next_offset >= offsets.end
+            age_ms, age_ms_max = now_ms - checkpoint.synced_ms, self._settings.delete_retention_ms // 2
+            nothing_new = checkpoint.next_offset >= offsets.end
             # The end may not include the last transaction marker yet. A larger difference means that the log has lost
             # records.
-            if offsets.start <= copy.next_offset <= offsets.end + 1 and (0 <= age_ms < age_ms_max or nothing_new):
+            if offsets.start <= checkpoint.next_offset <= offsets.end + 1 and (0 <= age_ms < age_ms_max or nothing_new):
                 if nothing_new and not 0 <= age_ms < age_ms_max // 4:  # rarely, because it writes
-                    self._copies.store(*log, copy._replace(synced_ms=now_ms), {}, {})
-                return RestoreRange(topic_id, copy.next_offset, offsets.end, copy.synced_ms, now_ms)
-        self._copies.drop(*log)
-        self._copies.store(*log, store.Copy(topic_id, offsets.start, now_ms), {}, {})
+                    self._store.store(*log, checkpoint._replace(synced_ms=now_ms), {}, {})
+                return RestoreRange(topic_id, checkpoint.next_offset, offsets.end, checkpoint.synced_ms, now_ms)
+        self._store.drop(*log)
+        self._store.store(*log, store.Checkpoint(topic_id, offsets.start, now_ms), {}, {})
         return RestoreRange(topic_id, offsets.start, offsets.end, now_ms, now_ms)
 
-    async def read(self, spans: Spans, watch: RestoreProgress) -> None:
-        """Copies the ranges `spans` of changelog partitions into the local replicas. Reports the progress to `watch`.
+    async def read(self, spans: Spans, progress: RestoreProgress) -> None:
+        """Copies the ranges `spans` of changelog partitions into the local replicas. Reports the progress to `progress`.
 
         After a cancellation or an error, each replica is valid up to its stored offset.
         """
-        new = {log: span for log, span in spans.items() if span.begin < span.end}
-        if not new:
+        pending = {log: span for log, span in spans.items() if span.start < span.end}
+        if not pending:
             return
-        async with self._bus.assign(list(new)) as reader:
-            await self._copy(reader, new, watch)
+        async with self._bus.assign(list(pending)) as reader:
+            await self._copy(reader, pending, progress)
 
-    async def _copy(self, reader: Consumer, spans: Spans, watch: RestoreProgress) -> None:
+    async def _copy(self, reader: Consumer, spans: Spans, progress: RestoreProgress) -> None:
         for log, span in spans.items():
-            await reader.seek(log, span.begin)
+            await reader.seek(log, span.start)
         until = {log: span.end for log, span in spans.items()}
         stalled_s = self._settings.request_timeout_s
-        async for records in read_to_end(reader, until, records_max=ROWS_AT_ONCE, stalled_s=stalled_s):
-            begun_s = self._clock.monotonic()
+        async for records in read_to_end(reader, until, records_max=BATCH_ROWS, stalled_s=stalled_s):
+            started_s = self._clock.monotonic()
             log = TopicPartition(records[0].topic, records[0].partition)
-            self._take(log, spans[log], reader, records)
-            watch.left.update({each: max(0, span.end - reader.position(each)) for each, span in spans.items()})
-            watch.took(len(records))
-            if watch.rest:
-                await self._clock.sleep(watch.rest * (self._clock.monotonic() - begun_s))
+            self._apply_records(log, spans[log], reader, records)
+            progress.remaining.update(
+                {partition: max(0, span.end - reader.position(partition)) for partition, span in spans.items()}
+            )
+            progress.add_rows(len(records))
+            if progress.pause_factor:
+                await self._clock.sleep(progress.pause_factor * (self._clock.monotonic() - started_s))
         for log, span in spans.items():  # including offsets without rows
-            watch.left[log] = 0
-            self._copies.store(*log, store.Copy(span.topic_id, reader.position(log), span.as_of_ms), {}, {})
+            progress.remaining[log] = 0
+            self._store.store(*log, store.Checkpoint(span.topic_id, reader.position(log), span.as_of_ms), {}, {})
 
-    def _take(self, log: TopicPartition, span: RestoreRange, reader: Consumer, records: Sequence[Record]) -> None:
-        reflected: dict[str, int] = {}
+    def _apply_records(
+        self, log: TopicPartition, span: RestoreRange, reader: Consumer, records: Sequence[Record]
+    ) -> None:
+        applied_offsets: dict[str, int] = {}
         for record in records:
-            for topic, offset in changelog.reflected(record.headers).items():
-                reflected[topic] = max(offset, reflected.get(topic, 0))
-        copy = store.Copy(span.topic_id, reader.position(log), span.synced_ms)
-        self._copies.store(*log, copy, {record.key or b"": record.value for record in records}, reflected)
+            for topic, offset in changelog.applied_offsets(record.headers).items():
+                applied_offsets[topic] = max(offset, applied_offsets.get(topic, 0))
+        checkpoint = store.Checkpoint(span.topic_id, reader.position(log), span.synced_ms)
+        self._store.store(*log, checkpoint, {record.key or b"": record.value for record in records}, applied_offsets)
 
     async def sweep(self) -> None:
         """Deletes remaining rows of discarded replicas."""
-        more = True
-        while more:
-            more = self._copies.sweep(ROWS_AT_ONCE)
+        has_more = True
+        while has_more:
+            has_more = self._store.sweep(BATCH_ROWS)
             await asyncio.sleep(0)
 
 
 # Standby replicas: copies of partitions that other members own, for a fast takeover.
-#
 # A member regularly reads the changelogs of the partition numbers that it does not own into its file. The rules are
 # those of a restore: invalid replicas are rebuilt, and only committed rows are read. After a rebalance, the restore
 # continues where the last update ended. The owner of a number writes its replica itself, so updates stop before a
 # takeover and continue without the new numbers.
-#
 # All members keep standby replicas. In Kafka Streams, only `num.standby.replicas` members do, and the assignor prefers
 # them. Here any member can take over quickly; the cost is disk space on each member, and reading each changelog.
 
-LOGS_AT_ONCE = 8
+CONCURRENT_LOGS_MAX = 8
 """Changelog partitions read concurrently. Up to this number times `fetch_partition_bytes` is buffered in memory."""
-REST = 4.0
+STANDBY_PAUSE_FACTOR = 4.0
 """Limits storing to a fifth of the process's time; the rest is for functions."""
 
 
@@ -218,49 +225,52 @@ class Standby:
         self._restorer = restorer
         self._clock = clock
         self._settings = settings
-        self._following: asyncio.Task[None] | None = None
-        self._left: dict[TopicPartition, int] | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._remaining: dict[TopicPartition, int] | None = None
 
     @property
     def lag(self) -> int | None:
         """How many changelog offsets the standby replicas were behind at their last update; None before the first."""
-        return None if self._left is None else sum(self._left.values())
+        return None if self._remaining is None else sum(self._remaining.values())
 
     def follow(self, owned: Collection[int]) -> None:
         """Starts a task that keeps local copies of table partitions up to date, except for the partitions in `owned`.
 
         Call `stop` to end the task.
         """
-        self._following = asyncio.create_task(self._follow(frozenset(owned)), name=f"{self._group} standby")
+        self._task = asyncio.create_task(self._follow(frozenset(owned)), name=f"{self._group} standby")
 
     async def stop(self) -> None:
         """Stops updating the standby replicas of the state tables, and waits for the end. May be called repeatedly."""
-        if self._following is not None:
-            if not self._following.cancelling():
-                self._following.cancel()
-            await asyncio.wait({self._following})
-            self._following = None
-        self._left = None
+        if self._task is not None:
+            if not self._task.cancelling():
+                self._task.cancel()
+            await asyncio.wait({self._task})
+            self._task = None
+        self._remaining = None
 
     async def _follow(self, owned: frozenset[int]) -> None:
-        told = ""
+        last_error = ""
         while True:
             try:
-                await self._round(owned)
-                told = ""
+                await self._update_once(owned)
+                last_error = ""
             except Exception as error:  # an error of the standby replicas must not stop the function
-                if told != (told := f"{type(error).__name__}: {error}"):
+                if last_error != (last_error := f"{type(error).__name__}: {error}"):
                     structlog.get_logger().warning(
-                        "standby replicas are not up to date", action="standby.failed", group=self._group, why=told
+                        "standby replicas are not up to date",
+                        action="standby.failed",
+                        group=self._group,
+                        reason=last_error,
                     )
             await self._clock.sleep(self._settings.standby_s)
 
-    async def _round(self, owned: frozenset[int]) -> None:
-        logs = sorted(log for log in await self._restorer.changelogs() if log.partition not in owned)
-        spans = await self._restorer.spans(logs, {})
-        watch = RestoreProgress(self._clock, self._group, what="standby", rest=REST)
-        watch.left = self._left = {log: max(0, span.end - span.begin) for log, span in spans.items()}
-        for first in range(0, len(logs), LOGS_AT_ONCE):
-            await self._restorer.read({log: spans[log] for log in logs[first : first + LOGS_AT_ONCE]}, watch)
-        watch.over()
+    async def _update_once(self, owned: frozenset[int]) -> None:
+        logs = sorted(log for log in await self._restorer.list_changelogs() if log.partition not in owned)
+        spans = await self._restorer.plan_ranges(logs, {})
+        progress = RestoreProgress(self._clock, self._group, subject="standby", pause_factor=STANDBY_PAUSE_FACTOR)
+        progress.remaining = self._remaining = {log: max(0, span.end - span.start) for log, span in spans.items()}
+        for first in range(0, len(logs), CONCURRENT_LOGS_MAX):
+            await self._restorer.read({log: spans[log] for log in logs[first : first + CONCURRENT_LOGS_MAX]}, progress)
+        progress.finish()
         await self._restorer.sweep()

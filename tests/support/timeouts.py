@@ -4,5 +4,5 @@ from __future__ import annotations
 
 import os
 
-PATIENCE = float(os.environ.get("SIXFOLD_TEST_PATIENCE", "1"))
+TIMEOUT_FACTOR = float(os.environ.get("SIXFOLD_TEST_TIMEOUT_FACTOR", "1"))
 """Factor for the deadlines in `waiting` and the timeouts of tests. It only delays failures."""

@@ -5,14 +5,14 @@ import os
 from pathlib import Path
 from typing import Any
 
-FILE = "TOLD_FILE"
+FILE = "HANDLER_MESSAGES_FILE"
 
 
-def tell(value: Any) -> None:
+def send_message(value: Any) -> None:
     with open(os.environ[FILE], "a") as file:
         file.write(json.dumps(value) + "\n")
 
 
-def told() -> list[Any]:
+def read_messages() -> list[Any]:
     path = Path(os.environ[FILE])
     return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []

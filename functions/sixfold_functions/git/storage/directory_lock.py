@@ -1,4 +1,4 @@
-"""Shared and exclusive locks on folders, between tasks and processes. The kernel releases them after a crash."""
+"""Shared and exclusive locks on directories, between tasks and processes. The kernel releases them after a crash."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ _POLL_S = 0.01
 
 
 @contextlib.asynccontextmanager
-async def held(folder: Path, *, exclusive: bool, timeout_s: float) -> AsyncIterator[bool]:
-    """Tries to lock `folder` for the `async with` block. Yields False on timeout, or if the folder is missing."""
+async def try_lock(directory: Path, *, exclusive: bool, timeout_s: float) -> AsyncIterator[bool]:
+    """Tries to lock `directory` for the `async with` block. Yields False on timeout, or if the directory is missing."""
     clock = clocks.SystemClock()
     deadline_s = clock.monotonic() + timeout_s
     descriptor = None
     with contextlib.suppress(FileNotFoundError):
-        while (descriptor := _locked(folder, exclusive=exclusive)) is None and clock.monotonic() < deadline_s:
+        while (descriptor := _acquire(directory, exclusive=exclusive)) is None and clock.monotonic() < deadline_s:
             await clock.sleep(_POLL_S)
     try:
         yield descriptor is not None
@@ -29,15 +29,15 @@ async def held(folder: Path, *, exclusive: bool, timeout_s: float) -> AsyncItera
             os.close(descriptor)
 
 
-def _locked(folder: Path, *, exclusive: bool) -> int | None:
+def _acquire(directory: Path, *, exclusive: bool) -> int | None:
     with contextlib.ExitStack() as stack:
-        descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+        descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
         stack.callback(os.close, descriptor)
         try:
             fcntl.flock(descriptor, (fcntl.LOCK_EX if exclusive else fcntl.LOCK_SH) | fcntl.LOCK_NB)
         except BlockingIOError:
             return None
-        if not os.path.samestat(os.fstat(descriptor), folder.stat()):
+        if not os.path.samestat(os.fstat(descriptor), directory.stat()):
             return None  # it was renamed after it was opened
         stack.pop_all()
         return descriptor

@@ -1,7 +1,7 @@
-"""Data folder of the agent: the instance's files, the revisions, and what was installed.
+"""Data directory of the agent: the instance's files, the revisions, and what was installed.
 
 `root/` is the instance's file system as deployments see it; everything else belongs to the agent. If the agent runs as
-root, scripts can run as other users (`runas`). These users can then traverse the folders down to `root/` and `tokens/`,
+root, scripts can run as other users (`runas`). These users can then traverse the directories down to `root/` and `tokens/`,
 but not list them.
 """
 
@@ -27,25 +27,25 @@ class OutsideRootError(SixfoldError):
 
 
 @contextlib.contextmanager
-def pinned(place: Path, top: Path) -> Iterator[Path]:
-    """Opens the file or folder `place`, and yields a path that keeps pointing to it even if it is moved or replaced.
+def open_pinned(target: Path, top: Path) -> Iterator[Path]:
+    """Opens the file or directory `target`, and yields a path that keeps pointing to it even if it is moved or replaced.
 
-    Deployment scripts, and processes that they leave running, can change the contents of the folder `top` at any time.
-    Such a change cannot redirect the yielded path. Raises OutsideRootError if `place` is not within `top`.
+    Deployment scripts, and processes that they leave running, can change the contents of the directory `top` at any time.
+    Such a change cannot redirect the yielded path. Raises OutsideRootError if `target` is not within `top`.
     """
     platform.require_procfs("a deployment")
-    handle = platform.open_path(place)
+    handle = platform.open_path(target)
     try:
         path = platform.descriptor_path(handle)
         if not path.readlink().is_relative_to(top.resolve()):
-            raise OutsideRootError(f"{place} leads out of {top} through a symbolic link")
+            raise OutsideRootError(f"{target} leads out of {top} through a symbolic link")
         yield path
     finally:
         os.close(handle)
 
 
-class Folder:
-    """Paths in an agent's data folder."""
+class StateDirectory:
+    """Paths in an agent's data directory."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -56,23 +56,23 @@ class Folder:
         self._instructions = path / "instructions"
         self._revisions = path / "revisions"
 
-    def make(self) -> None:
-        """Creates the missing folders."""
-        way = 0o711 if os.geteuid() == 0 else 0o700
-        self.path.mkdir(mode=way, parents=True, exist_ok=True)
+    def create(self) -> None:
+        """Creates the missing directories."""
+        mode = 0o711 if os.geteuid() == 0 else 0o700
+        self.path.mkdir(mode=mode, parents=True, exist_ok=True)
         self.root.mkdir(exist_ok=True)
-        self.tokens.mkdir(mode=way, exist_ok=True)
-        for each in (self._instructions, self._revisions):
-            each.mkdir(mode=0o700, exist_ok=True)
+        self.tokens.mkdir(mode=mode, exist_ok=True)
+        for path in (self._instructions, self._revisions):
+            path.mkdir(mode=0o700, exist_ok=True)
 
     def revision(self, group_id: str, deployment_id: str) -> Path:
-        """Returns the path of the folder in which the agent keeps the files of one deployment.
+        """Returns the path of the directory in which the agent keeps the files of one deployment.
 
-        The folder contains `<digest>.tar.gz`, the unpacked `archive/`, `spec` and `logs/`.
+        The directory contains `<digest>.tar.gz`, the unpacked `archive/`, `spec` and `logs/`.
         """
         return self._revisions / group_id / safe_name(deployment_id)
 
-    def kept(self, digest: str) -> Path | None:
+    def cached_artifact(self, digest: str) -> Path | None:
         """Returns an artifact that an earlier deployment has downloaded, if it is still there and undamaged."""
         for path in self._revisions.glob(f"*/*/{safe_name(digest)}.tar.gz"):
             with path.open("rb") as file:
@@ -80,7 +80,7 @@ class Folder:
                     return path
         return None
 
-    def cleanup(self, group_id: str) -> Path:
+    def cleanup_manifest(self, group_id: str) -> Path:
         """Returns the path of the cleanup manifest: the list of files that the last Install created."""
         return self._instructions / f"{group_id}-cleanup"
 
@@ -89,26 +89,26 @@ class Folder:
         return self._instructions / f"{group_id}-install.json"
 
     def last_install(self, group_id: str) -> Path | None:
-        """Returns the revision folder of the last successful Install, or None."""
+        """Returns the revision directory of the last successful Install, or None."""
         try:
             deployment_id = (self._instructions / f"{group_id}_last_successful_install").read_text()
         except FileNotFoundError:
             return None
-        folder = self.revision(group_id, deployment_id)
-        return folder if (folder / "archive").is_dir() else None
+        directory = self.revision(group_id, deployment_id)
+        return directory if (directory / "archive").is_dir() else None
 
     def set_last_install(self, group_id: str, deployment_id: str) -> None:
         private_files.replace(self._instructions / f"{group_id}_last_successful_install", deployment_id.encode())
 
     def on_instance(self, path: str) -> Path:
-        """Converts an absolute `path` on the instance to the real path below the folder that is the instance's root.
+        """Converts an absolute `path` on the instance to the real path below the directory that is the instance's root.
 
-        Raises OutsideRootError if a symbolic link leads out of that folder.
+        Raises OutsideRootError if a symbolic link leads out of that directory.
         """
-        place = self.root / path.lstrip("/")
-        if not place.parent.resolve().is_relative_to(self.root.resolve()):
+        real_path = self.root / path.lstrip("/")
+        if not real_path.parent.resolve().is_relative_to(self.root.resolve()):
             raise OutsideRootError(f"{path} leads out of the instance's root through a symbolic link")
-        return place
+        return real_path
 
     def prune(self, group_id: str, current: str) -> None:
         """Deletes the oldest revisions of a deployment group if it has more than `REVISIONS_MAX` (5).
@@ -116,16 +116,16 @@ class Folder:
         Always keeps the revision named `current` and the one that was installed last.
         """
         last = self.last_install(group_id)
-        kept = {safe_name(current), last.name if last else ""}
-        folders = sorted((self._revisions / group_id).iterdir(), key=lambda each: each.stat().st_mtime_ns)
-        spare = [each for each in folders if each.name not in kept]
-        for each in spare[: max(0, len(folders) - REVISIONS_MAX)]:
-            shutil.rmtree(each, ignore_errors=True)
+        retained = {safe_name(current), last.name if last else ""}
+        directories = sorted((self._revisions / group_id).iterdir(), key=lambda directory: directory.stat().st_mtime_ns)
+        removable = [directory for directory in directories if directory.name not in retained]
+        for directory in removable[: max(0, len(directories) - REVISIONS_MAX)]:
+            shutil.rmtree(directory, ignore_errors=True)
 
 
 def safe_name(identifier: str) -> str:
     """Returns `identifier` if it is a safe file name, otherwise its SHA-256 digest."""
-    plain = identifier.replace("-", "").replace("_", "").replace(".", "")
-    if plain.isascii() and plain.isalnum() and len(identifier) <= 100 and not identifier.startswith("."):
+    stripped = identifier.replace("-", "").replace("_", "").replace(".", "")
+    if stripped.isascii() and stripped.isalnum() and len(identifier) <= 100 and not identifier.startswith("."):
         return identifier
     return hashlib.sha256(identifier.encode()).hexdigest()

@@ -1,0 +1,141 @@
+"""Manages the directories of builds: where they are, how their size is measured, and when they are deleted.
+
+Each run has the directory `<data_dir>/pipeline/builds/<run>/` with the files `log`, `starts`, `tests.json` and
+`result.json`. During the build, the subdirectory `files/` holds the files that the build's commands can change. Nothing in
+`files/` is trusted: any path may be a link. A build with its own Unix user has these files in that user's directory.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import re
+import shutil
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+from typing import ParamSpec, TypeVar
+
+from sixfold import errors, platform
+from sixfold.files.lock import FileLock, LockHeldError
+
+LOG, TESTS, RESULT, STARTS, LOCK, FILES = "log", "tests.json", "result.json", "starts", "lock", "files"
+RETENTION_S = 30 * 24 * 3600
+RETAINED_BUILDS_MAX = 5000
+RETENTION_BYTES = 2 << 30
+"""The logs of builds are deleted, oldest first, beyond this age, this number or this total size."""
+_SCRATCH_RETENTION_S = 24 * 3600
+_BLOCK_BYTES = 4096
+_RUN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,199}")
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def run_directory(data_dir: Path, run: str) -> Path:
+    """Returns the directory of a run. Raises UsageError if the id is invalid."""
+    if not _RUN.fullmatch(run):
+        raise errors.UsageError(f"{run[:100]!r} is not the id of a build; list them with `sixfold pipeline show`")
+    return _root(data_dir) / "builds" / run
+
+
+def scratch_directory(data_dir: Path) -> Path:
+    """Returns the directory for temporary files. What a crash leaves there is deleted after a day."""
+    return _root(data_dir) / "scratch"
+
+
+def cache_directory(data_dir: Path) -> Path:
+    """Returns the directory that holds the caches of all builds."""
+    return _root(data_dir) / "caches"
+
+
+def _root(data_dir: Path) -> Path:
+    return data_dir.resolve() / "pipeline"  # symbolic links to the data directory do not exist in a sandbox
+
+
+def resolve_within(top: Path, path: Path) -> Path | None:
+    """Returns `path` with all symbolic links resolved; None if the result is outside the directory `top`.
+
+    The path need not exist.
+    """
+    try:
+        resolved = path.resolve()
+    except (OSError, RuntimeError, ValueError):  # a loop of links, or a null character
+        return None
+    return resolved if resolved.is_relative_to(top) and resolved == resolved.resolve() else None
+
+
+def measure_size(directory: Path, bytes_max: int) -> int:
+    """Returns the disk space that a directory's content uses, in bytes. Each entry counts as at least one block.
+
+    Stops counting once the total exceeds `bytes_max`.
+    """
+    total, pending, linked_inodes = 0, [str(directory)], set()
+    while pending and total <= bytes_max:
+        with contextlib.suppress(OSError), os.scandir(pending.pop()) as entries:
+            for entry in entries:
+                with contextlib.suppress(OSError):  # deleted meanwhile
+                    file_stat = entry.stat(follow_symlinks=False)
+                    total += max(_BLOCK_BYTES, 0 if file_stat.st_ino in linked_inodes else file_stat.st_blocks * 512)
+                    if entry.is_dir(follow_symlinks=False):
+                        pending.append(entry.path)
+                    elif file_stat.st_nlink > 1:
+                        linked_inodes.add(file_stat.st_ino)
+    return total
+
+
+def remove(directory: Path) -> None:
+    """Deletes a directory if it exists, also if parts of it are read-only or very deep."""
+    with contextlib.suppress(RecursionError):
+        shutil.rmtree(directory, ignore_errors=True)
+    if directory.exists():
+        for command in (("chmod", "-R", "u+rwx"), ("rm", "-rf")):
+            subprocess.run([*command, "--", directory], check=False, capture_output=True)
+
+
+def write(path: Path, content: bytes) -> None:
+    """Replaces a file atomically and durably."""
+    partial = path.with_suffix(".partial")
+    with partial.open("wb") as file:
+        file.write(content)
+        file.flush()
+        platform.sync_file(file.fileno())
+    partial.replace(path)
+    platform.sync_path(path.parent)
+
+
+async def run_in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    """Runs `work` in a thread. If cancelled, first waits for the thread, so that the directory it uses can be deleted."""
+    task = asyncio.create_task(asyncio.to_thread(work, *args, **kwargs))
+    try:
+        return await asyncio.shield(task)
+    finally:
+        await asyncio.gather(task, return_exceptions=True)
+
+
+def prune(data_dir: Path, now_s: float) -> None:
+    """Deletes the directories of old builds, unless they are still running. Also deletes old temporary files."""
+    for changed_s, directory in list_newest_first(scratch_directory(data_dir)):
+        if now_s - changed_s > _SCRATCH_RETENTION_S:
+            remove(directory)
+    total = 0
+    for count, (changed_s, directory) in enumerate(list_newest_first(_root(data_dir) / "builds"), 1):
+        for name in (LOG, TESTS):
+            with contextlib.suppress(FileNotFoundError):
+                total += (directory / name).stat().st_size
+        if count > RETAINED_BUILDS_MAX or total > RETENTION_BYTES or now_s - changed_s > RETENTION_S:
+            lock = FileLock(directory / LOCK)
+            with contextlib.suppress(LockHeldError, FileNotFoundError):
+                lock.acquire()
+                remove(directory)
+            lock.release()
+
+
+def list_newest_first(parent: Path) -> list[tuple[float, Path]]:
+    """Returns the directories in `parent` with the times of their last change."""
+    directories = []
+    for path in parent.glob("*/"):
+        with contextlib.suppress(FileNotFoundError):
+            if path.is_dir():
+                directories.append((path.stat().st_mtime, path))
+    return sorted(directories, reverse=True)
