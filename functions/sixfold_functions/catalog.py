@@ -1,16 +1,27 @@
-"""Catalogs: JSON documents by kind and key, stored in a compacted topic and held in memory by each reader.
+"""Catalogs: typed entries by kind and key, stored as JSON in a compacted topic and held in memory by each reader.
 
-A service that needs a catalog defines an event type for the topic, and adds lookup methods in a subclass of
-`Documents`.
+A service defines an event type for the topic, a `Kind` for each struct that it stores, and a subclass of `Entries`::
+
+    ALARMS = Kind("alarm", Alarm)
+
+    class Catalog(Entries):
+        kinds = (ALARMS,)
+
+    STORE = Store(DeployCatalogChanged, Catalog)
+
+    await STORE.write(process, ALARMS.put("freeze", Alarm(...)), ALARMS.delete("errors"))
+    alarm = (await STORE.read(process))[ALARMS].get("freeze")
 """
 
 from __future__ import annotations
 
 import contextlib
-import json
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Mapping
-from typing import Any, Generic, TypeVar
+from dataclasses import dataclass
+from typing import Any, ClassVar, Generic, TypeVar
+
+import msgspec
 
 from sixfold.bus import Cleanup, TopicSpec
 from sixfold.bus.reader import TopicView
@@ -19,44 +30,75 @@ from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold_events import Event
 
-Document = dict[str, Any]
-Change = tuple[str, str, Document | None]
-"""Kind, key and new document of an entry. None deletes it."""
+T = TypeVar("T", bound=msgspec.Struct)
+
+Document = dict[str, Any]  # UNTYPED
+Change = tuple[str, str, Any]  # UNTYPED: becomes a class; create it only with `Kind.put` and `Kind.delete`
+"""Kind, key and new value of an entry. None deletes it."""
 
 
-class Documents:
-    """The JSON documents of a catalog by kind and key, held in memory.
+@dataclass(frozen=True)
+class Kind(Generic[T]):
+    """A kind of entry: its name in the topic's keys, and the struct that it is stored as.
 
-    Do not modify a document. Store a changed copy with `Store.write`.
+    The struct should be frozen, because all readers in a process share one instance.
     """
 
+    name: str
+    struct: type[T]
+
+    def put(self, key: str, entry: T) -> Change:
+        """Returns the change that adds or replaces an entry."""
+        return (self.name, key, entry)
+
+    def delete(self, key: str) -> Change:
+        """Returns the change that deletes an entry."""
+        return (self.name, key, None)
+
+
+class Entries:
+    """The entries of a catalog, held in memory. `entries[kind]` maps keys to the entries of that kind."""
+
+    kinds: ClassVar[tuple[Kind[Any], ...]] = ()
+    """The kinds that the catalog stores."""
+
     def __init__(self) -> None:
-        self._entries: dict[str, dict[str, Document]] = defaultdict(dict)
+        self._structs = {kind.name: kind.struct for kind in self.kinds}
+        self._entries: dict[str, dict[str, Any]] = defaultdict(dict)
+
+    def __getitem__(self, kind: Kind[T]) -> Mapping[str, T]:
+        return self._entries[kind.name]
 
     def apply(self, event: Event) -> None:
-        """Adds, replaces or deletes the document that `event` describes. Raises ValueError if it is invalid."""
-        entry, text = getattr(event, "entry", ""), getattr(event, "document", "")
-        if not entry:
+        """Adds, replaces or deletes the entry that `event` describes. Raises ValueError if it is invalid."""
+        path, text = getattr(event, "entry", ""), getattr(event, "document", "")
+        if not path:
             return
-        kind, _, key = entry.partition("/")
-        document = json.loads(text) if text else None
+        kind, _, key = path.partition("/")
         try:
-            self.index(kind, key, self._entries[kind].get(key), document)
-        except (KeyError, TypeError) as error:
-            raise ValueError(f"the document of {entry} lacks {error}") from error
+            entry = msgspec.json.decode(text, type=self._structs.get(kind, Any)) if text else None
+            self.index(kind, key, self._entries[kind].get(key), entry)
+        except (msgspec.DecodeError, KeyError, TypeError) as error:  # UNTYPED: KeyError and TypeError
+            raise ValueError(f"the entry {path} is invalid: {error}") from error
         self._entries[kind].pop(key, None)
-        if document:
-            self._entries[kind][key] = document
+        if entry:
+            self._entries[kind][key] = entry
 
-    def index(self, kind: str, key: str, before: Document | None, after: Document | None) -> None:
-        """A hook that runs before a document changes. A subclass overrides it to update its own indexes."""
+    def index(self, kind: str, key: str, before: Any, after: Any) -> None:
+        """A hook that runs before an entry changes. A subclass overrides it to update its own indexes.
 
-    def all(self, kind: str) -> Mapping[str, Document]:
+        `before` is None for a new entry, and `after` for a deleted one. Use `isinstance` to tell the kinds apart.
+        """
+
+    def all(self, kind: str) -> Mapping[str, Document]:  # UNTYPED
         """Returns the documents of a kind, by key."""
         return self._entries[kind]
 
 
-D = TypeVar("D", bound=Documents)
+Documents = Entries  # UNTYPED
+
+
+D = TypeVar("D", bound=Entries)
 
 
 class Store(Generic[D]):
@@ -106,7 +148,7 @@ class Store(Generic[D]):
         await Publisher(process.require_bus(), source=source, clock=process.clock).publish(*events)
         await self.read(process)
 
-    def to_event(self, change: Change, previous: Document | None = None) -> Event:
+    def to_event(self, change: Change, previous: object = None) -> Event:
         """Returns the event that stores `change`, without publishing it.
 
         `previous` is the document before the change.
@@ -128,5 +170,5 @@ class _OpenCatalog(Generic[D]):
         await self.view.close()
 
 
-def _encode(document: Document | None) -> str:
-    return "" if document is None else json.dumps(document, separators=(",", ":"))
+def _encode(document: object) -> str:
+    return "" if document is None else msgspec.json.encode(document).decode()
