@@ -8,8 +8,8 @@ from pathlib import Path
 
 from bench import load
 from bench.compare.work import log_work, measures
-from sixfold import capability
 from sixfold.bus import Bus
+from sixfold.catalog import Catalog, load_catalog
 from sixfold_functions.volume.capability import capability as volume
 from sixfold_functions.volume.local_cluster import LocalCluster
 from sixfold_functions.volume.writer.writer import VolumeWriter
@@ -20,8 +20,8 @@ RECORD = b"r" * 300
 @measures("append_p50_ms_1", "append_p99_ms_1", "append_per_s_64")
 async def appends(bus: Bus, directory: Path, *, seconds: float = 4.0) -> dict[str, float]:
     """Median latency of one task, and the rate of 64 tasks, each awaiting its own append."""
-    await bus.create_topics(capability.Catalog([volume]).topics)
-    registry = capability.load_catalog().registry
+    await bus.create_topics(Catalog([volume]).topics)
+    registry = load_catalog().registry
     async with LocalCluster(directory, bus_url=bus.url), VolumeWriter(bus, registry=registry, name="bench") as writer:
         await run(writer, tasks=64, seconds=1.0)  # every node is up and warm
         alone = await run(writer, tasks=1, seconds=seconds)

@@ -13,9 +13,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from bench.compare.work import log_work
-from sixfold import capability
 from sixfold import clock as clocks
 from sixfold.bus import open_bus
+from sixfold.catalog import load_catalog
 from sixfold.files import object_store
 from sixfold_functions.volume.backup import archive, restore
 from sixfold_functions.volume.backup.chain import OBJECT_BYTES_MAX, BackupBatch
@@ -51,7 +51,7 @@ async def restore_1gb_s(
 
     `directory` must be empty and have room for eight times the payload; what is in it afterwards is the caller's.
     """
-    clock, registry = clocks.SystemClock(), capability.load_catalog().registry
+    clock, registry = clocks.SystemClock(), load_catalog().registry
     backups = object_store.open_store(str(directory / "backups"))
     source_archive = archive.Archive(backups, "big")
     source_archive.refresh()

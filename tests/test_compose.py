@@ -11,7 +11,7 @@ import pytest
 import yaml
 from tests.support import commandline
 
-from sixfold import capability
+from sixfold.catalog import load_catalog
 from sixfold.gateway.auth import HostNames
 from sixfold.supervisor import plan
 from sixfold.testing.containers import KAFKA_IMAGE
@@ -89,7 +89,7 @@ def test_what_one_service_leaves_out_others_run() -> None:
     """The process tree without the storage nodes, and the storage nodes, are the whole system."""
     up = SERVICES["functions-a"]["command"]
     left_out = [up[index + 1] for index, word in enumerate(up) if word == "--without"]
-    capabilities = capability.load_catalog().capabilities
+    capabilities = load_catalog().capabilities
     everything = {spec.name for spec in plan.plan(capabilities, plan.Settings(data_dir=Path()))}
     tree = {spec.name for spec in plan.plan(capabilities, plan.Settings(data_dir=Path(), without=tuple(left_out)))}
     assert everything - tree == {f"volume.storage.{node}" for node in STORAGE.values()}

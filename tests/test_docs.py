@@ -13,11 +13,12 @@ from tests.support import commandline, pages
 from tests.support.pages import ROOT, Page
 
 from sixfold import capability
+from sixfold.catalog import SCHEMAS, load_catalog
 from sixfold.cli import publish
 from sixfold_events import Event, avro, compatibility, json_format
 from sixfold_functions.deploy.revision import appspec
 
-CLASSES = sorted(capability.load_catalog().registry.classes.values(), key=lambda cls: cls.__event__.type)
+CLASSES = sorted(load_catalog().registry.classes.values(), key=lambda cls: cls.__event__.type)
 PAGES = pages.pages()
 README = Page(ROOT / "README.md")
 FRAMEWORK = Page(ROOT / "docs" / "internals" / "framework.md")
@@ -129,7 +130,7 @@ def test_every_event_type_has_a_sample_that_fits_its_schema(cls: type[Event]) ->
 
 def test_every_event_type_is_frozen_and_compatible() -> None:
     """What `sixfold schema check` finds, CI finds."""
-    problems = compatibility.check(capability.SCHEMAS, CLASSES)
+    problems = compatibility.check(SCHEMAS, CLASSES)
     assert not problems, "\n".join(f"{problem.path.relative_to(ROOT)}: {problem.message}" for problem in problems)
 
 

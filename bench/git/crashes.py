@@ -17,8 +17,8 @@ import httpx
 from bench.deploy.system import System
 from bench.git.sides import WAIT_S, Signals, Sixfold, WorkingCopy, create_working_copy, run
 from bench.runtime.sides import SideError
-from sixfold import capability
 from sixfold.bus import open_bus
+from sixfold.catalog import load_catalog
 from sixfold.process import Process
 from sixfold.supervisor import control
 from sixfold_functions.pipeline import client
@@ -102,7 +102,7 @@ async def _wait_for_executions(system: System, clients: Sequence[Client]) -> lis
     """Returns all executions, once each accepted commit has one and all have ended, or nothing changes any more."""
     expected_commits = {commit for user in clients for commit in user.to_build}
     async with open_bus(data_dir=system.data_dir) as bus, contextlib.AsyncExitStack() as stack:
-        process = Process(name="bench", data_dir=system.data_dir, registry=capability.load_catalog().registry, bus=bus)
+        process = Process(name="bench", data_dir=system.data_dir, registry=load_catalog().registry, bus=bus)
         stack.push_async_callback(process.resources.close)
         ended, deadline_s = -1, 0.0
         while True:

@@ -17,8 +17,9 @@ import pymysql
 
 from bench.deploy.system import System
 from bench.runtime.sides import SideError
-from sixfold import capability, errors
+from sixfold import errors
 from sixfold.bus import open_bus
+from sixfold.catalog import load_catalog
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseServerReported
 from sixfold_functions.mysql import election, topics
@@ -80,7 +81,7 @@ class Database:
         data_dir, started_at_ms, reports = self.system.data_dir, time.time() * 1000, dict[str, DatabaseServerReported]()
         # The bus is open only here. Otherwise this process would become its owner when the owner is killed.
         async with open_bus(data_dir=data_dir) as bus:
-            process = Process(name="bench", data_dir=data_dir, registry=capability.load_catalog().registry, bus=bus)
+            process = Process(name="bench", data_dir=data_dir, registry=load_catalog().registry, bus=bus)
             while time.time() * 1000 - started_at_ms < WAIT_S * 1000:
                 reports = await topics.load_last_reports(process, self.name)
                 roles = {report.role: report for report in reports.values() if report.at_ms >= started_at_ms}

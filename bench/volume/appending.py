@@ -18,8 +18,9 @@ from bench.volume import meter, rates
 from bench.volume.bare import BareFiles
 from bench.volume.job import Job, parse_job
 from bench.volume.load import RECORD, Append, Load
-from sixfold import capability, process
+from sixfold import process
 from sixfold.bus import open_bus
+from sixfold.catalog import load_catalog
 from sixfold.telemetry import logs
 from sixfold_functions.volume.client import VolumeWriter, WriterSettings
 
@@ -39,7 +40,7 @@ async def open_writer(job: Job) -> AsyncIterator[VolumeWriter]:
     async with (
         open_bus(job.url, data_dir=Path(job.data_dir)) as bus,
         VolumeWriter(
-            bus, registry=capability.load_catalog().registry, name="bench", volume=job.volume, settings=settings
+            bus, registry=load_catalog().registry, name="bench", volume=job.volume, settings=settings
         ) as writer,
     ):
         yield writer

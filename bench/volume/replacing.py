@@ -17,8 +17,8 @@ from bench.runtime.sides import SideError
 from bench.volume.appending import fill, open_writer
 from bench.volume.lag import append_paced
 from bench.volume.volumes import Volume, volume, volume_name
-from sixfold import capability
 from sixfold.bus import open_bus
+from sixfold.catalog import load_catalog
 from sixfold_functions.volume.client import VolumeClient, VolumeWriter
 from sixfold_functions.volume.local_cluster import LocalCluster
 
@@ -57,7 +57,7 @@ async def measure_replacement(
     test_volume: Volume, cluster: LocalCluster, *, filled_bytes: int, per_s: int = PER_S
 ) -> tuple[float, list[float]]:
     """Seconds, and how long each append took meanwhile in milliseconds. Raises SideError where it takes too long."""
-    job, registry = test_volume.job(), capability.load_catalog().registry
+    job, registry = test_volume.job(), load_catalog().registry
     async with open_writer(job) as writer, open_bus(job.url, data_dir=Path(job.data_dir)) as bus:
         await fill(writer, filled_bytes)
         async with VolumeClient(bus, registry=registry, volume=test_volume.name) as client:

@@ -14,8 +14,8 @@ import uvloop
 from bench.runtime.tally import print_report
 from bench.volume.job import Job, parse_job
 from bench.volume.lag import LAST
-from sixfold import capability
 from sixfold.bus import open_bus
+from sixfold.catalog import load_catalog
 from sixfold.telemetry import logs
 from sixfold_functions.volume.client import ConsistencyPoint, VolumeReplica
 
@@ -32,7 +32,7 @@ async def main(job: Job) -> None:
     directory = Path(job.data_dir)
     async with (
         open_bus(job.url, data_dir=directory) as bus,
-        VolumeReplica(bus, registry=capability.load_catalog().registry, volume=job.volume, apply=note),
+        VolumeReplica(bus, registry=load_catalog().registry, volume=job.volume, apply=note),
     ):
         print_report(follows=True)
         await finished.wait()

@@ -16,8 +16,8 @@ from bench.runtime.lab import Lab
 from bench.runtime.sides import ROOT, SideProcess, start_process
 from bench.volume import counted
 from bench.volume.job import Job
-from sixfold import capability
 from sixfold.bus import Bus
+from sixfold.catalog import load_catalog
 from sixfold_functions.volume import topics
 from sixfold_functions.volume.client import VolumeClient
 from sixfold_functions.volume.local_cluster import LocalCluster
@@ -70,7 +70,7 @@ class Volume:
 
     async def wait_until_synced(self) -> None:
         """Return once all nodes have all records: those that a fill left behind get them from the others."""
-        registry = capability.load_catalog().registry
+        registry = load_catalog().registry
         async with self.nodes(), VolumeClient(self._bus, registry=registry, volume=self.name) as client:
             while True:
                 status = await client.status()

@@ -12,8 +12,8 @@ from typing import Any
 
 from tests.support import commandline
 
-from sixfold import capability
 from sixfold.bus.base import Cleanup, TopicSpec
+from sixfold.catalog import load_catalog
 from sixfold.cli import main
 from sixfold.cli.main import COMMANDS
 from sixfold.function import INTERNAL_TOPIC_SUFFIXES
@@ -196,7 +196,7 @@ def _docstring(node: ast.stmt | None) -> str:
 
 def functions() -> str:
     """Everything that an installation runs, and its topics."""
-    catalog = capability.load_catalog()
+    catalog = load_catalog()
     handlers = (
         (f"`{function.name}`", _code(function.topics), _code(_emitted(function)))
         for function in catalog.functions.values()

@@ -86,3 +86,20 @@ def _user_code(stack: Iterable[tuple[types.FrameType, int]]) -> str:
     user_frames = [location for location in foreign_frames if not location.startswith((_SITE_PACKAGES, _STDLIB))]
     library_frames = [location for location in foreign_frames if location.startswith(_SITE_PACKAGES)]
     return (user_frames or library_frames or [""])[-1]
+
+
+class UnknownNameError(UsageError):
+    """No installed object has this name. The message suggests similar names."""
+
+
+def unknown_name_error(kind: str, name: str, valid_names: Iterable[str], advice: str) -> UnknownNameError:
+    """Creates the error "there is no <kind> <name>". It suggests similar `valid_names`, and ends with `advice`."""
+    import difflib  # slow, and only an error needs it
+
+    names = sorted(valid_names)
+    similar = (
+        difflib.get_close_matches(name, names, n=3, cutoff=0.6)
+        or [candidate for candidate in names if name in candidate][:3]
+    )
+    guess = f"did you mean {' or '.join(similar)}? " if similar else ""
+    return UnknownNameError(f"there is no {kind} {name!r}; {guess}{advice}")

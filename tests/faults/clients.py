@@ -11,10 +11,10 @@ from pathlib import Path
 
 from tests.faults.history import Recorder
 
-from sixfold import capability
 from sixfold import clock as clocks
 from sixfold.bus import open_bus
 from sixfold.bus.base import BusError
+from sixfold.catalog import load_catalog
 from sixfold_functions.volume.client import QuorumLostError, RequestRejectedError, VolumeClient
 from sixfold_functions.volume.node_client import CorruptLogError, NodeUnavailableError
 from sixfold_functions.volume.protocol import placement
@@ -76,7 +76,7 @@ async def main(data_dir: str, bus_url: str, history: str, seed: str, name: str) 
     try:
         async with (
             open_bus(bus_url, data_dir=Path(data_dir)) as bus,
-            VolumeClient(bus, registry=capability.load_catalog().registry) as client,
+            VolumeClient(bus, registry=load_catalog().registry) as client,
         ):
             recorder = Recorder(Path(history), clock)
             async with asyncio.TaskGroup() as group:

@@ -18,9 +18,9 @@ from tests.faults.history import Progress
 from tests.support import brokers, disks
 from tests.support.waiting import eventually
 
-from sixfold import capability
 from sixfold import clock as clocks
 from sixfold.bus import open_bus
+from sixfold.catalog import load_catalog
 from sixfold_functions.volume import status, topics
 from sixfold_functions.volume.client import VolumeClient
 from sixfold_functions.volume.protocol import placement
@@ -34,7 +34,7 @@ async def read_all(data_dir: Path, bus_url: str) -> dict[str, list[bytes]]:
 
     Raises AssertionError where they do not become level, or the tracker does not hear of it.
     """
-    registry = capability.load_catalog().registry
+    registry = load_catalog().registry
     async with open_bus(bus_url, data_dir=data_dir) as bus, VolumeClient(bus, registry=registry) as client:
         last_lsn = (await client.append([b"last"], timeout_s=LEVEL_S)).last_lsn
 

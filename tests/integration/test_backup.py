@@ -19,9 +19,9 @@ from tests.support import brokers, leftovers
 from tests.support.tree import ProcessTree
 from tests.support.waiting import CLOCK, eventually
 
-from sixfold import capability
 from sixfold import clock as clocks
 from sixfold.bus import Bus, NewRecord, TopicSpec, open_bus
+from sixfold.catalog import load_catalog
 from sixfold.files import content_store, system_file
 from sixfold.files.gateway_client import OperatorSignature
 from sixfold_functions.backup import settings
@@ -33,7 +33,7 @@ from sixfold_functions.volume.client import VolumeClient
 
 TOPIC = TopicSpec(name="test.written", partitions=3)
 ONLY = "backup,git"
-REGISTRY = capability.load_catalog().events_only.registry
+REGISTRY = load_catalog().events_only.registry
 KINDS = ("event", "push", "key", "record", "artifact")
 Acknowledged = dict[str, list[tuple[int, Any]]]
 """By kind: when it was acknowledged, and what."""

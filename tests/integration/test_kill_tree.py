@@ -23,8 +23,8 @@ from tests.support.checkout import ROOT
 from tests.support.tree import ProcessTree
 from tests.support.waiting import eventually
 
-from sixfold import capability
 from sixfold.bus import EARLIEST, Bus, TopicPartition, open_bus, reader
+from sixfold.catalog import load_catalog
 from sixfold_functions.volume.client import VolumeClient
 
 KILLS = int(os.environ.get("SIXFOLD_TEST_KILLS", "6"))
@@ -91,7 +91,7 @@ async def check(bus: Bus, client: VolumeClient, acknowledged: Acknowledged) -> N
 async def start_and_check(tree: ProcessTree, acknowledged: Acknowledged) -> None:
     """`sixfold up` comes back by itself, and has everything."""
     await tree.start()
-    registry = capability.load_catalog().registry
+    registry = load_catalog().registry
     async with open_bus(data_dir=tree.data_dir) as bus, VolumeClient(bus, registry=registry) as client:
         await check(bus, client, acknowledged)
 

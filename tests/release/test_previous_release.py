@@ -16,7 +16,7 @@ from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
 from tests.support import brokers, counting_app, releases, waiting
 
-from sixfold import capability
+from sixfold.catalog import SCHEMAS
 from sixfold_events import compatibility
 
 WAIT_S = 180
@@ -25,10 +25,10 @@ WAIT_S = 180
 @pytest.mark.slow
 def test_each_of_the_two_releases_reads_the_events_of_the_other(tmp_path: Path) -> None:
     """All event types, by their newest schemas. A directory of schemas that is deleted and frozen again hides no break."""
-    schemas = str(capability.SCHEMAS.relative_to(releases.ROOT))
+    schemas = str(SCHEMAS.relative_to(releases.ROOT))
     problems = {}
     for directory in (releases.unpack_previous(tmp_path / "previous", schemas) / schemas).iterdir():
-        old, new = (_newest(schema_dir) for schema_dir in (directory, capability.SCHEMAS / directory.name))
+        old, new = (_newest(schema_dir) for schema_dir in (directory, SCHEMAS / directory.name))
         if new is None:
             problems[directory.name] = ["it is gone"]
         elif old != new and (

@@ -15,10 +15,11 @@ from tests.runtime.sample_events import Bill, Order, Payment, batched, create_re
 from tests.support.pages import ROOT, Page
 from tests.support.waiting import deliver, eventually
 
-from sixfold import Context, Event, Retry, capability, function, topics
+from sixfold import Context, Event, Retry, function, topics
 from sixfold.bus import TopicSpec
 from sixfold.bus.base import Cleanup
 from sixfold.bus.partitioner import partition_for
+from sixfold.catalog import Catalog
 from sixfold.cli import base
 from sixfold.errors import DeclarationError
 from sixfold.function import AnyFunction
@@ -200,7 +201,7 @@ def test_a_function_requires_topics_for_retries_and_dead_letters() -> None:
     assert (required["f.dlq"].partitions, required["f.dlq"].retention_ms) == (1, None)
     assert required["f.dlq"].record_bytes_max > 5_000_000
     assert "of.others" not in required
-    catalog, existing = capability.Catalog((), [declared]), {"shop.orders": source}
+    catalog, existing = Catalog((), [declared]), {"shop.orders": source}
     assert {topic_spec.name: topic_spec for topic_spec in catalog.topics_on(existing)} == topics.required_topics(
         [declared], {}, existing
     )

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import msgspec
 
-from sixfold import capability
 from sixfold.bus import Bus, NewRecord, TopicSpec, open_bus
+from sixfold.catalog import load_catalog
 from sixfold_functions.volume.client import VolumeClient
 
 TOPIC = TopicSpec(name="test.written", partitions=6)
@@ -97,7 +97,7 @@ async def main(data_dir: Path, mode: str, first: int) -> None:
             for first_number in firsts:
                 group.create_task(write_stream(lambda numbers: publish(bus, numbers), first_number))
         else:
-            async with VolumeClient(bus, registry=capability.load_catalog().events_only.registry) as volume:
+            async with VolumeClient(bus, registry=load_catalog().events_only.registry) as volume:
                 await asyncio.gather(
                     *(write_stream(lambda numbers: append(volume, numbers), first_number) for first_number in firsts)
                 )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from sixfold import capability
 from sixfold.dashboard import blocks
 from sixfold.dashboard.blocks import (
     Action,
@@ -20,6 +19,7 @@ from sixfold.dashboard.blocks import (
     link,
 )
 from sixfold.dashboard.panel import Panel, View
+from sixfold.errors import unknown_name_error
 from sixfold_events.types.mysql import DatabaseDefined, DatabaseServerReported
 from sixfold_functions.mysql import client, election, topics
 
@@ -73,7 +73,7 @@ async def _show(view: View) -> Page:
         return Page("Databases", [Table("", columns, rows, "No databases. See: sixfold mysql --help")], refresh_s=5.0)
     definitions = await topics.load_definitions(process.require_bus(), process.registry)
     if name not in definitions:
-        raise capability.unknown_name_error("database", name[:200], definitions, "the panel Databases lists all")
+        raise unknown_name_error("database", name[:200], definitions, "the panel Databases lists all")
     database = definitions[name]
     state = await client.status(process, database)
     facts: dict[str, Cell] = {

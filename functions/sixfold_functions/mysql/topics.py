@@ -6,8 +6,8 @@ import re
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-from sixfold import capability, errors, publisher
 from sixfold import clock as clocks
+from sixfold import errors, publisher
 from sixfold.bus import reader
 from sixfold.bus.base import LATEST, Bus, BusUnavailableError, Cleanup, TopicPartition, TopicSpec
 from sixfold.process import Process
@@ -86,7 +86,7 @@ async def load_definition(process: Process, name: str) -> DatabaseDefined:
     if not name:
         raise errors.UsageError("there is no database; make one with: sixfold mysql up")
     if name not in databases:
-        raise capability.unknown_name_error("database", name, databases, "`sixfold mysql list` shows all")
+        raise errors.unknown_name_error("database", name, databases, "`sixfold mysql list` shows all")
     return databases[name]
 
 

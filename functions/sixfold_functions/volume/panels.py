@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from sixfold import capability
 from sixfold.dashboard import blocks
 from sixfold.dashboard.blocks import Block, Note, Page, QuorumNode, Status, Table, Tile, Tiles, link
 from sixfold.dashboard.panel import Panel, View
+from sixfold.errors import unknown_name_error
 from sixfold_functions.volume.client import VolumeClient
 from sixfold_functions.volume.protocol import placement, quorum
 from sixfold_functions.volume.status import VolumeState
@@ -37,7 +37,7 @@ async def _show(view: View) -> Page:
     )
     name = view.query.get("name", default)
     if name not in (default, *others):  # a client would create its topics
-        raise capability.unknown_name_error("volume", name[:200], (default, *others), "the panel Volumes lists all")
+        raise unknown_name_error("volume", name[:200], (default, *others), "the panel Volumes lists all")
     async with VolumeClient(
         process.require_bus(), registry=process.registry, clock=process.clock, volume=name
     ) as client:

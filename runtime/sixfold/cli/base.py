@@ -25,9 +25,11 @@ import structlog
 import typer
 
 from sixfold import capability, errors
+from sixfold import catalog as catalogs
 from sixfold import clock as clocks
 from sixfold.app import App
 from sixfold.bus import open_bus
+from sixfold.catalog import Catalog
 from sixfold.cli import liveness, output, progress
 from sixfold.errors import UsageError
 from sixfold.files import system_file
@@ -55,7 +57,7 @@ def is_reference(text: str) -> bool:
     return ":" in text or text.endswith(".py")
 
 
-def is_module(name: str, catalog: capability.Catalog | None = None) -> bool:
+def is_module(name: str, catalog: Catalog | None = None) -> bool:
     """Whether `name`, such as `shop.app`, names a module. A function or service of `catalog` has priority.
 
     Imports nothing, so it runs no user code.
@@ -313,7 +315,7 @@ def settings(ctx: typer.Context) -> Settings:
     return root.obj
 
 
-def get_catalog(ctx: typer.Context) -> capability.Catalog:
+def get_catalog(ctx: typer.Context) -> Catalog:
     """Returns the catalog of all functions, event types and topics: the installed ones and those of `--app`."""
     return load_catalog(settings(ctx))
 
@@ -342,12 +344,12 @@ def running_system(ctx: typer.Context) -> system_file.System | None:
     return system if system is not None and system.bus_url == options.bus_url else None
 
 
-def load_catalog(options: Settings) -> capability.Catalog:
+def load_catalog(options: Settings) -> Catalog:
     """Returns the catalog of the capabilities and user functions that the options `--only` and `--app` select."""
     if len(options.apps) > 1:
         _check_module_names(options.apps)
     functions = [function for app in options.apps for function in load_functions(app)]
-    return capability.load_catalog(functions, only=options.only)
+    return catalogs.load_catalog(functions, only=options.only)
 
 
 def run(coroutine: Coroutine[Any, Any, T]) -> T:

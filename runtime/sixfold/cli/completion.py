@@ -64,7 +64,7 @@ def complete_topic(ctx: typer.Context) -> list[str]:
 
 def _load_functions(ctx: typer.Context) -> tuple[DeclaredFunction, ...]:
     """Opens no bus and imports none of Sixfold's services, because the user waits for each completion."""
-    from sixfold import capability
+    from sixfold.catalog import Catalog
     from sixfold.cli import base
     from sixfold.errors import SixfoldError
 
@@ -75,6 +75,6 @@ def _load_functions(ctx: typer.Context) -> tuple[DeclaredFunction, ...]:
     try:
         with contextlib.redirect_stdout(io.StringIO()):  # the shell would read what an app prints
             functions = [function for app in apps for function in base.load_functions(app)]
-        return capability.Catalog((), functions).declared
+        return Catalog((), functions).declared
     except SixfoldError:
         return ()  # the command itself reports the error

@@ -23,6 +23,7 @@ from sixfold import bus, capability, errors, platform, topics
 from sixfold import clock as clocks
 from sixfold.bus import reader
 from sixfold.capability import Problem
+from sixfold.catalog import Catalog, load_catalog
 from sixfold.cli import base, functions, output, progress
 from sixfold.files import credentials, system_file
 from sixfold.supervisor import control, formats, listener, plan
@@ -64,7 +65,7 @@ async def run_checks(settings: base.Settings, port: int) -> list[CheckResult]:
 
     Raises UnknownNameError if the option `--only` names an unknown capability.
     """
-    catalog = capability.load_catalog(only=settings.only)
+    catalog = load_catalog(only=settings.only)
     async with contextlib.AsyncExitStack() as stack:
         system = _SystemChecks(settings, catalog, stack)
         checks: dict[str, Check] = {
@@ -163,12 +164,12 @@ def _check_formats(settings: base.Settings) -> Iterator[Problem]:
             yield Problem.from_error(finding.detail)
 
 
-def _check_platform(catalog: capability.Catalog) -> Iterator[Problem]:
+def _check_platform(catalog: Catalog) -> Iterator[Problem]:
     if warning := capability.platform_warning(catalog.capabilities):
         yield Problem.from_error(warning, is_warning=True)
 
 
-def _check_sandbox(catalog: capability.Catalog) -> Iterator[Problem]:
+def _check_sandbox(catalog: Catalog) -> Iterator[Problem]:
     if not platform.has_procfs():
         raise _SkippedError("only Linux runs builds and deployment scripts")
     for installed_capability in catalog.capabilities:
@@ -184,7 +185,7 @@ class _SystemChecks:
     Later checks use what earlier ones found, so they must run in the order of their definition.
     """
 
-    def __init__(self, settings: base.Settings, catalog: capability.Catalog, stack: contextlib.AsyncExitStack) -> None:
+    def __init__(self, settings: base.Settings, catalog: Catalog, stack: contextlib.AsyncExitStack) -> None:
         self._settings = settings
         self._catalog = catalog
         self._stack = stack
@@ -240,7 +241,7 @@ class _SystemChecks:
             self._catalog = base.load_catalog(self._settings)
             _ = self._catalog.functions
         except errors.SixfoldError as error:
-            self._catalog = capability.load_catalog(only=self._settings.only)
+            self._catalog = load_catalog(only=self._settings.only)
             yield Problem(str(error), "correct the code or --app, or install what it imports into this Python")
         if self._bus is None:
             if self._settings.apps:

@@ -25,10 +25,11 @@ from rich.markup import escape
 from rich.syntax import Syntax
 from rich.table import Table
 
-from sixfold import bus, capability, encryption, publisher
+from sixfold import bus, encryption, publisher
 from sixfold import clock as clocks
+from sixfold.catalog import SAMPLES
 from sixfold.cli import base, completion, output, schema
-from sixfold.errors import SixfoldError, UsageError
+from sixfold.errors import SixfoldError, UsageError, unknown_name_error
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.waits import Wait
@@ -51,7 +52,7 @@ _SCALAR_SAMPLES: dict[Any, Any] = {
 
 def build_sample(cls: type[Event]) -> dict[str, Any]:
     """Returns a valid event of type `cls` as JSON values."""
-    path = capability.SAMPLES / f"{cls.__event__.type}.json"
+    path = SAMPLES / f"{cls.__event__.type}.json"
     if path.is_file():
         stored_sample: dict[str, Any] = json.loads(path.read_text())
         return stored_sample
@@ -215,7 +216,7 @@ async def _publish_raw(
     async with base.process(ctx) as process:
         topics = await process.require_bus().topics()
         if topic not in topics:
-            raise capability.unknown_name_error("topic", topic, topics, f"`sixfold topics create {topic}` creates it")
+            raise unknown_name_error("topic", topic, topics, f"`sixfold topics create {topic}` creates it")
         with _PublishTracker(as_json=as_json) as tracker:
             await _store(process, [await anext(chunks, [])], chunks, tracker)
 

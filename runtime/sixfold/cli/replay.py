@@ -16,14 +16,15 @@ import typer
 from rich.console import Group
 from rich.text import Text
 
-from sixfold import bus, capability, encryption
+from sixfold import bus, encryption
 from sixfold import clock as clocks
+from sixfold.catalog import load_catalog
 from sixfold.cli import base, completion, invoke, output, topics
 from sixfold.devtools import recording
 from sixfold.devtools import replay as local_replay
 from sixfold.devtools.replay import Difference
 from sixfold.devtools.shadow import Report, Shadow, default_run_id
-from sixfold.errors import UsageError
+from sixfold.errors import UsageError, unknown_name_error
 from sixfold.function import AnyFunction
 from sixfold.process import Process
 from sixfold.waits import Wait
@@ -168,7 +169,7 @@ async def _replay(
 ) -> tuple[list[local_replay.Difference], dict[str, Any]]:
     function = invoke.resolve_function(ctx, name)
     recorded = recording.read(file)
-    registry = capability.load_catalog([function, *base.get_catalog(ctx).user_functions]).registry
+    registry = load_catalog([function, *base.get_catalog(ctx).user_functions]).registry
     async with contextlib.AsyncExitStack() as stack:
         keys = None
         if encryption.has_encrypted_fields(function.on):
@@ -274,7 +275,7 @@ async def _shadow(
     catalog = base.get_catalog(ctx)
     # If the running function is unknown here, use the declaration of its new version, with the other name.
     running = catalog.functions.get(against) or dataclasses.replace(new, name=against)
-    registry = capability.load_catalog([running, new, *catalog.user_functions]).registry
+    registry = load_catalog([running, new, *catalog.user_functions]).registry
     stopping = asyncio.Event()
     loop = asyncio.get_running_loop()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
@@ -283,7 +284,7 @@ async def _shadow(
         loop.call_later(seconds, stopping.set)
     async with base.process(ctx) as cli_process:
         if against not in catalog.functions and not await cli_process.require_bus().committed(against):
-            raise capability.unknown_name_error(
+            raise unknown_name_error(
                 "function", against, catalog.functions, "start it first (`sixfold functions --all` lists all)"
             )
         process = Process(name="shadow", data_dir=cli_process.data_dir, registry=registry, bus=cli_process.bus)

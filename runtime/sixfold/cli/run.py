@@ -22,8 +22,9 @@ import typer
 
 from sixfold import capability, extras, platform
 from sixfold.capability import Service
+from sixfold.catalog import Catalog, load_catalog
 from sixfold.cli import base, output, progress
-from sixfold.errors import UsageError
+from sixfold.errors import UsageError, unknown_name_error
 from sixfold.function import AnyFunction, Retry
 from sixfold.process import Process as HostProcess
 from sixfold.supervisor import entrypoint, formats, function_processes, plan
@@ -389,7 +390,7 @@ def run_planned(args: Sequence[str]) -> None:
     base.serve(entrypoint.run_process(entry_point))
 
 
-def _get_services(catalog: capability.Catalog) -> dict[str, Service]:
+def _get_services(catalog: Catalog) -> dict[str, Service]:
     return {**catalog.services, plan.GATEWAY.name: plan.GATEWAY}
 
 
@@ -420,7 +421,7 @@ def _usage_error(message: str) -> UsageError:
 
 
 def _build_service_entrypoint(
-    name: str, options: Mapping[str, str], catalog: capability.Catalog, cli_settings: base.Settings, bus_url: str
+    name: str, options: Mapping[str, str], catalog: Catalog, cli_settings: base.Settings, bus_url: str
 ) -> entrypoint.Entrypoint:
     service = _get_services(catalog)[name]
     accepted_options = (*service.options, *service.settings)
@@ -444,7 +445,7 @@ def _build_service_entrypoint(
 
 def _select_functions(
     requested_names: Sequence[str],
-    catalog: capability.Catalog,
+    catalog: Catalog,
     *,
     run_all: bool,
     without: str = "",
@@ -468,10 +469,10 @@ def _select_functions(
     return tuple(functions_by_name.values())
 
 
-def _get_function(name: str, catalog: capability.Catalog) -> AnyFunction:
+def _get_function(name: str, catalog: Catalog) -> AnyFunction:
     if name in catalog.functions:
         return catalog.functions[name]
-    raise capability.unknown_name_error(
+    raise unknown_name_error(
         "function or service",
         name,
         [*catalog.functions, *_get_services(catalog)],
@@ -482,7 +483,7 @@ def _get_function(name: str, catalog: capability.Catalog) -> AnyFunction:
 def _build_worker_entrypoint(
     functions: tuple[AnyFunction, ...], cli_settings: base.Settings, bus_url: str, *, run_all: bool
 ) -> entrypoint.Entrypoint:
-    user_catalog = capability.load_catalog(
+    user_catalog = load_catalog(
         [function for function in functions if not _is_installed(function)], only=cli_settings.only
     )
     return entrypoint.Entrypoint(
@@ -501,11 +502,11 @@ def _join_names(functions: Sequence[AnyFunction]) -> str:
 
 
 def _is_installed(function: AnyFunction) -> bool:
-    return capability.load_catalog().functions.get(function.name) is function
+    return load_catalog().functions.get(function.name) is function
 
 
 async def _run_worker(
-    functions: tuple[AnyFunction, ...], user_catalog: capability.Catalog, process: HostProcess, *, run_all: bool
+    functions: tuple[AnyFunction, ...], user_catalog: Catalog, process: HostProcess, *, run_all: bool
 ) -> None:
     from sixfold.aws_lambda import LambdaFunction, invoke
     from sixfold.aws_lambda.execution_environment import open_environments

@@ -13,7 +13,8 @@ from rich.console import Group, RenderableType
 from rich.markup import escape
 from rich.table import Table
 
-from sixfold import bus, capability, errors
+from sixfold import bus, errors
+from sixfold.catalog import SCHEMAS, Catalog, load_catalog
 from sixfold.cli import base, output
 from sixfold.errors import UsageError
 from sixfold.process import Process
@@ -54,7 +55,7 @@ def select_classes(ctx: typer.Context, directory: Path | None) -> tuple[Path, li
     catalog = base.get_catalog(ctx)
     classes = [cls for cls in catalog.events.values() if _is_described(cls)]
     if catalog.user_functions:
-        installed = set(capability.load_catalog().events.values())
+        installed = set(load_catalog().events.values())
         classes = [cls for cls in classes if cls not in installed]
     return directory or _default_directory(ctx), classes
 
@@ -62,7 +63,7 @@ def select_classes(ctx: typer.Context, directory: Path | None) -> tuple[Path, li
 def _default_directory(ctx: typer.Context) -> Path:
     """Returns `schemas` beside the first app, or the directory of Sixfold's own schemas if there is no app."""
     if not base.get_catalog(ctx).user_functions:
-        return capability.SCHEMAS
+        return SCHEMAS
     module_path = base.settings(ctx).apps[0].partition(":")[0]
     return (Path(module_path).absolute().parent if module_path.endswith(".py") else Path.cwd()) / "schemas"
 
@@ -217,7 +218,7 @@ def _load_frozen(cls: type[Event], version: int, directory: Path) -> _NamedSchem
     return _NamedSchema(f"{cls.__event__.type}@{version}", _read_schema_file(path), cls)
 
 
-def _load_local(catalog: capability.Catalog, reference: str, directory: Path) -> _NamedSchema:
+def _load_local(catalog: Catalog, reference: str, directory: Path) -> _NamedSchema:
     path = Path(reference)
     if path.suffix == ".avsc" or path.is_file():
         return _NamedSchema(reference, _read_schema_file(path))
@@ -312,7 +313,7 @@ async def _register(
     classes_by_type = {cls.__event__.type: cls for cls in classes}
     for name in types:
         if name not in classes_by_type:
-            raise capability.unknown_name_error(
+            raise errors.unknown_name_error(
                 "event type", name, classes_by_type, base.get_catalog(ctx).advise_app("`sixfold event types` lists all")
             )
     schemas = registration.read_frozen(schemas_dir, [classes_by_type[name] for name in types] if types else classes)

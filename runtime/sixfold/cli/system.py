@@ -24,6 +24,7 @@ from rich.table import Table
 
 from sixfold import capability, errors, extras, platform
 from sixfold import clock as clocks
+from sixfold.catalog import Catalog, load_catalog
 from sixfold.cli import base, output, progress
 from sixfold.errors import UsageError
 from sixfold.files import credentials, system_file, zones
@@ -308,7 +309,7 @@ def up(
         settings = plan.outside_home(settings, capability.discover())
     server = None
     if not dry_run:
-        formats.require_readable(settings.data_dir, settings.bus_url, capability.load_catalog(only=settings.only))
+        formats.require_readable(settings.data_dir, settings.bus_url, load_catalog(only=settings.only))
         settings.data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
         if detach:
             _detach(settings, as_json=as_json, dashboard=dashboard)
@@ -333,7 +334,7 @@ def _print_warnings(settings: plan.Settings) -> None:
     if not extras.is_installed("services"):
         hint = f"Only the gateway and your functions start. To add the services: {extras.install_command('services')}"
         output.errors.print(hint, markup=False, soft_wrap=True, highlight=False)
-    capabilities = capability.load_catalog(only=settings.only).capabilities
+    capabilities = load_catalog(only=settings.only).capabilities
     if warning := capability.platform_warning(capabilities):
         output.errors.print(f"[yellow]Not available[/yellow]: {escape(warning)}", soft_wrap=True, highlight=False)
         capabilities = tuple(
@@ -348,7 +349,7 @@ def _print_warnings(settings: plan.Settings) -> None:
 
 async def _up(
     settings: plan.Settings,
-    catalog: capability.Catalog,
+    catalog: Catalog,
     server: spawn.ForkServer | None,
     *,
     as_json: bool,

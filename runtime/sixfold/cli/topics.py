@@ -15,12 +15,13 @@ from rich.console import Group, RenderableType
 from rich.markup import escape
 from rich.table import Table
 
-from sixfold import bus, capability
+from sixfold import bus
 from sixfold import clock as clocks
 from sixfold import topics as required
 from sixfold.bus import reader
+from sixfold.catalog import Catalog
 from sixfold.cli import base, completion, functions, output
-from sixfold.errors import SixfoldError, UsageError
+from sixfold.errors import SixfoldError, UsageError, unknown_name_error
 from sixfold.function import INTERNAL_TOPIC_SUFFIXES
 from sixfold.topics import TopicPlan, TopicStep
 from sixfold.waits import Wait
@@ -62,7 +63,7 @@ async def list_partitions(
     """The partitions of `topic`. Raises UnknownNameError with similar names and `advice` if it does not exist."""
     topics = await event_bus.topics()
     if topic not in topics:
-        raise capability.unknown_name_error("topic", topic, topics, advice)
+        raise unknown_name_error("topic", topic, topics, advice)
     return [bus.TopicPartition(topic, index) for index in range(topics[topic].partitions)]
 
 
@@ -450,7 +451,7 @@ async def _tail(ctx: typer.Context, topic: str, start: str, count: int | None, *
                 output.console.print(output.record_to_text(record, process.registry), soft_wrap=True)
 
 
-def _resolve_topic(catalog: capability.Catalog, name: str, existing: Mapping[str, bus.TopicSpec]) -> str:
+def _resolve_topic(catalog: Catalog, name: str, existing: Mapping[str, bus.TopicSpec]) -> str:
     """Returns the topic of the event type `name`, or `name` if it is a declared topic. Raises UnknownNameError."""
     if name in catalog.events:
         return catalog.events[name].__event__.topic
@@ -458,7 +459,7 @@ def _resolve_topic(catalog: capability.Catalog, name: str, existing: Mapping[str
         return name
     own_topics = required.required_topics(catalog.user_functions, catalog.topic_settings, existing)
     advice = catalog.advise_app("`sixfold topics` lists all")
-    raise capability.unknown_name_error("topic", name, {*existing, *own_topics}, advice)
+    raise unknown_name_error("topic", name, {*existing, *own_topics}, advice)
 
 
 async def _wait_for_topic(event_bus: bus.Bus, topic: str, clock: clocks.Clock) -> None:

@@ -339,9 +339,7 @@ async def _show_functions(view: View) -> Page:
     letter_counts = await inventory.count_dead_letters(snapshot)
     if name := view.query.get("name"):
         if name not in snapshot.entries:
-            raise capability.unknown_name_error(
-                "function", name[:200], snapshot.entries, "the panel Functions lists all"
-            )
+            raise errors.unknown_name_error("function", name[:200], snapshot.entries, "the panel Functions lists all")
         return await _show_function(view, snapshot.entries[name], snapshot, letter_counts)
     entries = sorted(snapshot.entries.values(), key=lambda entry: (entry.status.is_healthy, entry.owner != YOURS))
     rows = [
@@ -620,7 +618,7 @@ async def _show_topics(view: View) -> Page:
         ]
         return Page("Topics", [Table("", ("Topic", "Records", "Partitions", "Cleanup", "Functions"), rows)])
     if name not in snapshot.topics:
-        raise capability.unknown_name_error("topic", name[:200], snapshot.topics, "the panel Topics lists all")
+        raise errors.unknown_name_error("topic", name[:200], snapshot.topics, "the panel Topics lists all")
     spec, partitions = snapshot.topics[name], records.list_partitions(snapshot.topics, [name])
     retention = blocks.duration(spec.retention_ms / 1000) if spec.retention_ms else "forever"
     tiles = [

@@ -18,6 +18,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sixfold import capability, errors
 from sixfold.capability import Capability
+from sixfold.catalog import Catalog
 from sixfold.files.credentials import Verifier
 from sixfold.function import AnyFunction
 from sixfold.gateway import dashboard_routes, events_api, monitoring_api, problems
@@ -52,7 +53,7 @@ def build(
     `functions` are the user's own. Events can be published to their topics, and their lag is monitored, too.
     """
     capabilities = tuple(capabilities)
-    catalog = capability.Catalog(capabilities, functions)
+    catalog = Catalog(capabilities, functions)
     gateway = Gateway(process, url, catalog.functions)
     monitoring = monitoring_api.MonitoringApi(gateway, catalog)
     routes: list[Route] = [

@@ -9,6 +9,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from sixfold import capability
+from sixfold.catalog import Catalog
 from sixfold.gateway.function_status import FunctionMonitor
 from sixfold.gateway.routes import Gateway, Route, Signer
 
@@ -19,7 +20,7 @@ class DashboardContext(NamedTuple):
     """The parts of a gateway that the dashboard uses."""
 
     gateway: Gateway
-    catalog: capability.Catalog
+    catalog: Catalog
     monitor: FunctionMonitor
     signer: Signer
 

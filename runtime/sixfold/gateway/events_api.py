@@ -19,8 +19,10 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
-from sixfold import bus, capability, encryption, publisher
+from sixfold import bus, encryption, publisher
 from sixfold import clock as clocks
+from sixfold.catalog import Catalog
+from sixfold.errors import UnknownNameError, unknown_name_error
 from sixfold.gateway.monitoring_api import MonitoringApi
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import Gateway, Route
@@ -40,7 +42,7 @@ _PUBLISH_WAIT_S = 30.0
 _REQUIRED = ("id", "source", "type", "specversion")
 
 
-def routes(gateway: Gateway, catalog: capability.Catalog, monitoring: MonitoringApi) -> list[Route]:
+def routes(gateway: Gateway, catalog: Catalog, monitoring: MonitoringApi) -> list[Route]:
     """Returns the route `POST /events`, with which HTTP clients publish events."""
     process = gateway.process
     clock, event_bus, registry = process.clock, process.require_bus(), process.registry
@@ -50,13 +52,13 @@ def routes(gateway: Gateway, catalog: capability.Catalog, monitoring: Monitoring
             attributes = parse_attributes(cloud_event, clock)
             cls = registry.get_class(attributes.type)
             if cls is None:
-                raise capability.unknown_name_error(
+                raise unknown_name_error(
                     "event type", attributes.type, registry.classes, "`sixfold event types` lists all"
                 )
             return await encode(
                 await resolver.decode_with_lookup(process, lambda: decode_data(cloud_event, cls, registry)), attributes
             )
-        except capability.UnknownNameError as error:
+        except UnknownNameError as error:
             raise _field_error(422, str(error), "type", index) from error
         except publisher.EventTooLargeError as error:
             raise _field_error(413, error.reason, error.field, index) from error

@@ -15,10 +15,11 @@ from dataclasses import dataclass, field
 import msgspec
 import structlog
 
-from sixfold import bus, capability, errors
+from sixfold import bus, errors
 from sixfold import clock as clocks
 from sixfold.bus import reader
 from sixfold.bus.base import Bus, TopicPartition
+from sixfold.catalog import Catalog
 from sixfold.process import Process
 from sixfold.telemetry import metrics
 from sixfold_events import DecodeError
@@ -387,9 +388,7 @@ Lags = dict[str, dict[TopicPartition, int]]
 class FunctionMonitor:
     """Determines the status of all functions from the reports of their processes and from their lag."""
 
-    def __init__(
-        self, process: Process, catalog: capability.Catalog, *, cache_ttl_s: float = STATUS_CACHE_TTL_S
-    ) -> None:
+    def __init__(self, process: Process, catalog: Catalog, *, cache_ttl_s: float = STATUS_CACHE_TTL_S) -> None:
         """Creates the monitor. It caches the computed status of the functions for `cache_ttl_s` seconds."""
         self.reports = ProcessReports()
         self._process = process

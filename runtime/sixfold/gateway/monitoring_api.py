@@ -15,8 +15,9 @@ import structlog
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 
-from sixfold import capability, errors
 from sixfold import clock as clocks
+from sixfold import errors
+from sixfold.catalog import Catalog
 from sixfold.files import zones
 from sixfold.files.credentials import Principal
 from sixfold.gateway import function_status
@@ -63,7 +64,7 @@ class VerboseHealth(msgspec.Struct, frozen=True, kw_only=True):
 class MonitoringApi:
     """Serves `/health`, `/functions` and `/metrics`, and counts the gateway's requests for the metrics."""
 
-    def __init__(self, gateway: Gateway, catalog: capability.Catalog) -> None:
+    def __init__(self, gateway: Gateway, catalog: Catalog) -> None:
         self._process = gateway.process
         self._sources = gateway.sources
         self._requests: collections.Counter[tuple[str, int]] = collections.Counter()

@@ -12,7 +12,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 
 from sixfold import bus, errors
-from sixfold.capability import UnknownNameError
+from sixfold.errors import UnknownNameError
 from sixfold.publisher import EventTooLargeError
 from sixfold_events.json_format import EventDataError
 

@@ -17,8 +17,9 @@ import structlog
 import uvicorn
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol
 
-from sixfold import capability, errors
 from sixfold import clock as clocks
+from sixfold import errors
+from sixfold.catalog import Catalog, load_catalog
 from sixfold.gateway import auth, fast_path
 from sixfold.gateway.app import build
 from sixfold.gateway.routes import BODY_TIMEOUT_S
@@ -273,12 +274,12 @@ PROXIES = "FORWARDED_ALLOW_IPS"
 """uvicorn's variable with trusted proxies, whose X-Forwarded-For header is used."""
 
 
-async def run(process: Process, *, catalog: capability.Catalog | None = None) -> None:
+async def run(process: Process, *, catalog: Catalog | None = None) -> None:
     """Runs the service `gateway` until `process.stopping` is set.
 
     `catalog` has the capabilities and functions to serve; by default, all that are installed.
     """
-    catalog = catalog or capability.load_catalog()
+    catalog = catalog or load_catalog()
     with contextlib.ExitStack() as stack:
         listen = entrypoint.listening_socket(os.environ)
         if listen is None:

@@ -22,6 +22,7 @@ from pathlib import Path
 import msgspec
 
 from sixfold import capability, extras, platform
+from sixfold.catalog import Catalog, load_catalog
 from sixfold.supervisor import spawn
 from sixfold.supervisor.spawn import ForkRequest, ForkResponse
 from sixfold.telemetry import logs
@@ -158,7 +159,7 @@ def preload(only: Sequence[str], modules: Sequence[str]) -> None:
     gc.disable()  # until `_freeze`; collections would take a sixth of the time of the imports
     for module in (*_MODULES, *modules):
         importlib.import_module(module)
-    catalog = capability.load_catalog(only=only)
+    catalog = load_catalog(only=only)
     references = [service.run for service in catalog.services.values()]
     references += [
         reference for provider in catalog.capabilities for reference in (*provider.functions, *provider.events)
@@ -178,7 +179,7 @@ def preload(only: Sequence[str], modules: Sequence[str]) -> None:
     _freeze()
 
 
-def prepare_shared_memory(catalog: capability.Catalog) -> None:
+def prepare_shared_memory(catalog: Catalog) -> None:
     """Loads data before the fork, so that the forked processes share its memory.
 
     The data is the event schemas in the catalog `catalog`, OpenSSL's tables, and the loggers.

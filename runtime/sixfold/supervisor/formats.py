@@ -19,6 +19,7 @@ import msgspec
 
 from sixfold import bus, capability, errors, topics
 from sixfold.capability import Format, FormatError
+from sixfold.catalog import SCHEMAS, Catalog, load_catalog
 from sixfold.files import private_files
 from sixfold_events import DecodeError, avro, cloudevents
 
@@ -64,7 +65,7 @@ def list_installed() -> tuple[Format, ...]:
     """Returns the formats of stored data that the runtime and all installed capabilities declare."""
     return (
         *RUNTIME,
-        *(data_format for provider in capability.load_catalog().capabilities for data_format in provider.formats),
+        *(data_format for provider in load_catalog().capabilities for data_format in provider.formats),
     )
 
 
@@ -114,11 +115,11 @@ def _build_stamp(before: Stamp | None) -> Stamp:
 @functools.cache
 def _load_frozen_schemas() -> dict[int, str]:
     """Maps the fingerprint of each Avro schema that is installed with Sixfold to the name of its event type."""
-    paths = capability.SCHEMAS.glob("*/v*.avsc")
+    paths = SCHEMAS.glob("*/v*.avsc")
     return {avro.fingerprint(json.loads(path.read_bytes())): path.parent.name for path in paths}
 
 
-def require_readable(data_dir: Path, bus_url: str, catalog: capability.Catalog | None = None) -> None:
+def require_readable(data_dir: Path, bus_url: str, catalog: Catalog | None = None) -> None:
     """Raises FormatError if `data_dir` has data in a format that this version of Sixfold cannot read.
 
     Damaged data is not an error here. The code that uses the data reports it.
@@ -131,9 +132,7 @@ def require_readable(data_dir: Path, bus_url: str, catalog: capability.Catalog |
         )
 
 
-def check(
-    data_dir: Path, bus_url: str, catalog: capability.Catalog | None = None, *, outside: bool = False
-) -> list[Finding]:
+def check(data_dir: Path, bus_url: str, catalog: Catalog | None = None, *, outside: bool = False) -> list[Finding]:
     """Checks for each format of stored data whether this version of Sixfold can read what is in `data_dir`.
 
     If `catalog` is given, also compares the topics with their declarations in that catalog. If `outside` is true, also
@@ -205,7 +204,7 @@ def _build_finding(name: str, verdict: Verdict, detail: str) -> Finding:
     return Finding(format=name, summary=_SUMMARIES[name], verdict=verdict, detail=detail)
 
 
-def _check_bus(data_dir: Path, stamp: Stamp | None, catalog: capability.Catalog | None) -> Iterator[Finding]:
+def _check_bus(data_dir: Path, stamp: Stamp | None, catalog: Catalog | None) -> Iterator[Finding]:
     """Checks that this version of Sixfold can use the embedded bus's topics and read the events in them."""
     try:
         log = bus.inspect_log(data_dir)

@@ -18,6 +18,7 @@ import structlog
 
 from sixfold import bus, capability, errors
 from sixfold import clock as clocks
+from sixfold.catalog import Catalog
 from sixfold.files import credentials, system_file
 from sixfold.supervisor import control, entrypoint, forkserver, formats, listener, plan, spawn
 from sixfold.supervisor.child import Child, ChildEvent, RestartPolicy
@@ -52,7 +53,7 @@ class Supervisor:
     def __init__(
         self,
         settings: plan.Settings,
-        catalog: capability.Catalog,
+        catalog: Catalog,
         *,
         status_listener: SupervisorListener,
         clock: clocks.Clock | None = None,

@@ -14,9 +14,10 @@ from tests.functions.volume import in_process_cluster
 from tests.functions.volume.backup import sample_backups
 from tests.support.waiting import eventually
 
-from sixfold import capability, errors, publisher
 from sixfold import clock as clocks
+from sixfold import errors, publisher
 from sixfold.bus import TopicSpec
+from sixfold.catalog import load_catalog
 from sixfold.files import object_store
 from sixfold_events.types.volume import VolumeDurableAdvanced
 from sixfold_functions.backup import cli, restore, settings, volumes
@@ -30,7 +31,7 @@ NAME = "ledger"
 @pytest.fixture
 async def system(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[System]:
     async with running(set_up(tmp_path, monkeypatch), tmp_path / "store", ShiftedClock()) as system:
-        system.process.registry = capability.load_catalog().events_only.registry
+        system.process.registry = load_catalog().events_only.registry
         yield system
 
 

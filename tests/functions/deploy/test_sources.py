@@ -18,7 +18,7 @@ from typing import Any
 import boto3
 import pytest
 
-from sixfold import capability
+from sixfold.catalog import Catalog
 from sixfold.errors import TemporaryError, UsageError
 from sixfold.files.archive import unpack
 from sixfold.process import Process
@@ -59,7 +59,7 @@ def build_tar() -> bytes:
 
 @pytest.fixture
 def process(tmp_path: Path) -> Process:
-    return Process(name="test", data_dir=tmp_path, registry=capability.Catalog(()).registry)
+    return Process(name="test", data_dir=tmp_path, registry=Catalog(()).registry)
 
 
 async def fetch(process: Process, location: dict[str, Any] | None, *, artifact: str = "", **options: str) -> str:

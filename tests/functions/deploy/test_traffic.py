@@ -25,8 +25,8 @@ from tests.support.timeouts import TIMEOUT_FACTOR
 from tests.support.tree import ProcessTree
 from tests.support.waiting import eventually
 
-from sixfold import capability
 from sixfold.bus import open_bus
+from sixfold.catalog import load_catalog
 from sixfold.process import Process
 from sixfold.supervisor import control
 from sixfold_events.types.deploy import DeploymentChanged, TrafficChangeRequested
@@ -190,7 +190,7 @@ async def site(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Site]:
     try:
         await tree.start()
         async with open_bus("embedded:", data_dir=tree.data_dir) as bus:
-            registry = capability.load_catalog(only=["deploy"]).events_only.registry
+            registry = load_catalog(only=["deploy"]).events_only.registry
             process = Process(name="test", data_dir=tree.data_dir, registry=registry, bus=bus)
             try:
                 yield Site(tree, process)

@@ -18,7 +18,8 @@ from tests.functions.git.git_client import Git
 from tests.support import lambda_handlers
 
 from sixfold.aws_lambda import lambda_function
-from sixfold.capability import LAMBDA, Capability
+from sixfold.capability import Capability
+from sixfold.catalog import LAMBDA
 from sixfold.files import credentials, system_file
 from sixfold_events import Event
 from sixfold_functions.git.capability import capability

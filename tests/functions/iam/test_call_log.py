@@ -13,7 +13,7 @@ from tests.support import buses
 
 from sixfold import clock as clocks
 from sixfold.bus.base import TopicSpec
-from sixfold.capability import Catalog
+from sixfold.catalog import Catalog
 from sixfold.files import credentials
 from sixfold.gateway.app import create_app
 from sixfold.gateway.aws import endpoint

@@ -22,7 +22,8 @@ from sixfold import Batch
 from sixfold import clock as clocks
 from sixfold.bus import reader
 from sixfold.bus.base import Bus, Record, TopicPartition, TopicSpec
-from sixfold.capability import LAMBDA, Capability, Catalog, load_functions
+from sixfold.capability import Capability, load_functions
+from sixfold.catalog import LAMBDA, Catalog
 from sixfold.files import credentials
 from sixfold.function import AnyFunction
 from sixfold.gateway.app import create_app

@@ -24,7 +24,7 @@ from tests.support.waiting import eventually
 from sixfold import clock as clocks
 from sixfold.bus import open_bus
 from sixfold.bus.base import Bus, BusUnavailableError
-from sixfold.capability import Catalog
+from sixfold.catalog import Catalog
 from sixfold.files import credentials
 from sixfold.process import Process
 from sixfold.publisher import Publisher

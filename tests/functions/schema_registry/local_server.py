@@ -14,7 +14,7 @@ import uvicorn
 from tests.support import buses
 from tests.support.waiting import eventually
 
-from sixfold.capability import Catalog
+from sixfold.catalog import Catalog
 from sixfold.files import credentials
 from sixfold.gateway.app import create_app
 from sixfold.process import Process

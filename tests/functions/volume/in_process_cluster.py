@@ -17,9 +17,9 @@ from rich.console import Console
 from tests.support import buses
 from tests.support.waiting import eventually
 
-from sixfold import capability
 from sixfold import clock as clocks
 from sixfold.bus.base import Bus, BusUnavailableError, NewRecord, Position, Record, TopicPartition, TopicSpec
+from sixfold.catalog import load_catalog
 from sixfold.process import Process
 from sixfold_functions.volume import services
 from sixfold_functions.volume.cli import status as drawing
@@ -49,7 +49,7 @@ class InProcessVolume:
         self.bus = bus
         self.name = name
         self.data_dir = data_dir
-        self.registry = capability.load_catalog().registry
+        self.registry = load_catalog().registry
         self.options: dict[str, str] = {}
         """Further options of the nodes."""
         self._running: dict[str, tuple[Process, asyncio.Task[None]]] = {}

@@ -17,9 +17,10 @@ from tests.functions.volume.in_process_cluster import LONG_TIMEOUTS, FaultyBus, 
 from tests.functions.volume.sample_events import E1, E2, ack, batch, truncation
 from tests.support.waiting import eventually
 
-from sixfold import capability, errors, publisher
 from sixfold import clock as clocks
+from sixfold import errors, publisher
 from sixfold.bus.base import Bus, TopicSpec
+from sixfold.catalog import load_catalog
 from sixfold_events import avro
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeBackupAdvanced, VolumeDurableAdvanced, VolumeReadReplied
@@ -116,7 +117,7 @@ class FakeNodeClient:
 
 def build_client(nodes: FakeNodeClient) -> VolumeClient:
     bus = SimpleNamespace(assign=lambda partitions, **_: None)
-    volume_client = VolumeClient(cast("Bus", bus), registry=capability.load_catalog().registry)
+    volume_client = VolumeClient(cast("Bus", bus), registry=load_catalog().registry)
     volume_client._node_client = nodes  # type: ignore[assignment]
     return volume_client
 
@@ -401,7 +402,7 @@ async def test_an_error_in_apply_stops_the_replica_and_reaches_all_waiters(volum
 
 async def test_no_later_record_is_applied_after_apply_has_raised() -> None:
     apply = mock.Mock(side_effect=[ArithmeticError, None])
-    replica = VolumeReplica(mock.Mock(), registry=capability.load_catalog().registry, apply=apply)
+    replica = VolumeReplica(mock.Mock(), registry=load_catalog().registry, apply=apply)
     for lsn in (1, 2):
         replica.core.on_redo(batch(lsn, lsn, vdl=lsn))
         with pytest.raises(ArithmeticError):

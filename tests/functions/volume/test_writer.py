@@ -14,9 +14,9 @@ from tests.functions.volume.in_process_cluster import LONG_TIMEOUTS, FaultyBus, 
 from tests.functions.volume.sample_events import E1, E2, ack, batch
 from tests.support.waiting import eventually
 
-from sixfold import capability
 from sixfold import clock as clocks
 from sixfold.bus.base import NewRecord, RecordTooLargeError, TopicSpec
+from sixfold.catalog import load_catalog
 from sixfold.publisher import Publisher
 from sixfold_events import avro
 from sixfold_events.types.volume import VolumeAppendRequested, VolumeReadReplied, VolumeRedoBatch
@@ -164,7 +164,7 @@ async def test_a_foreign_record_among_the_announcements_does_not_stop_a_new_writ
 
 def unstarted() -> VolumeWriter:
     """A writer whose bus is a mock."""
-    return VolumeWriter(mock.Mock(), registry=capability.load_catalog().registry, name="test")
+    return VolumeWriter(mock.Mock(), registry=load_catalog().registry, name="test")
 
 
 async def test_an_append_that_becomes_durable_at_its_deadline_is_not_called_unwritten() -> None:
@@ -271,7 +271,7 @@ async def test_a_node_that_obeys_a_newer_writer_by_now_is_no_source(
     gap_repair = repair.GapRepair(
         Reader(),  # type: ignore[arg-type]
         QuorumTracker(epoch=E1),
-        registry=capability.load_catalog().registry,
+        registry=load_catalog().registry,
         clock=clocks.SystemClock(),
         redo=None,  # type: ignore[arg-type]
         limits=sequencer.WriterLimits(),

@@ -11,7 +11,7 @@ import pytest
 from tests.runtime.cli.commands import ORDERS, Sixfold
 from tests.support import releases
 
-from sixfold import capability
+from sixfold.catalog import load_catalog
 from sixfold.cli import main
 from sixfold.files import system_file
 
@@ -51,7 +51,7 @@ def test_commands_options_and_names_are_completed(sixfold: Sixfold, line: str, e
 
 def test_the_functions_of_the_running_system_are_completed(sixfold: Sixfold) -> None:
     sixfold.data_dir.mkdir()
-    functions = capability.load_catalog().declared
+    functions = load_catalog().declared
     system = system_file.System(pid=os.getpid(), bus_url="embedded:", gateway_url="", functions=functions)
     system_file.write(sixfold.data_dir, system)
     assert complete(sixfold, "dlq list pipeline.sou") == ["pipeline.source"]

@@ -13,6 +13,7 @@ from tests.runtime.cli.commands import ORDER, ORDERS, Sixfold, eventually, runni
 from tests.support import disks
 
 from sixfold import bus, capability
+from sixfold.catalog import Catalog
 from sixfold.files import credentials, system_file
 from sixfold.supervisor import formats, listener
 from sixfold_functions import sandbox
@@ -200,7 +201,7 @@ def test_unreachable_kafka_is_found(sixfold: Sixfold) -> None:
 
 def test_a_check_of_a_capability_that_breaks_hides_no_other(sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch) -> None:
     broken = capability.Capability(name="theirs", summary="", checks={"theirs": "not_installed:problems"})
-    monkeypatch.setattr(capability, "load_catalog", lambda *_, **__: capability.Catalog([broken]))
+    monkeypatch.setattr("sixfold.cli.doctor.load_catalog", lambda *_, **__: Catalog([broken]))
     results = run_doctor(sixfold)
     assert "not_installed:problems cannot be imported" in results["theirs"]["problems"][0]["found"]
     assert results["port"]["status"] == "ok"

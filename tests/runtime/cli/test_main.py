@@ -18,7 +18,8 @@ from rich.table import Table
 from tests.runtime.cli.commands import ORDER, ORDERS, Sixfold, read_until
 from tests.support import commandline, disks
 
-from sixfold import bus, capability
+from sixfold import bus
+from sixfold.catalog import load_catalog
 from sixfold.cli import base, main, output
 from sixfold.files import system_file
 
@@ -57,7 +58,7 @@ async def test_a_command_imports_only_what_it_uses(tmp_path: Path, command: str,
     program = "import sys, sixfold.cli.main\ntry: sixfold.cli.main.main(sys.argv[1:])\nfinally: print(*sys.modules)"
     args, catalog = (
         [sys.executable, "-c", program, "--data-dir", str(tmp_path), *command.split()],
-        capability.load_catalog(),
+        load_catalog(),
     )
     async with bus.open_bus(data_dir=tmp_path) as event_bus:  # this process stands in for a running system
         await event_bus.create_topics(catalog.topics)
@@ -72,7 +73,7 @@ def test_functions_of_a_killed_system_are_not_listed(sixfold: Sixfold) -> None:
     with subprocess.Popen(["true"]) as ended:
         pass
     sixfold.data_dir.mkdir()
-    old = msgspec.structs.replace(capability.load_catalog().declared[0], name="of-yesterday")
+    old = msgspec.structs.replace(load_catalog().declared[0], name="of-yesterday")
     recorded = system_file.System(pid=ended.pid, bus_url="embedded:", gateway_url="", functions=(old,))
     system_file.write(sixfold.data_dir, recorded)
     names = {row["name"] for row in sixfold.json("functions")}
@@ -252,7 +253,7 @@ def test_a_module_is_recognized_without_running_it(sixfold: Sixfold, monkeypatch
         Path(name).write_text("1 / 0")
     modules = ["orders", "store", "store.steps.stock"]
     others = ["store.steps", "store.nope", "orders.inner", "check-limit", "pipeline.source", ".", "", "__main__"]
-    assert [name for name in (*modules, *others) if base.is_module(name, capability.load_catalog())] == modules
+    assert [name for name in (*modules, *others) if base.is_module(name, load_catalog())] == modules
 
 
 def test_tail_waits_for_a_declared_topic_and_misses_none_of_its_events(sixfold: Sixfold, app: list[str]) -> None:

@@ -14,8 +14,9 @@ import httpx
 import pytest
 import pytest_asyncio
 
-from sixfold import bus, capability
+from sixfold import bus
 from sixfold import clock as clocks
+from sixfold.catalog import load_catalog
 from sixfold.files import credentials
 from sixfold.function import AnyFunction
 from sixfold.gateway import server
@@ -48,7 +49,7 @@ def clock() -> LateClock:
 async def running(
     data_dir: Path, clock: clocks.Clock | None = None, functions: Sequence[AnyFunction] = ()
 ) -> AsyncIterator[RunningGateway]:
-    catalog = capability.load_catalog(functions)
+    catalog = load_catalog(functions)
     token = credentials.read_token(credentials.bootstrap(data_dir))
     ready = asyncio.Event()
     async with bus.open_bus("embedded:", data_dir=data_dir) as event_bus:

@@ -19,6 +19,7 @@ from tests.functions.kms.local_system import read_all
 from tests.runtime.gateway.conftest import RunningGateway
 
 from sixfold import capability
+from sixfold.catalog import load_catalog
 from sixfold.files import credentials
 from sixfold.gateway import auth, dashboard_routes, fast_path
 from sixfold.gateway.events_api import routes as event_routes
@@ -35,7 +36,7 @@ def gateway(shared: RunningGateway) -> RunningGateway:
 
 def all_routes(gateway: RunningGateway) -> list[Route]:
     context = Gateway(gateway.process, gateway.url)
-    catalog = capability.load_catalog()
+    catalog = load_catalog()
     monitoring = MonitoringApi(context, catalog)
     routes = [*monitoring.routes(), *event_routes(context, catalog, monitoring)]
     routes += dashboard_routes.routes(

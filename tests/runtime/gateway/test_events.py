@@ -12,7 +12,8 @@ import structlog
 from tests.functions.kms.local_system import read_all
 from tests.runtime.gateway.conftest import RunningGateway
 
-from sixfold import bus, capability, errors
+from sixfold import bus, errors
+from sixfold.catalog import SAMPLES
 from sixfold_events import avro
 from sixfold_events.types.git import GitPushed
 
@@ -24,7 +25,7 @@ def gateway(shared: RunningGateway) -> RunningGateway:
     return shared
 
 
-SAMPLE: dict[str, Any] = msgspec.json.decode((capability.SAMPLES / "git.pushed.json").read_bytes())
+SAMPLE: dict[str, Any] = msgspec.json.decode((SAMPLES / "git.pushed.json").read_bytes())
 BINARY = {
     "ce-id": "e-1",
     "ce-source": "/tests",

@@ -11,9 +11,10 @@ import pytest
 from tests.runtime.gateway.conftest import LateClock, RunningGateway
 from tests.support import waiting
 
-from sixfold import bus, capability, errors
+from sixfold import bus, errors
 from sixfold import clock as clocks
-from sixfold.capability import UnknownNameError
+from sixfold.catalog import SAMPLES, load_catalog
+from sixfold.errors import UnknownNameError
 from sixfold.gateway import monitoring_api, problems
 from sixfold.gateway.function_status import (
     LOST_AFTER_S,
@@ -32,7 +33,7 @@ from sixfold.telemetry import metrics
 from sixfold_events.types.system import FunctionReport, ProcessMetricsReported
 from sixfold_events.types.volume import NodeStatus, VolumeStatusChanged
 
-PUSHED = json.loads((capability.SAMPLES / "git.pushed.json").read_bytes())
+PUSHED = json.loads((SAMPLES / "git.pushed.json").read_bytes())
 NOW_MS = 1_415_811_600_000
 
 
@@ -68,7 +69,7 @@ async def test_health_depends_on_the_bus(gateway: RunningGateway) -> None:
 
 
 async def test_metrics_contain_lag_counters_and_requests(gateway: RunningGateway, clock: LateClock) -> None:
-    function = next(iter(capability.load_catalog().functions.values()))
+    function = next(iter(load_catalog().functions.values()))
     topic, now_ms = function.topics[0], clocks.now_ms(clock)
     counts: dict[str, Any] = {"records": 7, "failures": 2, "breaker": "open", "breaker_openings": 3}
     counts |= {"duration_sum_s": 1.25, "duration_counts": [3, 2, 1], "batch_records": 5, "batch_counts": [1, 1, 0]}
@@ -108,7 +109,7 @@ async def test_metrics_contain_lag_counters_and_requests(gateway: RunningGateway
 
 async def test_a_halted_function_degrades_the_health(gateway: RunningGateway, clock: LateClock) -> None:
     """Only operators see the details."""
-    name, halted = next(iter(capability.load_catalog().functions)), "emitted what it does not declare"
+    name, halted = next(iter(load_catalog().functions)), "emitted what it does not declare"
     publisher = Publisher(gateway.bus, source="/tests")
     await publisher.publish(report(at_ms=clocks.now_ms(clock), function=name, halted=halted))
 
@@ -141,7 +142,7 @@ async def test_metrics_show_a_volume_without_running_nodes(gateway: RunningGatew
     async def fails() -> list[metrics.Sample]:
         raise errors.SixfoldError("no")
 
-    monitoring = monitoring_api.MonitoringApi(Gateway(gateway.process, gateway.url), capability.load_catalog())
+    monitoring = monitoring_api.MonitoringApi(Gateway(gateway.process, gateway.url), load_catalog())
     assert await monitoring._collect_samples(metrics.MetricSource((), fails)) == []
 
 

@@ -15,8 +15,9 @@ from structlog import testing
 from tests.support import disks
 from tests.support.waiting import eventually
 
-from sixfold import Context, Event, Field, bus, capability, errors, function
+from sixfold import Context, Event, Field, bus, errors, function
 from sixfold.capability import Capability, Service
+from sixfold.catalog import SYSTEM, Catalog, load_catalog
 from sixfold.files import system_file
 from sixfold.supervisor import child, control, plan, supervisor
 
@@ -70,13 +71,13 @@ def test_the_plan_has_a_process_for_each_instance(
 def test_a_capability_is_selected_with_what_it_and_the_users_functions_need() -> None:
     """A function with an encrypted field needs the key service."""
     for functions, only, names in (([], "pipeline", "git iam pipeline"), ([pay], "iam", "iam kms")):
-        catalog = capability.load_catalog(functions, only=[only])
+        catalog = load_catalog(functions, only=[only])
         assert [provider.name for provider in catalog.capabilities] == ["system", "lambda", *names.split()]
         assert "deploy.step" not in catalog.functions
 
 
 def test_a_process_can_parse_its_planned_command() -> None:
-    catalog = capability.load_catalog()
+    catalog = load_catalog()
     custom_settings = plan.Settings(
         data_dir=Path("/run"), bus_url="kafka://k:9092", apps=("run", "/b.py"), only=("deploy", "volume"), gateways=2
     )
@@ -125,7 +126,7 @@ class Quiet:
 async def running(data_dir: Path, *capabilities: Capability, functions: Any = (), **options: Any) -> AsyncIterator[Any]:
     """A system whose only process is the gateway."""
     settings = plan.Settings(data_dir=data_dir, port=0, **options)
-    catalog = capability.Catalog((capability.SYSTEM, *capabilities), functions)
+    catalog = Catalog((SYSTEM, *capabilities), functions)
     system = supervisor.Supervisor(settings, catalog, status_listener=Quiet(data_dir / "said"), policy=QUICK)
     work = asyncio.create_task(system.run())
 

@@ -10,7 +10,7 @@ import typer
 from rich.table import Table
 from rich.text import Text
 
-from sixfold import capability, clock, errors
+from sixfold import clock, errors
 from sixfold.cli import base, output
 from sixfold.process import Process
 from sixfold.supervisor import control
@@ -68,7 +68,7 @@ async def _load_definition(process: Process, name: str) -> DatabaseDefined:
         return await topics.load_definition(process, name)
     definitions = await topics.load_definitions(process.require_bus(), process.registry, deleted=True)
     if name not in definitions:
-        raise capability.unknown_name_error("database", name, definitions, "`sixfold mysql list` shows all")
+        raise errors.unknown_name_error("database", name, definitions, "`sixfold mysql list` shows all")
     return definitions[name]
 
 

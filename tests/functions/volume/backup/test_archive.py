@@ -21,7 +21,8 @@ from tests.functions.volume.backup.sample_backups import (
 from tests.support.object_store import MemoryStore
 from tests.support.waiting import eventually
 
-from sixfold import capability, errors
+from sixfold import errors
+from sixfold.catalog import load_catalog
 from sixfold.files import object_store
 from sixfold.files.lock import FileLock
 from sixfold.files.object_store import ObjectInfo
@@ -338,7 +339,7 @@ def test_the_service_re_encrypts_all_objects_through_errors_of_the_store(monkeyp
 
 
 async def test_a_running_process_loads_a_rotated_data_key(kms: System, tmp_path: Path) -> None:
-    registry = capability.load_catalog().registry
+    registry = load_catalog().registry
     process = Process(name="volume.backup", data_dir=kms.data_dir, registry=registry, bus=kms.bus, options={})
     key_settings = KeySettings(kms_key="alias/volume", gateway_url=kms.url)
     store = object_store.open_store(str(tmp_path / "backups"))

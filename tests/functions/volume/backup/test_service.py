@@ -26,8 +26,9 @@ from tests.support import buses, naming, waiting
 from tests.support.object_store import MemoryStore
 from tests.support.waiting import eventually
 
-from sixfold import capability, clock, errors
+from sixfold import clock, errors
 from sixfold import clock as clocks
+from sixfold.catalog import load_catalog
 from sixfold.files import object_store
 from sixfold_functions.volume import services
 from sixfold_functions.volume.backup import archive, chain, uploader, verify
@@ -43,7 +44,7 @@ from sixfold_functions.volume.storage.node import StorageNode
 from sixfold_functions.volume.writer import retention
 
 CLOCK = clocks.SystemClock()
-REGISTRY = capability.load_catalog().registry
+REGISTRY = load_catalog().registry
 Backup = Callable[[], Archive]
 
 

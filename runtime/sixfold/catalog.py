@@ -1,0 +1,245 @@
+"""`Catalog`: the functions, services, event types and topics of the installed capabilities and of the user."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+
+import sixfold_events
+from sixfold import extras, topics
+from sixfold.bus.base import TopicSpec
+from sixfold.capability import Capability, CapabilityError, Service, discover, load_events, load_functions, resolve
+from sixfold.errors import UnknownNameError, unknown_name_error
+from sixfold.files.system_file import DeclaredFunction
+from sixfold.function import AnyFunction
+from sixfold_events import Event
+from sixfold_events.event import get_encrypted_fields
+from sixfold_events.type_registry import TypeRegistry
+
+SCHEMAS = Path(sixfold_events.__file__).parent / "schemas"
+SAMPLES = Path(sixfold_events.__file__).parent / "samples"
+
+
+TOPICS = (topics.REPORTS,)
+SYSTEM = Capability(
+    name="system",
+    summary="Metrics of the system's processes",
+    events=("sixfold_events.types.system",),
+    topics="sixfold.catalog:TOPICS",
+)
+"""Describes the runtime's own events and topics, as other capabilities describe theirs."""
+LAMBDA = Capability(
+    name="lambda",
+    summary="AWS Lambda's API for functions",
+    extra="gateway",
+    events=("sixfold_events.types.aws_lambda",),
+    topics="sixfold.aws_lambda.api:topics",
+    routes="sixfold.aws_lambda.routes:routes",
+)
+BUILT_IN = (SYSTEM, LAMBDA)
+
+
+class Catalog:
+    """Looks up the functions, event types, topics and services of several capabilities. Imports them at first use."""
+
+    def __init__(self, capabilities: Iterable[Capability], functions: Iterable[AnyFunction] = ()) -> None:
+        self.capabilities = tuple(capabilities)
+        self.user_functions = tuple(functions)
+        """The user's functions, which belong to no capability."""
+
+    @functools.cached_property
+    def functions(self) -> dict[str, AnyFunction]:
+        """Functions by name.
+
+        Raises CapabilityError if two have the same name, as they would share a consumer group.
+        """
+        functions: dict[str, AnyFunction] = {}
+        for capability in self.capabilities:
+            for function in load_functions(capability):
+                if functions.setdefault(function.name, function) is not function:
+                    raise CapabilityError(
+                        f"two functions are named {function.name}; rename the one of {capability.name} with name="
+                    )
+        for function in self.user_functions:
+            if functions.setdefault(function.name, function) is not function:
+                raise CapabilityError(f"a capability already has a function {function.name}; rename yours with name=")
+        return functions
+
+    @functools.cached_property
+    def declared(self) -> tuple[DeclaredFunction, ...]:
+        """The declarations of all functions, without their code."""
+        return tuple(
+            DeclaredFunction(
+                name=function.name,
+                summary=function.summary,
+                on=tuple(cls.__event__.type for cls in function.on),
+                topics=function.topics,
+                emits=tuple(cls.__event__.type for cls in function.emits),
+                ordering=function.ordering,
+                concurrency=function.concurrency,
+                attempts_max=function.retry.attempts_max,
+                timeout_s=function.timeout_s,
+                dead_letter_topic=function.dead_letter_topic,
+                is_user_function=function in self.user_functions,
+            )
+            for function in self.functions.values()
+        )
+
+    @functools.cached_property
+    def services(self) -> dict[str, Service]:
+        return {service.name: service for capability in self.capabilities for service in capability.services}
+
+    @functools.cached_property
+    def events(self) -> dict[str, type[Event]]:
+        """Event classes by type, with the newest version of each."""
+        return self.registry.classes
+
+    @functools.cached_property
+    def events_only(self) -> Catalog:
+        """A copy of this catalog that has the events of Sixfold's services but not their functions.
+
+        The copy loads much faster. It is enough to read and publish events, and for services that run no function. If a
+        service does not list its event modules, the copy keeps its functions, because only they name its events.
+        """
+        return Catalog(
+            (
+                dataclasses.replace(capability, functions=()) if capability.events else capability
+                for capability in self.capabilities
+            ),
+            self.user_functions,
+        )
+
+    @functools.cached_property
+    def registry(self) -> TypeRegistry:
+        """All event classes and their schemas.
+
+        Raises CapabilityError if a class of the user has the type of a capability's class, which it would replace.
+        """
+        classes = dict.fromkeys(cls for capability in self.capabilities for cls in load_events(capability))
+        classes_by_type = {cls.__event__.type: cls for cls in classes}
+        for cls in (
+            cls for function in self.user_functions for cls in (*function.on, *function.emits, *function.replies)
+        ):
+            if cls not in classes and (other := classes_by_type.get(cls.__event__.type)):
+                raise CapabilityError(
+                    f"your class {cls.__name__} has the event type {cls.__event__.type}, which belongs to "
+                    f"{other.__module__}.{other.__name__}; import that class, or give yours another type with type="
+                )
+            classes[cls] = None
+        return TypeRegistry(classes)
+
+    @functools.cached_property
+    def topics(self) -> tuple[TopicSpec, ...]:
+        """Topics of all capabilities and functions."""
+        return self.topics_on({})
+
+    @functools.cached_property
+    def topic_settings(self) -> dict[str, TopicSpec]:
+        """The settings of the topics that the capabilities (Sixfold's services and plug-ins) declare, by topic name.
+
+        If several capabilities declare the same topic, the first declaration that differs from the defaults is used.
+        """
+        declared: dict[str, TopicSpec] = {}
+        for capability in self.capabilities:
+            for spec in resolve(capability.topics) if capability.topics else ():
+                if declared.get(spec.name) in (None, TopicSpec(name=spec.name)):
+                    declared[spec.name] = spec
+        return declared
+
+    def topics_on(self, existing: Mapping[str, TopicSpec]) -> tuple[TopicSpec, ...]:
+        """Returns the topics of all capabilities and functions, for a bus that already has the topics `existing`.
+
+        An existing topic keeps its settings, unless a capability declares non-default ones. A function's retry and
+        dead-letter topics are made large enough for its input topics, including those that match its patterns.
+        """
+        events = (cls for capability in self.capabilities for cls in load_events(capability))
+        required = topics.required_topics(self.functions.values(), self.topic_settings, existing, events)
+        return tuple({**topics.declared_settings(self.topic_settings, existing), **required}.values())
+
+    def topics_to_create(self, existing: Mapping[str, TopicSpec]) -> list[TopicSpec]:
+        """Returns the topics to pass to `create_topics` on a bus that already has the topics `existing`.
+
+        These are the missing topics. A topic whose partition count differs from its declaration is also included, so
+        that `create_topics` reports the conflict.
+        """
+        return [
+            spec
+            for spec in self.topics_on(existing)
+            if spec.name not in existing or spec.partitions != existing[spec.name].partitions
+        ]
+
+    def function(self, name: str) -> AnyFunction:
+        if name not in self.functions:
+            raise unknown_name_error(
+                "function", name, self.functions, self.advise_app("`sixfold functions --all` lists all")
+            )
+        return self.functions[name]
+
+    def topic(self, name: str) -> TopicSpec | None:
+        """The settings of topic `name`; None if it is not declared."""
+        return next(
+            (spec for catalog in (self.events_only, self) for spec in catalog.topics if spec.name == name), None
+        )
+
+    def event(self, name: str) -> type[Event]:
+        """The newest class of the event type `name`, or of the only event type on the topic `name`.
+
+        Raises UnknownNameError.
+        """
+        for events in (self.events_only.events, self.events):
+            if name in events:
+                return events[name]
+            on_topic = [cls for cls in events.values() if cls.__event__.topic == name]
+            if len(on_topic) == 1:
+                return on_topic[0]
+            if on_topic:
+                types = ", ".join(sorted(cls.__event__.type for cls in on_topic))
+                raise UnknownNameError(f"{name!r} is a topic with several event types; choose one of {types}")
+        raise unknown_name_error("event type", name, self.events, self.advise_app("`sixfold event types` lists all"))
+
+    def advise_app(self, advice: str) -> str:
+        """Returns `advice` for an unknown name. It also mentions `--app` if no function of the user is loaded."""
+        return advice if self.user_functions else f"if it is your own, add --app FILE or set SIXFOLD_APP; {advice}"
+
+
+def load_catalog(functions: Iterable[AnyFunction] = (), *, only: Iterable[str] = ()) -> Catalog:
+    """Returns a catalog of the installed capabilities and of the user's own `functions`.
+
+    If `only` is empty, the catalog has all capabilities. Otherwise it has those named in `only`, their dependencies,
+    and the built-in ones. If `functions` use encrypted fields, it also has the capability that provides encryption
+    keys.
+
+    Raises UnknownNameError if a name is unknown, and MissingExtraError if a named capability's extra is not installed.
+    """
+    functions, names = tuple(functions), frozenset(only)
+    if names and any(
+        get_encrypted_fields(cls)
+        for function in functions
+        for cls in (*function.on, *function.emits, *function.replies)
+    ):
+        names |= {capability.name for capability in discover() if capability.field_keys}
+    catalog = _load_installed(names)
+    return Catalog(catalog.capabilities, functions) if functions else catalog
+
+
+@functools.cache
+def _load_installed(names: frozenset[str]) -> Catalog:
+    """Returns a catalog of the named capabilities and their dependencies. If `names` is empty, all are included.
+
+    The result is cached, so that forked processes share its imports and schemas.
+    """
+    capabilities = {capability.name: capability for capability in discover()}
+    selected: set[str] = set()
+    pending = list(names) or [name for name in capabilities if extras.is_installed(capabilities[name].extra)]
+    while pending:
+        name = pending.pop()
+        if name not in capabilities:
+            raise unknown_name_error("capability", name, capabilities, f"there are {', '.join(sorted(capabilities))}")
+        if name not in selected:
+            extras.require(capabilities[name].extra, f"the capability {name}")
+            selected.add(name)
+            pending += capabilities[name].needs
+    built_in = [capability for capability in BUILT_IN if extras.is_installed(capability.extra)]
+    return Catalog((*built_in, *(capability for capability in capabilities.values() if capability.name in selected)))
