@@ -19,7 +19,7 @@ from sixfold.gateway import Gateway, Route
 from sixfold.process import Process
 from sixfold_events import Event
 from sixfold_functions.iam.directory import Directory, open_directory
-from sixfold_functions.kms.authorization import Call, Outcome
+from sixfold_functions.kms.call import Call, Outcome
 from sixfold_functions.kms.client import KeyRequestClient
 from sixfold_functions.kms.engine import open_engine
 from sixfold_functions.kms.operations import lifecycle, table

@@ -18,8 +18,7 @@ from tests.clients import peers
 from tests.clients.conftest import PROGRAMS, run_pytest
 from tests.support.checkout import ROOT
 
-from sixfold import capability
-from sixfold.files import credentials
+from sixfold import capability, credentials
 from sixfold_functions.policy.wildcards import like
 
 ACCOUNT = "123456789012"

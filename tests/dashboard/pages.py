@@ -10,8 +10,8 @@ from typing import Any
 import httpx
 from tests.functions.kms.local_system import System
 
+from sixfold import credentials
 from sixfold.dashboard import tokens
-from sixfold.files import credentials
 
 
 def read_secret(system: System) -> str:

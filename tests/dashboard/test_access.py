@@ -20,10 +20,10 @@ from tests.runtime.cli.commands import Sixfold
 from tests.support import buses
 from tests.support.waiting import eventually
 
-from sixfold import capability, errors
+from sixfold import capability, credentials, errors
 from sixfold.dashboard import blocks, panels, server, tokens
 from sixfold.dashboard.panel import Panel, View
-from sixfold.files import credentials, system_file
+from sixfold.files import system_file
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_functions.mysql import topics as databases
 from sixfold_functions.pipeline.build import directories, logs

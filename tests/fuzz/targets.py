@@ -15,9 +15,9 @@ from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.sts import oidc
 from sixfold_functions.kms import aws_json
 from sixfold_functions.kms.audit import checkpoints, entries, proofs
-from sixfold_functions.kms.authorization import KmsApiError
 from sixfold_functions.kms.crypto import ciphertext as blob
 from sixfold_functions.kms.crypto import encryption_context
+from sixfold_functions.kms.errors import KmsApiError
 from sixfold_functions.policy import document, trust_policy
 
 NOW_S = 1_790_000_000

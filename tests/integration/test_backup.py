@@ -23,7 +23,7 @@ from sixfold import clock as clocks
 from sixfold.bus import Bus, NewRecord, TopicSpec, open_bus
 from sixfold.catalog import load_catalog
 from sixfold.files import content_store, system_file
-from sixfold.files.gateway_client import OperatorSignature
+from sixfold.gateway_client import OperatorSignature
 from sixfold_functions.backup import settings
 from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.iam.client import operator_credentials

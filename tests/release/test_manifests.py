@@ -15,7 +15,7 @@ import yaml
 from tests.conftest import missing
 from tests.support import commandline
 
-from sixfold.files import zones
+from sixfold import zones
 from sixfold.gateway.auth import HostNames
 from sixfold_functions.volume.protocol import placement
 

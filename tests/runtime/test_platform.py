@@ -21,10 +21,10 @@ import pytest
 from tests.runtime.cli.commands import ORDER, Sixfold, eventually, read_until, terminate
 from tests.support import leftovers
 
-from sixfold import bus, platform
+from sixfold import bus, credentials, platform
 from sixfold.bus import embedded
 from sixfold.bus.base import BusError
-from sixfold.files import credentials, system_file
+from sixfold.files import system_file
 from sixfold.supervisor import spawn
 
 ROOT = Path(__file__).parents[2]

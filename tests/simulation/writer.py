@@ -10,8 +10,9 @@ from tests.simulation.lossy import StillClock
 from tests.simulation.world import World
 
 from sixfold_events.types.volume import VolumeEpochStarted
-from sixfold_functions.volume.protocol import recovery, repair, sequencer, tracker
+from sixfold_functions.volume.protocol import reconfiguration, recovery, repair, sequencer
 from sixfold_functions.volume.protocol.membership import Membership, MembershipError, from_event, to_event
+from sixfold_functions.volume.protocol.reconfiguration import MembershipNotifier
 from sixfold_functions.volume.protocol.tracker import QuorumTracker
 from sixfold_functions.volume.writer.redo_sender import RedoSender
 
@@ -39,7 +40,7 @@ class Writer:
         hint = hint or max(world.announced, key=lambda membership: membership.key)
         self.recovery = recovery.Recovery(world.rng.getrandbits(32), grace_s=1.0, membership=hint, quorum=world.quorum)
         self.tracker = QuorumTracker(world.quorum, membership=hint)
-        self.notifier = tracker.MembershipNotifier(retry_s=0.5, silence_s_max=1.0)
+        self.notifier = MembershipNotifier(retry_s=0.5, silence_s_max=1.0)
         self.planned: Callable[[Membership], Membership] = lambda membership: membership
         """Called with each membership before it is carried out: a test may plan another one."""
         self.sequencer = sequencer.Sequencer[None](sequencer.WriterLimits(batch_records_max=4, ahead_records_max=40))
@@ -126,7 +127,7 @@ class Writer:
                 return
 
     def _activate(self, membership: Membership) -> None:
-        recipients = dict.fromkeys((*self.membership.members, *tracker.nodes_to_notify(membership)))
+        recipients = dict.fromkeys((*self.membership.members, *reconfiguration.nodes_to_notify(membership)))
         for node, ack in self.tracker.acks.items():
             if node not in membership.members:
                 self.notifier.on_non_member_ack(ack)
@@ -155,7 +156,7 @@ class Writer:
         return True
 
     def _advance_change(self) -> None:
-        while (following := tracker.next_membership(self.tracker)) is not None:
+        while (following := reconfiguration.next_membership(self.tracker)) is not None:
             self.world.hits["node replaced"] += (
                 following.is_committed and following.version > 0 and not following.change
             )
@@ -195,7 +196,7 @@ class Writer:
         self.recovery.on_truncation_sent()
         self._use(self.membership.with_epoch(self.recovery.epoch))
         if self.membership.version:
-            self._notify(tracker.nodes_to_notify(self.membership))
+            self._notify(reconfiguration.nodes_to_notify(self.membership))
 
     def establish(self) -> None:
         """A write quorum has what the epoch begins with."""
@@ -219,7 +220,7 @@ class Writer:
         for fill in self.plan.due(self.tracker.acks, self.now):
             if fill.truncation:
                 self.redo.send(self.redo.build_truncation(40), fill.node)
-            if fill.admission and not tracker.needs_membership(self.tracker.acks[fill.node], self.membership):
+            if fill.admission and not reconfiguration.needs_membership(self.tracker.acks[fill.node], self.membership):
                 self.redo.send(self.redo.build_admission(self.tracker.acks[fill.node]), fill.node)
             if not fill.last_lsn:
                 continue
@@ -287,7 +288,8 @@ def is_at_rest(world: World, writer: Writer) -> bool:
         and lsn == writer.sequencer.last_lsn
         and set(world.nodes) == set(members) == set(writer.tracker.voting_acks())
         and all(
-            (ack.complete_lsn, ack.commit_lsn) == (lsn, lsn) and not tracker.needs_membership(ack, writer.membership)
+            (ack.complete_lsn, ack.commit_lsn) == (lsn, lsn)
+            and not reconfiguration.needs_membership(ack, writer.membership)
             for ack in writer.tracker.acks.values()
         )
     )

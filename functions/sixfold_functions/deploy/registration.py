@@ -10,9 +10,9 @@ import secrets
 from collections.abc import Mapping
 from pathlib import Path
 
+from sixfold import credentials
+from sixfold.credentials import Principal
 from sixfold.errors import UsageError
-from sixfold.files import credentials
-from sixfold.files.credentials import Principal
 from sixfold.process import Process
 from sixfold_functions.deploy import catalog
 

@@ -25,7 +25,7 @@ from starlette.types import Scope
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.files.credentials import Principal
+from sixfold.credentials import Principal
 from sixfold.gateway.routes import Signer
 from sixfold.process import Process
 from sixfold_functions.git import catalog, credential_helper

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from sixfold.files.credentials import Principal
+from sixfold.credentials import Principal
 from sixfold.process import Process
 from sixfold_events.types.git import NO_COMMIT
 from sixfold_functions.git import catalog, client, object_database

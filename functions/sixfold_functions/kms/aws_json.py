@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from sixfold_functions.kms.authorization import KmsApiError
+from sixfold_functions.kms.errors import KmsApiError
 
 if TYPE_CHECKING:
     from botocore.model import OperationModel

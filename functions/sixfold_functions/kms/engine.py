@@ -18,17 +18,11 @@ from sixfold.process import Process
 from sixfold_events.types.kms import KeyRequested
 from sixfold_functions.iam import client as identity
 from sixfold_functions.kms import epochs, signed_requests
-from sixfold_functions.kms.authorization import (
-    Call,
-    Caller,
-    Change,
-    DecisionCache,
-    KmsApiError,
-    OperationContext,
-    Outcome,
-    check_region,
-)
+from sixfold_functions.kms.authorization import check_region
+from sixfold_functions.kms.call import Call, Caller, Change, OperationContext, Outcome
 from sixfold_functions.kms.crypto import asymmetric, self_tests
+from sixfold_functions.kms.decision_cache import DecisionCache
+from sixfold_functions.kms.errors import KmsApiError
 from sixfold_functions.kms.key_store import KeyStore
 from sixfold_functions.kms.operations import table
 from sixfold_functions.kms.topics import REQUEST_PARTITIONS

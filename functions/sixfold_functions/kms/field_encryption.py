@@ -14,7 +14,7 @@ import httpx
 from sixfold import encryption, errors
 from sixfold.bus.base import BusError
 from sixfold.files import system_file
-from sixfold.files.gateway_client import OperatorSignature
+from sixfold.gateway_client import OperatorSignature
 from sixfold.process import Process
 from sixfold_functions.iam.client import Credentials, StsError, assume_role, operator_credentials
 from sixfold_functions.kms import data_key_cache

@@ -32,8 +32,9 @@ from sixfold_events.types.system import ScheduleFired
 from sixfold_functions.kms import aws_json, epochs, signed_requests
 from sixfold_functions.kms.audit import checkpoints, entries, merkle, records
 from sixfold_functions.kms.audit.entries import unpack_entries
-from sixfold_functions.kms.authorization import Caller, Change, KmsApiError, Outcome
+from sixfold_functions.kms.call import Caller, Change, Outcome
 from sixfold_functions.kms.engine import AuthenticatedSession, KeyEngine, check_partition, open_engine
+from sixfold_functions.kms.errors import KmsApiError
 from sixfold_functions.kms.operations import keys
 from sixfold_functions.kms.topics import REQUEST_PARTITIONS
 from sixfold_functions.root_key.root_key import RootKeyError

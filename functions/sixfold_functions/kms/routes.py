@@ -15,8 +15,8 @@ from typing import Any
 import msgspec
 
 from sixfold import clock as clocks
+from sixfold import zones
 from sixfold.bus.base import BusError
-from sixfold.files import zones
 from sixfold.gateway import Gateway, Route
 from sixfold.gateway.aws.service import AwsError, Call, Service
 from sixfold.process import Process
@@ -25,9 +25,10 @@ from sixfold_events.types.kms import KeyReplied, KeyRequested, KmsCallsRecorded
 from sixfold_functions.iam.client import Session
 from sixfold_functions.kms import aws_json, key_store, signed_requests
 from sixfold_functions.kms.audit import records
-from sixfold_functions.kms.authorization import Caller, KmsApiError
+from sixfold_functions.kms.call import Caller
 from sixfold_functions.kms.client import KeyRequestClient, KmsError
 from sixfold_functions.kms.engine import AuthenticatedSession, KeyEngine, open_engine
+from sixfold_functions.kms.errors import KmsApiError
 from sixfold_functions.kms.operations.table import OPERATIONS
 
 # Batching of call records: records that arrive during a publish are sent in the next batch.

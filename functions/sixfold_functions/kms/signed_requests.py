@@ -20,16 +20,9 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X
 
 from sixfold_events.types.kms import KeyChanged, KeyReplied, KeyRequested
 from sixfold_functions.kms import authorization, epochs, multi_region
-from sixfold_functions.kms.authorization import (
-    Call,
-    Caller,
-    Change,
-    KmsApiError,
-    OperationContext,
-    Outcome,
-    validation_error,
-)
+from sixfold_functions.kms.call import Call, Caller, Change, OperationContext, Outcome
 from sixfold_functions.kms.crypto import encryption_context
+from sixfold_functions.kms.errors import KmsApiError, validation_error
 from sixfold_functions.kms.operations import lifecycle, table
 from sixfold_functions.kms.operations.table import OPERATIONS
 

@@ -22,7 +22,8 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives import hpke
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 
-from sixfold.files import credentials, private_files, zones
+from sixfold import credentials, zones
+from sixfold.files import private_files
 from sixfold_functions.root_key import root_key
 from sixfold_functions.root_key.file_format import KeySet, PlaintextHeader
 from sixfold_functions.root_key.seals.key_file import KeyFileSeal

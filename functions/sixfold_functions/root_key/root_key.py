@@ -17,7 +17,8 @@ from pathlib import Path
 import msgspec
 import structlog
 
-from sixfold.files import private_files, zones
+from sixfold import zones
+from sixfold.files import private_files
 from sixfold.files.lock import FileLock
 from sixfold_functions.root_key import file_format, unseal_secrets
 from sixfold_functions.root_key.file_format import KeySet as KeySet

@@ -15,8 +15,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from sixfold import clock as clocks
-from sixfold import errors
-from sixfold.files import zones
+from sixfold import errors, zones
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import Route
 from sixfold.process import Process

@@ -19,9 +19,9 @@ import msgspec
 import structlog
 
 from sixfold import clock as clocks
-from sixfold import errors, publisher
+from sixfold import errors, publisher, zones
 from sixfold.bus.base import BusError
-from sixfold.files import object_store, zones
+from sixfold.files import object_store
 from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeRestored

@@ -416,7 +416,7 @@ async def gateway_client(ctx: typer.Context) -> httpx.AsyncClient:
 
     Raises UsageError if no gateway uses the data directory.
     """
-    from sixfold.files.gateway_client import OperatorSignature, WaitingClient
+    from sixfold.gateway_client import OperatorSignature, WaitingClient
 
     options = settings(ctx)
     system = system_file.read(options.data_dir)

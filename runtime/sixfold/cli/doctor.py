@@ -19,13 +19,13 @@ import msgspec
 import typer
 from rich.table import Table
 
-from sixfold import bus, capability, errors, platform, topics
+from sixfold import bus, capability, credentials, errors, platform, topics
 from sixfold import clock as clocks
 from sixfold.bus import reader
 from sixfold.capability import Problem
 from sixfold.catalog import Catalog, load_catalog
 from sixfold.cli import base, functions, output, progress
-from sixfold.files import credentials, system_file
+from sixfold.files import system_file
 from sixfold.supervisor import control, formats, listener, plan
 from sixfold.waits import Wait
 from sixfold_events import Event
@@ -263,7 +263,7 @@ class _SystemChecks:
             return {}
         import httpx
 
-        from sixfold.files.gateway_client import OperatorSignature
+        from sixfold.gateway_client import OperatorSignature
 
         signature = OperatorSignature(self._settings.data_dir)
         client = httpx.AsyncClient(

@@ -214,8 +214,7 @@ def _fetch_status_from_gateway(system: system_file.System, data_dir: Path) -> di
         return {}
     import http.client
 
-    from sixfold import sigv4
-    from sixfold.files import credentials
+    from sixfold import credentials, sigv4
 
     host = system.gateway_url.removeprefix("http://")
     secret = credentials.read_token(data_dir / credentials.DIRECTORY / credentials.BOOTSTRAP)

@@ -22,12 +22,12 @@ from rich.markup import escape
 from rich.spinner import Spinner
 from rich.table import Table
 
-from sixfold import capability, errors, extras, platform
+from sixfold import capability, credentials, errors, extras, platform, zones
 from sixfold import clock as clocks
 from sixfold.catalog import Catalog, load_catalog
 from sixfold.cli import base, output, progress
 from sixfold.errors import UsageError
-from sixfold.files import credentials, system_file, zones
+from sixfold.files import system_file
 from sixfold.supervisor import control, entrypoint, formats, function_processes, plan, spawn, supervisor
 from sixfold.supervisor.control import SystemStatus
 from sixfold.telemetry import logs

@@ -12,11 +12,11 @@ import typer
 from rich.markup import escape
 
 from sixfold import clock as clocks
-from sixfold import extras, platform
+from sixfold import credentials, extras, platform
 from sixfold.cli import base, output
 from sixfold.dashboard import tokens
 from sixfold.errors import UsageError
-from sixfold.files import credentials, private_files, system_file
+from sixfold.files import private_files, system_file
 
 
 def dashboard(

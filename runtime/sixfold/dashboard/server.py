@@ -23,11 +23,11 @@ from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 
 from sixfold import capability, errors, sigv4
+from sixfold.credentials import Principal
 from sixfold.dashboard import panels, tokens
 from sixfold.dashboard.blocks import Page
 from sixfold.dashboard.panel import Panel, View
 from sixfold.files import private_files
-from sixfold.files.credentials import Principal
 from sixfold.gateway import auth, problems
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.service import AwsError

@@ -1,1 +1,1 @@
-"""Tools for files on this machine: locks, private files, archives, object stores, credentials."""
+"""Tools for files on this machine: locks, private files, archives, object stores."""

@@ -19,7 +19,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from sixfold import capability, errors
 from sixfold.capability import Capability
 from sixfold.catalog import Catalog
-from sixfold.files.credentials import Verifier
+from sixfold.credentials import Verifier
 from sixfold.function import AnyFunction
 from sixfold.gateway import dashboard_routes, events_api, monitoring_api, problems
 from sixfold.gateway.auth import Authentication, Guard, HostNames, SignatureAuthenticator

@@ -22,7 +22,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sixfold import clock as clocks
 from sixfold import sigv4
-from sixfold.files.credentials import Principal, Verifier
+from sixfold.credentials import Principal, Verifier
 from sixfold.gateway import problems
 from sixfold.gateway.aws import endpoint, parser
 from sixfold.gateway.aws.service import AwsError

@@ -16,10 +16,9 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 
 from sixfold import clock as clocks
-from sixfold import errors
+from sixfold import errors, zones
 from sixfold.catalog import Catalog
-from sixfold.files import zones
-from sixfold.files.credentials import Principal
+from sixfold.credentials import Principal
 from sixfold.gateway import function_status
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import Gateway, Route

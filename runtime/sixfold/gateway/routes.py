@@ -10,7 +10,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Scope
 
-from sixfold.files.credentials import Principal
+from sixfold.credentials import Principal
 from sixfold.function import AnyFunction
 from sixfold.process import Process
 from sixfold.telemetry import metrics

@@ -24,7 +24,7 @@ import httpx
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.files import system_file
-from sixfold.files.gateway_client import OperatorSignature
+from sixfold.gateway_client import OperatorSignature
 from sixfold.schema_registry import IncompatibleError, NotRegisteredError, RegistryError, RegistryUnavailableError
 from sixfold.schema_registry.settings import EMBEDDED, RegistrySettings
 from sixfold_events import canonical

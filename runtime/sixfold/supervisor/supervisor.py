@@ -16,10 +16,10 @@ from typing import Protocol
 
 import structlog
 
-from sixfold import bus, capability, errors
+from sixfold import bus, capability, credentials, errors
 from sixfold import clock as clocks
 from sixfold.catalog import Catalog
-from sixfold.files import credentials, system_file
+from sixfold.files import system_file
 from sixfold.supervisor import control, entrypoint, forkserver, formats, listener, plan, spawn
 from sixfold.supervisor.child import Child, ChildEvent, RestartPolicy
 from sixfold.supervisor.control import ControlServer

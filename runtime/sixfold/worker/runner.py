@@ -19,9 +19,8 @@ from typing import Self
 import structlog
 
 from sixfold import clock as clocks
-from sixfold import errors, publisher, topics
+from sixfold import errors, publisher, topics, zones
 from sixfold.bus.base import Bus, BusError, TopicSpec
-from sixfold.files import zones
 from sixfold.function import AnyFunction
 from sixfold.process import REPLACED_CODE, Process, tune_gc
 from sixfold.schema_registry.resolver import open_schemas

@@ -22,7 +22,7 @@ from tests.clients.cases import REGION, Account
 from tests.functions.deploy.local_system import System, hooks, running_system
 from tests.support.waiting import eventually
 
-from sixfold.files import credentials
+from sixfold import credentials
 from sixfold_functions.deploy import model, settings
 from sixfold_functions.deploy.revision import sources
 from sixfold_functions.iam.capability import capability as identity

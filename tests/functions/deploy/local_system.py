@@ -21,10 +21,11 @@ import uvicorn
 from tests.functions.kms.local_system import with_short_window
 from tests.support.waiting import eventually
 
+from sixfold import credentials
 from sixfold.bus import open_bus
 from sixfold.capability import Capability, load_functions
 from sixfold.catalog import Catalog
-from sixfold.files import content_store, credentials, system_file
+from sixfold.files import content_store, system_file
 from sixfold.gateway.app import create_app
 from sixfold.process import Process
 from sixfold.publisher import Publisher

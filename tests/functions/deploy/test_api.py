@@ -19,7 +19,7 @@ from tests.functions.deploy.test_balancer import ADDRESSES, running_site
 from tests.support.pages import ROOT, Page
 from tests.support.waiting import wait_for_next_ms
 
-from sixfold.files import credentials
+from sixfold import credentials
 from sixfold.gateway.aws import service as models
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.deploy import catalog, registration

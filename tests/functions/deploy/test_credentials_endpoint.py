@@ -27,7 +27,7 @@ from tests.runtime.cli.commands import Sixfold
 from tests.support.pages import ROOT
 from tests.support.waiting import eventually
 
-from sixfold.files import credentials as tokens
+from sixfold import credentials as tokens
 from sixfold_functions.deploy import registration
 from sixfold_functions.deploy.agent import credentials_endpoint, hook_script
 from sixfold_functions.deploy.agent.gateway_client import Connection

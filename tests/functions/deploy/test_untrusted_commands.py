@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from tests.functions.deploy.local_system import System, hooks, running_system
 from tests.support.waiting import eventually
 
-from sixfold.files import credentials
+from sixfold import credentials
 from sixfold.publisher import Publisher
 from sixfold_events.types.deploy import AgentSeen, DeploymentStepReported
 from sixfold_functions.deploy import registration, routes, signed_command

@@ -17,10 +17,11 @@ from tests.functions.deploy.local_system import running_system
 from tests.functions.git.git_client import Git
 from tests.support import lambda_handlers
 
+from sixfold import credentials
 from sixfold.aws_lambda import lambda_function
 from sixfold.capability import Capability
 from sixfold.catalog import LAMBDA
-from sixfold.files import credentials, system_file
+from sixfold.files import system_file
 from sixfold_events import Event
 from sixfold_functions.git.capability import capability
 from sixfold_functions.iam.capability import capability as identity

@@ -19,10 +19,10 @@ import uvicorn
 from tests.support.checkout import ROOT
 from tests.support.waiting import eventually
 
+from sixfold import credentials
 from sixfold.bus import open_bus, reader
 from sixfold.bus.base import Bus, TopicPartition, TopicSpec
 from sixfold.capability import Capability
-from sixfold.files import credentials
 from sixfold.gateway.app import create_app
 from sixfold.process import Process
 from sixfold_events import cloudevents

@@ -10,7 +10,7 @@ import pytest
 from tests.functions.git import test_sizes
 from tests.runtime.cli.commands import Sixfold
 
-from sixfold.files import credentials
+from sixfold import credentials
 
 URL = "http://127.0.0.1:6480"
 

@@ -24,9 +24,9 @@ from tests.functions.git.git_client import GitFailedError, create_user_git
 from tests.support.pages import ROOT, Page
 from typer.testing import CliRunner
 
+from sixfold import credentials
 from sixfold.cli.main import app
-from sixfold.files import credentials
-from sixfold.files.gateway_client import Signature
+from sixfold.gateway_client import Signature
 from sixfold.publisher import Publisher
 from sixfold_events.types.git import CommitStatusPosted, GitPushed, PullRequestChanged
 from sixfold_events.types.iam import IamCallRecorded

@@ -17,8 +17,8 @@ from tests.functions.git.git_client import Git, GitFailedError
 from tests.support import leftovers
 from tests.support.waiting import eventually
 
+from sixfold import credentials
 from sixfold.bus.base import Bus
-from sixfold.files import credentials
 from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.git.settings import MIB, GitSettings
 from sixfold_functions.git.transport import pkt_line, smart_http

@@ -12,9 +12,9 @@ from tests.functions.kms.local_system import CAPABILITIES, read_all
 from tests.support import buses
 
 from sixfold import clock as clocks
+from sixfold import credentials
 from sixfold.bus.base import TopicSpec
 from sixfold.catalog import Catalog
-from sixfold.files import credentials
 from sixfold.gateway.app import create_app
 from sixfold.gateway.aws import endpoint
 from sixfold.gateway.aws.service import Call

@@ -20,7 +20,7 @@ from tests.functions.iam import principals
 from tests.functions.iam.principals import call, rejected
 from tests.functions.kms.local_system import NO_CERTIFICATES, ShiftedClock, System
 
-from sixfold.files import credentials as files
+from sixfold import credentials as files
 from sixfold_functions.iam import development_issuer
 from sixfold_functions.iam.client import role_arn
 

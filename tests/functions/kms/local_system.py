@@ -18,13 +18,12 @@ import uvicorn
 from tests.support import buses, naming
 from tests.support.waiting import eventually
 
-from sixfold import Batch
+from sixfold import Batch, credentials
 from sixfold import clock as clocks
 from sixfold.bus import reader
 from sixfold.bus.base import Bus, Record, TopicPartition, TopicSpec
 from sixfold.capability import Capability, load_functions
 from sixfold.catalog import LAMBDA, Catalog
-from sixfold.files import credentials
 from sixfold.function import AnyFunction
 from sixfold.gateway.app import create_app
 from sixfold.process import Process

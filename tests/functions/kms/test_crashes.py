@@ -22,10 +22,10 @@ from tests.support import buses
 from tests.support.waiting import eventually
 
 from sixfold import clock as clocks
+from sixfold import credentials
 from sixfold.bus import open_bus
 from sixfold.bus.base import Bus, BusUnavailableError
 from sixfold.catalog import Catalog
-from sixfold.files import credentials
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold_events.types.kms import AuditRecordAppended, KeyReplied

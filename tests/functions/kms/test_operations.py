@@ -14,7 +14,10 @@ import pytest
 
 from sixfold_events.types.kms import KeyChanged
 from sixfold_functions.kms import authorization, key_store, multi_region
+from sixfold_functions.kms.call import Call, Caller, Change, OperationContext
 from sixfold_functions.kms.crypto import asymmetric
+from sixfold_functions.kms.decision_cache import DecisionCache
+from sixfold_functions.kms.errors import KmsApiError
 from sixfold_functions.kms.operations import lifecycle, table
 from sixfold_functions.policy import document
 from sixfold_functions.root_key import file_format
@@ -28,9 +31,9 @@ ROLE = "arn:aws:iam::000000000000:role"
 
 
 @functools.cache
-def caller(role: str = "", verdict: document.Verdict = ALLOWED) -> authorization.Caller:
+def caller(role: str = "", verdict: document.Verdict = ALLOWED) -> Caller:
     """The operator, or a session of `role` whose own policies say this; the same one each time, as a process has it."""
-    return authorization.Caller(
+    return Caller(
         arn=f"arn:aws:sts::000000000000:assumed-role/{role}/s" if role else authorization.ROOT_ARN,
         kind="AssumedRole" if role else "Root",
         role=role,
@@ -42,7 +45,7 @@ def caller(role: str = "", verdict: document.Verdict = ALLOWED) -> authorization
     )
 
 
-def recording_caller(checks: list[Any], verdict: document.Verdict = ALLOWED) -> authorization.Caller:
+def recording_caller(checks: list[Any], verdict: document.Verdict = ALLOWED) -> Caller:
     """A session of `r`; what its own policies are asked (action, resource, context) is kept in `checks`."""
 
     def permits(*check: Any) -> document.Verdict:
@@ -59,23 +62,19 @@ class Kms:
         self.store = key_store.KeyStore()
         self.now_ms = NOW_MS
         self.region = "local"
-        self.decision_cache = authorization.DecisionCache()
+        self.decision_cache = DecisionCache()
 
     @property
-    def service(self) -> authorization.OperationContext:
+    def service(self) -> OperationContext:
         cache = self.decision_cache.for_version(self.store.changes)
-        return authorization.OperationContext(
+        return OperationContext(
             self.store, DOMAIN, os.urandom, self.now_ms, asymmetric.PrivateKeyCache(), decision_cache=cache
         )
 
-    def call(
-        self, principal: authorization.Caller, operation: str, parameters: Mapping[str, Any]
-    ) -> authorization.Call:
-        return authorization.Call(operation, parameters, self.store.region(self.region), principal, self.service)
+    def call(self, principal: Caller, operation: str, parameters: Mapping[str, Any]) -> Call:
+        return Call(operation, parameters, self.store.region(self.region), principal, self.service)
 
-    def __call__(
-        self, operation: str, principal: authorization.Caller | None = None, **parameters: Any
-    ) -> Mapping[str, Any]:
+    def __call__(self, operation: str, principal: Caller | None = None, **parameters: Any) -> Mapping[str, Any]:
         """The result; what changed is in the ring."""
         outcome = table.OPERATIONS[operation].run(self.call(principal or caller(), operation, parameters))
         assert bool(outcome.changes) <= table.OPERATIONS[operation].changes, "it said that it changes nothing"
@@ -83,8 +82,8 @@ class Kms:
             self.store.apply(change)
         return outcome.result
 
-    def rejected(self, operation: str, principal: authorization.Caller | None = None, **parameters: Any) -> str:
-        with pytest.raises(authorization.KmsApiError) as caught:
+    def rejected(self, operation: str, principal: Caller | None = None, **parameters: Any) -> str:
+        with pytest.raises(KmsApiError) as caught:
             self(operation, principal, **parameters)
         return caught.value.code
 
@@ -102,7 +101,7 @@ class Kms:
         key_id = self.key()
         return self.store.region(self.region).keys[key_id]
 
-    def run_maintenance(self) -> list[authorization.Change]:
+    def run_maintenance(self) -> list[Change]:
         call = self.call(caller(), "TendKeys", {})
         due = [
             change
@@ -334,7 +333,7 @@ def test_a_grant_is_retired_by_its_token_and_is_another_one_unless_it_has_a_name
 def test_region_name_cannot_collide_with_other_record_keys() -> None:
     """Else a key of region `alias` would take the place of an alias in the compacted topic."""
     for region in ("alias", "key", "grant", "", "eu-north-1/key", "EU-north-1", "local/alias", "x" * 70, "a-b\n"):
-        with pytest.raises(authorization.KmsApiError, match="region: expected"):
+        with pytest.raises(KmsApiError, match="region: expected"):
             authorization.check_region(region)
     for good in ("local", "eu-north-1", "us-gov-west-1"):
         authorization.check_region(good)

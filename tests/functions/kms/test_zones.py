@@ -14,10 +14,9 @@ from tests.functions.kms.test_operations import NOW_MS, Kms
 from tests.support import buses
 from typer.testing import CliRunner
 
-from sixfold import errors
+from sixfold import credentials, errors, zones
 from sixfold.cli.main import app
 from sixfold.clock import SystemClock
-from sixfold.files import credentials, zones
 from sixfold.process import Process
 from sixfold_functions.kms import epochs, key_store
 from sixfold_functions.kms.operations import lifecycle

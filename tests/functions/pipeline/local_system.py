@@ -11,9 +11,9 @@ from typing import Self
 from tests.functions.deploy.cloud import Json, policy
 from tests.functions.git.git_client import Git
 
+from sixfold import credentials
 from sixfold.capability import discover, load_events
 from sixfold.clock import SystemClock
-from sixfold.files import credentials
 from sixfold.function import AnyFunction
 from sixfold.testing import Harness
 from sixfold_events.types.iam import RoleDefined

@@ -17,8 +17,9 @@ from tests.functions.git.git_client import Git
 from tests.runtime.cli.commands import Sixfold
 from tests.support import waiting
 
-from sixfold.files import credentials, system_file
-from sixfold.files.gateway_client import Signature
+from sixfold import credentials
+from sixfold.files import system_file
+from sixfold.gateway_client import Signature
 
 REPORT = '<testsuite><testcase name="adds"><failure message="1 is not 2"/></testcase></testsuite>'
 RELEASE = """\

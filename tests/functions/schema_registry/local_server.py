@@ -14,8 +14,8 @@ import uvicorn
 from tests.support import buses
 from tests.support.waiting import eventually
 
+from sixfold import credentials
 from sixfold.catalog import Catalog
-from sixfold.files import credentials
 from sixfold.gateway.app import create_app
 from sixfold.process import Process
 from sixfold.supervisor import listener

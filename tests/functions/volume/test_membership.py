@@ -30,13 +30,13 @@ from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.protocol.acceptor import Acceptor
 from sixfold_functions.volume.protocol.membership import INITIAL, Membership, MembershipError, from_event, to_event
 from sixfold_functions.volume.protocol.quorum import FOUR_OF_SIX, Availability, NodeSets, Quorum
-from sixfold_functions.volume.protocol.recovery import Recovery, RecoveryState
-from sixfold_functions.volume.protocol.tracker import (
+from sixfold_functions.volume.protocol.reconfiguration import (
     REMOVAL_NOTIFICATIONS_MAX,
     MembershipNotifier,
-    QuorumTracker,
     next_membership,
 )
+from sixfold_functions.volume.protocol.recovery import Recovery, RecoveryState
+from sixfold_functions.volume.protocol.tracker import QuorumTracker
 
 pytestmark = pytest.mark.timeout(400)
 NODES = placement.NODES

@@ -11,8 +11,8 @@ import pytest
 from tests.functions.volume import in_process_cluster
 from tests.support.waiting import eventually
 
+from sixfold import zones
 from sixfold.bus.base import BusUnavailableError, NewRecord
-from sixfold.files import zones
 from sixfold_functions.volume import topics
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.status import WRITER_SILENT_S

@@ -12,9 +12,9 @@ import pytest
 from tests.runtime.cli.commands import ORDER, ORDERS, Sixfold, eventually, running
 from tests.support import disks
 
-from sixfold import bus, capability
+from sixfold import bus, capability, credentials
 from sixfold.catalog import Catalog
-from sixfold.files import credentials, system_file
+from sixfold.files import system_file
 from sixfold.supervisor import formats, listener
 from sixfold_functions import sandbox
 from sixfold_functions.backup import settings as backup

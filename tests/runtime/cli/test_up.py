@@ -25,8 +25,8 @@ from botocore.exceptions import ClientError
 from tests.runtime.cli.commands import Sixfold, eventually, read_until, terminate
 from tests.support import leftovers
 
-from sixfold import bus
-from sixfold.files import credentials, system_file
+from sixfold import bus, credentials
+from sixfold.files import system_file
 
 pytestmark = pytest.mark.timeout(180)
 ZONE_A = ["volume.storage.a1", "volume.storage.a2"]

@@ -14,10 +14,9 @@ import httpx
 import pytest
 import pytest_asyncio
 
-from sixfold import bus
+from sixfold import bus, credentials
 from sixfold import clock as clocks
 from sixfold.catalog import load_catalog
-from sixfold.files import credentials
 from sixfold.function import AnyFunction
 from sixfold.gateway import server
 from sixfold.process import Process

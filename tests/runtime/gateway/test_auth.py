@@ -18,9 +18,8 @@ from tests.functions.iam import principals
 from tests.functions.kms.local_system import read_all
 from tests.runtime.gateway.conftest import RunningGateway
 
-from sixfold import capability
+from sixfold import capability, credentials
 from sixfold.catalog import load_catalog
-from sixfold.files import credentials
 from sixfold.gateway import auth, dashboard_routes, fast_path
 from sixfold.gateway.events_api import routes as event_routes
 from sixfold.gateway.monitoring_api import MonitoringApi

@@ -20,9 +20,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.runtime.gateway.conftest import RunningGateway
 
-from sixfold import sigv4
-from sixfold.files import credentials
-from sixfold.files.credentials import Principal
+from sixfold import credentials, sigv4
+from sixfold.credentials import Principal
 from sixfold.gateway import auth, fast_path
 
 NOW = datetime.datetime(2014, 11, 13, 17, 0, 0, tzinfo=datetime.UTC)

@@ -25,7 +25,8 @@ from tests.runtime.gateway.test_auth import HEALTH, connected, send_request, sig
 from tests.support.timeouts import TIMEOUT_FACTOR
 from tests.support.waiting import eventually
 
-from sixfold.files import credentials, system_file
+from sixfold import credentials
+from sixfold.files import system_file
 from sixfold.gateway import auth, server
 from sixfold.gateway.auth import HostNames
 from sixfold.gateway.aws import endpoint

@@ -14,9 +14,9 @@ from typing import Annotated, Any
 import typer
 from rich.table import Table
 
-from sixfold import errors
+from sixfold import credentials, errors
 from sixfold.cli import base, output
-from sixfold.files import credentials, private_files, system_file
+from sixfold.files import private_files, system_file
 from sixfold_events.types.git import GitCatalogChanged
 from sixfold_functions.git import credential_helper, reflog
 from sixfold_functions.git.cli import ssh_keys

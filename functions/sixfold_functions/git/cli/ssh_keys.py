@@ -12,9 +12,9 @@ import typer
 from rich.table import Table
 from rich.text import Text
 
-from sixfold import errors
+from sixfold import credentials, errors
 from sixfold.cli import base, output
-from sixfold.files import credentials, system_file
+from sixfold.files import system_file
 from sixfold_functions.git import credential_helper
 
 app = typer.Typer(

@@ -12,7 +12,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from sixfold.files.credentials import Principal
+from sixfold.credentials import Principal
 from sixfold.process import Process
 from sixfold_functions.catalog import Documents
 from sixfold_functions.git import access, catalog, client, reflog

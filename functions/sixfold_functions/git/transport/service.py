@@ -22,7 +22,7 @@ import msgspec
 
 from sixfold import errors
 from sixfold.bus.base import BusError
-from sixfold.files.credentials import Principal
+from sixfold.credentials import Principal
 from sixfold.process import Process
 from sixfold_functions.git import access, catalog
 from sixfold_functions.git.maintenance import RepositoryMaintenance

@@ -14,8 +14,9 @@ from pathlib import Path
 import msgspec
 from starlette.types import Scope
 
-from sixfold.files import credentials, private_files
-from sixfold.files.credentials import Principal
+from sixfold import credentials
+from sixfold.credentials import Principal
+from sixfold.files import private_files
 from sixfold.gateway.routes import Signer
 from sixfold.process import Process
 from sixfold_functions.iam import client as iam

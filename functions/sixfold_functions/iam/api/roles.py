@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from sixfold_events.types.iam import RoleDefined
 from sixfold_functions.iam import directory
-from sixfold_functions.iam.api import operation
+from sixfold_functions.iam.api import boundaries, operation
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
 from sixfold_functions.iam.directory import SESSION_S_DEFAULT, Role, role_arn
 from sixfold_functions.iam.errors import IamApiError
@@ -31,7 +31,7 @@ def tags(request: OperationRequest) -> Mapping[str, tuple[str, ...]]:
     """Returns the IAM condition keys for the role that the request names: its tags and its permissions boundary."""
     role = request.directory.roles.get(request.get("RoleName", ""))
     tag_keys = {} if role is None else {f"aws:ResourceTag/{name}": (text,) for name, text in role.event.tags.items()}
-    return {**tag_keys, **operation.current_boundary_keys(role), **operation.requested_boundary_keys(request)}
+    return {**tag_keys, **boundaries.current_boundary_keys(role), **boundaries.requested_boundary_keys(request)}
 
 
 def create(request: OperationRequest) -> OperationResult:
@@ -51,7 +51,7 @@ def create(request: OperationRequest) -> OperationResult:
         description=request.get("Description", ""),
         tags=operation.merge_tags({}, operation.parse_tags(request)),
         created_at_ms=request.now_ms,
-        boundary=operation.requested_boundary(request),
+        boundary=boundaries.requested_boundary(request),
     )
     event = _with_trusted_ids(request, event)
     return OperationResult({"Role": format_role(request, directory.parse_role(event))}, [event])
@@ -158,23 +158,23 @@ def format_role(request: OperationRequest, role: Role, *, is_summary: bool = Fal
         return description
     return {
         **description,
-        **operation.format_boundary(event.boundary),
+        **boundaries.format_boundary(event.boundary),
         **({"Tags": operation.format_tags(event.tags)} if event.tags else {}),
     }
 
 
 OPERATIONS = {
-    "CreateRole": Operation(create, resource, changes=True, context=operation.requested_boundary_keys),
+    "CreateRole": Operation(create, resource, changes=True, context=boundaries.requested_boundary_keys),
     "GetRole": Operation(get, resource, context=tags),
     "ListRoles": Operation(list_, lambda _: role_arn("")),
     "UpdateRole": Operation(update, resource, changes=True, context=tags),
     "UpdateRoleDescription": Operation(update_description, resource, changes=True, context=tags),
     "UpdateAssumeRolePolicy": Operation(update_trust, resource, changes=True, context=tags),
     "PutRolePermissionsBoundary": Operation(
-        operation.put_boundary_handler(operation.get_role), resource, changes=True, context=tags
+        boundaries.put_boundary_handler(operation.get_role), resource, changes=True, context=tags
     ),
     "DeleteRolePermissionsBoundary": Operation(
-        operation.delete_boundary_handler(operation.get_role), resource, changes=True, context=tags
+        boundaries.delete_boundary_handler(operation.get_role), resource, changes=True, context=tags
     ),
     "DeleteRole": Operation(delete, resource, changes=True, context=tags),
     "TagRole": Operation(tag, resource, changes=True, context=tags),

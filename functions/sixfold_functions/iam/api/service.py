@@ -12,8 +12,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from sixfold import clock as clocks
+from sixfold import zones
 from sixfold.bus.base import BusError
-from sixfold.files import zones
 from sixfold.files.lock import FileLock
 from sixfold.gateway.aws.service import AwsError, Call, Service
 from sixfold.process import Process

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from sixfold_events.types.iam import AccessKeyChanged, UserChanged
 from sixfold_functions.iam import directory
-from sixfold_functions.iam.api import operation
+from sixfold_functions.iam.api import boundaries, operation
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
 from sixfold_functions.iam.directory import ACCOUNT, ROOT_ARN, User, user_arn
 from sixfold_functions.iam.errors import IamApiError
@@ -32,7 +32,7 @@ def tags(request: OperationRequest) -> Mapping[str, tuple[str, ...]]:
     """Returns the values of the policy condition keys that describe the user's tags and permissions boundary."""
     user = request.directory.users.get(request.get("UserName", request.session.name))
     tag_keys = {} if user is None else condition_keys.from_resource_tags(user.event.tags)
-    return {**tag_keys, **operation.current_boundary_keys(user), **operation.requested_boundary_keys(request)}
+    return {**tag_keys, **boundaries.current_boundary_keys(user), **boundaries.requested_boundary_keys(request)}
 
 
 def create(request: OperationRequest) -> OperationResult:
@@ -48,7 +48,7 @@ def create(request: OperationRequest) -> OperationResult:
         created_at_ms=request.now_ms,
         path=path,
         tags=operation.merge_tags({}, operation.parse_tags(request)),
-        boundary=operation.requested_boundary(request),
+        boundary=boundaries.requested_boundary(request),
     )
     operation.validate_policy(directory.parse_user, event)
     return OperationResult({"User": format_user(User(event, ()))}, [event])
@@ -151,7 +151,7 @@ def format_user(user: User, *, tags: bool = True) -> dict[str, Any]:
         "UserId": user.unique_id,
         "Arn": user.arn,
         "CreateDate": operation.to_datetime(user.event.created_at_ms),
-        **operation.format_boundary(user.event.boundary),
+        **boundaries.format_boundary(user.event.boundary),
     }
     return {**description, "Tags": operation.format_tags(user.event.tags)} if tags and user.event.tags else description
 
@@ -234,7 +234,7 @@ def _format_key(key: AccessKeyChanged) -> dict[str, Any]:
 
 
 OPERATIONS = {
-    "CreateUser": Operation(create, resource, changes=True, context=operation.requested_boundary_keys),
+    "CreateUser": Operation(create, resource, changes=True, context=boundaries.requested_boundary_keys),
     "GetUser": Operation(get, resource, context=tags),
     "ListUsers": Operation(list_, lambda _: user_arn("")),
     "UpdateUser": Operation(update, resource, changes=True, context=tags, extra_resources=renamed_arns),
@@ -243,10 +243,10 @@ OPERATIONS = {
     "UntagUser": Operation(untag, resource, changes=True, context=tags),
     "ListUserTags": Operation(list_tags, resource, context=tags),
     "PutUserPermissionsBoundary": Operation(
-        operation.put_boundary_handler(operation.get_user), resource, changes=True, context=tags
+        boundaries.put_boundary_handler(operation.get_user), resource, changes=True, context=tags
     ),
     "DeleteUserPermissionsBoundary": Operation(
-        operation.delete_boundary_handler(operation.get_user), resource, changes=True, context=tags
+        boundaries.delete_boundary_handler(operation.get_user), resource, changes=True, context=tags
     ),
     "CreateAccessKey": Operation(create_key, resource, changes=True, context=tags),
     "ListAccessKeys": Operation(list_keys, resource, context=tags),

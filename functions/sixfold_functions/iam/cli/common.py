@@ -15,9 +15,9 @@ from botocore.exceptions import BotoCoreError, ClientError
 from rich.markup import escape
 from rich.table import Table
 
-from sixfold import errors
+from sixfold import credentials, errors
 from sixfold.cli import base, output
-from sixfold.files import credentials, system_file
+from sixfold.files import system_file
 from sixfold.gateway.aws import account
 from sixfold.waits import Wait
 

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_events.types.kms import KeyRequested
 from sixfold_functions.kms import key_store
-from sixfold_functions.kms.authorization import Caller
+from sixfold_functions.kms.call import Caller
 from sixfold_functions.kms.crypto import encryption_context
 from sixfold_functions.kms.operations.table import OPERATIONS
 

@@ -15,12 +15,13 @@ from rich.text import Text
 from sixfold import errors
 from sixfold.cli import base, output
 from sixfold_functions.iam import client as identity
-from sixfold_functions.kms import authorization, key_store
-from sixfold_functions.kms.authorization import Call, Caller, KmsApiError, OperationContext
+from sixfold_functions.kms import authorization, condition_keys, key_store
+from sixfold_functions.kms.call import Call, Caller, OperationContext
 from sixfold_functions.kms.crypto import asymmetric
+from sixfold_functions.kms.errors import KmsApiError
 from sixfold_functions.kms.topics import topics
-from sixfold_functions.policy import condition_keys
 from sixfold_functions.policy import explain as policy_explain
+from sixfold_functions.policy.condition_keys import canonical_name
 from sixfold_functions.policy.document import MalformedPolicyError, Principal, Request, parse_permission_policy
 from sixfold_functions.policy.explain import Finding
 from sixfold_functions.root_key.file_format import DomainKeys
@@ -105,7 +106,7 @@ def explain_call(
         OperationContext(store, EMPTY_DOMAIN_KEYS, bytes, 0, asymmetric.PrivateKeyCache()),
     )
     lookup = authorization.find(call, resource)
-    request_context = {**authorization.build_conditions(call, lookup), **context}
+    request_context = {**condition_keys.build_conditions(call, lookup), **context}
     identity_explanation = identity.explain(directory, session, action, lookup.arn, request_context, now_s)
     if lookup.key is None:
         return Explanation(
@@ -230,10 +231,7 @@ def explain(
                     session,
                     action,
                     resource,
-                    {
-                        condition_keys.canonical_name(name): (value,)
-                        for name, value in _parse_pairs("--condition", condition).items()
-                    },
+                    {canonical_name(name): (value,) for name, value in _parse_pairs("--condition", condition).items()},
                     _parse_pairs("--context", pairs),
                     region=resource.split(":")[3] if resource.startswith("arn:aws:kms:") else region,
                     now_s=now_s,

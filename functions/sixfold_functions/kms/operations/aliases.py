@@ -10,7 +10,8 @@ from __future__ import annotations
 
 from sixfold_events.types.kms import AliasChanged
 from sixfold_functions.kms import authorization, key_store
-from sixfold_functions.kms.authorization import Call, KmsApiError, Outcome
+from sixfold_functions.kms.call import Call, Outcome
+from sixfold_functions.kms.errors import KmsApiError
 from sixfold_functions.kms.operations import keys
 
 ALIASES_MAX = 50

@@ -6,10 +6,11 @@ from collections.abc import Mapping
 from typing import Any
 
 from sixfold_events.types.kms import KeyChanged
-from sixfold_functions.kms import authorization, key_store, key_types
-from sixfold_functions.kms.authorization import Call, KmsApiError, Outcome, validation_error
+from sixfold_functions.kms import authorization, key_material, key_store, key_types
+from sixfold_functions.kms.call import Call, Outcome
 from sixfold_functions.kms.crypto import asymmetric, ciphertext, encryption_context
 from sixfold_functions.kms.crypto.ciphertext import InvalidBlobError, parse
+from sixfold_functions.kms.errors import KmsApiError, validation_error
 from sixfold_functions.kms.operations import keys
 
 DATA_KEY_BYTES_MAX = 1024
@@ -77,7 +78,7 @@ def decrypt_blob(
         key = authorization.get_usable_key(call, key_types.ENCRYPT, key_ref=key_ref, action=action)
         algorithm = authorization.check_algorithm(key, call.get(algorithm_name) or key_types.SYMMETRIC)
         try:
-            private = call.service.loader.load(authorization.unwrap_material(call, key))
+            private = call.service.loader.load(key_material.unwrap_material(call, key))
             return key, asymmetric.decrypt(private, algorithm, ciphertext), algorithm
         except asymmetric.DecryptionError:
             raise KmsApiError("InvalidCiphertextException") from None
@@ -101,7 +102,7 @@ def decrypt_blob(
     key = authorization.authorize(call, authorization.find(call, key_ref or owner.key_id), action)
     authorization.check_state(call.operation, key)
     authorization.check_usage(call.operation, key, key_types.ENCRYPT)
-    cipher = authorization.get_cipher(call, key, header.version_id.hex())
+    cipher = key_material.get_cipher(call, key, header.version_id.hex())
     try:
         plaintext = cipher.unseal(ciphertext, call.get(context_name) or {})
     except InvalidBlobError:
@@ -235,7 +236,7 @@ def _encrypt(call: Call, key: KeyChanged, algorithm: str, plaintext: bytes, cont
         except asymmetric.InvalidInputError as error:
             raise validation_error(str(error)) from error
     version = bytes.fromhex(key.current_version)
-    return authorization.get_cipher(call, key).seal(version, plaintext, context, call.service.entropy)
+    return key_material.get_cipher(call, key).seal(version, plaintext, context, call.service.entropy)
 
 
 # Data key pairs: asymmetric keys for use outside of KMS. The private key is encrypted with a symmetric key.
@@ -254,7 +255,7 @@ def generate_pair(call: Call) -> Outcome:
         raise KmsApiError("UnsupportedOperationException", f"Key pair spec {spec} is not supported here.")
     context = call.get("EncryptionContext") or {}
     check_context(context)
-    material = authorization.unwrap_material(call, key)
+    material = key_material.unwrap_material(call, key)
     authorization.check_dry_run(call)
     private = call.service.generate(spec)
     arn = key_store.key_arn(key)

@@ -19,7 +19,8 @@ from msgspec.structs import replace
 
 from sixfold_events.types.kms import GrantChanged, KeyChanged
 from sixfold_functions.kms import authorization, key_store, key_types
-from sixfold_functions.kms.authorization import Call, KmsApiError, Outcome
+from sixfold_functions.kms.call import Call, Outcome
+from sixfold_functions.kms.errors import KmsApiError, validation_error
 from sixfold_functions.kms.operations import keys
 
 GRANTS_MAX = 50_000
@@ -63,9 +64,7 @@ def _build_grant(call: Call, key: KeyChanged) -> GrantChanged:
         operation for operation in operations if operation not in _OPERATIONS_BY_USAGE[key.usage] | _COMMON_OPERATIONS
     ]
     if invalid_operations:
-        raise authorization.validation_error(
-            f"Grant operation {invalid_operations[0]} is not valid for a key with usage {key.usage}"
-        )
+        raise validation_error(f"Grant operation {invalid_operations[0]} is not valid for a key with usage {key.usage}")
     constraints: Mapping[str, Any] = call.get("Constraints") or {}
     for_services = [name for name in _SERVICES if call.get(name) or constraints.get(name)]
     if for_services:
@@ -75,12 +74,10 @@ def _build_grant(call: Call, key: KeyChanged) -> GrantChanged:
             f"{for_services[0]} is only for AWS services, which do not exist here; remove it.",
         )
     if not call.get("GranteePrincipal"):
-        raise authorization.validation_error("GranteePrincipal is required.")
+        raise validation_error("GranteePrincipal is required.")
     equals, subset = (constraints.get(f"EncryptionContext{name}") or {} for name in ("Equals", "Subset"))
     if (equals or subset) and key.spec != key_types.SYMMETRIC:
-        raise authorization.validation_error(
-            "Encryption context constraints are only supported for symmetric encryption keys"
-        )
+        raise validation_error("Encryption context constraints are only supported for symmetric encryption keys")
     principal_ids = {}
     for arn in filter(None, (call.get("GranteePrincipal"), call.get("RetiringPrincipal"))):
         unique_id = call.service.identify(arn) if _PRINCIPAL.match(arn) else None
@@ -219,7 +216,7 @@ def _find_grant(call: Call) -> GrantChanged:
                     return candidate
         raise KmsApiError("InvalidGrantTokenException", "Invalid grant token")
     if not call.get("KeyId") or not call.get("GrantId"):
-        raise authorization.validation_error("Expected a grant token, or the key's ARN and the grant's id")
+        raise validation_error("Expected a grant token, or the key's ARN and the grant's id")
     if not call.get("KeyId").startswith("arn:"):
         raise KmsApiError("NotFoundException", f"Invalid arn {call.get('KeyId')}")
     key = authorization.find(call, call.get("KeyId")).key

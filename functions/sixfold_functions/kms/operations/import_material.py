@@ -14,8 +14,9 @@ from msgspec.structs import replace
 
 from sixfold_events.types.kms import KeyChanged
 from sixfold_functions.kms import authorization, key_store, key_types, multi_region
-from sixfold_functions.kms.authorization import Call, KmsApiError, Outcome, validation_error
+from sixfold_functions.kms.call import Call, Outcome
 from sixfold_functions.kms.crypto import asymmetric, ciphertext
+from sixfold_functions.kms.errors import KmsApiError, validation_error
 from sixfold_functions.kms.key_store import MaterialInfo
 from sixfold_functions.kms.operations import keys
 from sixfold_functions.root_key.file_format import DomainKeys

@@ -11,9 +11,10 @@ import msgspec
 from msgspec.structs import replace
 
 from sixfold_events.types.kms import AuditRecordAppended, KeyChanged, KeyUsed
-from sixfold_functions.kms import authorization, key_store, key_types, multi_region
-from sixfold_functions.kms.authorization import Call, KmsApiError, Outcome, validation_error
+from sixfold_functions.kms import authorization, condition_keys, key_store, key_types, multi_region
+from sixfold_functions.kms.call import Call, Outcome
 from sixfold_functions.kms.crypto import asymmetric, ciphertext
+from sixfold_functions.kms.errors import KmsApiError, validation_error
 from sixfold_functions.kms.multi_region import PRIMARY
 from sixfold_functions.policy import document
 from sixfold_functions.policy.document import MalformedPolicyError, Principal, Request, evaluate, parse_key_policy
@@ -164,7 +165,7 @@ def create_key(call: Call) -> Outcome:
     service = call.service
     spec, usage = _parse_spec_and_usage(call)
     origin, multi_region = call.get("Origin", "AWS_KMS"), PRIMARY if call.get("MultiRegion") else ""
-    spec_context = authorization.spec_condition_keys(spec.name, usage, origin, multi_region)
+    spec_context = condition_keys.spec_condition_keys(spec.name, usage, origin, multi_region)
     for operation in ("CreateKey", *(("TagResource",) if call.get("Tags") else ())):
         resource = f"{key_store.arn_prefix(call.region.name)}key/*"
         authorization.authorize_without_key(call._replace(operation=operation), resource, spec_context)
@@ -482,7 +483,7 @@ def replicate(call: Call) -> Outcome:
     replica_call = call._replace(region=call.service.key_store.region(region))
     arn = f"{key_store.arn_prefix(region)}key/{key.key_id}"
     tags = parse_tags(call.get("Tags") or ())
-    spec_context = authorization.spec_condition_keys(key.spec, key.usage, key.origin, multi_region.REPLICA)
+    spec_context = condition_keys.spec_condition_keys(key.spec, key.usage, key.origin, multi_region.REPLICA)
     for operation in ("CreateKey", *(("TagResource",) if tags else ())):
         authorization.authorize_without_key(
             replica_call._replace(operation=operation), f"{key_store.arn_prefix(region)}key/*", spec_context
@@ -526,7 +527,7 @@ def update_primary(call: Call) -> Outcome:
     region = call.get("PrimaryRegion", "")
     replica_call = call._replace(region=call.service.key_store.region(region))
     if region not in key.replica_regions:
-        raise authorization.validation_error(f"{key.key_id} does not have a replica key in the specified Region.")
+        raise validation_error(f"{key.key_id} does not have a replica key in the specified Region.")
     replica = authorization.get_usable_key(replica_call, key_ref=key.key_id)
     regions = [key.region if name == region else name for name in key.replica_regions]
     promoted = replace(replica, multi_region=multi_region.PRIMARY, primary_region=region, replica_regions=regions)

@@ -10,9 +10,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from sixfold_events.types.kms import KeyChanged
-from sixfold_functions.kms import authorization, key_store, key_types, multi_region
-from sixfold_functions.kms.authorization import Call, Change, KmsApiError, Outcome
+from sixfold_functions.kms import authorization, condition_keys, key_store, key_types, multi_region
+from sixfold_functions.kms.call import Call, Change, Outcome
 from sixfold_functions.kms.crypto import ciphertext
+from sixfold_functions.kms.errors import KmsApiError, validation_error
 from sixfold_functions.kms.operations import keys
 
 DAY_MS = keys.DAY_MS
@@ -44,7 +45,7 @@ def _get_rotatable_key(call: Call, *origins: str) -> KeyChanged:
 def enable_rotation(call: Call) -> Outcome:
     """Handles EnableKeyRotation. If rotation is already enabled, starts a new period now."""
     key = _get_rotatable_key(call)
-    days = call.get("RotationPeriodInDays") or authorization.ROTATION_DAYS
+    days = call.get("RotationPeriodInDays") or condition_keys.ROTATION_DAYS
     changed = replace(key, rotation_days=days, rotates_at_ms=call.service.now_ms + days * DAY_MS)
     return Outcome({}, key_store.key_arn(key), (changed,))
 
@@ -131,11 +132,9 @@ def list_rotations(call: Call) -> Outcome:
 def schedule_deletion(call: Call) -> Outcome:
     """Handles ScheduleKeyDeletion."""
     key = authorization.get_usable_key(call)
-    days = call.get("PendingWindowInDays") or authorization.WINDOW_DAYS
+    days = call.get("PendingWindowInDays") or condition_keys.WINDOW_DAYS
     if not WINDOW_DAYS_MIN <= days <= WINDOW_DAYS_MAX:
-        raise authorization.validation_error(
-            f"PendingWindowInDays must be between {WINDOW_DAYS_MIN} and {WINDOW_DAYS_MAX}"
-        )
+        raise validation_error(f"PendingWindowInDays must be between {WINDOW_DAYS_MIN} and {WINDOW_DAYS_MAX}")
     arn = key_store.key_arn(key)
     result = {"KeyId": arn, "PendingWindowInDays": days}
     if key.multi_region == multi_region.PRIMARY and key.replica_regions:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import hmac
 
-from sixfold_functions.kms import authorization, key_store, key_types
-from sixfold_functions.kms.authorization import Call, KmsApiError, Outcome, validation_error
+from sixfold_functions.kms import authorization, key_material, key_store, key_types
+from sixfold_functions.kms.call import Call, Outcome
 from sixfold_functions.kms.crypto import asymmetric
+from sixfold_functions.kms.errors import KmsApiError, validation_error
 
 # Shared secrets: key agreement (ECDH) and key encapsulation (ML-KEM, FIPS 203).
 
@@ -15,7 +16,7 @@ def derive_shared_secret(call: Call) -> Outcome:
     """Handles DeriveSharedSecret."""
     key = authorization.get_usable_key(call, key_types.AGREE)
     algorithm = authorization.check_algorithm(key, call.get("KeyAgreementAlgorithm") or "")
-    private = call.service.loader.load(authorization.unwrap_material(call, key))
+    private = call.service.loader.load(key_material.unwrap_material(call, key))
     try:
         secret = asymmetric.derive_shared_secret(private, call.get("PublicKey", b""))
     except asymmetric.InvalidInputError as error:
@@ -49,7 +50,7 @@ def decapsulate(call: Call) -> Outcome:
     """
     key = authorization.get_usable_key(call, key_types.ENCAPSULATE)
     algorithm = authorization.check_algorithm(key, call.get("EncapsulationAlgorithm") or "")
-    private = call.service.loader.load(authorization.unwrap_material(call, key))
+    private = call.service.loader.load(key_material.unwrap_material(call, key))
     try:
         secret = asymmetric.decapsulate(private, call.get("SharedSecretCiphertextBlob", b""))
     except asymmetric.DecryptionError:
@@ -63,7 +64,7 @@ def sign(call: Call) -> Outcome:
     """Handles Sign."""
     key = authorization.get_usable_key(call, key_types.SIGN)
     algorithm = authorization.check_algorithm(key, call.get("SigningAlgorithm") or "")
-    private = call.service.loader.load(authorization.unwrap_material(call, key))
+    private = call.service.loader.load(key_material.unwrap_material(call, key))
     try:
         signature = asymmetric.sign(private, algorithm, call.get("Message", b""), call.get("MessageType") or "RAW")
     except asymmetric.InvalidInputError as error:
@@ -93,7 +94,7 @@ def generate_mac(call: Call) -> Outcome:
     """Handles GenerateMac."""
     key = authorization.get_usable_key(call, key_types.MAC)
     algorithm = authorization.check_algorithm(key, call.get("MacAlgorithm") or "")
-    code = asymmetric.compute_mac(authorization.unwrap_material(call, key), algorithm, call.get("Message", b""))
+    code = asymmetric.compute_mac(key_material.unwrap_material(call, key), algorithm, call.get("Message", b""))
     authorization.check_dry_run(call)
     arn = key_store.key_arn(key)
     return Outcome({"KeyId": arn, "Mac": code, "MacAlgorithm": algorithm}, arn)
@@ -103,7 +104,7 @@ def verify_mac(call: Call) -> Outcome:
     """Handles VerifyMac. Compares in constant time."""
     key = authorization.get_usable_key(call, key_types.MAC)
     algorithm = authorization.check_algorithm(key, call.get("MacAlgorithm") or "")
-    code = asymmetric.compute_mac(authorization.unwrap_material(call, key), algorithm, call.get("Message", b""))
+    code = asymmetric.compute_mac(key_material.unwrap_material(call, key), algorithm, call.get("Message", b""))
     if not hmac.compare_digest(code, call.get("Mac", b"")):
         raise KmsApiError("KMSInvalidMacException")
     authorization.check_dry_run(call)

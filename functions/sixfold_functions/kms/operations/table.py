@@ -10,7 +10,8 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from sixfold_functions.kms import authorization
-from sixfold_functions.kms.authorization import Call, KmsApiError, Outcome
+from sixfold_functions.kms.call import Call, Outcome
+from sixfold_functions.kms.errors import KmsApiError
 from sixfold_functions.kms.operations import aliases, encrypt, grants, import_material, keys, lifecycle, sign
 
 # Custom key stores (AWS CloudHSM clusters, external key managers) are not supported.

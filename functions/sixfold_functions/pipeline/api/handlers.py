@@ -11,8 +11,8 @@ import re
 
 import msgspec
 
-from sixfold import Context, Retry, errors, function, sigv4
-from sixfold.files import credentials, system_file
+from sixfold import Context, Retry, credentials, errors, function, sigv4
+from sixfold.files import system_file
 from sixfold.gateway.aws import account
 from sixfold.process import Process
 from sixfold_events.types.iam import RoleDefined

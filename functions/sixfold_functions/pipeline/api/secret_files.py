@@ -10,7 +10,8 @@ import secrets
 from collections.abc import Mapping
 from pathlib import Path
 
-from sixfold.files import credentials, private_files
+from sixfold import credentials
+from sixfold.files import private_files
 from sixfold.process import Process
 
 MASK = "****"

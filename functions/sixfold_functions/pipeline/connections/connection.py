@@ -14,8 +14,9 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from sixfold import credentials
 from sixfold.errors import UsageError
-from sixfold.files import credentials, private_files
+from sixfold.files import private_files
 from sixfold.process import Process
 from sixfold_functions.git import client as git
 from sixfold_functions.pipeline import catalog

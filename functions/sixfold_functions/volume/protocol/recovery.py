@@ -23,7 +23,7 @@ import enum
 from dataclasses import dataclass
 
 from sixfold_events.types.volume import VolumeNodeAcknowledged
-from sixfold_functions.volume.protocol import tracker
+from sixfold_functions.volume.protocol import reconfiguration
 from sixfold_functions.volume.protocol.epoch import NONE, next_epoch
 from sixfold_functions.volume.protocol.membership import INITIAL, Membership
 from sixfold_functions.volume.protocol.quorum import FOUR_OF_SIX, NodeSets, Quorum
@@ -165,7 +165,7 @@ class Recovery:
 
         The caller must read that membership from one of these nodes.
         """
-        return [node for node, ack in self.reports.items() if tracker.is_newer(ack, self.membership)]
+        return [node for node, ack in self.reports.items() if reconfiguration.is_newer(ack, self.membership)]
 
     def update_membership(self, membership: Membership, now: float) -> bool:
         """Switches to `membership`, a set of storage nodes, if it is newer than the known set. Returns True if so.

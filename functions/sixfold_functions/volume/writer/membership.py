@@ -1,7 +1,7 @@
 """Lets a volume's writer read, change and announce the membership: the list of the volume's storage nodes.
 
-`protocol/membership.py` has the protocol, and `protocol/tracker.py` the decisions. This module sends the events and
-replies to the requests.
+`protocol/membership.py` has the protocol, and `protocol/reconfiguration.py` the decisions. This module sends the events
+and replies to the requests.
 """
 
 from __future__ import annotations
@@ -16,8 +16,9 @@ from sixfold import publisher
 from sixfold.bus.base import BusError
 from sixfold_events.types.volume import VolumeMembersAnnounced, VolumeNodeAcknowledged, VolumeReplaceRequested
 from sixfold_functions.volume import discovery, node_client, topics
-from sixfold_functions.volume.protocol import tracker
+from sixfold_functions.volume.protocol import reconfiguration
 from sixfold_functions.volume.protocol.membership import Membership, MembershipError, from_event, to_event
+from sixfold_functions.volume.protocol.reconfiguration import MembershipNotifier
 from sixfold_functions.volume.protocol.recovery import RecoveryState
 from sixfold_functions.volume.writer.state import WriterState
 
@@ -32,7 +33,7 @@ class MembershipManager:
         """
         self._writer = writer
         self._advance = advance
-        self._notifier = tracker.MembershipNotifier()
+        self._notifier = MembershipNotifier()
         self._view = discovery.MembershipView(writer.registry, writer.volume)
         self._read_from = 0
         self._due = asyncio.Event()
@@ -101,7 +102,7 @@ class MembershipManager:
         """Gives the list of storage nodes this writer's epoch. If the list has ever changed, sends it to all nodes."""
         self._set_membership(self._current.with_epoch(self._writer.recovery.epoch))
         if self._current.version:
-            self._notify(tracker.nodes_to_notify(self._current))
+            self._notify(reconfiguration.nodes_to_notify(self._current))
 
     # -- changes---------------------------------------------------------------------------------------------------
 
@@ -138,7 +139,7 @@ class MembershipManager:
         Once a write quorum has stored the new list of member nodes, that list is marked as committed, and the previous
         list no longer counts. Once the new node has caught up, the old node is removed.
         """
-        while (successor := tracker.next_membership(self._writer.tracker)) is not None:
+        while (successor := reconfiguration.next_membership(self._writer.tracker)) is not None:
             if successor.is_committed:
                 self._activate(successor)
                 await self._announce(successor)
@@ -178,7 +179,7 @@ class MembershipManager:
             self._activate(membership)
 
     def _activate(self, membership: Membership) -> None:
-        recipients = list(dict.fromkeys((*self._current.members, *tracker.nodes_to_notify(membership))))
+        recipients = list(dict.fromkeys((*self._current.members, *reconfiguration.nodes_to_notify(membership))))
         for node, ack in self._writer.tracker.acks.items():
             if node not in membership.members:
                 self._notifier.on_non_member_ack(ack)

@@ -13,7 +13,7 @@ from sixfold_events import avro
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeNodeAcknowledged, VolumeRedoBatch
 from sixfold_functions.volume.node_client import CorruptLogError, NodeClient, NodeUnavailableError
-from sixfold_functions.volume.protocol import repair, sequencer, tracker
+from sixfold_functions.volume.protocol import reconfiguration, repair, sequencer
 from sixfold_functions.volume.protocol.tracker import QuorumTracker
 from sixfold_functions.volume.writer import redo_sender
 
@@ -55,7 +55,9 @@ class GapRepair:
     async def _repair(self, action: repair.RepairAction) -> None:
         if action.truncation:
             self._redo.send(self._redo.build_truncation(self._limits.ahead_records_max), action.node)
-        if action.admission and not tracker.needs_membership(self._tracker.acks[action.node], self._tracker.membership):
+        if action.admission and not reconfiguration.needs_membership(
+            self._tracker.acks[action.node], self._tracker.membership
+        ):
             # A node must know the current membership before it counts again.
             self._redo.send(self._redo.build_admission(self._tracker.acks[action.node]), action.node)
         if not action.last_lsn:

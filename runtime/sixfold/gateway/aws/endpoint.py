@@ -19,7 +19,7 @@ from starlette.responses import Response
 from starlette.types import Scope
 
 from sixfold import errors
-from sixfold.files.credentials import Principal
+from sixfold.credentials import Principal
 from sixfold.gateway.aws import parser, serializer, service, validation
 from sixfold.gateway.aws.service import Address, AwsError, Call, Handler, RejectionCallback, Service, UnknownOperation
 from sixfold.gateway.problems import Problem

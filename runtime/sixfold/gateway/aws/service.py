@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from botocore.loaders import JSONFileLoader, Loader
 from botocore.model import OperationModel, ServiceModel
 
-from sixfold.files.credentials import Principal
+from sixfold.credentials import Principal
 
 # Errors for AWS clients: code and message, with the HTTP status from the service's model.
 

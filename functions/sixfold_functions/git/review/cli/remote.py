@@ -19,9 +19,9 @@ import msgspec
 import typer
 
 from sixfold import clock as clocks
-from sixfold import errors, sigv4
+from sixfold import credentials, errors, sigv4
 from sixfold.cli import base, output
-from sixfold.files import credentials, system_file
+from sixfold.files import system_file
 from sixfold.waits import Wait
 from sixfold_functions.git import credential_helper
 

@@ -13,8 +13,7 @@ from typing import Any
 import httpx
 
 from sixfold import clock as clocks
-from sixfold import sigv4
-from sixfold.files import credentials
+from sixfold import credentials, sigv4
 from sixfold.waits import Wait
 
 REGION = "local"

@@ -1,0 +1,70 @@
+"""Permissions boundaries: managed policies that limit what the policies of a user or role can allow.
+
+With the condition key `iam:PermissionsBoundary`, a policy can require that someone creates users and roles only with
+a certain boundary.
+
+Source: AWS IAM User Guide, "Permissions boundaries for IAM entities".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from msgspec.structs import replace
+
+from sixfold_functions.iam.api.operation import OperationRequest, OperationResult
+from sixfold_functions.iam.directory import Role, User
+from sixfold_functions.iam.errors import IamApiError
+
+BOUNDARY_CONDITION_KEY = "iam:PermissionsBoundary"
+
+
+def requested_boundary(request: OperationRequest) -> str:
+    """Returns the policy ARN in the request's parameter `PermissionsBoundary`, or an empty string.
+
+    Raises IamApiError if there is no such policy.
+    """
+    arn = str(request.get("PermissionsBoundary") or "")
+    if arn and request.directory.managed_policy(arn) is None:
+        raise IamApiError("NoSuchEntity", f"Scope ARN: {arn} does not exist or is not attachable.")
+    return arn
+
+
+def requested_boundary_keys(request: OperationRequest) -> Mapping[str, tuple[str, ...]]:
+    """Returns the request's permissions boundary as the condition key `iam:PermissionsBoundary`, for policy checks.
+
+    The result is empty if the request sets no boundary.
+    """
+    return (
+        {BOUNDARY_CONDITION_KEY: (request.parameters["PermissionsBoundary"],)}
+        if request.get("PermissionsBoundary")
+        else {}
+    )
+
+
+def current_boundary_keys(entity: Role | User | None) -> Mapping[str, tuple[str, ...]]:
+    """Returns the condition key `iam:PermissionsBoundary` with the current boundary of a user or role, if any."""
+    return {BOUNDARY_CONDITION_KEY: (entity.event.boundary,)} if entity is not None and entity.event.boundary else {}
+
+
+def format_boundary(arn: str) -> dict[str, dict[str, str]]:
+    """Formats a permissions boundary for the API, as a part of a user or role."""
+    kind = {"PermissionsBoundaryType": "Policy", "PermissionsBoundaryArn": arn}  # AWS's model names another type
+    return {"PermissionsBoundary": kind} if arn else {}
+
+
+def put_boundary_handler(
+    find: Callable[[OperationRequest], Role | User],
+) -> Callable[[OperationRequest], OperationResult]:
+    """Creates the handler of PutUserPermissionsBoundary or PutRolePermissionsBoundary.
+
+    `find` looks up the user or role.
+    """
+    return lambda request: OperationResult(changes=[replace(find(request).event, boundary=requested_boundary(request))])
+
+
+def delete_boundary_handler(
+    find: Callable[[OperationRequest], Role | User],
+) -> Callable[[OperationRequest], OperationResult]:
+    """Creates the handler that removes the permissions boundary of the user or role that `find` looks up."""
+    return lambda request: OperationResult(changes=[replace(find(request).event, boundary="")])
