@@ -10,11 +10,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
-from rich.table import Table
 
-from sixfold.cli import base, output
+from sixfold.cli import base
+from sixfold.cli.command import Result, command, styled, table
 from sixfold.errors import UsageError
 from sixfold.files import system_file
+from sixfold.process import Process
 from sixfold.waits import Wait
 
 if TYPE_CHECKING:
@@ -32,8 +33,8 @@ class Provider(enum.Enum):
     BITBUCKET = "bitbucket"
 
 
-def _describe(ctx: typer.Context, link: Connection) -> dict[str, Any]:
-    gateway = system_file.gateway_url(base.settings(ctx).data_dir) or "https://GATEWAY"
+def _describe(process: Process, link: Connection) -> dict[str, Any]:
+    gateway = system_file.gateway_url(process.data_dir) or "https://GATEWAY"
     fields = {name: getattr(link, name) for name in ("repository", "provider", "remote", "url", "api_url", "forks")}
     return {**fields, "webhook_url": f"{gateway}/pipeline/connections/{link.repository}"}
 
@@ -43,12 +44,12 @@ def _read_token(file: Path) -> str:
         with base.standard_input() if file == Path("-") else file.open("rb") as stream:
             return stream.read(_TOKEN_BYTES_MAX).decode(errors="replace").strip()
     except OSError as error:
-        output.fail(UsageError(f"--token-file: {file} cannot be read: {error.strerror}"))
+        raise UsageError(f"--token-file: {file} cannot be read: {error.strerror}") from error
 
 
-@app.command()
-def connect(
-    ctx: typer.Context,
+@command(app)
+async def connect(
+    process: Process,
     provider: Annotated[Provider, typer.Argument(help="Where the repository is.")],
     remote: Annotated[str, typer.Argument(metavar="OWNER/NAME", help="Its full name there.")],
     token_file: Annotated[
@@ -61,8 +62,7 @@ def connect(
     url: Annotated[str, typer.Option(help="Address of GitHub Enterprise Server or Gitea.", show_default=False)] = "",
     api_url: Annotated[str, typer.Option(help="Address of its API. Default: URL/api/v3.", show_default=False)] = "",
     forks: Annotated[bool, typer.Option("--forks", help="Let pull requests from forks start pipelines.")] = False,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Run pipelines for a repository at GitHub or Bitbucket. Repeat it to change the token or the options.
 
     Example:  sixfold pipeline connect github team/web --token-file token.txt
@@ -70,65 +70,59 @@ def connect(
     from sixfold_functions.pipeline.connections import connection
 
     token = _read_token(token_file)
-
-    async def work() -> dict[str, Any]:
-        async with base.process(ctx) as process:
-            with Wait(f"fetching {remote}"):
-                link, secrets = await connection.connect(
-                    process, provider.value, remote, token, name=name, url=url, api_url=api_url, forks=forks
-                )
-        return {**_describe(ctx, link), "webhook_secret": secrets.webhook_secret}
-
-    description = base.run(work())
-    text = (
-        f"Connected {remote} as repository [bold]{description['repository']}[/bold]. In its settings, add this webhook:\n"
-        f"  URL     {description['webhook_url']}\n"
-        f"  secret  {description['webhook_secret']}\n"
-        f"  events  {_EVENTS[provider.value]}\n"
-        "If the gateway is behind a proxy, use the proxy's address in the URL."
+    with Wait(f"fetching {remote}"):
+        link, secrets = await connection.connect(
+            process, provider.value, remote, token, name=name, url=url, api_url=api_url, forks=forks
+        )
+    description = {**_describe(process, link), "webhook_secret": secrets.webhook_secret}
+    view = styled(
+        "Connected {} as repository [bold]{}[/bold]. In its settings, add this webhook:\n"
+        "  URL     {}\n"
+        "  secret  {}\n"
+        "  events  {}\n"
+        "If the gateway is behind a proxy, use the proxy's address in the URL.",
+        remote,
+        link.repository,
+        description["webhook_url"],
+        secrets.webhook_secret,
+        _EVENTS[provider.value],
     )
-    output.show(description, as_json=as_json, render=lambda: text)
+    return Result(description, view)
 
 
-@app.command()
-def connections(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
+@command(app)
+async def connections(process: Process) -> Result:
     """List the connected repositories.
 
     Example:  sixfold pipeline connections
     """
     from sixfold_functions.pipeline.connections import connection
 
-    async def work() -> list[dict[str, Any]]:
-        async with base.process(ctx) as process:
-            return [_describe(ctx, link) for link in await connection.list_all(process)]
-
-    def render_table() -> Table:
-        table = Table("repository", "remote", "forks", "webhook")
-        for row in rows:
-            remote = output.escape_markup(f"{row['url']}/{row['remote']}")
-            table.add_row(row["repository"], remote, "yes" if row["forks"] else "no", row["webhook_url"])
-        return table
-
-    rows = base.run(work())
-    output.show(rows, as_json=as_json, render=render_table)
+    rows = [_describe(process, link) for link in await connection.list_all(process)]
+    view = table(
+        rows,
+        {
+            "repository": "repository",
+            "remote": lambda row: f"{row['url']}/{row['remote']}",
+            "forks": lambda row: "yes" if row["forks"] else "no",
+            "webhook": "webhook_url",
+        },
+    )
+    return Result(rows, view)
 
 
-@app.command()
-def disconnect(
-    ctx: typer.Context,
-    repository: Annotated[str, typer.Argument(help="Name of the local mirror.")],
-    as_json: output.JsonOption = False,
-) -> None:
+@command(app)
+async def disconnect(
+    process: Process, repository: Annotated[str, typer.Argument(help="Name of the local mirror.")]
+) -> Result:
     """Delete a connection with its token and secret. The mirror stays as an ordinary repository.
 
     Example:  sixfold pipeline disconnect web
     """
     from sixfold_functions.pipeline.connections import connection
 
-    async def work() -> Connection:
-        async with base.process(ctx) as process:
-            return await connection.disconnect(process, repository)
-
-    link = base.run(work())
-    text = f"Disconnected [bold]{link.repository}[/bold]; also delete the webhook and the token of {link.remote}"
-    output.show(_describe(ctx, link), as_json=as_json, render=lambda: text)
+    link = await connection.disconnect(process, repository)
+    view = styled(
+        "Disconnected [bold]{}[/bold]; also delete the webhook and the token of {}", link.repository, link.remote
+    )
+    return Result(_describe(process, link), view)
