@@ -15,9 +15,10 @@ from starlette.responses import JSONResponse, Response
 
 from sixfold import errors
 from sixfold.gateway import Gateway, Route
+from sixfold_functions.aws import frame
 from sixfold_functions.git import client
 from sixfold_functions.git.access import KINDS, GitPasswords
-from sixfold_functions.git.api import service as codecommit
+from sixfold_functions.git.api.service import CODECOMMIT
 from sixfold_functions.git.maintenance import RepositoryMaintenance, open_maintenance
 from sixfold_functions.git.push_events import PushEventPublisher
 from sixfold_functions.git.review import routes as review
@@ -50,7 +51,7 @@ def routes(gateway: Gateway, settings: GitSettings | None = None) -> Sequence[Ro
     service = GitService(process, repositories, maintenance)
     ssh = SshListener(process, service, gateway.url)
     gateway.passwords.extend((GitPasswords(process.clock).principal, LfsTokens(process).principal))
-    codecommit.register(gateway)
+    frame.serve(gateway, CODECOMMIT)
     tasks: list[asyncio.Task[None]] = []
 
     async def start() -> None:

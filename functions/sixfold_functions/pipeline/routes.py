@@ -11,6 +11,7 @@ from starlette.responses import Response, StreamingResponse
 from sixfold.gateway import Gateway, Route
 from sixfold.gateway.aws.service import AwsError
 from sixfold.gateway.problems import Problem
+from sixfold_functions.aws import frame
 from sixfold_functions.iam import client as iam
 from sixfold_functions.pipeline import catalog, client, model
 from sixfold_functions.pipeline.api import artifact_store, service, webhooks
@@ -25,7 +26,7 @@ _HISTORY_AGE_S_MAX = 0.5
 
 def routes(gateway: Gateway) -> Sequence[Route]:
     """Registers CodePipeline's API at the gateway. Returns the HTTP routes for logs, artifacts and webhooks."""
-    service.register(gateway)
+    frame.serve(gateway, service.CODEPIPELINE)
     path, principal_kinds = "/pipelines/{pipeline}/runs/{run}/log", ("operator", "user", "role", "federated")
     log = Route(path=path, endpoint=_LogEndpoint(gateway).read, allow=principal_kinds)
     return (log, *artifact_store.routes(gateway), *webhooks.routes(gateway), *connections.routes(gateway))

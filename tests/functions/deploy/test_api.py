@@ -50,7 +50,7 @@ def test_every_operation_exists_and_is_denied_to_a_caller_without_permissions(
 ) -> None:
     """The calls are valid and name things that exist."""
     model, unprivileged = models.load_model("codedeploy"), cloud.caller()
-    assert set(service.CODEDEPLOY) == set(model.operation_names)
+    assert set(service.CODEDEPLOY.operations) == set(model.operation_names)
     deployment, (application, name) = cloud.create(group), group.values()
     values = {
         **group,

@@ -80,7 +80,7 @@ def build_example(shape: Shape, name: str, values: Json) -> Any:
 
 @pytest.mark.slow
 def test_every_operation_exists_and_is_denied_to_a_caller_without_permissions(cloud: Cloud, shop: str) -> None:
-    assert set(service.OPERATIONS) == set(MODEL.operation_names)
+    assert set(service.CODECOMMIT.operations) == set(MODEL.operation_names)
     unprivileged = cloud.caller()
     tip, feature = cloud.tip(shop), cloud.tip(shop, "feature")
     pull = cloud.api.create_pull_request(title="t", targets=[{"repositoryName": shop, "sourceReference": "feature"}])

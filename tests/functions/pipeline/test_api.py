@@ -83,7 +83,7 @@ def build_sample(shape: Any, name: str = "") -> Any:
 def test_every_operation_exists_and_is_denied_to_a_caller_without_permissions(cloud: Cloud) -> None:
     """The operator gets a response, or one of AWS's errors for that operation. The page names those that never succeed."""
     model, unprivileged = models.load_model("codepipeline"), cloud.caller(service="codepipeline")
-    assert set(service.OPERATIONS) == set(model.operation_names)
+    assert set(service.CODEPIPELINE.operations) == set(model.operation_names)
     for name in model.operation_names:
         operation = model.operation_model(name)
         parameters = build_sample(operation.input_shape)

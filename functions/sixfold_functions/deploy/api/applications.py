@@ -6,9 +6,10 @@ import uuid
 from collections.abc import Mapping
 
 from sixfold.gateway.aws.service import AwsError
+from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.deploy import catalog
 from sixfold_functions.deploy.api import groups, revisions, tags
-from sixfold_functions.deploy.api.request import Operation, Request, Result, build_arn
+from sixfold_functions.deploy.api.request import Request, build_arn
 
 APPLICATIONS_MAX = 1000
 
@@ -82,12 +83,12 @@ async def _delete_by_external_id(request: Request) -> Result:
     return {}
 
 
-OPERATIONS: Mapping[str, Operation] = {
-    "CreateApplication": _create,
-    "GetApplication": _get,
-    "BatchGetApplications": _get_many,
-    "ListApplications": _list,
-    "UpdateApplication": _rename,
-    "DeleteApplication": _delete,
-    "DeleteResourcesByExternalId": _delete_by_external_id,
+OPERATIONS: Mapping[str, Operation[Request]] = {
+    "CreateApplication": Operation(_create, Access.LOCKED_WRITE),
+    "GetApplication": Operation(_get, Access.READ),
+    "BatchGetApplications": Operation(_get_many, Access.READ),
+    "ListApplications": Operation(_list, Access.READ),
+    "UpdateApplication": Operation(_rename, Access.LOCKED_WRITE),
+    "DeleteApplication": Operation(_delete, Access.LOCKED_WRITE),
+    "DeleteResourcesByExternalId": Operation(_delete_by_external_id, Access.LOCKED_WRITE),
 }

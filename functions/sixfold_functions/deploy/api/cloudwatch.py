@@ -12,8 +12,9 @@ from collections.abc import Mapping
 from sixfold.errors import UsageError
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.service import AwsError
+from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.deploy import alarms
-from sixfold_functions.deploy.api.request import Operation, Request, Result, unsupported_error
+from sixfold_functions.deploy.api.request import Request, unsupported_error
 from sixfold_functions.deploy.catalog import Document
 
 PAGE_SIZE = 50
@@ -103,9 +104,9 @@ async def _delete(request: Request) -> Result:
     return {}
 
 
-OPERATIONS: Mapping[str, Operation] = {
-    "PutMetricAlarm": _put,
-    "SetAlarmState": _set_state,
-    "DescribeAlarms": _describe,
-    "DeleteAlarms": _delete,
+OPERATIONS: Mapping[str, Operation[Request]] = {
+    "PutMetricAlarm": Operation(_put, Access.LOCKED_WRITE),
+    "SetAlarmState": Operation(_set_state, Access.LOCKED_WRITE),
+    "DescribeAlarms": Operation(_describe, Access.READ),
+    "DeleteAlarms": Operation(_delete, Access.LOCKED_WRITE),
 }

@@ -7,8 +7,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from sixfold.gateway.aws.service import AwsError
+from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.deploy import plan
-from sixfold_functions.deploy.api.request import Operation, Request, Result, build_arn
+from sixfold_functions.deploy.api.request import Request, build_arn
 from sixfold_functions.deploy.catalog import Document
 
 CONFIGS_MAX = 200
@@ -147,9 +148,9 @@ async def _delete(request: Request) -> Result:
     return {}
 
 
-OPERATIONS: Mapping[str, Operation] = {
-    "CreateDeploymentConfig": _create,
-    "GetDeploymentConfig": _get,
-    "ListDeploymentConfigs": _list,
-    "DeleteDeploymentConfig": _delete,
+OPERATIONS: Mapping[str, Operation[Request]] = {
+    "CreateDeploymentConfig": Operation(_create, Access.LOCKED_WRITE),
+    "GetDeploymentConfig": Operation(_get, Access.READ),
+    "ListDeploymentConfigs": Operation(_list, Access.READ),
+    "DeleteDeploymentConfig": Operation(_delete, Access.LOCKED_WRITE),
 }

@@ -16,18 +16,10 @@ from msgspec.structs import replace
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.service import AwsError
 from sixfold_events.types.deploy import DeploymentChanged, DeploymentRequested, Step
+from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.deploy import catalog, client, model
 from sixfold_functions.deploy.api import configs, groups, revisions, tags
-from sixfold_functions.deploy.api.request import (
-    ECHO_CHARS_MAX,
-    SOURCE,
-    Operation,
-    Request,
-    Result,
-    build_arn,
-    to_json,
-    unsupported_error,
-)
+from sixfold_functions.deploy.api.request import ECHO_CHARS_MAX, SOURCE, Request, build_arn, to_json, unsupported_error
 from sixfold_functions.deploy.catalog import Document
 from sixfold_functions.iam import client as iam
 
@@ -539,19 +531,22 @@ async def _list_instances(request: Request) -> Result:
     return await _page_of_targets(request, "instancesList", statuses, labels)
 
 
-OPERATIONS: Mapping[str, Operation] = {
-    "CreateDeployment": _create,
-    "GetDeployment": _get,
-    "BatchGetDeployments": _get_many,
-    "ListDeployments": _list,
-    "StopDeployment": _stop,
-    "ContinueDeployment": _continue,
-    "SkipWaitTimeForInstanceTermination": _skip_wait,
-    "PutLifecycleEventHookExecutionStatus": _report_hook,
-    "GetDeploymentTarget": _get_target,
-    "BatchGetDeploymentTargets": _get_targets,
-    "ListDeploymentTargets": _list_targets,
-    "GetDeploymentInstance": _get_instance,
-    "BatchGetDeploymentInstances": _get_instances,
-    "ListDeploymentInstances": _list_instances,
+_POLLED_AGE_S = 1.0
+"""Maximum age of the cached catalog for GetDeployment. Clients poll that call, and it needs only names and settings."""
+
+OPERATIONS: Mapping[str, Operation[Request]] = {
+    "CreateDeployment": Operation(_create, Access.WRITE),
+    "GetDeployment": Operation(_get, Access.READ, catalog_age_s_max=_POLLED_AGE_S),
+    "BatchGetDeployments": Operation(_get_many, Access.READ),
+    "ListDeployments": Operation(_list, Access.READ),
+    "StopDeployment": Operation(_stop, Access.WRITE),
+    "ContinueDeployment": Operation(_continue, Access.WRITE),
+    "SkipWaitTimeForInstanceTermination": Operation(_skip_wait, Access.WRITE),
+    "PutLifecycleEventHookExecutionStatus": Operation(_report_hook, Access.WRITE),
+    "GetDeploymentTarget": Operation(_get_target, Access.READ),
+    "BatchGetDeploymentTargets": Operation(_get_targets, Access.READ),
+    "ListDeploymentTargets": Operation(_list_targets, Access.READ),
+    "GetDeploymentInstance": Operation(_get_instance, Access.READ),
+    "BatchGetDeploymentInstances": Operation(_get_instances, Access.READ),
+    "ListDeploymentInstances": Operation(_list_instances, Access.READ),
 }

@@ -8,14 +8,14 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 
 from sixfold.gateway.aws.service import AwsError
 from sixfold_events.types.deploy import DeploymentChanged
+from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.deploy import catalog, client, model
 from sixfold_functions.deploy.api import configs, revisions, tags
 from sixfold_functions.deploy.api.request import (
     ECHO_CHARS_MAX,
     SOURCE,
-    Operation,
+    Locks,
     Request,
-    Result,
     build_arn,
     check_limit,
     unsupported_error,
@@ -179,9 +179,10 @@ async def lock(request: Request, groups: Sequence[Document]) -> AsyncIterator[No
     A deployment request refers to its group by name. If the group were renamed or deleted at the same time, the request
     would create the group again.
     """
+    locks = await request.process.resources.get(Locks)
     async with contextlib.AsyncExitStack() as stack:
         for group in groups:
-            await stack.enter_async_context(request.locks.group(group["deploymentGroupId"]))
+            await stack.enter_async_context(locks.group(group["deploymentGroupId"]))
         yield
 
 
@@ -325,11 +326,11 @@ def _check_traffic(group: Document) -> None:
         raise unsupported_error("several load balancers in a group", "name one", code)
 
 
-OPERATIONS: Mapping[str, Operation] = {
-    "CreateDeploymentGroup": _create,
-    "UpdateDeploymentGroup": _update,
-    "GetDeploymentGroup": _get,
-    "BatchGetDeploymentGroups": _get_many,
-    "ListDeploymentGroups": _list,
-    "DeleteDeploymentGroup": _delete,
+OPERATIONS: Mapping[str, Operation[Request]] = {
+    "CreateDeploymentGroup": Operation(_create, Access.LOCKED_WRITE),
+    "UpdateDeploymentGroup": Operation(_update, Access.LOCKED_WRITE),
+    "GetDeploymentGroup": Operation(_get, Access.READ),
+    "BatchGetDeploymentGroups": Operation(_get_many, Access.READ),
+    "ListDeploymentGroups": Operation(_list, Access.READ),
+    "DeleteDeploymentGroup": Operation(_delete, Access.LOCKED_WRITE),
 }

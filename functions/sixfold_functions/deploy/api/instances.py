@@ -11,9 +11,10 @@ import secrets
 from collections.abc import Mapping
 
 from sixfold.gateway.aws.service import AwsError
+from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.deploy import catalog, registration
 from sixfold_functions.deploy.api import tags
-from sixfold_functions.deploy.api.request import ECHO_CHARS_MAX, Operation, Request, Result, build_arn, check_limit
+from sixfold_functions.deploy.api.request import ECHO_CHARS_MAX, Request, build_arn, check_limit
 from sixfold_functions.deploy.catalog import Document
 from sixfold_functions.iam import client as iam
 
@@ -178,12 +179,12 @@ async def _remove_tags(request: Request) -> Result:
     return {}
 
 
-OPERATIONS: Mapping[str, Operation] = {
-    "RegisterOnPremisesInstance": _register,
-    "DeregisterOnPremisesInstance": _deregister,
-    "GetOnPremisesInstance": _get,
-    "BatchGetOnPremisesInstances": _get_many,
-    "ListOnPremisesInstances": _list,
-    "AddTagsToOnPremisesInstances": _add_tags,
-    "RemoveTagsFromOnPremisesInstances": _remove_tags,
+OPERATIONS: Mapping[str, Operation[Request]] = {
+    "RegisterOnPremisesInstance": Operation(_register, Access.LOCKED_WRITE),
+    "DeregisterOnPremisesInstance": Operation(_deregister, Access.LOCKED_WRITE),
+    "GetOnPremisesInstance": Operation(_get, Access.READ),
+    "BatchGetOnPremisesInstances": Operation(_get_many, Access.READ),
+    "ListOnPremisesInstances": Operation(_list, Access.READ),
+    "AddTagsToOnPremisesInstances": Operation(_add_tags, Access.LOCKED_WRITE),
+    "RemoveTagsFromOnPremisesInstances": Operation(_remove_tags, Access.LOCKED_WRITE),
 }

@@ -5,21 +5,18 @@ Source of actions and ARNs: AWS Service Authorization Reference, "AWS CodeDeploy
 
 from __future__ import annotations
 
-import asyncio
+import contextlib
 import json
 import weakref
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Iterable, Mapping, Sequence
 
+from sixfold.files.lock import FileLock
 from sixfold.gateway.aws import account
-from sixfold.gateway.aws.service import AwsError, Call
+from sixfold.gateway.aws.service import AwsError
 from sixfold.process import Process
+from sixfold_functions.aws.operation import ApiRequest, Result
 from sixfold_functions.deploy import catalog
 from sixfold_functions.deploy.catalog import Catalog, Document
-from sixfold_functions.iam import client as iam
-
-Result = Mapping[str, Any]
-"""Members of a response, with times in Unix seconds. Those that AWS's model does not have are left out later."""
 
 SOURCE = "/gateway/deploy"
 BATCH_MAX = 100
@@ -41,30 +38,23 @@ def build_arn(kind: str, name: str) -> str:
 class Locks:
     """One lock per deployment group, so that calls that deploy to, rename or delete the group run one at a time.
 
-    A call that also needs the catalog's lock (`catalog.lock`) must take the catalog's lock first.
+    The locks are files, because commands make such calls in their own processes. A call that also needs the catalog's
+    lock must take that one first.
     """
 
-    def __init__(self) -> None:
-        self._groups: weakref.WeakValueDictionary[str, asyncio.Lock] = weakref.WeakValueDictionary()
+    def __init__(self, process: Process) -> None:
+        self._process = process
+        self._groups: weakref.WeakValueDictionary[str, FileLock] = weakref.WeakValueDictionary()
 
-    def group(self, group_id: str) -> asyncio.Lock:
+    def group(self, group_id: str) -> contextlib.AbstractAsyncContextManager[None]:
         """Returns the lock that API calls hold to create a deployment in a group, or to rename or delete the group."""
-        return self._groups.setdefault(group_id, asyncio.Lock())
+        path = self._process.data_dir / "deploy.locks" / f"{group_id}.lock"
+        lock = self._groups.setdefault(group_id, FileLock(path))
+        return lock.hold(self._process.clock)
 
 
-class Request(iam.ApiCall):
-    """One call of the CodeDeploy API, with the stored resources and the permission checks that it needs.
-
-    An operation must check permissions (method `authorize`) before it reveals anything. It must write the audit record
-    (method `commit`) before it changes anything.
-    """
-
-    def __init__(
-        self, process: Process, call: Call, recorder: iam.CallRecorder, deploy_catalog: Catalog, locks: Locks
-    ) -> None:
-        super().__init__(process, call, recorder)
-        self.catalog = deploy_catalog
-        self.locks = locks
+class Request(ApiRequest[Catalog]):
+    """One call of the CodeDeploy API, with the stored resources and the permission checks that it needs."""
 
     # Permissions.
 
@@ -104,15 +94,10 @@ class Request(iam.ApiCall):
         return [group for group in self.catalog.all("group").values() if group["applicationId"] == application_id]
 
     async def commit(self, *changes: catalog.Change, **details: str) -> None:
-        """Writes this API call to the audit trail, and then stores `changes`.
-
-        This order ensures that every change has an audit record. `details` has additional values for that record.
-        """
+        """Checks the sizes of the documents, and then records the call and stores `changes`."""
         for _, _, document in changes:
             to_json(document)
-        await self.record(details=details)
-        if changes:
-            await catalog.write(self.process, *changes)
+        await super().commit(*changes, **details)
 
     # Lists.
 
@@ -128,9 +113,6 @@ class Request(iam.ApiCall):
     def page_of_names(self, member: str, names: Iterable[str]) -> Result:
         """Sorts `names` alphabetically. Returns a response with the requested page of them in the field `member`."""
         return self.page(member, ((name, name) for name in names))
-
-
-Operation = Callable[[Request], Awaitable[Result]]
 
 
 def to_json(document: object) -> str:

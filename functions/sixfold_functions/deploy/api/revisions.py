@@ -13,8 +13,9 @@ from collections.abc import Iterable, Mapping
 
 from sixfold.gateway.aws.service import AwsError
 from sixfold_events.types.deploy import DeploymentChanged
+from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.deploy import catalog, client, model
-from sixfold_functions.deploy.api.request import Operation, Request, Result, to_json
+from sixfold_functions.deploy.api.request import Request, to_json
 from sixfold_functions.deploy.catalog import Document
 
 REVISIONS_MAX = 1000
@@ -233,11 +234,11 @@ async def _delete_token(request: Request) -> Result:
     return request.parameters
 
 
-OPERATIONS: Mapping[str, Operation] = {
-    "RegisterApplicationRevision": _register,
-    "GetApplicationRevision": _get,
-    "BatchGetApplicationRevisions": _get_many,
-    "ListApplicationRevisions": _list,
-    "ListGitHubAccountTokenNames": _list_tokens,
-    "DeleteGitHubAccountToken": _delete_token,
+OPERATIONS: Mapping[str, Operation[Request]] = {
+    "RegisterApplicationRevision": Operation(_register, Access.LOCKED_WRITE),
+    "GetApplicationRevision": Operation(_get, Access.READ),
+    "BatchGetApplicationRevisions": Operation(_get_many, Access.READ),
+    "ListApplicationRevisions": Operation(_list, Access.READ),
+    "ListGitHubAccountTokenNames": Operation(_list_tokens, Access.READ),
+    "DeleteGitHubAccountToken": Operation(_delete_token, Access.LOCKED_WRITE),
 }

@@ -8,7 +8,8 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.service import AwsError
-from sixfold_functions.deploy.api.request import ECHO_CHARS_MAX, Operation, Request, Result, check_limit
+from sixfold_functions.aws.operation import Access, Operation, Result
+from sixfold_functions.deploy.api.request import ECHO_CHARS_MAX, Request, check_limit
 from sixfold_functions.deploy.catalog import Document
 
 Tags = Sequence[Mapping[str, str]]
@@ -112,4 +113,8 @@ async def _list(request: Request) -> Result:
     return {"Tags": (document or {}).get("tags", [])}
 
 
-OPERATIONS: Mapping[str, Operation] = {"TagResource": _tag, "UntagResource": _untag, "ListTagsForResource": _list}
+OPERATIONS: Mapping[str, Operation[Request]] = {
+    "TagResource": Operation(_tag, Access.LOCKED_WRITE),
+    "UntagResource": Operation(_untag, Access.LOCKED_WRITE),
+    "ListTagsForResource": Operation(_list, Access.READ),
+}

@@ -12,8 +12,9 @@ from collections.abc import Mapping
 import msgspec
 
 from sixfold.gateway.aws.service import AwsError
+from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.git.api.pull_requests import get_actor, load_current, parse_page_size, require_open, save
-from sixfold_functions.git.api.request import ECHO_CHARS_MAX, CodeCommitRequest, Operation, Repository, Result
+from sixfold_functions.git.api.request import ECHO_CHARS_MAX, CodeCommitRequest, Repository
 from sixfold_functions.git.catalog import Change, Document
 from sixfold_functions.git.review import approval_rules, pull_requests
 from sixfold_functions.git.review.approval_rules import ASSOCIATION, TEMPLATE
@@ -390,26 +391,26 @@ async def _associate_batch(request: CodeCommitRequest) -> Result:
     return {"associatedRepositoryNames": list(changes), "disassociatedRepositoryNames": list(changes), "errors": errors}
 
 
-OPERATIONS: Mapping[str, Operation] = {
-    "AssociateApprovalRuleTemplateWithRepository": _associate,
-    "BatchAssociateApprovalRuleTemplateWithRepositories": _associate_batch,
-    "BatchDisassociateApprovalRuleTemplateFromRepositories": _associate_batch,
-    "CreateApprovalRuleTemplate": _create_template,
-    "CreatePullRequestApprovalRule": _create_rule,
-    "DeleteApprovalRuleTemplate": _delete_template,
-    "DeletePullRequestApprovalRule": _delete_rule,
-    "DisassociateApprovalRuleTemplateFromRepository": _associate,
-    "EvaluatePullRequestApprovalRules": _evaluate,
-    "GetApprovalRuleTemplate": _get_template,
-    "GetPullRequestApprovalStates": _get_approvals,
-    "GetPullRequestOverrideState": _get_override,
-    "ListApprovalRuleTemplates": _list_templates,
-    "ListAssociatedApprovalRuleTemplatesForRepository": _list_associated,
-    "ListRepositoriesForApprovalRuleTemplate": _list_repositories,
-    "OverridePullRequestApprovalRules": _override,
-    "UpdateApprovalRuleTemplateContent": _update_template_content,
-    "UpdateApprovalRuleTemplateDescription": _update_template_description,
-    "UpdateApprovalRuleTemplateName": _rename_template,
-    "UpdatePullRequestApprovalRuleContent": _update_rule,
-    "UpdatePullRequestApprovalState": _update_approval,
+OPERATIONS: Mapping[str, Operation[CodeCommitRequest]] = {
+    "AssociateApprovalRuleTemplateWithRepository": Operation(_associate, Access.LOCKED_WRITE),
+    "BatchAssociateApprovalRuleTemplateWithRepositories": Operation(_associate_batch, Access.LOCKED_WRITE),
+    "BatchDisassociateApprovalRuleTemplateFromRepositories": Operation(_associate_batch, Access.LOCKED_WRITE),
+    "CreateApprovalRuleTemplate": Operation(_create_template, Access.LOCKED_WRITE),
+    "CreatePullRequestApprovalRule": Operation(_create_rule, Access.LOCKED_WRITE),
+    "DeleteApprovalRuleTemplate": Operation(_delete_template, Access.LOCKED_WRITE),
+    "DeletePullRequestApprovalRule": Operation(_delete_rule, Access.LOCKED_WRITE),
+    "DisassociateApprovalRuleTemplateFromRepository": Operation(_associate, Access.LOCKED_WRITE),
+    "EvaluatePullRequestApprovalRules": Operation(_evaluate, Access.READ),
+    "GetApprovalRuleTemplate": Operation(_get_template, Access.READ),
+    "GetPullRequestApprovalStates": Operation(_get_approvals, Access.READ),
+    "GetPullRequestOverrideState": Operation(_get_override, Access.READ),
+    "ListApprovalRuleTemplates": Operation(_list_templates, Access.READ),
+    "ListAssociatedApprovalRuleTemplatesForRepository": Operation(_list_associated, Access.READ),
+    "ListRepositoriesForApprovalRuleTemplate": Operation(_list_repositories, Access.READ),
+    "OverridePullRequestApprovalRules": Operation(_override, Access.LOCKED_WRITE),
+    "UpdateApprovalRuleTemplateContent": Operation(_update_template_content, Access.LOCKED_WRITE),
+    "UpdateApprovalRuleTemplateDescription": Operation(_update_template_description, Access.LOCKED_WRITE),
+    "UpdateApprovalRuleTemplateName": Operation(_rename_template, Access.LOCKED_WRITE),
+    "UpdatePullRequestApprovalRuleContent": Operation(_update_rule, Access.LOCKED_WRITE),
+    "UpdatePullRequestApprovalState": Operation(_update_approval, Access.LOCKED_WRITE),
 }

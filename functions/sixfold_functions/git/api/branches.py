@@ -6,13 +6,12 @@ import asyncio
 from collections.abc import Mapping
 
 from sixfold.gateway.aws.service import AwsError
+from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.git.api.pull_requests import require_writable
 from sixfold_functions.git.api.request import (
     HEADS,
     CodeCommitRequest,
-    Operation,
     Repository,
-    Result,
     parse_branch_ref,
     parse_object_id,
     resolve_commit,
@@ -93,10 +92,10 @@ async def _set_default(request: CodeCommitRequest) -> Result:
     return {}
 
 
-OPERATIONS: Mapping[str, Operation] = {
-    "CreateBranch": _create,
-    "DeleteBranch": _delete,
-    "GetBranch": _get,
-    "ListBranches": _list,
-    "UpdateDefaultBranch": _set_default,
+OPERATIONS: Mapping[str, Operation[CodeCommitRequest]] = {
+    "CreateBranch": Operation(_create, Access.WRITE),
+    "DeleteBranch": Operation(_delete, Access.WRITE),
+    "GetBranch": Operation(_get, Access.READ),
+    "ListBranches": Operation(_list, Access.READ),
+    "UpdateDefaultBranch": Operation(_set_default, Access.WRITE),
 }

@@ -11,6 +11,7 @@ import uuid
 from collections.abc import Mapping
 
 from sixfold.gateway.aws.service import AwsError
+from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.git.api.pull_requests import (
     authorize_owner,
     find_idempotent_match,
@@ -21,15 +22,7 @@ from sixfold_functions.git.api.pull_requests import (
     require_writable,
     save,
 )
-from sixfold_functions.git.api.request import (
-    ECHO_CHARS_MAX,
-    CodeCommitRequest,
-    Operation,
-    Repository,
-    Result,
-    parse_object_id,
-    parse_path,
-)
+from sixfold_functions.git.api.request import ECHO_CHARS_MAX, CodeCommitRequest, Repository, parse_object_id, parse_path
 from sixfold_functions.git.catalog import Document
 from sixfold_functions.git.object_database import DIRECTORY, Commit, ObjectDatabase
 from sixfold_functions.git.review import pull_requests
@@ -298,15 +291,15 @@ async def _get_reactions(request: CodeCommitRequest) -> Result:
     return request.page("reactionsForComment", reactions, size=parse_page_size(request))
 
 
-OPERATIONS: Mapping[str, Operation] = {
-    "DeleteCommentContent": _delete,
-    "GetComment": _get,
-    "GetCommentReactions": _get_reactions,
-    "GetCommentsForComparedCommit": _list,
-    "GetCommentsForPullRequest": _list,
-    "PostCommentForComparedCommit": _post,
-    "PostCommentForPullRequest": _post,
-    "PostCommentReply": _reply,
-    "PutCommentReaction": _put_reaction,
-    "UpdateComment": _update,
+OPERATIONS: Mapping[str, Operation[CodeCommitRequest]] = {
+    "DeleteCommentContent": Operation(_delete, Access.LOCKED_WRITE),
+    "GetComment": Operation(_get, Access.READ),
+    "GetCommentReactions": Operation(_get_reactions, Access.READ),
+    "GetCommentsForComparedCommit": Operation(_list, Access.READ),
+    "GetCommentsForPullRequest": Operation(_list, Access.READ),
+    "PostCommentForComparedCommit": Operation(_post, Access.LOCKED_WRITE),
+    "PostCommentForPullRequest": Operation(_post, Access.LOCKED_WRITE),
+    "PostCommentReply": Operation(_reply, Access.LOCKED_WRITE),
+    "PutCommentReaction": Operation(_put_reaction, Access.LOCKED_WRITE),
+    "UpdateComment": Operation(_update, Access.LOCKED_WRITE),
 }

@@ -7,15 +7,9 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
 from sixfold.gateway.aws.service import AwsError
+from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.git import object_database
-from sixfold_functions.git.api.request import (
-    CodeCommitRequest,
-    Operation,
-    Result,
-    parse_object_id,
-    parse_path,
-    resolve_commit,
-)
+from sixfold_functions.git.api.request import CodeCommitRequest, Handler, parse_object_id, parse_path, resolve_commit
 from sixfold_functions.git.object_database import (
     DIRECTORY,
     EXECUTABLE,
@@ -39,7 +33,7 @@ CONTEXT_LINES_MAX = 20
 _DIRECTORY_LISTS = {DIRECTORY: "subFolders", SYMLINK: "symbolicLinks", SUBMODULE: "subModules"}
 
 
-def _make_read_operation(read: Callable[[CodeCommitRequest, ObjectDatabase], Result]) -> Operation:
+def _make_read_operation(read: Callable[[CodeCommitRequest, ObjectDatabase], Result]) -> Handler:
     """Turns `read` into an API operation that checks the caller's permission, then runs `read` in a thread."""
 
     async def operation(request: CodeCommitRequest) -> Result:
@@ -244,15 +238,15 @@ def _format_hunk(hunk: object_database.Hunk) -> Result:
     }
 
 
-OPERATIONS: Mapping[str, Operation] = {
-    "BatchGetCommits": _make_read_operation(_batch_get_commits),
-    "GetBlob": _make_read_operation(_get_blob),
-    "GetBlobDifferences": _make_read_operation(_get_blob_differences),
-    "GetCommit": _make_read_operation(_get_commit),
-    "GetDifferences": _make_read_operation(_get_differences),
-    "GetFile": _make_read_operation(_get_file),
-    "GetFolder": _make_read_operation(_get_directory),
-    "ListFileCommitHistory": _make_read_operation(_list_file_history),
+OPERATIONS: Mapping[str, Operation[CodeCommitRequest]] = {
+    "BatchGetCommits": Operation(_make_read_operation(_batch_get_commits), Access.READ),
+    "GetBlob": Operation(_make_read_operation(_get_blob), Access.READ),
+    "GetBlobDifferences": Operation(_make_read_operation(_get_blob_differences), Access.READ),
+    "GetCommit": Operation(_make_read_operation(_get_commit), Access.READ),
+    "GetDifferences": Operation(_make_read_operation(_get_differences), Access.READ),
+    "GetFile": Operation(_make_read_operation(_get_file), Access.READ),
+    "GetFolder": Operation(_make_read_operation(_get_directory), Access.READ),
+    "ListFileCommitHistory": Operation(_make_read_operation(_list_file_history), Access.READ),
 }
 
 

@@ -9,16 +9,10 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from sixfold.gateway.aws.service import AwsError
+from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.git.api import branches, commits
 from sixfold_functions.git.api.commits import FILES_MAX, MODE_NAMES, MODES
-from sixfold_functions.git.api.request import (
-    CodeCommitRequest,
-    Operation,
-    Result,
-    parse_branch_ref,
-    parse_object_id,
-    parse_path,
-)
+from sixfold_functions.git.api.request import CodeCommitRequest, Handler, parse_branch_ref, parse_object_id, parse_path
 from sixfold_functions.git.object_database import (
     DIRECTORY,
     FILE,
@@ -38,7 +32,7 @@ _PATH_CONFLICT_CODES = {
 }
 
 
-def _make_commit_operation(edit: Edit, default_message: str) -> Operation:
+def _make_commit_operation(edit: Edit, default_message: str) -> Handler:
     async def operation(request: CodeCommitRequest) -> Result:
         ref = parse_branch_ref(request.parameters["branchName"])
         repository = await request.require_repository(ref=ref)
@@ -198,8 +192,8 @@ def _plan_changes(
     return planned
 
 
-OPERATIONS: Mapping[str, Operation] = {
-    "CreateCommit": _make_commit_operation(_create_commit, "Changed files"),
-    "DeleteFile": _make_commit_operation(_delete_file, "Deleted a file"),
-    "PutFile": _make_commit_operation(_put_file, "Added or changed a file"),
+OPERATIONS: Mapping[str, Operation[CodeCommitRequest]] = {
+    "CreateCommit": Operation(_make_commit_operation(_create_commit, "Changed files"), Access.WRITE),
+    "DeleteFile": Operation(_make_commit_operation(_delete_file, "Deleted a file"), Access.WRITE),
+    "PutFile": Operation(_make_commit_operation(_put_file, "Added or changed a file"), Access.WRITE),
 }

@@ -10,15 +10,15 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from sixfold.gateway.aws.service import AwsError
+from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.git import catalog, merge, object_database
 from sixfold_functions.git.api import commits
 from sixfold_functions.git.api.request import (
     ECHO_CHARS_MAX,
     HEADS,
     CodeCommitRequest,
-    Operation,
+    Handler,
     Repository,
-    Result,
     parse_branch_ref,
     parse_path,
     resolve_commit,
@@ -168,7 +168,7 @@ def _format_message(request: CodeCommitRequest) -> str:
     return f"Merge {source} into {request.parameters.get('targetBranch', destination)}"
 
 
-def _make_merge_operation(option: str) -> Operation:
+def _make_merge_operation(option: str) -> Handler:
     async def operation(request: CodeCommitRequest) -> Result:
         destination, source = _get_specifiers(request)
         target = request.parameters.get("targetBranch", destination)
@@ -253,7 +253,7 @@ async def _get_commit(request: CodeCommitRequest) -> Result:
 # Options and conflicts.
 
 
-def _make_analysis_operation(describe: Callable[[CodeCommitRequest, ObjectDatabase, Merge], Result]) -> Operation:
+def _make_analysis_operation(describe: Callable[[CodeCommitRequest, ObjectDatabase, Merge], Result]) -> Handler:
     """Builds the handler of an API operation that tries a merge and stores nothing.
 
     The handler's response has the fields that `describe` returns, and the commit ids of the merge base, the destination
@@ -379,14 +379,14 @@ def _build_conflict_metadata(objects: ObjectDatabase, result: Merge, file: Confl
     }
 
 
-OPERATIONS: Mapping[str, Operation] = {
-    "BatchDescribeMergeConflicts": _make_analysis_operation(_batch_describe),
-    "CreateUnreferencedMergeCommit": _create_unreferenced,
-    "DescribeMergeConflicts": _make_analysis_operation(_describe),
-    "GetMergeCommit": _get_commit,
-    "GetMergeConflicts": _make_analysis_operation(_get_conflicts),
-    "GetMergeOptions": _make_analysis_operation(_get_options),
-    "MergeBranchesByFastForward": _make_merge_operation(FAST_FORWARD),
-    "MergeBranchesBySquash": _make_merge_operation(SQUASH),
-    "MergeBranchesByThreeWay": _make_merge_operation(THREE_WAY),
+OPERATIONS: Mapping[str, Operation[CodeCommitRequest]] = {
+    "BatchDescribeMergeConflicts": Operation(_make_analysis_operation(_batch_describe), Access.READ),
+    "CreateUnreferencedMergeCommit": Operation(_create_unreferenced, Access.WRITE),
+    "DescribeMergeConflicts": Operation(_make_analysis_operation(_describe), Access.READ),
+    "GetMergeCommit": Operation(_get_commit, Access.READ),
+    "GetMergeConflicts": Operation(_make_analysis_operation(_get_conflicts), Access.READ),
+    "GetMergeOptions": Operation(_make_analysis_operation(_get_options), Access.READ),
+    "MergeBranchesByFastForward": Operation(_make_merge_operation(FAST_FORWARD), Access.WRITE),
+    "MergeBranchesBySquash": Operation(_make_merge_operation(SQUASH), Access.WRITE),
+    "MergeBranchesByThreeWay": Operation(_make_merge_operation(THREE_WAY), Access.WRITE),
 }

@@ -9,15 +9,15 @@ import uuid
 from collections.abc import Iterable, Mapping
 
 from sixfold.gateway.aws.service import AwsError
+from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.git import access, merge
 from sixfold_functions.git.api import merges
 from sixfold_functions.git.api.request import (
     ECHO_CHARS_MAX,
     HEADS,
     CodeCommitRequest,
-    Operation,
+    Handler,
     Repository,
-    Result,
     parse_branch_ref,
     parse_object_id,
 )
@@ -341,7 +341,7 @@ async def _update_status(request: CodeCommitRequest) -> Result:
     return _format_pull(pull)
 
 
-def _make_merge_operation(option: str) -> Operation:
+def _make_merge_operation(option: str) -> Handler:
     async def operation(request: CodeCommitRequest) -> Result:
         repository, pull = await load_current(request, is_merge=True)
         if pull.merged is None:  # a repeated call only returns the earlier merge
@@ -411,15 +411,15 @@ async def _require_mergeable(request: CodeCommitRequest, repository: Repository,
         )
 
 
-OPERATIONS: Mapping[str, Operation] = {
-    "CreatePullRequest": _create,
-    "DescribePullRequestEvents": _describe_events,
-    "GetPullRequest": _get,
-    "ListPullRequests": _list,
-    "MergePullRequestByFastForward": _make_merge_operation(merges.FAST_FORWARD),
-    "MergePullRequestBySquash": _make_merge_operation(merges.SQUASH),
-    "MergePullRequestByThreeWay": _make_merge_operation(merges.THREE_WAY),
-    "UpdatePullRequestDescription": _update_text,
-    "UpdatePullRequestStatus": _update_status,
-    "UpdatePullRequestTitle": _update_text,
+OPERATIONS: Mapping[str, Operation[CodeCommitRequest]] = {
+    "CreatePullRequest": Operation(_create, Access.LOCKED_WRITE),
+    "DescribePullRequestEvents": Operation(_describe_events, Access.READ),
+    "GetPullRequest": Operation(_get, Access.READ),
+    "ListPullRequests": Operation(_list, Access.READ),
+    "MergePullRequestByFastForward": Operation(_make_merge_operation(merges.FAST_FORWARD), Access.LOCKED_WRITE),
+    "MergePullRequestBySquash": Operation(_make_merge_operation(merges.SQUASH), Access.LOCKED_WRITE),
+    "MergePullRequestByThreeWay": Operation(_make_merge_operation(merges.THREE_WAY), Access.LOCKED_WRITE),
+    "UpdatePullRequestDescription": Operation(_update_text, Access.LOCKED_WRITE),
+    "UpdatePullRequestStatus": Operation(_update_status, Access.LOCKED_WRITE),
+    "UpdatePullRequestTitle": Operation(_update_text, Access.LOCKED_WRITE),
 }

@@ -13,16 +13,9 @@ from sixfold.gateway.aws.account import ACCOUNT, REGION
 from sixfold.gateway.aws.service import AwsError
 from sixfold.publisher import Publisher
 from sixfold_events.types.git import GitPushed
+from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.git import access, catalog, client, triggers
-from sixfold_functions.git.api.request import (
-    HEADS,
-    SOURCE,
-    CodeCommitRequest,
-    Operation,
-    Repository,
-    Result,
-    parse_branch_ref,
-)
+from sixfold_functions.git.api.request import HEADS, SOURCE, CodeCommitRequest, Repository, parse_branch_ref
 from sixfold_functions.git.transport import ssh_access
 from sixfold_functions.git.triggers import Trigger
 
@@ -57,7 +50,7 @@ def _format_metadata(request: CodeCommitRequest, repository: Repository) -> Resu
         "defaultBranch": request.repositories.default_branch(name) if repository.tip("HEAD") else None,
         "creationDate": created_s,
         "lastModifiedDate": changed_s,
-        "cloneUrlHttp": f"{request.gateway.url}/v1/repos/{name}",
+        "cloneUrlHttp": f"{request.gateway_url}/v1/repos/{name}",
         "cloneUrlSsh": ssh and f"{ssh['url']}/v1/repos/{name}",
         "Arn": request.arn(name),
     }
@@ -264,6 +257,8 @@ async def _authorize_destination(request: CodeCommitRequest, arn: str) -> None:
         await request.authorize(f"arn:aws:sns:{REGION}:{ACCOUNT}:{name}", action="sns:Publish")
         return
     await request.authorize(f"arn:aws:lambda:{REGION}:{ACCOUNT}:function:{name}", action="lambda:InvokeFunction")
+    if request.gateway is None:  # a command does not load the user's functions
+        return
     if not isinstance(request.gateway.functions.get(name), LambdaFunction):
         raise AwsError(
             _INVALID_DESTINATION, f"There is no Lambda handler {name}; a function for typed events can read git.pushed"
@@ -315,19 +310,19 @@ async def _test_triggers(request: CodeCommitRequest) -> Result:
     }
 
 
-OPERATIONS: Mapping[str, Operation] = {
-    "BatchGetRepositories": _batch_get,
-    "CreateRepository": _create,
-    "DeleteRepository": _delete,
-    "GetRepository": _get,
-    "GetRepositoryTriggers": _get_triggers,
-    "ListRepositories": _list,
-    "ListTagsForResource": _list_tags,
-    "PutRepositoryTriggers": _put_triggers,
-    "TagResource": _tag,
-    "TestRepositoryTriggers": _test_triggers,
-    "UntagResource": _untag,
-    "UpdateRepositoryDescription": _update_description,
-    "UpdateRepositoryEncryptionKey": _set_key,
-    "UpdateRepositoryName": _rename,
+OPERATIONS: Mapping[str, Operation[CodeCommitRequest]] = {
+    "BatchGetRepositories": Operation(_batch_get, Access.READ),
+    "CreateRepository": Operation(_create, Access.LOCKED_WRITE),
+    "DeleteRepository": Operation(_delete, Access.LOCKED_WRITE),
+    "GetRepository": Operation(_get, Access.READ),
+    "GetRepositoryTriggers": Operation(_get_triggers, Access.READ),
+    "ListRepositories": Operation(_list, Access.READ),
+    "ListTagsForResource": Operation(_list_tags, Access.READ),
+    "PutRepositoryTriggers": Operation(_put_triggers, Access.LOCKED_WRITE),
+    "TagResource": Operation(_tag, Access.LOCKED_WRITE),
+    "TestRepositoryTriggers": Operation(_test_triggers, Access.LOCKED_WRITE),
+    "UntagResource": Operation(_untag, Access.LOCKED_WRITE),
+    "UpdateRepositoryDescription": Operation(_update_description, Access.LOCKED_WRITE),
+    "UpdateRepositoryEncryptionKey": Operation(_set_key, Access.LOCKED_WRITE),
+    "UpdateRepositoryName": Operation(_rename, Access.LOCKED_WRITE),
 }

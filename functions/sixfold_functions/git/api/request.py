@@ -6,24 +6,22 @@ Source of actions and ARNs: AWS Service Authorization Reference, "AWS CodeCommit
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
-from sixfold.gateway import Gateway
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.service import AwsError, Call
+from sixfold.process import Process
 from sixfold_events.types.git import NO_COMMIT
+from sixfold_functions.aws.operation import ApiContext, ApiRequest, Result
 from sixfold_functions.git import access, catalog, client, object_database, refs
 from sixfold_functions.git.catalog import Catalog, Document
 from sixfold_functions.git.object_database import Commit, ObjectDatabase
 from sixfold_functions.git.review import protection
 from sixfold_functions.git.storage.object_reader import OID
-from sixfold_functions.iam import client as iam
 
 T = TypeVar("T")
-Result = Mapping[str, Any]
-"""The fields of a response, with times in Unix seconds. Fields that are not in AWS's API model are removed later."""
 
 SOURCE = "/gateway/git"
 HEADS = "refs/heads/"
@@ -37,14 +35,8 @@ THREADS_MAX = 4
 _UNRECORDED = frozenset({"fileContent", "putFiles", "conflictResolution", "content", "commitMessage", "triggers"})
 
 
-class ApiContext:
-    """The state that all API calls of a gateway share."""
-
-    def __init__(self, gateway: Gateway) -> None:
-        self.gateway = gateway
-        self.repositories = client.open_repositories(gateway.process)
-        self.recorder = iam.CallRecorder(gateway.process, SOURCE)
-        self.threads = asyncio.Semaphore(THREADS_MAX)
+def _create_thread_limit(process: Process) -> asyncio.Semaphore:
+    return asyncio.Semaphore(THREADS_MAX)
 
 
 class Repository(NamedTuple):
@@ -61,18 +53,15 @@ class Repository(NamedTuple):
         return object_database.read_ref(self.path, ref)
 
 
-class CodeCommitRequest(iam.ApiCall):
+class CodeCommitRequest(ApiRequest[Catalog]):
     """One call of CodeCommit's API, with access to the repositories and the permission checks.
 
     An operation must check the permission with the method `require_repository` or `authorize` before it reveals anything.
     """
 
-    def __init__(self, context: ApiContext, call: Call, git_catalog: Catalog) -> None:
-        super().__init__(context.gateway.process, call, context.recorder)
-        self.gateway = context.gateway
-        self.repositories = context.repositories
-        self.catalog = git_catalog
-        self._threads = context.threads
+    def __init__(self, context: ApiContext[Catalog], call: Call, git_catalog: Catalog) -> None:
+        super().__init__(context, call, git_catalog)
+        self.repositories = client.open_repositories(context.process)
 
     def is_recorded(self, member: str) -> bool:
         """Returns whether the audit trail records the parameter `member`.
@@ -141,18 +130,11 @@ class CodeCommitRequest(iam.ApiCall):
             with object_database.open_database(self.repositories, repository.name) as objects:
                 return work(objects)
 
-        async with self._threads:
+        thread_limit = await self.process.resources.get(_create_thread_limit)
+        async with thread_limit:
             return await asyncio.to_thread(run)
 
     # Changes. The audit record is written first, so every change has one.
-
-    async def commit(self, *changes: catalog.Change, **audit_details: str) -> None:
-        """Records this API call in the audit trail, and then stores `changes` in the catalog.
-
-        The keyword arguments are added to the audit record as details.
-        """
-        await self.record(details=audit_details)
-        await catalog.STORE.write(self.process, *changes)
 
     async def change_settings(self, repository: Repository, **settings: object) -> Repository:
         """Records the call in the audit trail, then changes a repository's settings. Returns the updated repository."""
@@ -226,7 +208,7 @@ class CodeCommitRequest(iam.ApiCall):
         return size
 
 
-Operation = Callable[[CodeCommitRequest], Awaitable[Result]]
+Handler = Callable[[CodeCommitRequest], Awaitable[Result]]
 
 
 def resolve_commit(objects: ObjectDatabase, specifier: str) -> Commit:

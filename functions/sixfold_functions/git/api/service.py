@@ -1,19 +1,17 @@
-"""Serves CodeCommit's API: finds the caller, checks the parameters, runs the operation.
-
-Calls that change something, and all calls that are denied, are recorded in the audit trail.
-"""
+"""Declares CodeCommit's API, with its error codes for invalid parameters and for git's errors."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from botocore.model import ListShape, OperationModel, Shape, StructureShape
 
-from sixfold.gateway import Gateway
-from sixfold.gateway.aws import service, validation
-from sixfold.gateway.aws.service import Address, AwsError, Call, Service
+from sixfold.gateway.aws import validation
+from sixfold.gateway.aws.service import Address, AwsError
+from sixfold_functions.aws import frame
+from sixfold_functions.aws.operation import Operation
 from sixfold_functions.git import catalog, client, refs
 from sixfold_functions.git.api import (
     approval_rules,
@@ -25,21 +23,20 @@ from sixfold_functions.git.api import (
     pull_requests,
     repositories,
 )
-from sixfold_functions.git.api.request import ApiContext, CodeCommitRequest, Operation, Result
+from sixfold_functions.git.api.request import SOURCE, CodeCommitRequest
 from sixfold_functions.git.object_database import PathConflictError, UnsafeObjectError
 from sixfold_functions.git.storage import command
-from sixfold_functions.iam import client as iam
 
-_UNLOCKED = {**branches.OPERATIONS, **commits.OPERATIONS, **files.OPERATIONS, **merges.OPERATIONS}
-"""Operations that change only refs, which git itself locks. All other changes hold the catalog's lock."""
-OPERATIONS: Mapping[str, Operation] = {
-    **_UNLOCKED,
+_OPERATIONS: Mapping[str, Operation[CodeCommitRequest]] = {
     **approval_rules.OPERATIONS,
+    **branches.OPERATIONS,
     **comments.OPERATIONS,
+    **commits.OPERATIONS,
+    **files.OPERATIONS,
+    **merges.OPERATIONS,
     **pull_requests.OPERATIONS,
     **repositories.OPERATIONS,
 }
-_READING = ("Get", "List", "BatchGet", "Describe", "BatchDescribe", "Evaluate")
 
 _SUBJECTS: Mapping[str, tuple[str, ...]] = {
     member: tuple(subjects.split())
@@ -77,41 +74,11 @@ _CHECKED_LATER = frozenset({"approvalRuleContent", "branchName", "defaultBranchN
 """Parameters that the operations validate themselves, with stricter rules and their own error codes."""
 
 
-def register(gateway: Gateway) -> None:
-    """Adds the API of AWS CodeCommit to a gateway. Nothing is loaded or read before the first request."""
-    context = ApiContext(gateway)
-
-    async def handle(call: Call) -> Result:
-        return await _handle_call(context, call)
-
-    addresses = (Address("json", "CodeCommit_20150413"),)
-    handlers = dict.fromkeys(OPERATIONS, handle)
-    gateway.aws.append(Service("codecommit", handlers, addresses=addresses, validates=True, allows_large_bodies=True))
-
-
-async def _handle_call(context: ApiContext, call: Call) -> Result:
-    process, model = context.gateway.process, service.load_model(call.service).operation_model(call.operation)
-    iam.get_caller_session(
-        call, int(process.clock.now())
-    )  # rejects an unknown caller before the parameters are checked
-    _validate(model, model.input_shape, call.parameters, "")
-    is_write = not call.operation.startswith(_READING)
-    needs_lock = is_write and call.operation not in _UNLOCKED
-    async with catalog.STORE.lock(process) if needs_lock else contextlib.nullcontext() as locked_catalog:
-        request = CodeCommitRequest(context, call, locked_catalog or await catalog.STORE.read(process))
-        try:
-            result = await _run(request, model)
-        except AwsError as rejection:
-            if is_write or rejection.code == "AccessDeniedException":
-                await request.record(rejection)
-            raise
-    return validation.filter_output(model.output_shape, result)
-
-
-async def _run(request: CodeCommitRequest, model: OperationModel) -> Result:
-    """Runs the operation, and translates git's and the storage's errors to CodeCommit's error codes."""
+@contextlib.contextmanager
+def _translate_errors(model: OperationModel) -> Iterator[None]:
+    """Translates git's and the storage's errors to CodeCommit's error codes."""
     try:
-        return await OPERATIONS[model.name](request)
+        yield
     except client.RepositoryNotFoundError as error:  # it was renamed or deleted during the call
         raise AwsError("RepositoryDoesNotExistException", str(error)) from None
     except client.RepositoryNameError as error:
@@ -144,7 +111,7 @@ def _validation_error(model: OperationModel, member: str, message: str, *forms: 
     return AwsError(_find_declared_code(model, *codes) or f"{codes[0]}Exception", message)
 
 
-def _validate(model: OperationModel, shape: Shape, value: Any, member: str) -> None:
+def _validate_value(model: OperationModel, shape: Shape, value: Any, member: str) -> None:
     """Validates the request parameter `value` against `shape`, its type in the model of CodeCommit's API.
 
     Raises AwsError, with CodeCommit's error code, for the first field that is missing or invalid.
@@ -157,9 +124,26 @@ def _validate(model: OperationModel, shape: Shape, value: Any, member: str) -> N
                 )
         for name, member_value in value.items():
             if not isinstance(member_value, bytes):  # operations check the sizes of files
-                _validate(model, shape.members[name], member_value, name)
+                _validate_value(model, shape.members[name], member_value, name)
     elif isinstance(shape, ListShape) and isinstance(shape.member, StructureShape):
         for element in value:
-            _validate(model, shape.member, element, member)
+            _validate_value(model, shape.member, element, member)
     elif member not in _CHECKED_LATER and (problem := validation.describe_violation(shape, value, member)):
         raise _validation_error(model, member, problem, "Invalid{}")
+
+
+def _validate(model: OperationModel, parameters: Mapping[str, Any]) -> None:
+    _validate_value(model, model.input_shape, parameters, "")
+
+
+CODECOMMIT = frame.Api(
+    name="codecommit",
+    addresses=(Address("json", "CodeCommit_20150413"),),
+    operations=_OPERATIONS,
+    store=catalog.STORE,
+    request_type=CodeCommitRequest,
+    source=SOURCE,
+    validate=_validate,
+    translate_errors=_translate_errors,
+    allows_large_bodies=True,
+)

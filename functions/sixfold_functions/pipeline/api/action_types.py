@@ -8,9 +8,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from sixfold.gateway.aws.service import AwsError
+from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.catalog import Document
 from sixfold_functions.pipeline.api import tags
-from sixfold_functions.pipeline.api.request import CodePipelineRequest, Operation, Result, check_limit
+from sixfold_functions.pipeline.api.request import CodePipelineRequest, check_limit
 from sixfold_functions.pipeline.build import buildspec
 from sixfold_functions.pipeline.catalog import Catalog
 
@@ -162,11 +163,11 @@ async def _update_third_party_type(request: CodePipelineRequest) -> Result:
     raise AwsError("ActionTypeNotFoundException", text.format(**type_id))
 
 
-OPERATIONS: Mapping[str, Operation] = {
-    "CreateCustomActionType": _create,
-    "DeleteCustomActionType": _delete,
-    "GetActionType": _get_third_party_type,
-    "ListActionTypes": _list,
-    "ListRuleTypes": _list_rule_types,
-    "UpdateActionType": _update_third_party_type,
+OPERATIONS: Mapping[str, Operation[CodePipelineRequest]] = {
+    "CreateCustomActionType": Operation(_create, Access.LOCKED_WRITE),
+    "DeleteCustomActionType": Operation(_delete, Access.LOCKED_WRITE),
+    "GetActionType": Operation(_get_third_party_type, Access.READ),
+    "ListActionTypes": Operation(_list, Access.READ),
+    "ListRuleTypes": Operation(_list_rule_types, Access.READ),
+    "UpdateActionType": Operation(_update_third_party_type, Access.LOCKED_WRITE),
 }

@@ -12,10 +12,11 @@ from collections.abc import Mapping
 from sixfold.errors import UsageError
 from sixfold.gateway.aws.service import AwsError
 from sixfold_events.types.pipeline import ActionReported, PipelineSignalled, PipelineTriggered
+from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.git import client as git
 from sixfold_functions.iam import client as iam
 from sixfold_functions.pipeline import client, model, triggers
-from sixfold_functions.pipeline.api.request import CodePipelineRequest, Operation, Result
+from sixfold_functions.pipeline.api.request import CodePipelineRequest
 from sixfold_functions.pipeline.model import Action, Declaration, Stage
 
 _COMMIT = re.compile(r"[0-9a-f]{7,64}")
@@ -178,14 +179,14 @@ async def _set_transition(request: CodePipelineRequest) -> Result:
     return {}
 
 
-OPERATIONS: Mapping[str, Operation] = {
-    "DisableStageTransition": _set_transition,
-    "EnableStageTransition": _set_transition,
-    "OverrideStageCondition": _override,
-    "PutActionRevision": _put_revision,
-    "PutApprovalResult": _put_approval,
-    "RetryStageExecution": _retry,
-    "RollbackStage": _roll_back,
-    "StartPipelineExecution": _start,
-    "StopPipelineExecution": _stop,
+OPERATIONS: Mapping[str, Operation[CodePipelineRequest]] = {
+    "DisableStageTransition": Operation(_set_transition, Access.WRITE),
+    "EnableStageTransition": Operation(_set_transition, Access.WRITE),
+    "OverrideStageCondition": Operation(_override, Access.WRITE),
+    "PutActionRevision": Operation(_put_revision, Access.WRITE),
+    "PutApprovalResult": Operation(_put_approval, Access.WRITE),
+    "RetryStageExecution": Operation(_retry, Access.WRITE),
+    "RollbackStage": Operation(_roll_back, Access.WRITE),
+    "StartPipelineExecution": Operation(_start, Access.WRITE),
+    "StopPipelineExecution": Operation(_stop, Access.WRITE),
 }

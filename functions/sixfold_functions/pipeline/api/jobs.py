@@ -18,10 +18,11 @@ from sixfold.gateway.aws import account
 from sixfold.gateway.aws.service import AwsError
 from sixfold.process import Process
 from sixfold_events.types.pipeline import ActionReported, Artifact
+from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.catalog import Document
 from sixfold_functions.pipeline import catalog, client, model, permission, work
 from sixfold_functions.pipeline.api import action_types, artifact_store, declaration, secret_files
-from sixfold_functions.pipeline.api.request import CodePipelineRequest, Operation, Result
+from sixfold_functions.pipeline.api.request import CodePipelineRequest
 from sixfold_functions.pipeline.model import Execution, Run
 
 REDELIVERY_S = 30.0
@@ -251,15 +252,15 @@ async def _reject_third_party_job(request: CodePipelineRequest) -> Result:
     raise AwsError("JobNotFoundException", f"Job with id '{request.parameters['jobId']}' does not exist.")
 
 
-OPERATIONS: Mapping[str, Operation] = {
-    "AcknowledgeJob": _acknowledge,
-    "AcknowledgeThirdPartyJob": _reject_third_party_job,
-    "GetJobDetails": _get_details,
-    "GetThirdPartyJobDetails": _reject_third_party_job,
-    "PollForJobs": _poll,
-    "PollForThirdPartyJobs": _poll_third_party,
-    "PutJobFailureResult": _fail,
-    "PutJobSuccessResult": _succeed,
-    "PutThirdPartyJobFailureResult": _reject_third_party_job,
-    "PutThirdPartyJobSuccessResult": _reject_third_party_job,
+OPERATIONS: Mapping[str, Operation[CodePipelineRequest]] = {
+    "AcknowledgeJob": Operation(_acknowledge, Access.WRITE),
+    "AcknowledgeThirdPartyJob": Operation(_reject_third_party_job, Access.WRITE),
+    "GetJobDetails": Operation(_get_details, Access.READ),
+    "GetThirdPartyJobDetails": Operation(_reject_third_party_job, Access.READ),
+    "PollForJobs": Operation(_poll, Access.READ),
+    "PollForThirdPartyJobs": Operation(_poll_third_party, Access.READ),
+    "PutJobFailureResult": Operation(_fail, Access.WRITE),
+    "PutJobSuccessResult": Operation(_succeed, Access.WRITE),
+    "PutThirdPartyJobFailureResult": Operation(_reject_third_party_job, Access.WRITE),
+    "PutThirdPartyJobSuccessResult": Operation(_reject_third_party_job, Access.WRITE),
 }

@@ -10,11 +10,12 @@ from collections.abc import Mapping
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.service import AwsError
 from sixfold_events.types.pipeline import PipelineDefined, PipelineTriggered
+from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.catalog import Change, Document
 from sixfold_functions.iam import client as iam
 from sixfold_functions.pipeline import client
 from sixfold_functions.pipeline.api import declaration, secret_files, tags
-from sixfold_functions.pipeline.api.request import CodePipelineRequest, Operation, Result, check_limit
+from sixfold_functions.pipeline.api.request import CodePipelineRequest, check_limit
 
 PIPELINES_MAX = 1000
 VERSIONS_MAX = 10
@@ -148,10 +149,10 @@ async def _list(request: CodePipelineRequest) -> Result:
     return request.page("pipelines", summaries, size=request.parameters.get("maxResults", PIPELINES_MAX))
 
 
-OPERATIONS: Mapping[str, Operation] = {
-    "CreatePipeline": _create,
-    "DeletePipeline": _delete,
-    "GetPipeline": _get,
-    "ListPipelines": _list,
-    "UpdatePipeline": _update,
+OPERATIONS: Mapping[str, Operation[CodePipelineRequest]] = {
+    "CreatePipeline": Operation(_create, Access.LOCKED_WRITE),
+    "DeletePipeline": Operation(_delete, Access.LOCKED_WRITE),
+    "GetPipeline": Operation(_get, Access.READ),
+    "ListPipelines": Operation(_list, Access.READ),
+    "UpdatePipeline": Operation(_update, Access.LOCKED_WRITE),
 }

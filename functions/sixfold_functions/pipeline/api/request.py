@@ -14,20 +14,15 @@ Source of actions and ARNs: AWS Service Authorization Reference, "AWS CodePipeli
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sized
-from typing import Any
+from collections.abc import Mapping, Sized
 
-from sixfold.gateway import Gateway
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.service import AwsError, Call
 from sixfold_events.types.pipeline import ActionReported, PipelineDefined, PipelineSignalled, PipelineTriggered
+from sixfold_functions.aws.operation import ApiContext, ApiRequest
 from sixfold_functions.catalog import Change
-from sixfold_functions.iam import client as iam
 from sixfold_functions.pipeline import catalog, client
 from sixfold_functions.pipeline.model import Declaration
-
-Result = Mapping[str, Any]
-"""The fields of a response, with times in Unix seconds. Fields that are not in AWS's API model are removed later."""
 
 SOURCE = "/gateway/pipeline"
 NO_PIPELINE = "Pipeline with name {name} does not exist in account {account}."
@@ -45,24 +40,18 @@ _UNRECORDED = frozenset(
 )
 
 
-class CodePipelineRequest(iam.ApiCall):
+class CodePipelineRequest(ApiRequest[catalog.Catalog]):
     """One call of CodePipeline's API, with its caller and the catalog of pipelines.
 
     An operation must check the permission with the method `authorize` before it reveals anything. It makes changes with the
     methods `commit` and `send`.
     """
 
-    def __init__(
-        self, gateway: Gateway, call: Call, recorder: iam.CallRecorder, pipeline_catalog: catalog.Catalog
-    ) -> None:
-        super().__init__(gateway.process, call, recorder)
+    def __init__(self, context: ApiContext[catalog.Catalog], call: Call, pipeline_catalog: catalog.Catalog) -> None:
+        super().__init__(context, call, pipeline_catalog)
         assert call.principal is not None, "ApiCall rejects a call without a caller"
-        self.catalog = pipeline_catalog
-        self.gateway_url = gateway.url
         self.region = call.region or account.REGION
         self.actor = f"{call.principal.kind}:{call.principal.name}"
-        self.audit_details: dict[str, str] = {}
-        """Values for the audit record, in addition to the call's parameters."""
 
     def is_recorded(self, member: str) -> bool:
         return member not in _UNRECORDED
@@ -98,24 +87,20 @@ class CodePipelineRequest(iam.ApiCall):
             raise AwsError("PipelineNotFoundException", text.format(name=name, account=account.ACCOUNT))
         return self.catalog.declarations[name]
 
-    async def commit(self, *changes: Change) -> None:
-        """Records the call in the audit trail, then stores `changes`. So every change has a record."""
-        await self.record(details=self.audit_details)
+    async def commit(self, *changes: Change, **details: str) -> None:
+        """Records the call in the audit trail, then stores those of `changes` that change a document."""
         effective_changes = [(kind, key, new) for kind, key, new in changes if new != self.catalog.all(kind).get(key)]
-        await catalog.write(self.process, *effective_changes)
+        await super().commit(*effective_changes, **details)
 
     async def send(
         self, request: PipelineDefined | PipelineTriggered | PipelineSignalled | ActionReported
     ) -> client.History:
         """Records the API call in the audit trail, sends `request`, and waits for the reply.
 
-        The function `require_pipeline.advance` handles the request. Raises client.RejectedError.
+        The function `pipeline.advance` handles the request. Raises client.RejectedError.
         """
-        await self.record(details=self.audit_details)
+        await self.record()
         return await client.send(self.process, request)
-
-
-Operation = Callable[[CodePipelineRequest], Awaitable[Result]]
 
 
 def check_limit(existing: Sized, limit: int, label: str) -> None:

@@ -8,11 +8,12 @@ import msgspec
 
 from sixfold.gateway.aws.service import AwsError
 from sixfold_events.types.pipeline import Artifact
+from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.catalog import Document
 from sixfold_functions.deploy import client as deploy
 from sixfold_functions.pipeline import client, model, work
 from sixfold_functions.pipeline.api import artifact_store
-from sixfold_functions.pipeline.api.request import CodePipelineRequest, Operation, Result
+from sixfold_functions.pipeline.api.request import CodePipelineRequest
 from sixfold_functions.pipeline.model import Execution, Phase, Run, Stage
 
 PAGE_SIZE = 100
@@ -325,11 +326,11 @@ def _format_target(target: deploy.Target) -> Document:
     }
 
 
-OPERATIONS: Mapping[str, Operation] = {
-    "GetPipelineExecution": _get_execution,
-    "GetPipelineState": _get_state,
-    "ListActionExecutions": _list_runs,
-    "ListDeployActionExecutionTargets": _list_targets,
-    "ListPipelineExecutions": _list_executions,
-    "ListRuleExecutions": _list_runs,
+OPERATIONS: Mapping[str, Operation[CodePipelineRequest]] = {
+    "GetPipelineExecution": Operation(_get_execution, Access.READ),
+    "GetPipelineState": Operation(_get_state, Access.READ),
+    "ListActionExecutions": Operation(_list_runs, Access.READ),
+    "ListDeployActionExecutionTargets": Operation(_list_targets, Access.READ),
+    "ListPipelineExecutions": Operation(_list_executions, Access.READ),
+    "ListRuleExecutions": Operation(_list_runs, Access.READ),
 }

@@ -6,9 +6,10 @@ from collections.abc import Mapping
 
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.service import AwsError
+from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.catalog import Change
 from sixfold_functions.pipeline import catalog
-from sixfold_functions.pipeline.api.request import NO_PIPELINE, CodePipelineRequest, Operation, Result
+from sixfold_functions.pipeline.api.request import NO_PIPELINE, CodePipelineRequest
 
 TAGS_MAX = 50
 
@@ -76,4 +77,8 @@ async def _list(request: CodePipelineRequest) -> Result:
     )
 
 
-OPERATIONS: Mapping[str, Operation] = {"TagResource": _change, "UntagResource": _change, "ListTagsForResource": _list}
+OPERATIONS: Mapping[str, Operation[CodePipelineRequest]] = {
+    "TagResource": Operation(_change, Access.LOCKED_WRITE),
+    "UntagResource": Operation(_change, Access.LOCKED_WRITE),
+    "ListTagsForResource": Operation(_list, Access.READ),
+}

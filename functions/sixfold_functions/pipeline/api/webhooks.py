@@ -23,11 +23,12 @@ from sixfold.gateway.aws.service import AwsError
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import BODY_TIMEOUT_S
 from sixfold.process import Process
+from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.catalog import Document
 from sixfold_functions.git import client as git
 from sixfold_functions.pipeline import catalog, client, model, triggers
 from sixfold_functions.pipeline.api import secret_files, tags
-from sixfold_functions.pipeline.api.request import CodePipelineRequest, Operation, Result, check_limit
+from sixfold_functions.pipeline.api.request import CodePipelineRequest, check_limit
 
 WEBHOOKS_MAX = 300
 BODY_BYTES_MAX = 1 << 20
@@ -89,7 +90,7 @@ async def _put(request: CodePipelineRequest) -> Result:
     if secret == secret_files.MASK and not (previous and secret_files.read(request.process, resource)):
         problem = f"The webhook has no stored {_SECRET} that {secret} could stand for; give one"
         raise AwsError("InvalidWebhookAuthenticationParametersException", problem)
-    await request.record(details=request.audit_details)
+    await request.record()
     if secret != secret_files.MASK:
         await secret_files.write(request.process, resource, {_SECRET: secret} if secret else {})
     if secret:
@@ -133,12 +134,12 @@ async def _register(request: CodePipelineRequest) -> Result:
     )
 
 
-OPERATIONS: Mapping[str, Operation] = {
-    "DeleteWebhook": _delete,
-    "DeregisterWebhookWithThirdParty": _deregister,
-    "ListWebhooks": _list,
-    "PutWebhook": _put,
-    "RegisterWebhookWithThirdParty": _register,
+OPERATIONS: Mapping[str, Operation[CodePipelineRequest]] = {
+    "DeleteWebhook": Operation(_delete, Access.LOCKED_WRITE),
+    "DeregisterWebhookWithThirdParty": Operation(_deregister, Access.LOCKED_WRITE),
+    "ListWebhooks": Operation(_list, Access.READ),
+    "PutWebhook": Operation(_put, Access.LOCKED_WRITE),
+    "RegisterWebhookWithThirdParty": Operation(_register, Access.LOCKED_WRITE),
 }
 
 

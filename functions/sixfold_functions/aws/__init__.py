@@ -1,0 +1,1 @@
+"""What the AWS-compatible services share. See docs/internals/aws-apis.md."""

@@ -1,0 +1,161 @@
+"""Runs a call of an AWS API: authenticate, validate, lock, run, audit.
+
+The gateway's calls (`serve`) and the command line's (`call`) take the same path. Writes and denied calls are recorded in
+the audit trail.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import pwd
+import uuid
+from collections.abc import AsyncIterator, Callable, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+import msgspec
+from botocore.model import OperationModel
+
+from sixfold import errors
+from sixfold.files.credentials import Principal
+from sixfold.gateway.aws import account, parser, service, validation
+from sixfold.gateway.aws.service import Address, AwsError, Call, Service
+from sixfold.process import Process
+from sixfold_functions.aws.operation import Access, ApiContext, ApiRequest, Operation, Result
+from sixfold_functions.catalog import Documents, Store
+from sixfold_functions.iam import client as iam
+
+if TYPE_CHECKING:
+    from sixfold.gateway import Gateway
+
+D = TypeVar("D", bound=Documents)
+R = TypeVar("R", bound=ApiRequest[Any])
+
+
+@dataclass(frozen=True, kw_only=True)
+class Api(Generic[D, R]):
+    """The declaration of an AWS API whose resources are stored in a catalog."""
+
+    name: str
+    """The service's botocore name, for example `codedeploy`."""
+    addresses: tuple[Address, ...]
+    operations: Mapping[str, Operation[R]]
+    store: Store[D]
+    request_type: Callable[[ApiContext[D], Call, D], R]
+    source: str
+    """The `source` of the audit records' events."""
+    validate: Callable[[OperationModel, Mapping[str, Any]], None] | None = None
+    """Checks parameters against the model, for a service with its own error codes. Raises AwsError."""
+    translate_errors: Callable[[OperationModel], contextlib.AbstractContextManager[object]] = contextlib.nullcontext
+    """Returns a context manager that turns the service's own exceptions into AwsError."""
+    allows_large_bodies: bool = False
+    """Whether calls contain files."""
+
+
+class CallRejectedError(errors.UsageError):
+    """An API rejected a command's call. `code` is AWS's error code."""
+
+    def __init__(self, rejection: AwsError) -> None:
+        message = " ".join(rejection.message.split())
+        super().__init__(f"{message} ({rejection.code})")
+        self.code = rejection.code
+
+
+def serve(gateway: Gateway, api: Api[D, R]) -> None:
+    """Adds `api` to a gateway. Nothing is loaded or read before the first request."""
+    process = gateway.process
+    context = ApiContext(process, api.store, iam.CallRecorder(process, api.source), gateway)
+    handler = functools.partial(_handle, api, context)
+    gateway.aws.append(
+        Service(
+            api.name,
+            dict.fromkeys(api.operations, handler),
+            addresses=api.addresses,
+            validates=api.validate is not None,
+            allows_large_bodies=api.allows_large_bodies,
+        )
+    )
+
+
+async def call(process: Process, api: Api[D, R], operation: str, /, **parameters: Any) -> Result:
+    """Calls an operation in this process as the operator, without a gateway.
+
+    Parameters and result have boto3's names and types. A parameter that is None is omitted. The audit record has the
+    name of the operating system's user in `localOperator`. Raises CallRejectedError, or SixfoldError if the call
+    cannot be recorded or stored.
+    """
+    service_model = service.load_model(api.name)
+    model = service_model.operation_model(operation)
+    context = ApiContext(process, api.store, iam.CallRecorder(process, api.source), None)
+    try:
+        local_call = Call(
+            request_id=str(uuid.uuid4()),
+            service=api.name,
+            operation=operation,
+            parameters=_parse_parameters(model, parameters),
+            principal=Principal("operator", _get_user_name()),
+            source_ip="",
+            user_agent="sixfold",
+            region=account.REGION,
+        )
+        if api.validate is None:  # over HTTP, the gateway does this
+            validation.check(model.input_shape, local_call.parameters)
+        return await _handle(api, context, local_call)
+    except AwsError as error:
+        if service.get_status(error, service_model) >= 500:
+            raise errors.SixfoldError(error.message) from error
+        raise CallRejectedError(error) from error
+
+
+async def _handle(api: Api[D, R], context: ApiContext[D], api_call: Call) -> Result:
+    """Runs one call. Raises AwsError."""
+    operation = api.operations[api_call.operation]
+    model = service.load_model(api.name).operation_model(api_call.operation)
+    # An unknown caller is rejected before the parameters are checked.
+    session = iam.get_caller_session(api_call, int(context.process.clock.now()))
+    if api.validate is not None:
+        api.validate(model, api_call.parameters)
+    async with _open_catalog(context, operation) as catalog:
+        request = api.request_type(context, api_call, catalog)
+        if context.gateway is None:
+            request.audit_details["localOperator"] = session.name
+        try:
+            with api.translate_errors(model):
+                result = await operation.run(request)
+        except AwsError as rejection:
+            if operation.access is not Access.READ or rejection.code == "AccessDeniedException":
+                await request.record(rejection)
+            raise
+    return validation.filter_output(model.output_shape, result)
+
+
+@contextlib.asynccontextmanager
+async def _open_catalog(context: ApiContext[D], operation: Operation[R]) -> AsyncIterator[D]:
+    """Yields the catalog, and holds its lock if the operation needs it."""
+    if operation.access is Access.LOCKED_WRITE:
+        async with context.store.lock(context.process) as catalog:
+            yield catalog
+    else:
+        yield await context.store.read(context.process, age_s_max=operation.catalog_age_s_max)
+
+
+def _parse_parameters(model: OperationModel, parameters: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Passes parameters through the gateway's parser, so that an operation gets the same types as over HTTP."""
+    members = model.input_shape.members if model.input_shape else {}
+    if unknown_names := parameters.keys() - members.keys():
+        raise TypeError(f"{model.name} has no parameter {', '.join(sorted(unknown_names))}")
+    try:
+        body = msgspec.json.encode(parameters)
+    except UnicodeEncodeError:
+        raise AwsError("SerializationException", "A parameter is not valid UTF-8") from None
+    return parser.parse_json(model.input_shape, body)
+
+
+def _get_user_name() -> str:
+    """Returns the name of the user who runs this process, or the user id if it has no name, as in some containers."""
+    try:
+        return pwd.getpwuid(os.getuid()).pw_name
+    except KeyError:
+        return str(os.getuid())

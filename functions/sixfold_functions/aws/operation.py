@@ -1,0 +1,89 @@
+"""An operation of an AWS API, and the request that it gets."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+from sixfold.files import system_file
+from sixfold.gateway.aws.service import AwsError, Call
+from sixfold.process import Process
+from sixfold_functions.catalog import Change, Documents, Store
+from sixfold_functions.iam import client as iam
+
+if TYPE_CHECKING:
+    from sixfold.gateway import Gateway
+
+D = TypeVar("D", bound=Documents)
+R = TypeVar("R")
+
+Result = Mapping[str, Any]
+"""The members of a response, with times in Unix seconds. The frame removes those that AWS's model does not have."""
+
+
+class Access(enum.Enum):
+    """Whether an operation writes, and whether it needs the catalog's lock."""
+
+    READ = enum.auto()
+    """Changes nothing. The call is audited only if it is denied."""
+    WRITE = enum.auto()
+    """Changes something that has its own concurrency control, such as a git ref. Every call is audited."""
+    LOCKED_WRITE = enum.auto()
+    """Reads and then changes the catalog, so it holds the catalog's lock. Every call is audited."""
+
+
+@dataclass(frozen=True)
+class Operation(Generic[R]):
+    """An entry in an API's table of operations."""
+
+    run: Callable[[R], Awaitable[Result]]
+    access: Access
+    catalog_age_s_max: float = 0.0
+    """Maximum age of the cached catalog. Only for a read that clients poll."""
+
+
+@dataclass(frozen=True)
+class ApiContext(Generic[D]):
+    """What all calls of one API in one process share."""
+
+    process: Process
+    store: Store[D]
+    recorder: iam.CallRecorder
+    gateway: Gateway | None
+    """None for a call that a command makes in its own process."""
+
+
+class ApiRequest(iam.ApiCall, Generic[D]):
+    """One call of an API, with its caller and the service's catalog. Each service adds its lookups in a subclass.
+
+    An operation must call `authorize` before it reveals anything, and `commit` or `record` before it changes anything.
+    """
+
+    def __init__(self, context: ApiContext[D], call: Call, catalog: D) -> None:
+        super().__init__(context.process, call, context.recorder)
+        self.catalog = catalog
+        self.gateway = context.gateway
+        self.audit_details: dict[str, str] = {}
+        """Values for the audit record, in addition to the call's parameters. A rejected call records them too."""
+        self._store = context.store
+
+    @property
+    def gateway_url(self) -> str:
+        """The gateway's address, for URLs in a response. Empty if no gateway has ever been started."""
+        if self.gateway is not None:
+            return self.gateway.url
+        return system_file.gateway_url(self.process.data_dir) or ""
+
+    async def record(self, rejection: AwsError | None = None, details: Mapping[str, str] | None = None) -> None:
+        """Writes this call to the audit trail with `audit_details` and `details`, at most once."""
+        await super().record(rejection, {**self.audit_details, **(details or {})})
+
+    async def commit(self, *changes: Change, **details: str) -> None:
+        """Writes this call to the audit trail, and then stores `changes`. So every change has an audit record.
+
+        `details` has additional values for that record.
+        """
+        await self.record(details=details)
+        await self._store.write(self.process, *changes)
