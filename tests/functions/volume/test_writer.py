@@ -365,3 +365,16 @@ async def test_a_second_writer_fences_the_first_which_learns_why(volume: InProce
             await second.append([b"new"])
             payloads = (await client.read(1, 10, timeout_s=10.0)).payloads
             assert (payloads[0], payloads[-1]) == (b"kept", b"new")
+
+
+async def test_one_of_two_simultaneous_takeovers_succeeds_while_a_zone_is_down(volume: InProcessVolume) -> None:
+    """A takeover then waits for the missing nodes. A writer that retries sooner would interrupt the other one forever."""
+    await volume.stop("c1", "c2")
+    settings = WriterSettings(grace_s=0.6)
+    writers = [volume.writer(name, settings) for name in ("first", "second")]
+    try:
+        await asyncio.gather(*(writer.start() for writer in writers))
+        await eventually(lambda: any(writer.recovered.is_set() for writer in writers), "a writer has taken over", 30.0)
+    finally:
+        for writer in writers:
+            await writer.close()

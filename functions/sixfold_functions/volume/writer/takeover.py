@@ -84,7 +84,9 @@ def _extract_results(batch: VolumeRedoBatch, announced_offset: int) -> list[anno
 
 
 BACKOFF_S = 0.2
-"""Maximum random delay before a retry. It lets one of two writers that started together succeed."""
+"""Maximum random delay after another writer has interrupted the takeover. It doubles with each interruption: only a
+delay that is longer than the other writer's takeover lets that writer finish."""
+BACKOFF_MAX_S = 30.0
 BUMP_RETRY_S = 10.0
 """Interval at which the start of the new epoch is sent again, because a broker may lose its last records. Reading it
 twice changes nothing."""
@@ -96,7 +98,7 @@ STUCK_MAX_S = 60.0
 
 async def recover(writer: WriterState, members: MembershipManager) -> None:
     """Makes this process the writer of the volume. After the call, the writer can assign LSNs to new records."""
-    stuck_s = STUCK_S
+    stuck_s, backoff_s = STUCK_S, BACKOFF_S
     while True:
         if await start_epoch(writer, members):
             truncate(writer, members)
@@ -104,7 +106,8 @@ async def recover(writer: WriterState, members: MembershipManager) -> None:
                 break
             stuck_s = min(2 * stuck_s, STUCK_MAX_S)
         if writer.recovery.state is RecoveryState.IDLE:
-            await writer.clock.sleep(writer.rng.uniform(0.0, BACKOFF_S))
+            await writer.clock.sleep(writer.rng.uniform(0.0, backoff_s))
+            backoff_s = min(2 * backoff_s, BACKOFF_MAX_S)
     establish(writer)
 
 
