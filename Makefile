@@ -1,4 +1,4 @@
-# Everything a newcomer needs: `make demo`, `make test`. Each target sets up what it lacks; nothing else need be run first.
+# Everything a newcomer needs: `make demo`, `make test`. Each target installs what it needs.
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
@@ -75,13 +75,13 @@ types: $(TEST_STAMP) ## Check types
 	$(BIN)/mypy
 	$(BIN)/mypy tests examples bench docs packaging
 
-imports: $(TEST_STAMP) ## Check that the layers hold
+imports: $(TEST_STAMP) ## Check the import layers
 	$(BIN)/lint-imports
 
 bench: $(STAMP) ## Measure; the last line is one JSON object
 	$(BIN)/python -m bench
 
-bench-runtime: $(STAMP) ## Measure the runtime beside its Python peers on a real Kafka (40 minutes; docs/benchmarks.md)
+bench-runtime: $(STAMP) ## Measure the runtime against its Python peers on a real Kafka (40 minutes; docs/benchmarks.md)
 	$(BIN)/python -m bench.runtime
 
 bench-runtime-soak: $(STAMP) ## Measure a function's memory: a minute idle, ten at full rate
@@ -90,31 +90,31 @@ bench-runtime-soak: $(STAMP) ## Measure a function's memory: a minute idle, ten 
 bench-soak: $(STAMP) ## Change, block and kill an application of twenty functions on a real Kafka (MINUTES=10 SEED=1)
 	$(BIN)/python -m bench.soak --minutes $(MINUTES) --seed $(SEED)
 
-bench-kms: $(STAMP) ## Measure key management beside moto's server, over signed HTTP (3 minutes; docs/benchmarks.md)
+bench-kms: $(STAMP) ## Measure key management against moto's server, over signed HTTP (3 minutes; docs/benchmarks.md)
 	$(BIN)/python -m bench.kms
 
-bench-volume: $(STAMP) ## Measure the quorum volume beside etcd and MariaDB on a real Kafka (20 minutes; docs/benchmarks.md)
+bench-volume: $(STAMP) ## Measure the quorum volume against etcd and MariaDB on a real Kafka (20 minutes; docs/benchmarks.md)
 	$(BIN)/python -m bench.volume
 
 bench-deploy: $(STAMP) ## Measure releases under load, deployments a minute, a large fleet, and crashes (25 minutes; docs/benchmarks.md)
 	$(BIN)/python -m bench.deploy
 
-bench-git: $(STAMP) ## Measure pushes, merges and builds beside Gitea, pushes to deployments, and crashes (10 minutes; docs/benchmarks.md)
+bench-git: $(STAMP) ## Measure pushes, merges and builds against Gitea, pushes to deployments, and crashes (10 minutes; docs/benchmarks.md)
 	$(BIN)/python -m bench.git
 
-bench-mysql: $(STAMP) ## Measure MySQL beside MariaDB with a semi-synchronous replica, crashes, restores and clients (20 minutes; docs/benchmarks.md)
+bench-mysql: $(STAMP) ## Measure MySQL against MariaDB with a semi-synchronous replica, crashes, restores and clients (20 minutes; docs/benchmarks.md)
 	$(BIN)/python -m bench.mysql
 
 bench-dashboard: $(STAMP) ## Measure the dashboard's first view and its CPU time, with 500 functions (2 minutes; needs Chromium)
 	$(BIN)/python -m bench.dashboard
 
-screenshots: $(STAMP) ## Renew the pictures of the dashboard in docs/images, by running its tests in Chromium
+screenshots: $(STAMP) ## Regenerate the pictures of the dashboard in docs/images, by running its tests in Chromium
 	SCREENSHOTS=docs/images $(BIN)/python -m pytest tests/dashboard/test_browser.py
 
 size: $(STAMP) ## Measure memory and CPU time of an idle system, its start, and the command line (3 minutes)
 	$(BIN)/python -m bench.size $(ONLY)
 
-compare: $(STAMP) ## Measure this checkout beside another revision (REV=main BENCH=bench-kms TURNS=5 ONLY=KEY,… COMPARE=cpu|rate)
+compare: $(STAMP) ## Measure this checkout against another revision (REV=main BENCH=bench-kms TURNS=5 ONLY=KEY,… COMPARE=cpu|rate)
 	$(BIN)/python -m bench.compare $(REV) $(BENCH) --turns $(TURNS) --only=$(ONLY) --mode=$(COMPARE)
 
 simulate: $(TEST_STAMP) ## Run the volume simulation with seeded faults (SEEDS=500)
@@ -133,5 +133,5 @@ docs: $(TEST_STAMP) ## Write docs/reference from the code
 site: $(STAMP) ## Build the documentation site into build/site; a broken link fails it
 	$(BIN)/python -m docs.site
 
-clean: ## Remove what the targets above made
+clean: ## Remove what the targets above created
 	rm -rf $(VENV) .sixfold .kafka build dist .pytest_cache .mypy_cache .ruff_cache .fuzz .hypothesis .import_linter_cache

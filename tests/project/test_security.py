@@ -1,4 +1,4 @@
-"""The security pages say nothing that cannot be looked up: their files are there, and so are the tests that they name."""
+"""The files and tests that the security pages name exist."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-PROMISES, RIGHTS = ROOT / "SECURITY.md", ROOT / "docs" / "security.md"
+GUARANTEES, PERMISSIONS = ROOT / "SECURITY.md", ROOT / "docs" / "security.md"
 LINK = re.compile(r"\[[^\]]+\]\(([^)]+)\)")
 TEST = re.compile(r"`(test_\w+)`")
 NOTE = re.compile(r"[⁰¹²³⁴⁵⁶⁷⁸⁹]+")
 
 
 def rows(page: Path) -> list[str]:
-    """Those of its tables, with the heads."""
+    """Returns the rows of the page's tables, including the headers."""
     return [line for line in page.read_text().splitlines() if line.startswith("|") and not line.startswith("|---")]
 
 
@@ -26,18 +26,18 @@ def assert_named_tests_exist(text: str, page: Path) -> None:
     assert [name for name in names if not any(f"def {name}(" in source for source in files)] == [], text
 
 
-def test_every_promise_of_the_security_page_names_tests_that_exist() -> None:
-    """Each row of its tables."""
-    promises = [row for row in rows(PROMISES) if not row.startswith("| promised")]
-    assert promises
-    for row in promises:
-        assert_named_tests_exist(row, PROMISES)
+def test_every_guarantee_of_the_security_page_names_tests_that_exist() -> None:
+    tables = re.findall(r"^\| Guarantee .*\n.*\n((?:\|.*\n)+)", GUARANTEES.read_text(), re.MULTILINE)
+    guarantees = "".join(tables).splitlines()
+    assert len(guarantees) > 80
+    for row in guarantees:
+        assert_named_tests_exist(row, GUARANTEES)
 
 
 def test_every_restriction_names_tests_that_exist() -> None:
     """In the table of rights, all but `yes` and `as policies allow` has the number of a note, and each note its tests."""
-    text = RIGHTS.read_text()
-    head, *rights = ([cell.strip() for cell in row.strip("|").split("|")] for row in rows(RIGHTS))
+    text = PERMISSIONS.read_text()
+    head, *rights = ([cell.strip() for cell in row.strip("|").split("|")] for row in rows(PERMISSIONS))
     assert [f"- **{name.capitalize()}**: " in text for name in head[1:]] == [True] * 7
     used = set()
     for right, *cells in rights:
@@ -49,4 +49,4 @@ def test_every_restriction_names_tests_that_exist() -> None:
     notes = dict(re.findall(rf"^- ({NOTE.pattern}) (.*(?:\n  .*)*)", text, re.MULTILINE))
     assert set(notes) == used
     for note in notes.values():
-        assert_named_tests_exist(note, RIGHTS)
+        assert_named_tests_exist(note, PERMISSIONS)

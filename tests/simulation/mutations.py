@@ -66,7 +66,7 @@ def _takes_of_any_epoch(gossips: Gossips) -> None:
     ]
 
 
-def _asks_of_any_epoch(plan: repair.GossipPlan) -> None:
+def _requests_of_any_epoch(plan: repair.GossipPlan) -> None:
     plan.can_serve = lambda peer, summary: peer.complete_lsn > summary.reached_lsn  # type: ignore[method-assign]
 
 
@@ -117,7 +117,7 @@ MUTATIONS = {
     "skip-gap-fill": Mutation(writer=_fills_nothing),
     "collect-above-low-water": Mutation(node=_lets_go_of_what_is_read),
     "believe-the-page-cache": Mutation(opening=_believes_the_page_cache),
-    "gossip-ignores-epochs": Mutation(gossips=_takes_of_any_epoch, plan=_asks_of_any_epoch),
+    "gossip-ignores-epochs": Mutation(gossips=_takes_of_any_epoch, plan=_requests_of_any_epoch),
     "apply-beyond-durable": Mutation(replica=_applies_before_durable),
     "apply-what-a-recovery-keeps": Mutation(replica=_believes_recoveries),
     "replace-in-one-step": Mutation(writer=_jumps),

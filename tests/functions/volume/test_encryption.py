@@ -463,7 +463,7 @@ async def test_a_node_waits_for_the_key_service_says_so_and_can_be_stopped(
     assert [use.current for use in (await keys(volume, "a1")).keys] == [True]
 
 
-async def test_a_node_asks_again_while_the_key_service_does_not_respond(
+async def test_a_node_retries_while_the_key_service_does_not_respond(
     kms: System, volume: InProcessVolume, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The gateway responds with HTTP 503 while the root key is sealed."""

@@ -106,7 +106,7 @@ def test_a_torn_tail_is_cut_and_what_is_appended_behind_it_is_kept() -> None:
 def test_a_stray_file_and_a_torn_record_that_looks_like_a_frame_stop_no_start() -> None:
     disk = LossyDisk()
     write(open_log(disk), 1)
-    inner = frames.encode(3, [frames.FrameEntry(cast("frames.FrameKind", 99), 2, b"")])
+    inner = frames.encode(3, [frames.FrameEntry(cast("frames.EntryKind", 99), 2, b"")])
     disk.open(disk.segments()[0]).append(
         frames.encode(3, [frames.FrameEntry(frames.EntryKind.BATCH, 2, inner + b"x")])[:-1]
     )
