@@ -11,7 +11,7 @@ from pathlib import Path
 
 import sixfold_events
 
-_SIXFOLD_PATHS = (*(f"{Path(file).parent}/" for file in (__file__, sixfold_events.__file__)), "<frozen ")
+_FRAMEWORK_PATHS = (*(f"{Path(file).parent}/" for file in (__file__, sixfold_events.__file__)), "<frozen ")
 _SITE_PACKAGES = f"{sysconfig.get_path('purelib')}/"
 _STDLIB = f"{sysconfig.get_path('stdlib')}/"
 _DELAY_MAX_S = 366 * 86400
@@ -82,7 +82,7 @@ def running_user_code(thread: int) -> str:
 def _user_code(stack: Iterable[tuple[types.FrameType, int]]) -> str:
     """`FILE:LINE` of the innermost user code in `stack`, whose newest frame comes last."""
     frames = [f"{frame.f_code.co_filename}:{line}" for frame, line in stack]
-    foreign_frames = [location for location in frames if not location.startswith(_SIXFOLD_PATHS)]
+    foreign_frames = [location for location in frames if not location.startswith(_FRAMEWORK_PATHS)]
     user_frames = [location for location in foreign_frames if not location.startswith((_SITE_PACKAGES, _STDLIB))]
     library_frames = [location for location in foreign_frames if location.startswith(_SITE_PACKAGES)]
     return (user_frames or library_frames or [""])[-1]

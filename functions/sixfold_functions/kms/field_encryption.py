@@ -90,12 +90,12 @@ class RoleKeys:
         self.cache.clear()
         await self._exits.aclose()
 
-    async def encrypting(self, key_id: str, context: Mapping[str, str], size_bytes: int) -> tuple[bytes, bytes]:
+    async def get_encryption_key(self, key_id: str, context: Mapping[str, str], size_bytes: int) -> tuple[bytes, bytes]:
         with _translate_errors(f"a data key under {key_id}"):
             data_key = await self.cache.get_encryption_key(await self._get_client(), key_id, context, size_bytes)
             return data_key.plaintext, data_key.ciphertext_blob
 
-    async def decrypting(self, blob: bytes, context: Mapping[str, str]) -> bytes:
+    async def get_decryption_key(self, blob: bytes, context: Mapping[str, str]) -> bytes:
         with _translate_errors("the data key of a field"):
             return await self.cache.get_decryption_key(await self._get_client(), blob, context)
 

@@ -144,7 +144,7 @@ async def test_rules_pass_or_fail_with_their_reason(harness: Harness, world: Wor
         "DeploymentWindow, configuration: {Cron: '* * * * * ? *'}": "the window is open",
         "DeploymentWindow, configuration: {Cron: '* * * * * ? 2014'}": "does not open",
         "CloudWatchAlarm, configuration: {AlarmName: calm}": "alarm calm is OK",
-        "CloudWatchAlarm, configuration: {AlarmName: errors, WaitTime: 5}": "alarm errors is ALARM: why",
+        "CloudWatchAlarm, configuration: {AlarmName: errors, WaitTime: 5}": "alarm errors is ALARM: reason",
         "CloudWatchAlarm, configuration: {AlarmName: nothing}": "there is no alarm nothing",
         "Commands, commands: ['test -f pipeline.yaml', 'exit 3']": "exit code 3",
     }

@@ -45,7 +45,7 @@ def run_doctor(sixfold: Sixfold, *args: str, options: tuple[str, ...] = ()) -> d
 
 def has_problem(result: dict[str, Any], status: str, description: str, fix: str) -> bool:
     return result["status"] == status and any(
-        description in problem["found"] and fix in problem["fix"] for problem in result["problems"]
+        description in problem["description"] and fix in problem["fix"] for problem in result["problems"]
     )
 
 
@@ -203,7 +203,7 @@ def test_a_check_of_a_capability_that_breaks_hides_no_other(sixfold: Sixfold, mo
     broken = capability.Capability(name="theirs", summary="", checks={"theirs": "not_installed:problems"})
     monkeypatch.setattr("sixfold.cli.doctor.load_catalog", lambda *_, **__: Catalog([broken]))
     results = run_doctor(sixfold)
-    assert "not_installed:problems cannot be imported" in results["theirs"]["problems"][0]["found"]
+    assert "not_installed:problems cannot be imported" in results["theirs"]["problems"][0]["description"]
     assert results["port"]["status"] == "ok"
 
 

@@ -36,9 +36,9 @@ async def test_one_shell_runs_the_commands_until_one_fails(machine: Machine) -> 
         (("mkfifo f; cat f &", "echo served >f; wait"), "served", ""),
         (("export X=1; cd /tmp", "exec 9>lock 8<&0", "exit 0", "echo $X $PWD"), "1 /tmp", ""),
         (
-            ("echo why >&2; exit 3", "echo no"),
+            ("echo reason >&2; exit 3", "echo no"),
             "reason",
-            "command 1 of 2 (echo why >&2; exit 3) failed with exit code 3",
+            "command 1 of 2 (echo reason >&2; exit 3) failed with exit code 3",
         ),
         (("false\necho never",), "echo never", "command 1 of 1 (false …) failed with exit code 1"),
         (("true", "kill -SEGV $$"), "", "command 2 of 2 (kill -SEGV $$) failed with exit code 139 (signal 11)"),
