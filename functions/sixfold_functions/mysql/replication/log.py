@@ -255,7 +255,7 @@ class TransactionLog:
             return durable_lsn, await self._read_snapshot_gtid(durable_lsn)
         if high_header.last and (gtid is None or high_header.after.sequence <= gtid.sequence):
             return durable_lsn, high_header.after
-        low, high = 0, durable_lsn  # `found` is at `high`; no record up to `low` has a later transaction
+        low, high = 0, durable_lsn  # `high_header` is at `high`; no record up to `low` has a later transaction
         while gtid is not None and high_header.before.sequence > gtid.sequence and high - low > 1:
             middle = (low + high) // 2
             probe = await read_header(middle)

@@ -111,7 +111,7 @@ READER_TIMEOUT_S = 10.0
 """Time without a report after which a reader is dropped. Readers report once a second, so ten reports were lost or the
 reader has stopped."""
 SAMPLES = 20
-"""How many times the durable LSN is sampled within `patience_s`."""
+"""How many times the durable LSN is sampled within `delay_s`."""
 
 
 @dataclass
