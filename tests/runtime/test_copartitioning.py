@@ -20,7 +20,7 @@ from sixfold.bus import TopicSpec
 from sixfold.bus.base import Cleanup
 from sixfold.bus.partitioner import partition_for
 from sixfold.catalog import Catalog
-from sixfold.cli import base
+from sixfold.cli import user_code
 from sixfold.errors import DeclarationError
 from sixfold.function import AnyFunction
 from sixfold.state.windows import Tumbling
@@ -135,7 +135,7 @@ async def test_a_record_in_the_wrong_partition_for_its_key_stops_the_function(
 async def test_the_documented_solution_for_co_partitioning_works(tmp_path: Path) -> None:
     path = tmp_path / "placed_by_customer.py"
     path.write_text(Page(ROOT / "docs" / "guides" / "co-partitioning.md").blocks[0].text)
-    module = base.resolve_reference(str(path))
+    module = user_code.resolve_reference(str(path))
     placed = [module.OrderPlaced(customer="ada", cents=10**number) for number in range(6)]
     async with Harness(module.place_by_customer, module.balance) as harness:
         await deliver(harness, *(create_record(order, partition=number) for number, order in enumerate(placed)))

@@ -11,7 +11,7 @@ import pytest
 from tests.support.waiting import deliver
 
 from sixfold.bus import NewRecord
-from sixfold.cli import base
+from sixfold.cli import user_code
 from sixfold.request_reply import Client, RequestFailedError
 from sixfold.testing import Harness
 from sixfold_events.types.system import RequestFailed
@@ -20,7 +20,7 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
 def load(path: str) -> Any:
-    return base.resolve_reference(str(EXAMPLES / path))
+    return user_code.resolve_reference(str(EXAMPLES / path))
 
 
 async def test_the_minimal_example_accepts_an_order() -> None:
@@ -76,7 +76,7 @@ async def test_the_encryption_example_needs_access_to_its_key() -> None:
 async def test_the_shop_example_stores_sums_reminds_and_replies() -> None:
     shop = load("04-batches-and-time/shop.py")
     minute = 1415811600000
-    functions = base.load_functions(str(EXAMPLES / "04-batches-and-time/shop.py"))
+    functions = user_code.load_functions(str(EXAMPLES / "04-batches-and-time/shop.py"))
     assert len(functions) == len(shop.app.functions), "each is found once, though the app names it too"
     async with Harness(*shop.app.functions, events=[RequestFailed]) as harness:
         orders = [

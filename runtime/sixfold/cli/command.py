@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import sys
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from inspect import Parameter
@@ -22,6 +23,7 @@ from rich.console import RenderableType
 from rich.table import Table
 
 from sixfold.cli import base, output
+from sixfold.errors import SixfoldError
 from sixfold_events import Event
 
 Row = TypeVar("Row")
@@ -76,21 +78,46 @@ def _format_cell(value: object) -> str:
 
 
 @dataclass(frozen=True)
+class Verbatim:
+    """Output that users save to a file. It is written as it is: not escaped, not wrapped, and without a final newline."""
+
+    text: str | Iterable[str]
+    """The text, or its parts if it is long."""
+
+
+View = RenderableType | Verbatim
+
+
+@dataclass(frozen=True)
 class Result:
-    """What a command prints, and its exit code."""
+    """What a command prints, and how it exits."""
 
     data: Any
     """Printed with `--json`: any type that msgspec encodes."""
-    view: RenderableType
-    """Printed otherwise: a string, a `Markup`, a table, or anything else that Rich renders."""
+    view: View | list[View]
+    """Printed otherwise: a string, a `Markup`, a table or anything else that Rich renders, or a list of these."""
     exit_code: int = 0
+    error: SixfoldError | None = None
+    """A failure that is reported after the output. It sets the exit code if `exit_code` is 0."""
 
     def print(self, *, as_json: bool) -> None:
         """Prints the data or the view to standard output."""
         if as_json:
             output.print_json(self.data)
-        else:
-            output.print_view(_to_markup(self.view) if isinstance(self.view, str) else self.view)
+            return
+        for view in self.view if isinstance(self.view, list) else [self.view]:
+            _print_view(view)
+
+
+def _print_view(view: View) -> None:
+    if isinstance(view, Verbatim):
+        for part in [view.text] if isinstance(view.text, str) else view.text:
+            sys.stdout.write(part)
+        sys.stdout.flush()
+    elif isinstance(view, str):
+        output.print_view(_to_markup(view))
+    else:
+        output.print_view(view)
 
 
 CommandFunction = Callable[..., Awaitable[Result] | Result]
@@ -132,6 +159,9 @@ class Command:
                 result = base.run(result)
         assert isinstance(result, Result)
         result.print(as_json=arguments["as_json"])
+        if result.error is not None:
+            output.print_error(result.error)
+            raise typer.Exit(result.exit_code or output.exit_code(result.error))
         if result.exit_code:
             raise typer.Exit(result.exit_code)
 

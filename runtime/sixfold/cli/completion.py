@@ -65,7 +65,7 @@ def complete_topic(ctx: typer.Context) -> list[str]:
 def _load_functions(ctx: typer.Context) -> tuple[DeclaredFunction, ...]:
     """Opens no bus and imports none of Sixfold's services, because the user waits for each completion."""
     from sixfold.catalog import Catalog
-    from sixfold.cli import base
+    from sixfold.cli import base, user_code
     from sixfold.errors import SixfoldError
 
     apps = base.settings(ctx).apps
@@ -74,7 +74,7 @@ def _load_functions(ctx: typer.Context) -> tuple[DeclaredFunction, ...]:
         return system.functions if system else ()
     try:
         with contextlib.redirect_stdout(io.StringIO()):  # the shell would read what an app prints
-            functions = [function for app in apps for function in base.load_functions(app)]
+            functions = [function for app in apps for function in user_code.load_functions(app)]
         return Catalog((), functions).declared
     except SixfoldError:
         return ()  # the command itself reports the error

@@ -15,7 +15,7 @@ from rich.text import Text
 
 from sixfold.aws_lambda import LambdaFunction
 from sixfold.aws_lambda.invoke import invoke_for_cli
-from sixfold.cli import base, completion, output, topics
+from sixfold.cli import base, completion, output, topics, user_code
 from sixfold.devtools import invoke as local_invoke
 from sixfold.errors import UsageError
 from sixfold.function import AnyFunction
@@ -117,11 +117,11 @@ def resolve_function(ctx: typer.Context, name: str) -> AnyFunction:
 
     `name` is the name of an installed function, or a reference to user code such as `app.py` or `shop.app`.
     """
-    if not base.is_reference(name) and not base.is_module(name, base.get_catalog(ctx)):
+    if not user_code.is_reference(name) and not user_code.is_module(name, base.get_catalog(ctx)):
         return base.get_catalog(ctx).function(name)
-    functions = base.load_functions(name)
+    functions = user_code.load_functions(name)
     if not functions:
-        raise base.AppReferenceError(f"{name}: contains no function; decorate one with @function(on=…)")
+        raise user_code.AppReferenceError(f"{name}: contains no function; decorate one with @function(on=…)")
     if len(functions) > 1:
         names = ", ".join(function.name for function in functions)
         raise UsageError(f"{name} contains several functions ({names}); select one with {name}:ATTRIBUTE")

@@ -204,7 +204,7 @@ COMMANDS = {
     "run": CommandEntry("sixfold.cli.run:run", "Run functions or a service.", _SYSTEM),
     "doctor": CommandEntry("sixfold.cli.doctor:doctor", "Find faults of the set-up, and how to fix them.", _SYSTEM),
     "upgrade": CommandEntry("sixfold.cli.doctor:upgrade", "Check that this version can read the data.", _SYSTEM),
-    "new": CommandEntry("sixfold.cli.export:new", "Write a function for an existing topic.", _EVENTS),
+    "new": CommandEntry("sixfold.cli.generate:new", "Write a function for an existing topic.", _EVENTS),
     "publish": CommandEntry("sixfold.cli.publish:publish", "Publish events.", _EVENTS),
     "tail": CommandEntry("sixfold.cli.topics:tail", "Print the events of a topic.", _EVENTS),
     "invoke": CommandEntry(
@@ -219,8 +219,8 @@ COMMANDS = {
     "topics": CommandEntry("sixfold.cli.topics:app", "List, create, plan and apply topics.", _EVENTS),
     "event": CommandEntry("sixfold.cli.publish:app", "Event types and samples.", _EVENTS),
     "schema": CommandEntry("sixfold.cli.schema:app", "Check, freeze, compare and register schemas.", _EVENTS),
-    "kafka-acls": CommandEntry("sixfold.cli.export:acl", "Print the minimal Kafka ACLs of functions.", _EVENTS),
-    "asyncapi": CommandEntry("sixfold.cli.export:asyncapi", "Describe functions and topics as AsyncAPI.", _EVENTS),
+    "kafka-acls": CommandEntry("sixfold.cli.generate:acl", "Print the minimal Kafka ACLs of functions.", _EVENTS),
+    "asyncapi": CommandEntry("sixfold.cli.generate:asyncapi", "Describe functions and topics as AsyncAPI.", _EVENTS),
     "dlq": CommandEntry("sixfold.cli.dead_letters:app", "List, show, redrive and discard dead letters.", _EVENTS),
 }
 

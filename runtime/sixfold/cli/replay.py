@@ -19,7 +19,7 @@ from rich.text import Text
 from sixfold import bus, encryption
 from sixfold import clock as clocks
 from sixfold.catalog import load_catalog
-from sixfold.cli import base, completion, invoke, output, topics
+from sixfold.cli import base, completion, invoke, output, topics, user_code
 from sixfold.devtools import recording
 from sixfold.devtools import replay as local_replay
 from sixfold.devtools.replay import Difference
@@ -246,7 +246,7 @@ def shadow(
 
     Example:  sixfold shadow examples/01-minimal/orders.py:accept --against accept --count 1000
     """
-    if not base.is_reference(new) and not base.is_module(new, base.get_catalog(ctx)):
+    if not user_code.is_reference(new) and not user_code.is_module(new, base.get_catalog(ctx)):
         output.fail(UsageError(f"{new} is not a new version; expected FILE.py:FUNCTION or MODULE:FUNCTION"))
     if identifier is not None and not IDENTIFIER.fullmatch(identifier):
         output.fail(UsageError(f"--id {identifier!r}: expected up to 64 letters, digits, - and _"))

@@ -23,7 +23,7 @@ import typer
 from sixfold import capability, extras, platform
 from sixfold.capability import Service
 from sixfold.catalog import Catalog, load_catalog
-from sixfold.cli import base, output, progress
+from sixfold.cli import base, output, progress, user_code
 from sixfold.errors import UsageError, unknown_name_error
 from sixfold.function import AnyFunction, Retry
 from sixfold.process import Process as HostProcess
@@ -47,7 +47,7 @@ def find_watch_roots(names: Iterable[str]) -> list[Path]:
     """
     roots: dict[Path, None] = {}
     for name in names:
-        if not base.is_reference(name) and not base.is_module(name):
+        if not user_code.is_reference(name) and not user_code.is_module(name):
             raise UsageError(
                 f"--reload watches your own code, but {name} is installed; name FILE.py or MODULE:ATTRIBUTE"
             )
@@ -55,7 +55,7 @@ def find_watch_roots(names: Iterable[str]) -> list[Path]:
         if module_path.endswith(".py"):
             roots[Path(module_path).absolute().parent] = None
             continue
-        base.add_path(Path.cwd())
+        user_code.add_path(Path.cwd())
         with contextlib.suppress(ImportError, ValueError):
             spec = importlib.util.find_spec(module_path.partition(".")[0])
             if spec is not None and spec.origin is not None:
@@ -297,7 +297,9 @@ def run(
     if options:
         raise _usage_error(f"unknown option --{next(iter(options))}; only services have their own options")
     references = [
-        name for name in requested_names if runs_apps or base.is_reference(name) or base.is_module(name, catalog)
+        name
+        for name in requested_names
+        if runs_apps or user_code.is_reference(name) or user_code.is_module(name, catalog)
     ]
     functions: tuple[AnyFunction, ...] = ()
     if requested_names or every or handler is None:
@@ -308,7 +310,7 @@ def run(
         from sixfold.aws_lambda import handler as lambda_handler
 
         handler_function = lambda_handler.lambda_function(
-            base.resolve_handler(handler),
+            user_code.resolve_handler(handler),
             topics=topic,
             name=name,
             batch=dataclasses.replace(lambda_handler.BATCH, size=batch_size, window_s=batch_window),
@@ -355,7 +357,7 @@ def _require_extras(names: Sequence[str], *, run_all: bool) -> None:
             if (
                 is_provided
                 and not extras.is_installed(provider.extra)
-                and not (base.is_reference(name) or base.is_module(name))
+                and not (user_code.is_reference(name) or user_code.is_module(name))
             ):
                 extras.require(provider.extra, name)
 
@@ -462,7 +464,7 @@ def _select_functions(
         )
     functions_by_name: dict[str, AnyFunction] = {}
     for name in requested_names:
-        candidates = base.load_functions(name) if name in references else (_get_function(name, catalog),)
+        candidates = user_code.load_functions(name) if name in references else (_get_function(name, catalog),)
         for function in candidates:
             if functions_by_name.setdefault(function.name, function) is not function:
                 raise _usage_error(f"two functions are named {function.name!r}; rename one with name=")

@@ -19,7 +19,7 @@ from tests.support.waiting import eventually
 
 from sixfold import App, BatchContext, Context, Event, Field, Publisher, encryption, function
 from sixfold.bus.base import Record
-from sixfold.cli import base
+from sixfold.cli import user_code
 from sixfold.errors import DeclarationError
 from sixfold.files import system_file
 from sixfold.function import Batch
@@ -206,7 +206,7 @@ async def check_card(request: CardChecked, ctx: Context) -> CardKnown:
 
 
 async def test_every_publisher_encrypts_and_a_replay_gives_the_same_output(tmp_path: Path) -> None:
-    functions = (*base.load_functions(EXAMPLE), check_card)
+    functions = (*user_code.load_functions(EXAMPLE), check_card)
     [requested] = functions[0].on
     async with running_system(buses.BusLocation("embedded:", tmp_path / "data"), functions) as system:
         system_file.write(system.data_dir, system_file.System(pid=1, bus_url="embedded:", gateway_url=system.url))

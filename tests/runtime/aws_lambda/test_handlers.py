@@ -21,7 +21,7 @@ from tests.support.waiting import eventually
 from sixfold import Batch, Retry
 from sixfold.aws_lambda import LambdaFunction, bootstrap, handler, invoke, lambda_function
 from sixfold.bus import NewRecord, Record, TopicSpec
-from sixfold.cli import base
+from sixfold.cli import user_code
 from sixfold.errors import DeclarationError
 from sixfold.function import FunctionDefinitionError
 from sixfold.process import Process
@@ -258,7 +258,7 @@ def expected(case: dict[str, Any]) -> dict[str, Any]:
 @pytest.mark.parametrize("case", [case for case in CASES if case not in NO_JSON], ids=lambda case: case["code"][-40:])
 async def test_every_handler_responds_as_on_aws(case: dict[str, Any], tmp_path: Path) -> None:
     (tmp_path / "f.py").write_text(case["code"])
-    [function] = base.load_functions(f"{tmp_path / 'f.py'}:handler")
+    [function] = user_code.load_functions(f"{tmp_path / 'f.py'}:handler")
     process = Process(name="cases", data_dir=tmp_path, registry=TypeRegistry([]))
     outcome = await invoke.call(function, case.get("event", "{}").encode(), process=process, request_id="req-1")
     await process.resources.close()

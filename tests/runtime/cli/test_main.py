@@ -20,7 +20,7 @@ from tests.support import commandline, disks
 
 from sixfold import bus
 from sixfold.catalog import load_catalog
-from sixfold.cli import base, main, output
+from sixfold.cli import base, main, output, user_code
 from sixfold.files import system_file
 
 SLOW = {
@@ -253,7 +253,7 @@ def test_a_module_is_recognized_without_running_it(sixfold: Sixfold, monkeypatch
         Path(name).write_text("1 / 0")
     modules = ["orders", "store", "store.steps.stock"]
     others = ["store.steps", "store.nope", "orders.inner", "check-limit", "pipeline.source", ".", "", "__main__"]
-    assert [name for name in (*modules, *others) if base.is_module(name, load_catalog())] == modules
+    assert [name for name in (*modules, *others) if user_code.is_module(name, load_catalog())] == modules
 
 
 def test_tail_waits_for_a_declared_topic_and_misses_none_of_its_events(sixfold: Sixfold, app: list[str]) -> None:
@@ -315,7 +315,7 @@ def test_an_option_has_priority_over_its_variable(sixfold: Sixfold, monkeypatch:
 def test_functions_are_found_by_file_module_and_attribute(sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(sixfold.app.parent)
     for reference in (str(sixfold.app), f"{sixfold.app}:accept", "orders:accept", "orders.py"):
-        assert [function.name for function in base.load_functions(reference)] == ["accept"]
+        assert [function.name for function in user_code.load_functions(reference)] == ["accept"]
     for reference, message in [
         ("nope.py", "does not exist"),
         ("nope:x", "cannot import nope"),
@@ -323,8 +323,8 @@ def test_functions_are_found_by_file_module_and_attribute(sixfold: Sixfold, monk
         ("orders:OrderPlaced", "expected a Function"),
         ("json", "no function"),
     ]:
-        with pytest.raises(base.AppReferenceError, match=message):
-            base.load_functions(reference)
+        with pytest.raises(user_code.AppReferenceError, match=message):
+            user_code.load_functions(reference)
     broken = sixfold.app.parent / "broken.py"
     for source, message in [
         ("\n\n1 / 0\n", r"broken\.py:3"),
@@ -333,8 +333,8 @@ def test_functions_are_found_by_file_module_and_attribute(sixfold: Sixfold, monk
         ("def\n", r"SyntaxError: .*\(broken\.py, line 1\)$"),
     ]:
         broken.write_text(source)
-        with pytest.raises(base.AppReferenceError, match=message):
-            base.load_functions(str(broken))
+        with pytest.raises(user_code.AppReferenceError, match=message):
+            user_code.load_functions(str(broken))
 
 
 def test_two_files_cannot_be_one_module(sixfold: Sixfold, app: list[str], tmp_path: Path) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -12,11 +12,10 @@ import botocore.session
 import typer
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
-from rich.markup import escape
-from rich.table import Table
 
 from sixfold import credentials, errors
-from sixfold.cli import base, output
+from sixfold.cli import base
+from sixfold.cli.command import Result, command, table
 from sixfold.files import system_file
 from sixfold.gateway.aws import account
 from sixfold.waits import Wait
@@ -30,10 +29,12 @@ class IamError(errors.SixfoldError):
         self.code = code
 
 
-def iam(ctx: typer.Context, method: str, **parameters: Any) -> dict[str, Any]:
-    """Calls an IAM operation. Returns its result with all pages. Exits with an error message on failure."""
+async def call_iam(ctx: typer.Context, method: str, **parameters: Any) -> dict[str, Any]:
+    """Calls an IAM operation. Returns its result with all pages, and with times as strings. Raises SixfoldError."""
     arguments = {name: value for name, value in parameters.items() if value is not None}
-    return base.run(_call(ctx, method, arguments))
+    response = await _call(ctx, method, arguments)
+    result: dict[str, Any] = json.loads(json.dumps(response, default=lambda timestamp: timestamp.isoformat()))
+    return result
 
 
 async def _call(ctx: typer.Context, method: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
@@ -80,31 +81,9 @@ def read_document(path: Path, description: str) -> str:
         raise errors.UsageError(f"cannot read {description} {path}: {error}; check the path") from error
 
 
-def to_json_types(value: Any) -> Any:
-    """Converts a result to JSON types, with times as strings."""
-    return json.loads(json.dumps(value, default=lambda timestamp: timestamp.isoformat()))
-
-
-def show(value: Any, text: Callable[[], str] | None, *, as_json: bool) -> None:
-    """Prints the message that `text` returns. With `as_json`, or if `text` is None, prints `value` as JSON instead."""
-    output.show(
-        to_json_types(value),
-        as_json=as_json,
-        render=text or (lambda: escape(json.dumps(to_json_types(value), indent=2))),
-    )
-
-
-def show_table(rows: list[dict[str, Any]], columns: Mapping[str, str], *, as_json: bool) -> None:
-    """Prints `rows` as a table. `columns` maps each heading to the key of its value in a row."""
-
-    def render() -> Table:
-        table = Table(*columns)
-        for row in to_json_types(rows):
-            cells = (row.get(member, "") for member in columns.values())
-            table.add_row(*(escape(", ".join(cell) if isinstance(cell, list) else str(cell)) for cell in cells))
-        return table
-
-    output.show(to_json_types(rows), as_json=as_json, render=render)
+def document_result(document: Any) -> Result:
+    """Returns a result whose view is `document` as indented JSON."""
+    return Result(document, json.dumps(document, indent=2))
 
 
 # Commands for the inline policies of users and roles.
@@ -117,41 +96,39 @@ def add_policy_commands(app: typer.Typer, kind: str) -> None:
     """Adds commands to `app` that list, put, show and delete policies. `kind` is their owner: "User" or "Role"."""
     noun, member = kind.lower(), f"{kind}Name"
 
-    def policies(ctx: typer.Context, name: NameArgument, as_json: output.JsonOption = False) -> None:
-        names = iam(ctx, f"list_{noun}_policies", **{member: name})["PolicyNames"]
-        attached = iam(ctx, f"list_attached_{noun}_policies", **{member: name})["AttachedPolicies"]
+    async def policies(ctx: typer.Context, name: NameArgument) -> Result:
+        names = (await call_iam(ctx, f"list_{noun}_policies", **{member: name}))["PolicyNames"]
+        attached = (await call_iam(ctx, f"list_attached_{noun}_policies", **{member: name}))["AttachedPolicies"]
         rows = [{"PolicyName": policy_name, "Kind": "inline"} for policy_name in names]
         rows += [{"PolicyName": attachment["PolicyName"], "Kind": attachment["PolicyArn"]} for attachment in attached]
-        show_table(rows, {"policy": "PolicyName", "kind": "Kind"}, as_json=as_json)
+        return Result(rows, table(rows, {"policy": "PolicyName", "kind": "Kind"}))
 
-    def put(
+    async def put(
         ctx: typer.Context,
         name: NameArgument,
         policy: PolicyArgument,
         file: Annotated[Path, typer.Argument(help="File with the policy (JSON).")],
-        as_json: output.JsonOption = False,
-    ) -> None:
+    ) -> Result:
         text = read_document(file, "the policy")
-        iam(ctx, f"put_{noun}_policy", **{member: name}, PolicyName=policy, PolicyDocument=text)
+        await call_iam(ctx, f"put_{noun}_policy", **{member: name}, PolicyName=policy, PolicyDocument=text)
         summary = {member: name, "PolicyName": policy}
-        show(summary, lambda: f"Policy {policy} of {noun} {name} is stored.", as_json=as_json)
+        return Result(summary, f"Policy {policy} of {noun} {name} is stored.")
 
-    def get(ctx: typer.Context, name: NameArgument, policy: PolicyArgument, as_json: output.JsonOption = False) -> None:
-        response = iam(ctx, f"get_{noun}_policy", **{member: name}, PolicyName=policy)
-        show(response["PolicyDocument"], None, as_json=as_json)
+    async def get(ctx: typer.Context, name: NameArgument, policy: PolicyArgument) -> Result:
+        response = await call_iam(ctx, f"get_{noun}_policy", **{member: name}, PolicyName=policy)
+        return document_result(response["PolicyDocument"])
 
-    def delete(
-        ctx: typer.Context, name: NameArgument, policy: PolicyArgument, as_json: output.JsonOption = False
-    ) -> None:
-        iam(ctx, f"delete_{noun}_policy", **{member: name}, PolicyName=policy)
+    async def delete(ctx: typer.Context, name: NameArgument, policy: PolicyArgument) -> Result:
+        await call_iam(ctx, f"delete_{noun}_policy", **{member: name}, PolicyName=policy)
         summary = {member: name, "PolicyName": policy}
-        show(summary, lambda: f"Policy {policy} of {noun} {name} is deleted.", as_json=as_json)
+        return Result(summary, f"Policy {policy} of {noun} {name} is deleted.")
 
     example = "alice" if kind == "User" else "reader"
-    for command, run, help_text, example_args in (
+    for command_name, function, summary, example_args in (
         ("policies", policies, f"List the policies of a {noun}.", ""),
         ("put-policy", put, f"Add or replace a policy of a {noun}.", " payments policy.json"),
         ("show-policy", get, f"Print a policy of a {noun}.", " payments"),
         ("delete-policy", delete, f"Delete a policy of a {noun}.", " payments"),
     ):
-        app.command(command, help=f"{help_text}\n\nExample:  sixfold {noun} {command} {example}{example_args}")(run)
+        help_text = f"{summary}\n\nExample:  sixfold {noun} {command_name} {example}{example_args}"
+        command(app, command_name, help=help_text)(function)

@@ -12,8 +12,9 @@ import typer
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.cli import output
+from sixfold.cli.command import Result, command, styled, table
 from sixfold_functions.iam.cli import common
+from sixfold_functions.iam.cli.common import call_iam
 from sixfold_functions.policy import document, trust_policy
 
 app = typer.Typer(
@@ -61,8 +62,8 @@ def _pipeline_trust_policy(repository: str) -> str:
     return json.dumps({"Version": "2012-10-17", "Statement": statement})
 
 
-@app.command()
-def create(
+@command(app)
+async def create(
     ctx: typer.Context,
     name: NameArgument,
     trust: Annotated[
@@ -82,8 +83,7 @@ def create(
     session_s_max: Annotated[
         int, typer.Option(min=3600, max=43_200, help="Maximum duration of a session in seconds.")
     ] = 3600,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Create a role. Specify who may assume it: --trust, --for-instances or --for-pipeline.
 
     Assign a role for instances with `sixfold deploy associate-profile`.
@@ -99,33 +99,35 @@ def create(
     else:
         trust_text = _INSTANCE_TRUST_POLICY if trust is None else common.read_document(trust, "the trust policy")
     policy_text = None if policy is None else _read_permission_policy(policy)
-    role = common.iam(
-        ctx,
-        "create_role",
-        RoleName=name,
-        AssumeRolePolicyDocument=trust_text,
-        Description=description,
-        MaxSessionDuration=session_s_max,
+    role = (
+        await call_iam(
+            ctx,
+            "create_role",
+            RoleName=name,
+            AssumeRolePolicyDocument=trust_text,
+            Description=description,
+            MaxSessionDuration=session_s_max,
+        )
     )["Role"]
     if policy_text is not None:
-        common.iam(ctx, "put_role_policy", RoleName=name, PolicyName="own", PolicyDocument=policy_text)
+        await call_iam(ctx, "put_role_policy", RoleName=name, PolicyName="own", PolicyDocument=policy_text)
     if for_instances:
-        common.iam(ctx, "create_instance_profile", InstanceProfileName=name)
-        common.iam(ctx, "add_role_to_instance_profile", InstanceProfileName=name, RoleName=name)
-    common.show(role, lambda: f"Role [bold]{role['Arn']}[/bold] is created.", as_json=as_json)
+        await call_iam(ctx, "create_instance_profile", InstanceProfileName=name)
+        await call_iam(ctx, "add_role_to_instance_profile", InstanceProfileName=name, RoleName=name)
+    return Result(role, styled("Role [bold]{}[/bold] is created.", role["Arn"]))
 
 
-@app.command("list")
-def list_roles(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
+@command(app, "list")
+async def list_roles(ctx: typer.Context) -> Result:
     """List roles and the principals that they trust.
 
     Example:  sixfold role list
     """
-    rows = common.iam(ctx, "list_roles")["Roles"]
+    rows = (await call_iam(ctx, "list_roles"))["Roles"]
     for row in rows:
         row["Trusts"] = sorted(_trusted_principals(row["AssumeRolePolicyDocument"]))
     columns = {"role": "Arn", "session (s)": "MaxSessionDuration", "trusts": "Trusts"}
-    common.show_table(rows, columns, as_json=as_json)
+    return Result(rows, table(rows, columns))
 
 
 def _trusted_principals(policy: dict[str, Any]) -> set[str]:
@@ -136,57 +138,58 @@ def _trusted_principals(policy: dict[str, Any]) -> set[str]:
     }
 
 
-@app.command()
-def show(ctx: typer.Context, name: NameArgument, as_json: output.JsonOption = False) -> None:
+@command(app)
+async def show(ctx: typer.Context, name: NameArgument) -> Result:
     """Print a role, its trust policy and the names of its permission policies.
 
     Example:  sixfold role show reader
     """
-    role = common.iam(ctx, "get_role", RoleName=name)["Role"]
-    role["Policies"] = common.iam(ctx, "list_role_policies", RoleName=name)["PolicyNames"]
-    common.show(role, None, as_json=as_json)
+    role = (await call_iam(ctx, "get_role", RoleName=name))["Role"]
+    role["Policies"] = (await call_iam(ctx, "list_role_policies", RoleName=name))["PolicyNames"]
+    return common.document_result(role)
 
 
-@app.command()
-def trust(ctx: typer.Context, name: NameArgument, trust: TrustOption, as_json: output.JsonOption = False) -> None:
+@command(app)
+async def trust(ctx: typer.Context, name: NameArgument, trust: TrustOption) -> Result:
     """Replace a role's trust policy.
 
     Example:  sixfold role trust reader --trust trust.json
     """
     text = common.read_document(trust, "the trust policy")
-    common.iam(ctx, "update_assume_role_policy", RoleName=name, PolicyDocument=text)
-    common.show({"RoleName": name}, lambda: f"The trust policy of role {name} is replaced.", as_json=as_json)
+    await call_iam(ctx, "update_assume_role_policy", RoleName=name, PolicyDocument=text)
+    return Result({"RoleName": name}, f"The trust policy of role {name} is replaced.")
 
 
-@app.command()
-def delete(
+@command(app)
+async def delete(
     ctx: typer.Context,
     name: NameArgument,
     force: Annotated[
         bool, typer.Option("--force", help="Also delete its policies and its own instance profile.")
     ] = False,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Delete a role. If it has policies or is in an instance profile, this needs --force.
 
     Example:  sixfold role delete reader --force
     """
     if force:
-        for policy in common.iam(ctx, "list_role_policies", RoleName=name)["PolicyNames"]:
-            common.iam(ctx, "delete_role_policy", RoleName=name, PolicyName=policy)
-        for attachment in common.iam(ctx, "list_attached_role_policies", RoleName=name)["AttachedPolicies"]:
-            common.iam(ctx, "detach_role_policy", RoleName=name, PolicyArn=attachment["PolicyArn"])
-        for instance_profile in common.iam(ctx, "list_instance_profiles_for_role", RoleName=name)["InstanceProfiles"]:
+        for policy in (await call_iam(ctx, "list_role_policies", RoleName=name))["PolicyNames"]:
+            await call_iam(ctx, "delete_role_policy", RoleName=name, PolicyName=policy)
+        for attachment in (await call_iam(ctx, "list_attached_role_policies", RoleName=name))["AttachedPolicies"]:
+            await call_iam(ctx, "detach_role_policy", RoleName=name, PolicyArn=attachment["PolicyArn"])
+        for instance_profile in (await call_iam(ctx, "list_instance_profiles_for_role", RoleName=name))[
+            "InstanceProfiles"
+        ]:
             profile = instance_profile["InstanceProfileName"]
-            common.iam(ctx, "remove_role_from_instance_profile", InstanceProfileName=profile, RoleName=name)
+            await call_iam(ctx, "remove_role_from_instance_profile", InstanceProfileName=profile, RoleName=name)
             if profile == name:
-                common.iam(ctx, "delete_instance_profile", InstanceProfileName=profile)
-    common.iam(ctx, "delete_role", RoleName=name)
-    common.show({"RoleName": name}, lambda: f"Role {name} is deleted.", as_json=as_json)
+                await call_iam(ctx, "delete_instance_profile", InstanceProfileName=profile)
+    await call_iam(ctx, "delete_role", RoleName=name)
+    return Result({"RoleName": name}, f"Role {name} is deleted.")
 
 
-@app.command("revoke-sessions")
-def revoke_sessions(ctx: typer.Context, name: NameArgument, as_json: output.JsonOption = False) -> None:
+@command(app, "revoke-sessions")
+async def revoke_sessions(ctx: typer.Context, name: NameArgument) -> Result:
     """Revoke the current sessions of a role. Sessions that start later are not affected.
 
     Example:  sixfold role revoke-sessions reader
@@ -199,11 +202,9 @@ def revoke_sessions(ctx: typer.Context, name: NameArgument, as_json: output.Json
         "Condition": {"DateLessThan": {"aws:TokenIssueTime": f"{now:%Y-%m-%dT%H:%M:%SZ}"}},
     }
     text = json.dumps({"Version": "2012-10-17", "Statement": [statement]})
-    common.iam(ctx, "put_role_policy", RoleName=name, PolicyName=REVOKE_POLICY_NAME, PolicyDocument=text)
+    await call_iam(ctx, "put_role_policy", RoleName=name, PolicyName=REVOKE_POLICY_NAME, PolicyDocument=text)
     summary = {"RoleName": name, "PolicyName": REVOKE_POLICY_NAME, "before": now.isoformat()}
-    common.show(
-        summary, lambda: f"Sessions of {name} that started before {now:%H:%M:%S} UTC are revoked.", as_json=as_json
-    )
+    return Result(summary, f"Sessions of {name} that started before {now:%H:%M:%S} UTC are revoked.")
 
 
 common.add_policy_commands(app, "Role")

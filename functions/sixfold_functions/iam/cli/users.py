@@ -7,9 +7,10 @@ from typing import Annotated
 
 import typer
 
-from sixfold.cli import base, output
+from sixfold.cli.command import Result, command, styled, table
 from sixfold.files import private_files
 from sixfold_functions.iam.cli import common
+from sixfold_functions.iam.cli.common import call_iam
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -20,104 +21,99 @@ NameArgument = Annotated[str, typer.Argument(help="Name of the user.")]
 KeyArgument = Annotated[str, typer.Argument(help="Id of the access key (AKIA…).")]
 
 
-@app.command()
-def create(ctx: typer.Context, name: NameArgument, as_json: output.JsonOption = False) -> None:
+@command(app)
+async def create(ctx: typer.Context, name: NameArgument) -> Result:
     """Create a user. A new user has no permissions.
 
     Example:  sixfold user create alice
     """
-    user = common.iam(ctx, "create_user", UserName=name)["User"]
-    common.show(user, lambda: f"User [bold]{user['Arn']}[/bold] is created.", as_json=as_json)
+    user = (await call_iam(ctx, "create_user", UserName=name))["User"]
+    return Result(user, styled("User [bold]{}[/bold] is created.", user["Arn"]))
 
 
-@app.command("list")
-def list_users(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
+@command(app, "list")
+async def list_users(ctx: typer.Context) -> Result:
     """List users.
 
     Example:  sixfold user list
     """
-    rows = common.iam(ctx, "list_users")["Users"]
-    common.show_table(rows, {"user": "UserName", "arn": "Arn", "created": "CreateDate"}, as_json=as_json)
+    rows = (await call_iam(ctx, "list_users"))["Users"]
+    return Result(rows, table(rows, {"user": "UserName", "arn": "Arn", "created": "CreateDate"}))
 
 
-@app.command()
-def show(ctx: typer.Context, name: NameArgument, as_json: output.JsonOption = False) -> None:
+@command(app)
+async def show(ctx: typer.Context, name: NameArgument) -> Result:
     """Print a user, its access keys and the names of its policies.
 
     Example:  sixfold user show alice
     """
-    user = common.iam(ctx, "get_user", UserName=name)["User"]
-    user["AccessKeys"] = common.iam(ctx, "list_access_keys", UserName=name)["AccessKeyMetadata"]
-    user["Policies"] = common.iam(ctx, "list_user_policies", UserName=name)["PolicyNames"]
-    common.show(user, None, as_json=as_json)
+    user = (await call_iam(ctx, "get_user", UserName=name))["User"]
+    user["AccessKeys"] = (await call_iam(ctx, "list_access_keys", UserName=name))["AccessKeyMetadata"]
+    user["Policies"] = (await call_iam(ctx, "list_user_policies", UserName=name))["PolicyNames"]
+    return common.document_result(user)
 
 
-@app.command()
-def delete(
+@command(app)
+async def delete(
     ctx: typer.Context,
     name: NameArgument,
     force: Annotated[bool, typer.Option("--force", help="Also delete its access keys and policies.")] = False,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Delete a user. If it has access keys, policies or groups, this needs --force.
 
     Example:  sixfold user delete alice --force
     """
     if force:
-        for key in common.iam(ctx, "list_access_keys", UserName=name)["AccessKeyMetadata"]:
-            common.iam(ctx, "delete_access_key", UserName=name, AccessKeyId=key["AccessKeyId"])
-        for policy in common.iam(ctx, "list_user_policies", UserName=name)["PolicyNames"]:
-            common.iam(ctx, "delete_user_policy", UserName=name, PolicyName=policy)
-        for attachment in common.iam(ctx, "list_attached_user_policies", UserName=name)["AttachedPolicies"]:
-            common.iam(ctx, "detach_user_policy", UserName=name, PolicyArn=attachment["PolicyArn"])
-        for group in common.iam(ctx, "list_groups_for_user", UserName=name)["Groups"]:
-            common.iam(ctx, "remove_user_from_group", UserName=name, GroupName=group["GroupName"])
-    common.iam(ctx, "delete_user", UserName=name)
-    common.show({"UserName": name}, lambda: f"User {name} is deleted.", as_json=as_json)
+        for key in (await call_iam(ctx, "list_access_keys", UserName=name))["AccessKeyMetadata"]:
+            await call_iam(ctx, "delete_access_key", UserName=name, AccessKeyId=key["AccessKeyId"])
+        for policy in (await call_iam(ctx, "list_user_policies", UserName=name))["PolicyNames"]:
+            await call_iam(ctx, "delete_user_policy", UserName=name, PolicyName=policy)
+        for attachment in (await call_iam(ctx, "list_attached_user_policies", UserName=name))["AttachedPolicies"]:
+            await call_iam(ctx, "detach_user_policy", UserName=name, PolicyArn=attachment["PolicyArn"])
+        for group in (await call_iam(ctx, "list_groups_for_user", UserName=name))["Groups"]:
+            await call_iam(ctx, "remove_user_from_group", UserName=name, GroupName=group["GroupName"])
+    await call_iam(ctx, "delete_user", UserName=name)
+    return Result({"UserName": name}, f"User {name} is deleted.")
 
 
-@app.command("create-key")
-def create_key(
+@command(app, "create-key")
+async def create_key(
     ctx: typer.Context,
     name: NameArgument,
     out: Annotated[
         Path | None, typer.Option(help="Write the key to this file (mode 0600) for AWS_SHARED_CREDENTIALS_FILE.")
     ] = None,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Create an access key. The secret key is shown only once.
 
     Example:  sixfold user create-key alice --out alice.credentials
     """
-    access_key = common.iam(ctx, "create_access_key", UserName=name)["AccessKey"]
+    access_key = (await call_iam(ctx, "create_access_key", UserName=name))["AccessKey"]
     key_id, secret = access_key["AccessKeyId"], access_key["SecretAccessKey"]
     if out is None:
-        common.show(access_key, lambda: f"AWS_ACCESS_KEY_ID={key_id}\nAWS_SECRET_ACCESS_KEY={secret}", as_json=as_json)
-        return
+        return Result(access_key, f"AWS_ACCESS_KEY_ID={key_id}\nAWS_SECRET_ACCESS_KEY={secret}")
     text = f"[default]\naws_access_key_id = {key_id}\naws_secret_access_key = {secret}\n"
-
-    async def write() -> None:
-        private_files.replace(out, text.encode())
-
     try:
-        base.run(write())
+        private_files.replace(out, text.encode())
     except BaseException:  # the secret is lost, and the key would count against the user's quota
-        common.iam(ctx, "delete_access_key", UserName=name, AccessKeyId=key_id)
+        await call_iam(ctx, "delete_access_key", UserName=name, AccessKeyId=key_id)
         raise
     summary = {"AccessKeyId": key_id, "UserName": name, "file": str(out)}
-    common.show(summary, lambda: f"Access key {key_id} is stored in {out}.", as_json=as_json)
+    return Result(summary, f"Access key {key_id} is stored in {out}.")
 
 
-@app.command()
-def keys(ctx: typer.Context, name: NameArgument, as_json: output.JsonOption = False) -> None:
+@command(app)
+async def keys(ctx: typer.Context, name: NameArgument) -> Result:
     """List the access keys of a user with their last use.
 
     Example:  sixfold user keys alice
     """
-    rows = common.iam(ctx, "list_access_keys", UserName=name)["AccessKeyMetadata"]
+    rows = (await call_iam(ctx, "list_access_keys", UserName=name))["AccessKeyMetadata"]
     for row in rows:
-        used = common.iam(ctx, "get_access_key_last_used", AccessKeyId=row["AccessKeyId"])["AccessKeyLastUsed"]
-        row |= {"LastUsed": used.get("LastUsedDate", ""), "LastService": used["ServiceName"]}
+        last_use = (await call_iam(ctx, "get_access_key_last_used", AccessKeyId=row["AccessKeyId"]))[
+            "AccessKeyLastUsed"
+        ]
+        row |= {"LastUsed": last_use.get("LastUsedDate", ""), "LastService": last_use["ServiceName"]}
     columns = {
         "key": "AccessKeyId",
         "status": "Status",
@@ -125,37 +121,37 @@ def keys(ctx: typer.Context, name: NameArgument, as_json: output.JsonOption = Fa
         "used": "LastUsed",
         "for": "LastService",
     }
-    common.show_table(rows, columns, as_json=as_json)
+    return Result(rows, table(rows, columns))
 
 
-@app.command("disable-key")
-def disable_key(ctx: typer.Context, name: NameArgument, key: KeyArgument, as_json: output.JsonOption = False) -> None:
+@command(app, "disable-key")
+async def disable_key(ctx: typer.Context, name: NameArgument, key: KeyArgument) -> Result:
     """Disable an access key. Calls that are signed with it are rejected.
 
     Example:  sixfold user disable-key alice AKIAOGQPS2MNN5AP24J6
     """
-    common.iam(ctx, "update_access_key", UserName=name, AccessKeyId=key, Status="Inactive")
-    common.show({"AccessKeyId": key}, lambda: f"Access key {key} is disabled.", as_json=as_json)
+    await call_iam(ctx, "update_access_key", UserName=name, AccessKeyId=key, Status="Inactive")
+    return Result({"AccessKeyId": key}, f"Access key {key} is disabled.")
 
 
-@app.command("enable-key")
-def enable_key(ctx: typer.Context, name: NameArgument, key: KeyArgument, as_json: output.JsonOption = False) -> None:
+@command(app, "enable-key")
+async def enable_key(ctx: typer.Context, name: NameArgument, key: KeyArgument) -> Result:
     """Enable an access key again.
 
     Example:  sixfold user enable-key alice AKIAOGQPS2MNN5AP24J6
     """
-    common.iam(ctx, "update_access_key", UserName=name, AccessKeyId=key, Status="Active")
-    common.show({"AccessKeyId": key}, lambda: f"Access key {key} is enabled.", as_json=as_json)
+    await call_iam(ctx, "update_access_key", UserName=name, AccessKeyId=key, Status="Active")
+    return Result({"AccessKeyId": key}, f"Access key {key} is enabled.")
 
 
-@app.command("delete-key")
-def delete_key(ctx: typer.Context, name: NameArgument, key: KeyArgument, as_json: output.JsonOption = False) -> None:
+@command(app, "delete-key")
+async def delete_key(ctx: typer.Context, name: NameArgument, key: KeyArgument) -> Result:
     """Delete an access key.
 
     Example:  sixfold user delete-key alice AKIAOGQPS2MNN5AP24J6
     """
-    common.iam(ctx, "delete_access_key", UserName=name, AccessKeyId=key)
-    common.show({"AccessKeyId": key}, lambda: f"Access key {key} is deleted.", as_json=as_json)
+    await call_iam(ctx, "delete_access_key", UserName=name, AccessKeyId=key)
+    return Result({"AccessKeyId": key}, f"Access key {key} is deleted.")
 
 
 common.add_policy_commands(app, "User")
