@@ -16,12 +16,10 @@ import uuid
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from sixfold import Context, Retry, function
 from sixfold.bus.base import Bus, NewRecord
 from sixfold.gateway.aws.account import ACCOUNT
 from sixfold_events.types.aws_lambda import FunctionInvocationRequested
-from sixfold_events.types.git import NO_COMMIT, GitCatalogChanged, GitPushed
-from sixfold_functions.git import catalog, client
+from sixfold_events.types.git import NO_COMMIT, GitPushed
 
 Trigger = Mapping[str, Any]
 """As in CodeCommit's API."""
@@ -109,28 +107,3 @@ def _to_arn(pusher: str) -> str:
     kind, _, name = pusher.partition(":")
     forms = {"operator": "iam::{}:root", "user": "iam::{}:user/{}", "role": "sts::{}:assumed-role/{}"}
     return "arn:aws:" + forms.get(kind, "sts::{}:federated-user/{}").format(ACCOUNT, name) if pusher else ""
-
-
-@function(
-    name="git.triggers",
-    on=[GitPushed],
-    emits=[FunctionInvocationRequested],
-    reads=[GitCatalogChanged],
-    retry=Retry(attempts_max=5, backoff_s=1.0),
-)
-async def fire(push: GitPushed, ctx: Context) -> None:
-    """Delivers a change of a ref to the topics and functions of its repository's triggers."""
-    try:
-        repository_id = (await ctx.resource(client.open_repositories)).get_id(push.repository)
-    except (client.RepositoryNotFoundError, client.RepositoryNameError):
-        return
-    settings, bus = (await catalog.STORE.read(ctx.process)).repository(repository_id), ctx.process.require_bus()
-    for trigger in settings.get("triggers", ()):
-        if is_fired(trigger, push):
-            outcome = await deliver(
-                bus, trigger, push, cause=ctx.event_id, configuration_id=settings["configurationId"]
-            )
-            if not isinstance(outcome, str):
-                ctx.emit(outcome)
-            elif outcome:
-                ctx.log.warning(outcome, action="git.trigger", repository=push.repository, trigger=trigger["name"])

@@ -10,12 +10,7 @@ capability = Capability(
     needs=("git", "iam"),
     extra="services",
     needs_linux=True,
-    functions=(
-        "sixfold_functions.pipeline.handlers",
-        "sixfold_functions.pipeline.connections.handlers",
-        "sixfold_functions.pipeline.build.handlers",
-        "sixfold_functions.pipeline.api.handlers",
-    ),
+    functions=("sixfold_functions.pipeline.handlers",),
     events=("sixfold_events.types.pipeline",),
     topics="sixfold_functions.pipeline.topics:TOPICS",
     routes="sixfold_functions.pipeline.routes:routes",

@@ -1,14 +1,12 @@
-"""The pipeline functions: they start executions, advance them, and carry out sources, deployments and rules."""
+"""The functions of pipelines: they start executions, advance them, run their actions, and mirror remote repositories."""
 
 from __future__ import annotations
 
 import datetime
-import json
-from typing import Any
 
 import msgspec
 
-from sixfold import Context, Retry, clock, function
+from sixfold import Context, Retry, errors, function
 from sixfold_events import Event
 from sixfold_events.types.deploy import (
     DeployCatalogChanged,
@@ -29,17 +27,20 @@ from sixfold_events.types.pipeline import (
     PipelineSignalled,
     PipelineStatusChanged,
     PipelineTriggered,
+    RemoteChanged,
 )
-from sixfold_functions.pipeline import catalog, requests, tasks, triggers
-from sixfold_functions.pipeline.execution import PipelineStateMachine
-from sixfold_functions.pipeline.model import FAILED, SUCCEEDED, Declaration, Execution, Pipeline, Work
+from sixfold_functions.git import client as git
+from sixfold_functions.pipeline import model, permission, requests, tasks, triggers
+from sixfold_functions.pipeline.api import invocation
+from sixfold_functions.pipeline.build import buildspec, runner
+from sixfold_functions.pipeline.connections import connection, mirroring
+from sixfold_functions.pipeline.model import FAILED, SUCCEEDED, Work
+from sixfold_functions.pipeline.rows import PipelineRows
 
-EXECUTIONS_MAX = 1000
-"""Number of executions that a pipeline keeps.
-
-An older one is also kept if it was the last to enter a stage or to succeed in it.
-"""
 TASK_RETRY = Retry(attempts_max=5, backoff_s=1.0)
+INVOKE_RETRY = Retry(attempts_max=10, backoff_s=0.2)
+REMOTE_RETRY = Retry(attempts_max=12, backoff_s=1.0, backoff_max_s=300.0)
+"""The retries cover an outage of 18 minutes. After that, the event is a dead letter, which can be redriven."""
 
 
 @function(
@@ -65,7 +66,7 @@ async def source(change: GitPushed | PullRequestChanged, ctx: Context) -> None:
 )
 async def advance(request: requests.Request, ctx: Context) -> None:
     """Applies a request or a report to its pipeline, starts what follows, and publishes the new state."""
-    rows = _PipelineRows(ctx, request.pipeline)
+    rows = PipelineRows(ctx, request.pipeline)
     machine = await rows.load(request)
     try:
         requests.handle(machine, request)
@@ -81,110 +82,6 @@ async def advance(request: requests.Request, ctx: Context) -> None:
         else:
             ctx.schedule(datetime.datetime.fromtimestamp(timer[0] / 1000, datetime.UTC), timer[1], name=name)
     ctx.reply(PipelineReplied(pipeline=request.pipeline, code="", message="", sequence=machine.pipeline.sequence))
-
-
-def _find_ids_in_use(pipeline: Pipeline) -> set[str]:
-    """Returns the ids of the executions that must not be deleted, even if they are old."""
-    return {*pipeline.active, *pipeline.latest.values(), *pipeline.succeeded.values()}
-
-
-class _PipelineRows:
-    """Loads and stores the state of one pipeline, as JSON rows in the table `state`.
-
-    Keys: `<pipeline>` for its state, `<pipeline>/<id>` for an execution, `<pipeline>#<number>` for the id of an
-    execution, and `<pipeline>#` for the declaration.
-    """
-
-    def __init__(self, ctx: Context, name: str) -> None:
-        self._ctx = ctx
-        self._table = ctx.table("state")
-        self._name = name
-        self._loaded: dict[str, str] = {}
-        self._before = Pipeline(name=name)
-
-    async def _get(self, key: str, kind: type[Any]) -> Any:
-        text = self._loaded[key] = await self._table.get(key, "")
-        return msgspec.json.decode(text, type=kind) if text else None
-
-    async def load(self, request: requests.Request) -> PipelineStateMachine:
-        name = self._name
-        self._before = await self._get(name, Pipeline) or self._before
-        loaded = [
-            await self._get(f"{name}/{execution_id}", Execution)
-            for execution_id in requests.executions_to_load(self._before, request)
-        ]
-        pipeline = msgspec.json.decode(msgspec.json.encode(self._before), type=Pipeline)
-        executions = {execution.id: execution for execution in loaded if execution is not None}
-        return PipelineStateMachine(
-            pipeline, await self._get(f"{name}#", Declaration), executions, clock.now_ms(self._ctx.clock)
-        )
-
-    async def store(self, machine: PipelineStateMachine, request: requests.Request) -> None:
-        """Stores and publishes the changes that `request` made to a pipeline and its executions.
-
-        The pipeline's row is written last, so a reader that sees this row has already seen the rows of the executions.
-        """
-        name, before, pipeline = self._name, self._before, machine.pipeline
-        if pipeline.defined != before.defined:
-            self._define(machine, request)
-        changes = {
-            f"{name}/{execution.id}": msgspec.json.encode(execution).decode()
-            for execution in machine.executions.values()
-        }
-        for current in machine.executions.values():
-            if current.number > before.executions:
-                self._table.put(f"{name}#{current.number}", current.id)
-        if machine.declaration is None:
-            expired_numbers = range(max(1, before.executions - EXECUTIONS_MAX + 1), before.executions + 1)
-            changes = dict.fromkeys(
-                [*changes, *(f"{name}/{execution_id}" for execution_id in before.latest.values())], ""
-            )
-        else:
-            expired_numbers = range(
-                max(1, before.executions - EXECUTIONS_MAX + 1), pipeline.executions - EXECUTIONS_MAX + 1
-            )
-        retained_ids = _find_ids_in_use(pipeline)
-        for execution in sorted(
-            _find_ids_in_use(before) - retained_ids
-        ):  # it may have become too old while it was in use
-            row = await self._get(f"{name}/{execution}", Execution)
-            if row is not None and row.number <= max(before.executions, pipeline.executions) - EXECUTIONS_MAX:
-                changes[f"{name}/{execution}"] = ""
-        for number in expired_numbers:
-            if (execution := await self._table.get(f"{name}#{number}")) not in retained_ids:
-                changes[f"{name}/{execution}"] = ""
-            self._table.delete(f"{name}#{number}")
-        changes = {key: text for key, text in changes.items() if text != self._loaded.get(key)}
-        if changes or pipeline != before:
-            pipeline.sequence += 1
-            changes[name] = msgspec.json.encode(pipeline).decode()
-        for key, text in changes.items():
-            self._put(key, text)
-            self._ctx.emit(PipelineStatusChanged(entry=key, document=text))
-
-    def _put(self, key: str, text: str) -> None:
-        if text:
-            self._table.put(key, text)
-        else:
-            self._table.delete(key)
-
-    def _define(self, machine: PipelineStateMachine, request: requests.Request) -> None:
-        declaration, pipeline, document = machine.declaration, machine.pipeline, None
-        self._put(f"{self._name}#", msgspec.json.encode(declaration).decode() if declaration else "")
-        if declaration is not None:
-            # The API's declaration has fields that `Declaration` lacks, and GetPipeline returns them.
-            api_declaration = json.loads(request.declaration) if isinstance(request, PipelineDefined) else None
-            document = {
-                "declaration": {
-                    **(api_declaration or msgspec.to_builtins(declaration)),
-                    "version": declaration.version,
-                },
-                "inFile": pipeline.in_file,
-                "created": pipeline.created_at_ms / 1000,
-                "updated": machine.now_ms / 1000,
-                "defined": pipeline.defined,
-            }
-        self._ctx.emit(catalog.STORE.to_event(("pipeline", self._name, document)))
 
 
 @function(
@@ -233,3 +130,89 @@ async def deployed(finished: DeploymentFinished, ctx: Context) -> None:
             external_id=finished.deployment_id,
         )
     )
+
+
+@function(
+    name="pipeline.build",
+    on=BuildRequested,
+    emits=[ActionReported],
+    reads=[PipelineProgressed, RoleDefined, GitCatalogChanged],
+    ordering="none",
+    concurrency=8,
+    # Longer than any build can take, so a build fails with a reason, and its event does not become a dead letter.
+    timeout_s=buildspec.RANGES["timeout_s"][1] + 2 * runner.BUILD_OVERHEAD_S,
+    retry=runner.RETRY,
+)
+async def build(request: BuildRequested, ctx: Context) -> None:
+    """Runs a build and reports its result. Stops if its run is abandoned or has failed."""
+    work = msgspec.json.decode(request.work, type=Work)
+    if result := await runner.run_build(work, ctx):
+        ctx.emit(result)
+    await runner.prune_if_due(ctx)
+
+
+@function(
+    name="pipeline.invoke",
+    on=ActionRequested,
+    emits=[ActionReported],
+    reads=[RoleDefined, PipelineStatusChanged],
+    ordering="none",
+    concurrency=16,
+    timeout_s=invocation.INVOCATION_S_MAX + 60,
+    retry=INVOKE_RETRY,
+)
+async def invoke(request: ActionRequested, ctx: Context) -> None:
+    """Calls the function of a Lambda action or rule. That function reports the result itself."""
+    work = msgspec.json.decode(request.work, type=Work)
+    if work.action.provider not in model.LAMBDA_PROVIDERS or work.job is None:
+        return
+    try:
+        await invocation.invoke(ctx.process, work, work.job.id)
+    except errors.SixfoldError as error:
+        is_denied = isinstance(error, permission.DeniedError)
+        if not (is_denied or isinstance(error, invocation.InvocationError) or ctx.attempt >= INVOKE_RETRY.attempts_max):
+            raise
+        code = "PermissionError" if is_denied else "JobFailed"
+        # The report names the job, so it has no effect if the function reported a result before it failed.
+        ctx.emit(tasks.build_report(work, model.FAILED, str(error), error_code=code, job=work.job.id))
+
+
+@function(
+    name="pipeline.mirror",
+    on=RemoteChanged,
+    emits=[PullRequestChanged, GitPushed],
+    reads=[PipelineCatalogChanged, GitCatalogChanged],
+    tables=["pull_requests"],
+    concurrency=4,
+    retry=REMOTE_RETRY,
+    timeout_s=2 * git.GIT_TIMEOUT_S,
+)
+async def mirror(changed: RemoteChanged, ctx: Context) -> None:
+    """Updates the local mirror of a GitHub or Bitbucket repository after a webhook call, so that pipelines start."""
+    link = await connection.find(ctx.process, changed.repository)
+    if link is None:
+        return
+    token = connection.read_secrets(ctx.data_dir, link).token
+    local_mirror = git.Mirror(ctx.process, link.repository, connection.to_remote(link, token))
+    if changed.pull_request is None:
+        await local_mirror.update(changed.refs, actor=changed.actor)
+    else:
+        await mirroring.update_pull_request(changed, link, local_mirror, ctx)
+
+
+@function(
+    name="pipeline.report",
+    on=CommitStatusPosted,
+    reads=[PipelineCatalogChanged],
+    ordering="key",
+    concurrency=8,
+    retry=REMOTE_RETRY,
+)
+async def report(status: CommitStatusPosted, ctx: Context) -> None:
+    """Posts the commit statuses of a connected repository to GitHub or Bitbucket, in order."""
+    link = await connection.find(ctx.process, status.repository)
+    if link is not None:
+        from sixfold_functions.pipeline.connections import statuses  # most systems never need its HTTP client
+
+        client = await ctx.resource(statuses.StatusClient)
+        await client.post(link, connection.read_secrets(ctx.data_dir, link).token, status)

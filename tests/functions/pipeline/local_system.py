@@ -22,11 +22,10 @@ from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.git.push_events import PushEventPublisher
 from sixfold_functions.iam import topics as iam_topics
 from sixfold_functions.pipeline import client, handlers
-from sixfold_functions.pipeline.build.handlers import build
 from sixfold_functions.pipeline.model import Execution
 from sixfold_functions.pipeline.topics import TOPICS
 
-FUNCTIONS = (handlers.source, handlers.advance, handlers.task, build, handlers.deployed)
+FUNCTIONS = (handlers.source, handlers.advance, handlers.task, handlers.build, handlers.deployed)
 EVENTS = [
     cls
     for capability in discover()

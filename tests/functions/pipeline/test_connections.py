@@ -27,8 +27,8 @@ from sixfold_events.types.git import NO_COMMIT, CommitStatusPosted, GitPushed, P
 from sixfold_events.types.pipeline import RemoteChanged
 from sixfold_functions.git import catalog as git_catalog
 from sixfold_functions.git.client import GitRepositories
-from sixfold_functions.pipeline import catalog, triggers
-from sixfold_functions.pipeline.connections import connection, handlers
+from sixfold_functions.pipeline import catalog, handlers, triggers
+from sixfold_functions.pipeline.connections import connection
 
 MIRROR, REPORT = (
     dataclasses.replace(handler, retry=Retry(attempts_max=4, backoff_s=0.01))

@@ -177,7 +177,7 @@ def test_a_window_opens_at_the_first_minute_that_matches_in_its_time_zone() -> N
 async def test_old_executions_are_dropped_and_a_deleted_pipeline_leaves_only_its_sequence(
     harness: Harness, world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(handlers, "EXECUTIONS_MAX", 2)
+    monkeypatch.setattr("sixfold_functions.pipeline.rows.EXECUTIONS_MAX", 2)
     for note in "12345":
         await world.run(GATE, note=note)
     retained = [(execution.number, execution.phase.value) for execution in await world.executions()]

@@ -18,7 +18,7 @@ from sixfold.state.table import Table
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_functions.kms import engine
 from sixfold_functions.kms.crypto import self_tests
-from sixfold_functions.kms.handlers import SWEEP_MS, ReplayCache
+from sixfold_functions.kms.replay_cache import SWEEP_MS, ReplayCache
 from sixfold_functions.root_key import root_key, vault
 
 CHEAP = root_key.Cost(memory_kib=64, iterations=1, lanes=1)

@@ -25,7 +25,7 @@ from sixfold.schema_registry.settings import Identifier, RegistrySettings, Subje
 from sixfold_events import Event
 from sixfold_events.types.git import GitPushed
 from sixfold_functions.kms.handlers import serve
-from sixfold_functions.pipeline.build.handlers import build
+from sixfold_functions.pipeline.handlers import build
 
 
 class In(Event, type="acl.in", topic="in"):

@@ -21,7 +21,7 @@ from sixfold.files.lock import FileLock
 from sixfold_events.types.pipeline import Artifact, PipelineProgressed
 from sixfold_functions.git import catalog
 from sixfold_functions.git.client import GitRepositories
-from sixfold_functions.pipeline.build import artifacts, cache, directories, handlers, logs, processes
+from sixfold_functions.pipeline.build import artifacts, cache, directories, logs, processes, runner
 from sixfold_functions.pipeline.model import EnvironmentVariable, Files, Work
 
 JUNIT = """<testsuites><testsuite><testcase classname="a" name="good"/><testcase name="later"><skipped/></testcase>
@@ -237,7 +237,7 @@ async def test_a_repeated_request_gets_the_stored_result(machine: Machine) -> No
 
 
 async def test_a_stuck_builder_fails_its_build(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handlers, "BUILD_OVERHEAD_S", -0.9)
+    monkeypatch.setattr(runner, "BUILD_OVERHEAD_S", -0.9)
     work = machine.create_work("true", timeout_s=1)
     directory = directories.run_directory(machine.harness.data_dir, work.run)
     os.makedirs(directory)

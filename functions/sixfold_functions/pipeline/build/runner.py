@@ -1,6 +1,6 @@
-"""The function that runs builds and reports their progress.
+"""Runs a build for the function `pipeline.build`, and reports its progress.
 
-It stops a build if the pipeline has abandoned the build's action or marked it as failed.
+A build is stopped if the pipeline has abandoned the build's action or marked it as failed.
 """
 
 from __future__ import annotations
@@ -10,17 +10,14 @@ import contextlib
 from dataclasses import dataclass
 from typing import NoReturn
 
-import msgspec
 import structlog
 
-from sixfold import Context, Retry, clock, function, publisher
+from sixfold import Context, Retry, clock, publisher
 from sixfold.bus import reader
 from sixfold.bus.base import BusError, Record, Start, TopicPartition
 from sixfold.bus.partitioner import partition_for
 from sixfold.process import Process
-from sixfold_events.types.git import GitCatalogChanged
-from sixfold_events.types.iam import RoleDefined
-from sixfold_events.types.pipeline import ActionReported, BuildRequested, PipelineProgressed
+from sixfold_events.types.pipeline import ActionReported, PipelineProgressed
 from sixfold_functions.pipeline.build import builder, buildspec, directories
 from sixfold_functions.pipeline.model import ABANDONED, FAILED, Work
 
@@ -37,20 +34,9 @@ _SKEW_MS = 10_000
 _WATCH_RETRY_DELAY_S = 5.0
 
 
-@function(
-    name="pipeline.build",
-    on=BuildRequested,
-    emits=[ActionReported],
-    reads=[PipelineProgressed, RoleDefined, GitCatalogChanged],
-    ordering="none",
-    concurrency=8,
-    # Longer than any build can take, so a build fails with a reason, and its event does not become a dead letter.
-    timeout_s=buildspec.RANGES["timeout_s"][1] + 2 * BUILD_OVERHEAD_S,
-    retry=RETRY,
-)
-async def build(request: BuildRequested, ctx: Context) -> None:
-    """Runs a build and reports its result. Stops if its run is abandoned or has failed."""
-    process, work = ctx.process, msgspec.json.decode(request.work, type=Work)
+async def run_build(work: Work, ctx: Context) -> ActionReported | None:
+    """Runs a build and publishes its progress. Returns its result; None if the pipeline has stopped it."""
+    process = ctx.process
     attempt, may_start = builder.Build(process, work), asyncio.Event()
 
     async def publish(report: ActionReported) -> None:
@@ -67,7 +53,7 @@ async def build(request: BuildRequested, ctx: Context) -> None:
             if attempt.progress != published_progress:
                 await publish(published_progress := attempt.progress)
 
-    async def run_build() -> ActionReported | None:
+    async def run_when_allowed() -> ActionReported | None:
         await may_start.wait()
         return await attempt.run(on_restart=publish)
 
@@ -77,7 +63,9 @@ async def build(request: BuildRequested, ctx: Context) -> None:
     limit = asyncio.timeout(timeout_s + BUILD_OVERHEAD_S)
     try:
         async with limit:
-            report = await builder.race(run_build(), _wait_until_ended(process, work, may_start), show_progress())
+            report = await builder.race(
+                run_when_allowed(), _wait_until_ended(process, work, may_start), show_progress()
+            )
     except Exception as error:
         if ctx.attempt < RETRY.attempts_max and not limit.expired():
             raise
@@ -86,14 +74,17 @@ async def build(request: BuildRequested, ctx: Context) -> None:
         summary = f"internal error of the builder: {timeout_message if limit.expired() else str(error) or type(error).__name__}"
         starts = attempt.progress.starts
         report = builder.build_report(work, FAILED, summary=summary, error_code="SystemUnavailable", starts=starts)
-    if report is not None:
-        ctx.emit(report)
-    elif not may_start.is_set():
+    if report is None and not may_start.is_set():
         await attempt.clear()
+    return report
+
+
+async def prune_if_due(ctx: Context) -> None:
+    """Deletes old builds, at most once in `PRUNE_INTERVAL_S`."""
     prune_state = await ctx.resource(_PruneState)
     if ctx.clock.monotonic() - prune_state.at_s >= PRUNE_INTERVAL_S:
         prune_state.at_s = ctx.clock.monotonic()
-        await asyncio.to_thread(directories.prune, process.data_dir, ctx.clock.now())
+        await asyncio.to_thread(directories.prune, ctx.data_dir, ctx.clock.now())
 
 
 @dataclass

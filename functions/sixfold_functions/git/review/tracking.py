@@ -1,10 +1,9 @@
-"""The function that updates pull requests after a push, and publishes their changes as events."""
+"""Updates pull requests after a push, and derives events from their changes."""
 
 from __future__ import annotations
 
 import json
 
-from sixfold import Context, function
 from sixfold.process import Process
 from sixfold_events.types.git import GitCatalogChanged, GitPushed, PullRequestChanged
 from sixfold_functions.git import catalog, client
@@ -12,20 +11,8 @@ from sixfold_functions.git.review import pull_requests
 from sixfold_functions.git.review.pull_requests import PullRequest
 
 
-@function(name="git.pull_requests", on=[GitPushed, GitCatalogChanged], emits=[PullRequestChanged, GitCatalogChanged])
-async def track(event: GitPushed | GitCatalogChanged, ctx: Context) -> None:
-    """Updates the open pull requests of a pushed branch, and emits an event for each that is opened, updated or closed."""
-    if isinstance(event, GitCatalogChanged):
-        # The event is derived from the stored entry, so a crash cannot leave a change without its event.
-        ctx.emit(*_derive_events(event))
-    elif event.ref.startswith("refs/heads/"):
-        try:
-            await _follow(ctx.process, event)
-        except client.RepositoryNotFoundError:
-            ctx.log.info("the repository was deleted or renamed after the push", action="git.pull_requests.skipped")
-
-
-async def _follow(process: Process, push: GitPushed) -> None:
+async def follow_push(process: Process, push: GitPushed) -> None:
+    """Updates the open pull requests whose source or destination is the pushed branch."""
     repositories = client.GitRepositories(process.data_dir)
 
     async def follow_pull(git_catalog: catalog.Catalog, number: str) -> PullRequest | None:
@@ -50,7 +37,8 @@ async def _follow(process: Process, push: GitPushed) -> None:
                     await catalog.STORE.write(process, *pull.take_changes())
 
 
-def _derive_events(event: GitCatalogChanged) -> list[PullRequestChanged]:
+def derive_events(event: GitCatalogChanged) -> list[PullRequestChanged]:
+    """Returns an event if the catalog change opens, updates or closes a pull request."""
     if not (event.entry.startswith(f"{pull_requests.KIND}/") and event.document):
         return []
     pull = pull_requests.load(json.loads(event.document))

@@ -1,6 +1,4 @@
-"""The functions for connected repositories, which are hosted by a provider such as GitHub.
-
-One function updates their local mirrors. The other posts commit statuses to the provider.
+"""Mirrors the pull requests of connected repositories, which are hosted by a provider such as GitHub.
 
 A webhook about a push says only which refs to look at; their values come from the remote repository. A repeated or late
 delivery therefore changes nothing. A table stores the newest delivery for each pull request.
@@ -10,14 +8,12 @@ from __future__ import annotations
 
 import msgspec
 
-from sixfold import Context, Retry, clock, function
-from sixfold_events.types.git import CommitStatusPosted, GitCatalogChanged, GitPushed, PullRequestChanged
-from sixfold_events.types.pipeline import PipelineCatalogChanged, RemoteChanged, RemotePullRequest
+from sixfold import Context, clock
+from sixfold_events.types.git import PullRequestChanged
+from sixfold_events.types.pipeline import RemoteChanged, RemotePullRequest
 from sixfold_functions.git import client as git
 from sixfold_functions.pipeline.connections import connection
 
-RETRY = Retry(attempts_max=12, backoff_s=1.0, backoff_max_s=300.0)
-"""The retries cover an outage of 18 minutes. After that, the event is a dead letter, which can be redriven."""
 DIGESTS_MAX = 20
 
 
@@ -51,27 +47,12 @@ def classify_change(last_state: PullRequestState | None, reported: RemotePullReq
     return "" if last_state.commit.startswith(reported.source_commit) else "UPDATED"
 
 
-@function(
-    name="pipeline.mirror",
-    on=RemoteChanged,
-    emits=[PullRequestChanged, GitPushed],
-    reads=[PipelineCatalogChanged, GitCatalogChanged],
-    tables=["pull_requests"],
-    concurrency=4,
-    retry=RETRY,
-    timeout_s=2 * git.GIT_TIMEOUT_S,
-)
-async def mirror(changed: RemoteChanged, ctx: Context) -> None:
-    """Updates the local mirror of a GitHub or Bitbucket repository after a webhook call, so that pipelines start."""
-    link = await connection.find(ctx.process, changed.repository)
-    if link is None:
-        return
-    token = connection.read_secrets(ctx.data_dir, link).token
-    local_mirror = git.Mirror(ctx.process, link.repository, connection.to_remote(link, token))
+async def update_pull_request(
+    changed: RemoteChanged, link: connection.Connection, local_mirror: git.Mirror, ctx: Context
+) -> None:
+    """Fetches the commits of the pull request that a webhook has reported, and emits its change."""
     reported = changed.pull_request
-    if reported is None:
-        await local_mirror.update(changed.refs, actor=changed.actor)
-        return
+    assert reported is not None
     table, key = ctx.table("pull_requests"), f"{link.repository_id}/{reported.number}"
     last_state = msgspec.convert(await table.get(key), PullRequestState | None)
     change = classify_change(last_state, reported, changed.digest)
@@ -113,21 +94,3 @@ async def mirror(changed: RemoteChanged, ctx: Context) -> None:
     table.put(
         key, PullRequestState(updated_at_ms=reported.updated_at_ms, digests=digests, commit=commit, closed=closed)
     )
-
-
-@function(
-    name="pipeline.report",
-    on=CommitStatusPosted,
-    reads=[PipelineCatalogChanged],
-    ordering="key",
-    concurrency=8,
-    retry=RETRY,
-)
-async def report(status: CommitStatusPosted, ctx: Context) -> None:
-    """Posts the commit statuses of a connected repository to GitHub or Bitbucket, in order."""
-    link = await connection.find(ctx.process, status.repository)
-    if link is not None:
-        from sixfold_functions.pipeline.connections import statuses  # most systems never need its HTTP client
-
-        client = await ctx.resource(statuses.StatusClient)
-        await client.post(link, connection.read_secrets(ctx.data_dir, link).token, status)

@@ -1,4 +1,4 @@
-"""The function `deploy.traffic`: stores the wanted state of each load balancer, and keeps HAProxy in that state.
+"""Keeps HAProxy in the desired state, which the function `deploy.traffic` stores for each load balancer.
 
 A request only changes the stored state and sets a timer. The check that follows does the work for all instances of the
 balancer, and is repeated until nothing is left to do. The user's HAProxy is checked once a second, because a restart
@@ -9,18 +9,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import datetime
 import re
 
-import msgspec
 from msgspec.structs import replace
 
-from sixfold import Context, function
+from sixfold import Context
 from sixfold import clock as clocks
 from sixfold.errors import UsageError
 from sixfold.files import private_files
-from sixfold_events.types.deploy import DeployCatalogChanged, DeploymentStepReported, TrafficChangeRequested
-from sixfold_functions.deploy import catalog, model
+from sixfold_events.types.deploy import DeploymentStepReported
+from sixfold_functions.deploy import catalog
 from sixfold_functions.deploy.traffic import balancer as balancers
 from sixfold_functions.deploy.traffic import haproxy, servers
 from sixfold_functions.deploy.traffic.balancer import Balancer
@@ -32,44 +30,7 @@ PROBES_MAX = 200
 """Number of health checks at the same time."""
 
 
-@function(
-    name="deploy.traffic",
-    on=TrafficChangeRequested,
-    emits=[DeploymentStepReported, TrafficChangeRequested],
-    reads=DeployCatalogChanged,
-    tables="pools",
-    timeout_s=300,
-)
-async def traffic(event: TrafficChangeRequested, ctx: Context) -> None:
-    """Takes instances out of a load balancer's traffic and puts them back."""
-    name, pools, now_ms = event.balancer, ctx.table("pools"), clocks.now_ms(ctx.clock)
-    deploy_catalog = await catalog.read(ctx.process)
-    balancer = balancers.balancers(deploy_catalog).get(name)
-    stored = await pools.get(name)
-    before = msgspec.msgpack.decode(stored, type=Pool) if stored else None
-    if before and (balancer is None or balancer.id != before.balancer_id):
-        for change in filter(None, (server.change for server in before.servers.values())):
-            ctx.emit(*servers.report(change, now_ms, model.FAILED, f"load balancer {name!r} was deleted"))
-        pools.delete(name)
-        before = None
-    if balancer is None:
-        change = servers.Change(request=event, started_at_ms=now_ms)
-        ctx.emit(*servers.report(change, now_ms, model.FAILED, f"there is no load balancer {name[:120]!r}"))
-        return
-    pool, next_s = before or Pool(balancer_id=balancer.id), 0.0
-    if event.action == "check":
-        pool, reports, is_converged = await _check(balancer, pool, deploy_catalog, ctx)
-        next_s = BUSY_INTERVAL_S if pool.checked_ms else IDLE_INTERVAL_S
-    else:
-        (pool, reports), is_converged = servers.request(pool, event, now_ms), False
-    ctx.emit(*reports)
-    if pool != before:
-        pools.put(name, msgspec.msgpack.encode(pool))
-    if not is_converged or (balancer.socket and pool.servers):
-        ctx.schedule(datetime.timedelta(seconds=next_s), balancers.check_request(name), name=name)
-
-
-async def _check(
+async def check(
     balancer: Balancer, pool: Pool, deploy_catalog: catalog.Catalog, ctx: Context
 ) -> tuple[Pool, list[DeploymentStepReported], bool]:
     """Takes the next step of each traffic change in progress, and sends the necessary commands to HAProxy.

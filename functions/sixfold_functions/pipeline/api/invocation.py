@@ -1,4 +1,4 @@
-"""The function that invokes a pipeline's Lambda actions and LambdaInvoke rules.
+"""Invokes a pipeline's Lambda actions and LambdaInvoke rules, for the function `pipeline.invoke`.
 
 It calls Lambda's API in the gateway synchronously. So the job's credentials are never written to a topic, and an error
 of the Lambda function fails the action or rule at once. Source of the payload's format: AWS CodePipeline User Guide,
@@ -11,18 +11,15 @@ import re
 
 import msgspec
 
-from sixfold import Context, Retry, credentials, errors, function, sigv4
+from sixfold import credentials, errors, sigv4
 from sixfold.files import system_file
 from sixfold.gateway.aws import account
 from sixfold.process import Process
-from sixfold_events.types.iam import RoleDefined
-from sixfold_events.types.pipeline import ActionReported, ActionRequested, PipelineStatusChanged
-from sixfold_functions.pipeline import client, model, permission, tasks
+from sixfold_functions.pipeline import client, model, permission
 from sixfold_functions.pipeline.model import Work
 
 INVOCATION_S_MAX = 930.0
 """A little more than Lambda's longest time limit."""
-RETRY = Retry(attempts_max=10, backoff_s=0.2)
 _NAME = re.compile(r"(?:arn:aws:lambda:[\w-]+:[0-9]{12}:function:)?(\w[\w.-]{0,139})", re.ASCII)
 _MEMBERS = ("actionConfiguration", "inputArtifacts", "outputArtifacts", "artifactCredentials", "continuationToken")
 
@@ -31,33 +28,8 @@ class InvocationError(errors.SixfoldError):
     """The Lambda function that a pipeline invokes does not exist, or has failed."""
 
 
-@function(
-    name="pipeline.invoke",
-    on=ActionRequested,
-    emits=[ActionReported],
-    reads=[RoleDefined, PipelineStatusChanged],
-    ordering="none",
-    concurrency=16,
-    timeout_s=INVOCATION_S_MAX + 60,
-    retry=RETRY,
-)
-async def invoke(request: ActionRequested, ctx: Context) -> None:
-    """Calls the function of a Lambda action or rule. That function reports the result itself."""
-    work = msgspec.json.decode(request.work, type=Work)
-    if work.action.provider not in model.LAMBDA_PROVIDERS or work.job is None:
-        return
-    try:
-        await _invoke(ctx.process, work, work.job.id)
-    except errors.SixfoldError as error:
-        is_denied = isinstance(error, permission.DeniedError)
-        if not (is_denied or isinstance(error, InvocationError) or ctx.attempt >= RETRY.attempts_max):
-            raise
-        code = "PermissionError" if is_denied else "JobFailed"
-        # The report names the job, so it has no effect if the function reported a result before it failed.
-        ctx.emit(tasks.build_report(work, model.FAILED, str(error), error_code=code, job=work.job.id))
-
-
-async def _invoke(process: Process, work: Work, job: str) -> None:
+async def invoke(process: Process, work: Work, job: str) -> None:
+    """Calls the Lambda function of `work`, unless its job has ended. Raises InvocationError or DeniedError."""
     from sixfold_functions.pipeline.api import jobs  # imported here to save memory in an idle system
 
     function_name = work.action.configuration.get("FunctionName", "")

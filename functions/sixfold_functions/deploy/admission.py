@@ -1,0 +1,84 @@
+"""Validates deployment requests, and finds the groups that a request or a changed instance concerns."""
+
+from __future__ import annotations
+
+import json
+import re
+import uuid
+
+import msgspec
+
+from sixfold import Context
+from sixfold_events import Event
+from sixfold_events.types.deploy import (
+    DeployCatalogChanged,
+    DeploymentRequested,
+    GroupMembershipChanged,
+    TrafficChangeRequested,
+)
+from sixfold_functions.deploy import catalog, plan
+
+_IDENTIFIER = re.compile(r"[A-Za-z0-9.@_:-]{1,200}")
+NO_GROUP = "invalid"
+"""The group id of requests that cannot be accepted."""
+
+
+def validate_request(request: DeploymentRequested) -> str:
+    """Returns what is wrong with the form of a request; empty if nothing is."""
+    for label, text in (("application", request.application), ("group", request.group)):
+        if not catalog.NAME.fullmatch(text):
+            return f"{label} is {text[:120]!r}; expected {catalog.NAMES}"
+    for label, text in (("deployment id", request.deployment_id), ("revision", request.revision)):
+        if not _IDENTIFIER.fullmatch(text):
+            return f"{label} is {text[:220]!r}; expected 1 to 200 letters, digits or . @ _ : -"
+    for label, text in (("location", request.location), ("options", request.options)):
+        try:
+            msgspec.json.decode(text or "{}", type=dict)
+        except msgspec.DecodeError as error:
+            return f"{label} is not a JSON object: {error}"
+    if get_file_exists_behavior(request.options) not in ("DISALLOW", "OVERWRITE", "RETAIN"):
+        return "fileExistsBehavior is not known; expected DISALLOW, OVERWRITE or RETAIN"
+    return ""
+
+
+def get_file_exists_behavior(options: str) -> str:
+    """Returns `fileExistsBehavior` from the JSON options of a deployment."""
+    return str(json.loads(options or "{}").get("fileExistsBehavior", "DISALLOW"))
+
+
+async def ensure_group(request: DeploymentRequested, ctx: Context) -> str:
+    """Returns the id of the request's group. Creates the group and its application if they do not exist."""
+    deploy_catalog = await catalog.read(ctx.process)
+    group = deploy_catalog.group(request.application, request.group)
+    if group is None:
+        changes: list[catalog.Change] = []
+        application = deploy_catalog.application(request.application)
+        if application is None:
+            application = catalog.new_application(request.application, str(uuid.uuid4()), ctx.clock.now())
+            changes.append(("application", application["applicationId"], application))
+        group = catalog.new_group(application["applicationId"], request.group, str(uuid.uuid4()))
+        await catalog.write(ctx.process, *changes, ("group", group["deploymentGroupId"], group))
+    return str(group["deploymentGroupId"])
+
+
+def build_membership_events(change: DeployCatalogChanged, deploy_catalog: catalog.Catalog, at_ms: int) -> list[Event]:
+    """Returns an event for each deployment group that an instance has joined or left through `change`.
+
+    Also returns requests to remove the instance from the load balancers of the groups that it has left. An instance
+    joins a group only once it has a deployment agent.
+    """
+    name = change.entry.removeprefix("instance/")
+    before, after = json.loads(change.previous or "{}"), json.loads(change.document or "{}")
+    events, old_balancers, current_balancers = list[Event](), set[str](), set[str]()
+    for group_id, group in deploy_catalog.all("group").items():
+        was_member, is_member = catalog.selects(group, before), catalog.selects(group, after)
+        joined = is_member and after.get("hasAgent") and not (was_member and before.get("hasAgent"))
+        if joined or (was_member and not is_member):
+            events.append(GroupMembershipChanged(group_id=group_id, instance=name, joined=is_member, at_ms=at_ms))
+        if was_member or is_member:
+            (current_balancers if is_member else old_balancers).update(plan.balancer_names(group))
+    removals = [
+        TrafficChangeRequested(balancer=balancer_name, instance=name, action="remove")
+        for balancer_name in sorted(old_balancers - current_balancers)
+    ]
+    return [*events, *removals]

@@ -1,0 +1,102 @@
+"""The steps of the function `kms.serve`: the replay check, the operation, the audit record and the reply."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from sixfold import Context
+from sixfold import clock as clocks
+from sixfold_events.types.kms import (
+    KeyReplied,
+    KeyRequested,
+)
+from sixfold_functions.kms import aws_json, signed_requests
+from sixfold_functions.kms.audit import chains, records
+from sixfold_functions.kms.call import Caller, Outcome
+from sixfold_functions.kms.engine import AuthenticatedSession, KeyEngine
+from sixfold_functions.kms.errors import KmsApiError
+from sixfold_functions.kms.replay_cache import ReplayCache
+from sixfold_functions.kms.uncommitted_changes import UncommittedChanges
+
+STATE = "state"
+"""A single table for all rows: Kafka writes the rows of one table in one batch, but needs a transaction for two."""
+REPLAYED = "ReplayedRequestException"
+
+
+async def check_replay(request: KeyRequested, ctx: Context) -> None:
+    """Stores the id of `request` to detect replays. Raises KmsApiError if the request was already handled."""
+    replay_cache = ReplayCache(ctx.table(STATE))
+    if await replay_cache.has(request.request_id):
+        raise KmsApiError(REPLAYED, "the request was already handled; send a new request")
+    await replay_cache.add(request.request_id, clocks.now_ms(ctx.clock), keep_ms=2 * signed_requests.FRESH_MS)
+
+
+async def perform(
+    request: KeyRequested, parameters: Mapping[str, Any], caller: Caller, engine: KeyEngine, ctx: Context
+) -> Outcome:
+    """Performs the operation of `request`. A change also sees the changes that are not committed yet."""
+    if not signed_requests.is_mutating(request.operation):
+        return await engine.perform(request, parameters, caller)
+    recent = UncommittedChanges(ctx.table(STATE))
+    outcome = await engine.perform(request, parameters, caller, await recent.changes())
+    await recent.add(outcome.changes, clocks.now_ms(ctx.clock))
+    return outcome
+
+
+def parse_parameters_or_empty(request: KeyRequested) -> Mapping[str, Any]:
+    """Returns the parameters of a rejected request for its audit record; empty if they are invalid."""
+    try:
+        return aws_json.parse_parameters(request.operation, request.parameters)
+    except KmsApiError:
+        return {}
+
+
+def build_audit_record(
+    request: KeyRequested,
+    parameters: Mapping[str, Any],
+    authenticated: AuthenticatedSession | None,
+    caller: Caller | None,
+    ctx: Context,
+    *,
+    key_arn: str = "",
+    error: tuple[str, str] | None = None,
+) -> dict[str, Any]:
+    """Builds the audit record of a request. `error` has the code and the message of a rejection."""
+    return records.from_request(
+        request,
+        parameters,
+        caller,
+        event_id=chains.derive_event_id(ctx),
+        time_ms=clocks.now_ms(ctx.clock),
+        source_ip=authenticated.session.source_ip if authenticated and caller else "",
+        key_arn=key_arn,
+        error=error,
+    )
+
+
+def build_reply(
+    request: KeyRequested,
+    authenticated: AuthenticatedSession | None,
+    ctx: Context,
+    *,
+    key_id: str = "",
+    ciphertext_blob: bytes = b"",
+    sealed_plaintext: bytes = b"",
+    result: bytes = b"",
+    error_code: str = "",
+    error_message: str = "",
+) -> KeyReplied:
+    """Builds the reply to a request, and signs it if the caller was authenticated."""
+    reply = KeyReplied(
+        request_id=request.request_id,
+        operation=request.operation,
+        replied_at_ms=clocks.now_ms(ctx.clock),
+        key_id=key_id,
+        ciphertext_blob=ciphertext_blob,
+        sealed_plaintext=sealed_plaintext,
+        result=result,
+        error_code=error_code,
+        error_message=error_message,
+    )
+    return signed_requests.sign_reply(authenticated.secret, request, reply) if authenticated else reply
