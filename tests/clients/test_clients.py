@@ -21,8 +21,8 @@ from tests.clients.conftest import PROGRAMS, REGION, Cloud, RunClient, create_ke
 from tests.functions.iam import principals
 from tests.support import brokers, waiting
 
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.iam.client import role_arn
-from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.sts import oidc
 
 WEB_IDENTITY = ("AWS_ROLE_ARN", "AWS_WEB_IDENTITY_TOKEN_FILE")
@@ -235,7 +235,7 @@ def is_accepted(group: Mapping[str, Any], text: str) -> bool:
     try:
         pinned = oidc.parse_jwks(json.dumps({"keys": [group.get("public") or group["private"]]}))
         oidc.verify_signature(oidc.parse_jws(text), pinned)
-    except (oidc.MalformedKeySetError, IamApiError):
+    except (oidc.MalformedKeySetError, AwsError):
         return False
     return True
 

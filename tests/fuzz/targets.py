@@ -11,13 +11,12 @@ import json
 from collections.abc import Callable, Mapping
 
 from sixfold import sigv4
-from sixfold_functions.iam.errors import IamApiError
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.iam.sts import oidc
 from sixfold_functions.kms import aws_json
 from sixfold_functions.kms.audit import checkpoints, entries, proofs
 from sixfold_functions.kms.crypto import ciphertext as blob
 from sixfold_functions.kms.crypto import encryption_context
-from sixfold_functions.kms.errors import KmsApiError
 from sixfold_functions.policy import document, trust_policy
 
 NOW_S = 1_790_000_000
@@ -86,14 +85,14 @@ def signature(data: bytes) -> None:
 def web_identity(data: bytes) -> None:
     """A web identity token: read, and held to its issuer's key."""
     text = decode_text(data)
-    with contextlib.suppress(IamApiError):
+    with contextlib.suppress(AwsError):
         oidc.verify(text, {ISSUER_URL: ISSUER}, float(NOW_S))
         raise AssertionError("a token was found right that its issuer did not sign")
 
 
 def claims(data: bytes) -> None:
     """The payload of a token whose signature is right: its issuer may write anything."""
-    with contextlib.suppress(IamApiError):
+    with contextlib.suppress(AwsError):
         oidc._verify_claims(ISSUER, oidc._parse_object(data, "payload"), float(NOW_S))
 
 
@@ -109,7 +108,7 @@ def request(data: bytes) -> None:
     """The JSON of an operation of the key service, its name before the first newline."""
     name, _, body = data.partition(b"\n")
     operation = name.decode("ascii", "replace")
-    with contextlib.suppress(KmsApiError, encryption_context.InvalidContextError, document.MalformedPolicyError):
+    with contextlib.suppress(AwsError, encryption_context.InvalidContextError, document.MalformedPolicyError):
         parameters = aws_json.parse_parameters(operation, body)
         encryption_context.encode(parameters.get("EncryptionContext") or {})
         if operation == "PutKeyPolicy":

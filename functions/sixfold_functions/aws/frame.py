@@ -19,9 +19,10 @@ import msgspec
 from botocore.model import OperationModel
 
 from sixfold import errors
-from sixfold.files.credentials import Principal
+from sixfold.credentials import Principal
 from sixfold.gateway.aws import account, parser, service, validation
-from sixfold.gateway.aws.service import Address, AwsError, Call, Service
+from sixfold.gateway.aws.errors import AwsError
+from sixfold.gateway.aws.service import Address, Call, Service
 from sixfold.process import Process
 from sixfold_functions.aws.operation import Access, ApiContext, ApiRequest, Operation, Result
 from sixfold_functions.catalog import Documents, Store

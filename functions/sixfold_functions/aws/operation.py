@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from sixfold.files import system_file
-from sixfold.gateway.aws.service import AwsError, Call
+from sixfold.gateway.aws.errors import AwsError
+from sixfold.gateway.aws.service import Call
 from sixfold.process import Process
 from sixfold_functions.catalog import Change, Documents, Store
 from sixfold_functions.iam import client as iam

@@ -19,7 +19,7 @@ _EXCLUDED = re.compile(
     # a database is rebuilt from its volume
     | mysql
     # locks and unfinished work
-    | [^/]*\.lock | git/.*\.lock | git/\.ssh/(lock|server\.json) | git/[^/]+/sixfold/lock
+    | [^/]*\.lock | deploy\.locks | git/.*\.lock | git/\.ssh/(lock|server\.json) | git/[^/]+/sixfold/lock
     | git/\.(creating|deleted)-[^/]* | (.*/)?\.partial-[^/]*
     | git/[^/]+/objects/(.*/)?(tmp_|\.tmp-|incoming-)[^/]* | git/[^/]+/objects/pack/[^/]*\.keep
     """,

@@ -12,11 +12,11 @@ from msgspec.structs import replace
 
 from sixfold import clock as clocks
 from sixfold import errors
+from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold_events.types.iam import InstanceProfileAssociated, IssuerRegistered
 from sixfold_functions.iam import api_call, directory
 from sixfold_functions.iam.directory import Directory, Role, open_directory, profile_arn
-from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.topics import topics
 
 # The operator writes directly to `iam.directory`. On the embedded bus, only the owner of the data directory can do that;
@@ -113,14 +113,14 @@ async def _load_directory(process: Process) -> Directory:
 
 
 def get_instance_role(directory: Directory, instance: str) -> Role:
-    """Returns the role of an instance. Raises IamApiError (NoSuchEntity) if it has none."""
+    """Returns the role of an instance. Raises AwsError (NoSuchEntity) if it has none."""
     association = directory.instances.get(instance)
     if association is None:
-        raise IamApiError("NoSuchEntity", f"The instance {instance} has no instance profile")
+        raise AwsError("NoSuchEntity", f"The instance {instance} has no instance profile")
     profile = directory.profiles.get(association.profile)
     if profile is None or profile.profile_id != association.profile_id:
-        raise IamApiError("NoSuchEntity", f"The instance profile {association.profile} of {instance} was deleted")
+        raise AwsError("NoSuchEntity", f"The instance profile {association.profile} of {instance} was deleted")
     role = directory.roles.get(profile.role)
     if role is None:
-        raise IamApiError("NoSuchEntity", f"The instance profile {profile.name} of {instance} has no role")
+        raise AwsError("NoSuchEntity", f"The instance profile {profile.name} of {instance} has no role")
     return role

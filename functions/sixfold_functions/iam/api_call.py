@@ -21,7 +21,8 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import BusError
-from sixfold.gateway.aws.service import AwsError, Call
+from sixfold.gateway.aws.errors import AwsError
+from sixfold.gateway.aws.service import Call
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold_events import Event
@@ -29,7 +30,6 @@ from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.iam import authorization
 from sixfold_functions.iam.authorization import permits, session_arn
 from sixfold_functions.iam.directory import FRESH_S, Directory, open_directory
-from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.sts import sessions
 from sixfold_functions.iam.sts.sessions import ROOT
 
@@ -79,12 +79,12 @@ class CallRecorder:
     async def record(self, record: IamCallRecorded) -> None:
         """Publishes the record of an API call.
 
-        Raises IamApiError (ServiceUnavailable) if that fails. The API call must then be rejected.
+        Raises AwsError (ServiceUnavailable) if that fails. The API call must then be rejected.
         """
         try:
             await self._publisher.publish(record)
         except BusError as error:
-            raise IamApiError(
+            raise AwsError(
                 "ServiceUnavailable", "The call was rejected because it cannot be recorded; try again"
             ) from error
 
@@ -95,13 +95,13 @@ class CallRecorder:
         *,
         resource: str = "",
         issued: sessions.Session | None = None,
-        rejection: IamApiError | None = None,
+        rejection: AwsError | None = None,
         parameters: Mapping[str, str] | None = None,
     ) -> None:
         """Records an API call that `session` made, with its result, for the audit trail.
 
         `issued` is the new session if the call created one. `rejection` is the error if the call was rejected. Raises
-        IamApiError if the record cannot be published.
+        AwsError if the record cannot be published.
         """
         await self.record(
             IamCallRecorded(
@@ -173,7 +173,7 @@ class RejectedCallLog:
         self._summary_task: asyncio.Task[None] | None = None
 
     async def record(self, record: IamCallRecorded) -> None:
-        """Records a rejected API call before the response is sent. Raises IamApiError if recording fails.
+        """Records a rejected API call before the response is sent. Raises AwsError if recording fails.
 
         Above a rate limit, calls of unknown callers are only counted.
         """
@@ -221,7 +221,7 @@ class RejectedCallLog:
                     called_at_ms=clocks.now_ms(self._clock),
                 )
             )
-        except (IamApiError, errors.SixfoldError) as error:
+        except (AwsError, errors.SixfoldError) as error:
             self._omitted_count += count  # include them in the next summary
             structlog.get_logger().error(
                 "rejected calls could not be recorded; they are added to the next summary",
@@ -315,11 +315,7 @@ class ApiCall:
             for name, value in {**self.parameters, **(details or {})}.items()
             if self.is_recorded(name)
         }
-        error = None if rejection is None else IamApiError(rejection.code, rejection.message)
-        try:
-            await self._recorder.record_call(self.call, self.session, rejection=error, parameters=parameters)
-        except IamApiError as failure:
-            raise AwsError(failure.code, failure.message) from failure
+        await self._recorder.record_call(self.call, self.session, rejection=rejection, parameters=parameters)
 
     def page(
         self,

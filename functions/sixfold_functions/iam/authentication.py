@@ -13,13 +13,14 @@ from sixfold import clock as clocks
 from sixfold import sigv4
 from sixfold.bus.base import BusError
 from sixfold.gateway import Principal
+from sixfold.gateway.aws.errors import AwsError
+from sixfold.gateway.aws.service import get_status
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold.sigv4 import SignatureError
 from sixfold_events.types.iam import AccessKeyUsed
 from sixfold_functions.iam.api_call import OPERATOR_SESSION_S
 from sixfold_functions.iam.directory import FRESH_S, open_directory
-from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.sts import sessions
 from sixfold_functions.root_key.root_key import RootKeyError
 from sixfold_functions.root_key.vault import open_vault
@@ -28,13 +29,13 @@ from sixfold_functions.root_key.vault import open_vault
 async def get_session_keys(process: Process) -> sessions.SessionKeys:
     """Returns the keys from which session tokens and secret keys are derived.
 
-    Raises IamApiError (ServiceUnavailable) if the root key cannot be opened.
+    Raises AwsError (ServiceUnavailable) if the root key cannot be opened.
     """
     try:
         vault = await process.resources.get(open_vault)
         return sessions.SessionKeys(*vault.session_keys())
     except RootKeyError as error:
-        raise IamApiError("ServiceUnavailable", "The key service cannot open its root key") from error
+        raise AwsError("ServiceUnavailable", "The key service cannot open its root key") from error
 
 
 # Last use of access keys. Recorded at most once a minute per key, so that a busy key causes little load.
@@ -110,8 +111,8 @@ class AccessKeyResolver:
             keys = await get_session_keys(self._process)
             cached = self._get_session(keys, access_key, session_token)
             sessions.check_time(cached.session, self._process.clock.now())
-        except IamApiError as rejection:
-            raise sigv4.SignatureError(rejection.code, rejection.message, rejection.status) from rejection
+        except AwsError as rejection:
+            raise sigv4.SignatureError(rejection.code, rejection.message, get_status(rejection, None)) from rejection
         if not access_key.startswith(sessions.SESSION_KEY_PREFIX):
             return None  # an internal session that acts for a user; not a credential
         return cached.secret, cached.principal

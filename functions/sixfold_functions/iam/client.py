@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from sixfold import errors
 from sixfold.gateway.aws import account
+from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.iam.admin import associate as associate_profile
@@ -36,7 +37,6 @@ from sixfold_functions.iam.directory import (
     open_directory,
     role_arn,
 )
-from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.explain import Explanation, build_session, explain
 from sixfold_functions.iam.sts import assume_role as assuming
 from sixfold_functions.iam.sts.sessions import (
@@ -68,7 +68,6 @@ __all__ = [
     "Directory",
     "DirectoryView",
     "Explanation",
-    "IamApiError",
     "InvalidEntryError",
     "Role",
     "Session",
@@ -145,7 +144,7 @@ async def assume_role(
 def session_for_pipeline(directory: Directory, role: str, pipeline: str, now_s: float, *, ref: str = "") -> Session:
     """Creates a session of `role` for a pipeline, without credentials.
 
-    `ref` is the value of the condition key `codecommit:References`. Raises IamApiError if the role does not trust the
+    `ref` is the value of the condition key `codecommit:References`. Raises AwsError if the role does not trust the
     pipeline.
     """
     source = f"arn:aws:codepipeline:{account.REGION}:{account.ACCOUNT}:{pipeline}"
@@ -158,7 +157,7 @@ def session_for_pipeline(directory: Directory, role: str, pipeline: str, now_s: 
 async def issue_for_pipeline(process: Process, session: Session, name: str) -> Credentials:
     """Creates credentials for a pipeline's role session, and records that in the audit trail.
 
-    `name` becomes the session's name. Raises IamApiError.
+    `name` becomes the session's name. Raises AwsError.
     """
     named_session = replace(session, access_key_id=access_key_id(os.urandom), name=name)
     credentials = mint(await get_session_keys(process), named_session, os.urandom)
@@ -180,7 +179,7 @@ def trusts_service(directory: Directory, arn: str, service: str, source_arn: str
     caller = assuming.service_caller(service, now_s, by_tls=False, source_arn=source_arn)
     try:
         assuming.assume(directory, caller, assuming.AssumeRoleRequest(arn, "service"), "", now_s)
-    except IamApiError:
+    except AwsError:
         return False
     return True
 

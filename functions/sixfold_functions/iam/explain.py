@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.iam import authorization
 from sixfold_functions.iam.directory import ACCOUNT, ROOT_ARN, Directory, InvalidEntryError
-from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.sts import assume_role, sessions
 from sixfold_functions.iam.sts.assume_role import role_name
 from sixfold_functions.policy import condition_keys, trust_policy
@@ -122,7 +122,7 @@ def _explain_assume_role(
     caller = caller._replace(context={**caller.context, **overrides})
     try:
         role = directory.roles.get(role_name(resource))
-    except IamApiError as rejection:
+    except AwsError as rejection:
         raise InvalidEntryError(rejection.message) from rejection
     if role is None or role.arn != resource:
         return Explanation(False, "there is no such role", tuple(findings), missing)

@@ -18,7 +18,8 @@ from starlette.responses import JSONResponse, Response
 from sixfold import clock as clocks
 from sixfold.gateway import Gateway, Route
 from sixfold.gateway.aws import endpoint
-from sixfold.gateway.aws.service import Call
+from sixfold.gateway.aws.errors import AwsError
+from sixfold.gateway.aws.service import Call, get_status, load_model
 from sixfold.gateway.problems import Problem
 from sixfold.process import Process
 from sixfold_events.types.iam import IamCallRecorded
@@ -28,7 +29,6 @@ from sixfold_functions.iam.api.service import IamService
 from sixfold_functions.iam.api_call import ApiCall, CallRecorder, Tags
 from sixfold_functions.iam.authentication import AccessKeyResolver, AccessKeyUsage, get_session_keys
 from sixfold_functions.iam.directory import open_directory
-from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.sts import assume_role, sessions
 from sixfold_functions.iam.sts.service import INTERNAL_FAILURE, StsService
 
@@ -61,8 +61,8 @@ def routes(gateway: Gateway) -> Sequence[Route]:
     async def operator_session(request: Request) -> Response:
         try:
             credentials = await sts.operator_session(request.scope["principal"].name)
-        except IamApiError as rejection:
-            return JSONResponse({"error": str(rejection)}, status_code=rejection.status)
+        except AwsError as rejection:
+            return JSONResponse({"error": str(rejection)}, status_code=get_status(rejection, load_model("iam")))
         return JSONResponse(
             {
                 "Version": 1,
@@ -99,8 +99,10 @@ class InstanceCredentialsService:
             role_arn, credentials = await self._issue(
                 request.scope["principal"].name, source_ip, by_tls=endpoint.is_tls(request.scope)
             )
-        except IamApiError as rejection:
-            raise Problem(rejection.status, rejection.message, code=rejection.code) from rejection
+        except AwsError as rejection:
+            raise Problem(
+                get_status(rejection, load_model("iam")), rejection.message, code=rejection.code
+            ) from rejection
         expiration = datetime.datetime.fromtimestamp(credentials.expires_at_s, datetime.UTC)
         return JSONResponse(
             {
@@ -114,7 +116,7 @@ class InstanceCredentialsService:
         )
 
     async def _issue(self, instance: str, source_ip: str, *, by_tls: bool) -> tuple[str, sessions.Credentials]:
-        """Returns (ARN of the instance's role, credentials). Raises IamApiError."""
+        """Returns (ARN of the instance's role, credentials). Raises AwsError."""
         record = IamCallRecorded(
             call_id=str(uuid.uuid4()),
             action="AssumeRole",
@@ -135,7 +137,7 @@ class InstanceCredentialsService:
                 sessions.access_key_id(os.urandom),
             )
             credentials = sessions.mint(keys, assume_role.assume(directory, caller, request, new_id, now_s), os.urandom)
-        except IamApiError as rejection:
+        except AwsError as rejection:
             await self._recorder.record(replace(record, error_code=rejection.code, error_message=rejection.message))
             raise
         except Exception:

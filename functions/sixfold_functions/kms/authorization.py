@@ -16,11 +16,12 @@ from __future__ import annotations
 
 import re
 
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import GrantChanged, KeyChanged
 from sixfold_functions.kms import key_store, key_types
 from sixfold_functions.kms.call import Call, Context
 from sixfold_functions.kms.condition_keys import build_conditions, request_condition_keys, tag_condition_keys
-from sixfold_functions.kms.errors import KmsApiError, validation_error
+from sixfold_functions.kms.errors import validation_error
 from sixfold_functions.kms.key_store import KeyLookup
 from sixfold_functions.policy import document as policies
 from sixfold_functions.policy.document import Principal, Verdict
@@ -44,27 +45,27 @@ _KEY_ID = re.compile(r"(mrk-[0-9a-f]{32}|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{1
 
 
 def find(call: Call, key_ref: str) -> KeyLookup:
-    """Looks up the KMS key for `key_ref`: a key id, an alias or an ARN. Raises KmsApiError if its format is invalid."""
+    """Looks up the KMS key for `key_ref`: a key id, an alias or an ARN. Raises AwsError if its format is invalid."""
     region = call.region
     prefix = key_store.arn_prefix(region.name)
     if key_ref.startswith("arn:") and not key_ref.startswith(prefix):
         if key_ref.startswith(f"arn:aws:kms:{region.name}:"):  # a key of another account
             raise cross_account_error(call)
-        raise KmsApiError(
+        raise AwsError(
             "NotFoundException", f"Invalid arn {key_ref.split(':')[3] if key_ref.count(':') > 2 else key_ref}"
         )
     local = key_ref.removeprefix(prefix)
     if not local.startswith("alias/") and not _KEY_ID.match(local.removeprefix("key/") if local != key_ref else local):
-        raise KmsApiError("NotFoundException", f"Invalid keyId '{key_ref}'")
+        raise AwsError("NotFoundException", f"Invalid keyId '{key_ref}'")
     return region.find(key_ref)
 
 
-def cross_account_error(call: Call, resource: str = "this resource") -> KmsApiError:
+def cross_account_error(call: Call, resource: str = "this resource") -> AwsError:
     """Creates the error for a key, grant or ciphertext of another account or Region.
 
     The error does not show whether that key, grant or ciphertext exists.
     """
-    return KmsApiError(
+    return AwsError(
         "AccessDeniedException",
         f"User: {call.caller.arn} is not authorized to perform: kms:{call.operation} on {resource} because the resource does "
         "not exist in this Region, no resource-based policies allow access, or a resource-based policy explicitly denies "
@@ -73,9 +74,9 @@ def cross_account_error(call: Call, resource: str = "this resource") -> KmsApiEr
 
 
 def reject_alias(call: Call, key_ref: str) -> str:
-    """Checks the key name `key_ref` and returns it. Raises KmsApiError for an alias if the operation accepts no alias."""
+    """Checks the key name `key_ref` and returns it. Raises AwsError for an alias if the operation accepts no alias."""
     if "alias/" in key_ref and call.operation not in ALIAS_OPERATIONS:
-        raise KmsApiError("NotFoundException", f"Invalid keyId '{key_ref}'")
+        raise AwsError("NotFoundException", f"Invalid keyId '{key_ref}'")
     return key_ref
 
 
@@ -88,13 +89,13 @@ ALIAS_OPERATIONS = frozenset(
 
 
 def check_region(name: str) -> None:
-    """Raises KmsApiError if the name is not valid for a region."""
+    """Raises AwsError if the name is not valid for a region."""
     if not key_store.REGIONS.match(name):
         raise validation_error(f"region: expected {key_store.REGION} or a name like eu-north-1, found {name[:64]!r}")
 
 
 def get_usable_key(call: Call, usage: str = "", *, key_ref: str | None = None, action: str = "") -> KeyChanged:
-    """Returns the KMS key that a request names. Raises KmsApiError if the key cannot be used.
+    """Returns the KMS key that a request names. Raises AwsError if the key cannot be used.
 
     Checks the caller's permission, the key's state and, if `usage` is set, the key's usage.
     """
@@ -119,24 +120,24 @@ def get_usable_key(call: Call, usage: str = "", *, key_ref: str | None = None, a
 
 
 def authorize(call: Call, lookup: KeyLookup, action: str) -> KeyChanged:
-    """Returns the key if the caller may perform `action` with it. Raises KmsApiError."""
+    """Returns the key if the caller may perform `action` with it. Raises AwsError."""
     cache = call.service.decision_cache
     is_cached = cache is not None and lookup.key is not None and cache.get(call.caller, (action, lookup.arn))
     if not is_cached and (verdict := _find_denial(call, lookup, action, build_conditions(call, lookup))) is not None:
-        raise KmsApiError(
+        raise AwsError(
             "AccessDeniedException",
             f"User: {call.caller.arn} is not authorized to perform: kms:{action} on resource: {lookup.arn} "
             f"{verdict.rejection(f'kms:{action}')}",
         )
     if lookup.key is None:
         if lookup.alias:
-            raise KmsApiError("NotFoundException", f"Alias {lookup.arn} is not found.")
-        raise KmsApiError("NotFoundException", f"Key '{lookup.arn}' does not exist")
+            raise AwsError("NotFoundException", f"Alias {lookup.arn} is not found.")
+        raise AwsError("NotFoundException", f"Key '{lookup.arn}' does not exist")
     return key_store.without_expired_material(lookup.key, call.service.now_ms)
 
 
 def authorize_without_key(call: Call, resource: str = "*", extra_context: Context | None = None) -> None:
-    """Checks the caller's permission for an operation that names no KMS key, such as CreateKey. Raises KmsApiError.
+    """Checks the caller's permission for an operation that names no KMS key, such as CreateKey. Raises AwsError.
 
     `resource` is the ARN that a policy must allow. `extra_context` holds extra condition keys for the policy, such as the type
     of the new key.
@@ -145,7 +146,7 @@ def authorize_without_key(call: Call, resource: str = "*", extra_context: Contex
     context = {"kms:CallerAccount": (key_store.ACCOUNT,), **tag_condition_keys(call), **(extra_context or {})}
     context |= request_condition_keys(call.operation, call.parameters)
     if not (verdict := call.caller.permits(action, resource, context)).allowed:
-        raise KmsApiError(
+        raise AwsError(
             "AccessDeniedException",
             f"User: {call.caller.arn} is not authorized to perform: {action} on resource: {resource} "
             f"{verdict.rejection(action)}",
@@ -213,31 +214,29 @@ CONTEXT_OPERATIONS = frozenset({"Encrypt", "Decrypt", "ReEncryptFrom", "ReEncryp
 
 
 def check_state(operation: str, key: KeyChanged) -> None:
-    """Raises KmsApiError if the operation is not allowed in the key's state."""
+    """Raises AwsError if the operation is not allowed in the key's state."""
     rejection = key_types.get_rejection(operation, key_types.parse_state(key.state), key_store.key_arn(key))
     if rejection is not None:
-        raise KmsApiError(rejection.code, rejection.message)
+        raise AwsError(rejection.code, rejection.message)
 
 
 def check_usage(operation: str, key: KeyChanged, usage: str) -> None:
-    """Raises KmsApiError if the key's usage is not `usage`."""
+    """Raises AwsError if the key's usage is not `usage`."""
     if key.usage != usage:
-        raise KmsApiError(
+        raise AwsError(
             "InvalidKeyUsageException",
             f"{key_store.key_arn(key)} key usage is {key.usage} which is not valid for {operation}.",
         )
 
 
 def check_dry_run(call: Call) -> None:
-    """Raises KmsApiError if the request has the parameter DryRun. Use this as the last check of an operation."""
+    """Raises AwsError if the request has the parameter DryRun. Use this as the last check of an operation."""
     if call.get("DryRun"):
-        raise KmsApiError("DryRunOperationException", "The request would have succeeded, but the DryRun option is set.")
+        raise AwsError("DryRunOperationException", "The request would have succeeded, but the DryRun option is set.")
 
 
 def check_algorithm(key: KeyChanged, algorithm: str) -> str:
-    """Returns `algorithm` if the key supports this algorithm. Raises KmsApiError otherwise."""
+    """Returns `algorithm` if the key supports this algorithm. Raises AwsError otherwise."""
     if algorithm not in key_types.SPECS[key.spec].usages[key.usage]:
-        raise KmsApiError(
-            "InvalidKeyUsageException", f"Algorithm {algorithm} is incompatible with key spec {key.spec}."
-        )
+        raise AwsError("InvalidKeyUsageException", f"Algorithm {algorithm} is incompatible with key spec {key.spec}.")
     return algorithm

@@ -9,8 +9,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from sixfold_functions.kms.errors import KmsApiError
-
 if TYPE_CHECKING:
     from botocore.model import OperationModel
 
@@ -25,18 +23,15 @@ def _get_operation_model(name: str) -> OperationModel | None:
 
 
 def parse_parameters(operation: str, body: bytes) -> dict[str, Any]:
-    """Parses and validates the parameters of a request. Raises KmsApiError."""
+    """Parses and validates the parameters of a request. Raises AwsError."""
     if not body:
         return {}
-    from sixfold.gateway.aws import parser, service, validation
+    from sixfold.gateway.aws import parser, validation
 
     model = _get_operation_model(operation)
     shape = None if model is None else model.input_shape
-    try:
-        parameters = parser.parse_json(shape, body)
-        validation.check(shape, parameters)
-    except service.AwsError as error:
-        raise KmsApiError(error.code, error.message) from error
+    parameters = parser.parse_json(shape, body)
+    validation.check(shape, parameters)
     return parameters
 
 

@@ -14,6 +14,7 @@ import msgspec
 
 from sixfold import clock as clocks
 from sixfold.bus import partitioner
+from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold_events.types.kms import KeyRequested
 from sixfold_functions.iam import client as identity
@@ -22,7 +23,6 @@ from sixfold_functions.kms.authorization import check_region
 from sixfold_functions.kms.call import Call, Caller, Change, OperationContext, Outcome
 from sixfold_functions.kms.crypto import asymmetric, self_tests
 from sixfold_functions.kms.decision_cache import DecisionCache
-from sixfold_functions.kms.errors import KmsApiError
 from sixfold_functions.kms.key_store import KeyStore
 from sixfold_functions.kms.operations import table
 from sixfold_functions.kms.topics import REQUEST_PARTITIONS
@@ -77,19 +77,16 @@ class KeyEngine:
         self._data_dir = process.data_dir
 
     def authenticate(self, request: KeyRequested) -> AuthenticatedSession:
-        """Decrypts the session token in a request. Returns the session with its secret key. Raises KmsApiError."""
+        """Decrypts the session token in a request. Returns the session with its secret key. Raises AwsError."""
         keys = self._session_keys()
-        try:
-            session = identity.open_token(keys, request.access_key_id, request.session_token)
-            session = msgspec.structs.replace(session, region=request.region)
-        except identity.IamApiError as rejection:
-            raise KmsApiError(rejection.code, rejection.message) from rejection
+        session = identity.open_token(keys, request.access_key_id, request.session_token)
+        session = msgspec.structs.replace(session, region=request.region)
         return AuthenticatedSession(session, identity.derive_secret(keys, session.access_key_id))
 
     def create_operator_session(self, name: str) -> AuthenticatedSession:
         """Creates a session with the operator's (root) identity, for one KMS call that the system itself makes.
 
-        Raises KmsApiError.
+        Raises AwsError.
         """
         now_s = int(self._clock.now())
         session = identity.Session(
@@ -103,11 +100,11 @@ class KeyEngine:
         return self.with_secret(session)
 
     def with_secret(self, session: identity.Session) -> AuthenticatedSession:
-        """Returns `session` together with its secret access key. Raises KmsApiError."""
+        """Returns `session` together with its secret access key. Raises AwsError."""
         return AuthenticatedSession(session, identity.derive_secret(self._session_keys(), session.access_key_id))
 
     def sign_request(self, request: KeyRequested, authenticated: AuthenticatedSession) -> KeyRequested:
-        """Returns `request` signed with the credentials of the given session. Raises KmsApiError."""
+        """Returns `request` signed with the credentials of the given session. Raises AwsError."""
         credentials = identity.mint(self._session_keys(), authenticated.session, os.urandom)
         unsigned = msgspec.structs.replace(
             request,
@@ -121,10 +118,10 @@ class KeyEngine:
         try:
             return identity.SessionKeys(*self._vault.session_keys())
         except RootKeyError as error:
-            raise KmsApiError("KMSInternalException", "The key service cannot open its root key.") from error
+            raise AwsError("KMSInternalException", "The key service cannot open its root key.") from error
 
     def verify_caller(self, authenticated: AuthenticatedSession, request: KeyRequested) -> Caller:
-        """Verifies the request's signature and returns the caller. Raises KmsApiError."""
+        """Verifies the request's signature and returns the caller. Raises AwsError."""
         caller = self.build_caller(authenticated)
         signed_requests.check_signature(request, caller)
         return caller
@@ -170,11 +167,8 @@ class KeyEngine:
         return cached[1]
 
     def check_time(self, authenticated: AuthenticatedSession, request: KeyRequested) -> None:
-        """Raises KmsApiError if the session or the signature has expired."""
-        try:
-            identity.check_time(authenticated.session, self._clock.now())
-        except identity.IamApiError as rejection:
-            raise KmsApiError(rejection.code, rejection.message) from rejection
+        """Raises AwsError if the session or the signature has expired."""
+        identity.check_time(authenticated.session, self._clock.now())
         signed_requests.check_fresh(request, clocks.now_ms(self._clock))
 
     async def perform(
@@ -184,7 +178,7 @@ class KeyEngine:
         caller: Caller,
         recent: Sequence[Change] = (),
     ) -> Outcome:
-        """Performs an authenticated request. Raises KmsApiError.
+        """Performs an authenticated request. Raises AwsError.
 
         `recent` has changes by earlier requests that may not be in the topic `kms.keys` yet. Their commit can still
         fail, so they must not get into this process's keys or cached decisions.
@@ -201,7 +195,7 @@ class KeyEngine:
         return await self._run_with_latest_data(decide)
 
     async def perform_read(self, operation: str, parameters: Mapping[str, Any], region: str, caller: Caller) -> Outcome:
-        """Performs an operation that does not change keys, aliases or grants. Raises KmsApiError."""
+        """Performs an operation that does not change keys, aliases or grants. Raises AwsError."""
 
         check_region(region)
 
@@ -217,7 +211,7 @@ class KeyEngine:
         await self.catch_up(FRESH_S)
         try:
             return await self._run(decide)
-        except KmsApiError:
+        except AwsError:
             await self.catch_up(0.0)
             return await self._run(decide)
 
@@ -246,7 +240,7 @@ class KeyEngine:
         try:
             domain = self._vault.domain()
         except RootKeyError as error:
-            raise KmsApiError("KMSInternalException", "The key service cannot open its root key.") from error
+            raise AwsError("KMSInternalException", "The key service cannot open its root key.") from error
         return OperationContext(
             key_store=self.key_store,
             domain=domain,
@@ -284,7 +278,7 @@ class KeyEngine:
 
 
 def check_partition(request: KeyRequested, key: bytes | None, partition: int) -> None:
-    """Raises KmsApiError if a KMS request has the wrong record key or is in the wrong partition.
+    """Raises AwsError if a KMS request has the wrong record key or is in the wrong partition.
 
     Without this check, a request could be replayed in another partition: each partition remembers only the ids of its
     own requests.
@@ -292,7 +286,7 @@ def check_partition(request: KeyRequested, key: bytes | None, partition: int) ->
     partition_key = signed_requests.partition_key(request.operation, request.access_key_id)
     expected = partitioner.partition_for(partition_key.encode(), REQUEST_PARTITIONS)
     if request.partition_key != partition_key or key != partition_key.encode() or partition != expected:
-        raise KmsApiError(
+        raise AwsError(
             "ValidationException",
             f"the request is in partition {partition}, expected {expected} for partition key {partition_key[:64]}",
         )

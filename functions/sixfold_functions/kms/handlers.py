@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from sixfold import Batch, BatchContext, Context, TemporaryError, function
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.iam import IamCallRecorded, RoleDefined
 from sixfold_events.types.kms import (
     AliasChanged,
@@ -30,7 +31,6 @@ from sixfold_functions.kms import aws_json, epochs, maintenance, serving, signed
 from sixfold_functions.kms.audit import chains, entries, records, trees
 from sixfold_functions.kms.call import Caller
 from sixfold_functions.kms.engine import AuthenticatedSession, check_partition, open_engine
-from sixfold_functions.kms.errors import KmsApiError
 from sixfold_functions.kms.operations import keys
 from sixfold_functions.kms.topics import REQUEST_PARTITIONS
 from sixfold_functions.root_key.root_key import RootKeyError
@@ -64,7 +64,7 @@ async def serve(request: KeyRequested, ctx: Context) -> None:
         parameters = aws_json.parse_parameters(request.operation, request.parameters)
         outcome = await serving.perform(request, parameters, caller, engine, ctx)
         sealed = signed_requests.encrypt_plaintext(request, outcome)
-    except KmsApiError as rejection:
+    except AwsError as rejection:
         error = (rejection.code, rejection.message)
         parameters = parameters or serving.parse_parameters_or_empty(request)
         chains.append(ctx, serving.build_audit_record(request, parameters, authenticated, caller, ctx, error=error))
@@ -107,7 +107,7 @@ async def run_maintenance(tick: ScheduleFired, ctx: Context) -> None:
         stale_count = await engine.rotate_domain_key()
         for number in range(1 + stale_count // epochs.REWRAPS_MAX):
             ctx.emit(maintenance.build_request(f"{signed_requests.MAINTENANCE}-{tick.at_ms}-{number}", engine))
-    except (KmsApiError, RootKeyError) as rejection:
+    except (AwsError, RootKeyError) as rejection:
         raise TemporaryError(f"key maintenance is postponed: {rejection}", delay_s=60.0) from rejection
 
 

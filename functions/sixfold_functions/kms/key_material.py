@@ -5,23 +5,23 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeVar
 
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import KeyChanged
 from sixfold_functions.kms import key_store
 from sixfold_functions.kms.call import Call
 from sixfold_functions.kms.crypto import ciphertext
-from sixfold_functions.kms.errors import KmsApiError
 from sixfold_functions.root_key.file_format import DomainKeys
 
 T = TypeVar("T")
 
 
 def unwrap_material(call: Call, key: KeyChanged, version: str = "") -> bytes:
-    """Returns the decrypted key material of `version`, by default the current version. Raises KmsApiError."""
+    """Returns the decrypted key material of `version`, by default the current version. Raises AwsError."""
     return _unwrap(key_store.unwrap, call, key, version)
 
 
 def get_cipher(call: Call, key: KeyChanged, version: str = "") -> ciphertext.Key:
-    """Returns the cipher of a symmetric key. Raises KmsApiError.
+    """Returns the cipher of a symmetric key. Raises AwsError.
 
     `version` selects the version of the key's material; the default is the current one.
     """
@@ -31,7 +31,7 @@ def get_cipher(call: Call, key: KeyChanged, version: str = "") -> ciphertext.Key
 def _unwrap(unwrap: Callable[[DomainKeys, KeyChanged, str], T], call: Call, key: KeyChanged, version: str) -> T:
     domain = call.service.domain
     if key.root_id != domain.root_id:
-        raise KmsApiError(
+        raise AwsError(
             "KMSInternalException",
             f"{key_store.key_arn(key)} is encrypted with root key {key.root_id}, but the current root key is "
             f"{domain.root_id}; restore the root key",
@@ -39,6 +39,6 @@ def _unwrap(unwrap: Callable[[DomainKeys, KeyChanged, str], T], call: Call, key:
     try:
         return unwrap(domain, key, version or key.current_version)
     except (ciphertext.InvalidBlobError, KeyError) as error:
-        raise KmsApiError(
+        raise AwsError(
             "KMSInternalException", f"the stored material of {key_store.key_arn(key)} is damaged or was modified"
         ) from error

@@ -10,7 +10,7 @@ from sixfold_functions.kms.engine import KeyEngine
 
 
 def build_request(request_id: str, engine: KeyEngine) -> KeyRequested:
-    """Creates the request for the scheduled maintenance of keys, signed as the operator. Raises KmsApiError."""
+    """Creates the request for the scheduled maintenance of keys, signed as the operator. Raises AwsError."""
     request = KeyRequested(
         request_id=request_id,
         partition_key=signed_requests.ADMIN_PARTITION_KEY,

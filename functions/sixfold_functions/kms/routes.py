@@ -18,7 +18,8 @@ from sixfold import clock as clocks
 from sixfold import zones
 from sixfold.bus.base import BusError
 from sixfold.gateway import Gateway, Route
-from sixfold.gateway.aws.service import AwsError, Call, Service
+from sixfold.gateway.aws.errors import AwsError
+from sixfold.gateway.aws.service import Call, Service
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold_events.types.kms import KeyReplied, KeyRequested, KmsCallsRecorded
@@ -28,7 +29,6 @@ from sixfold_functions.kms.audit import records
 from sixfold_functions.kms.call import Caller
 from sixfold_functions.kms.client import KeyRequestClient, KmsError
 from sixfold_functions.kms.engine import AuthenticatedSession, KeyEngine, open_engine
-from sixfold_functions.kms.errors import KmsApiError
 from sixfold_functions.kms.operations.table import OPERATIONS
 
 # Batching of call records: records that arrive during a publish are sent in the next batch.
@@ -140,9 +140,9 @@ class KeyService:
         try:
             caller = _identify_caller(call, engine)
             outcome = await engine.perform_read(call.operation, call.parameters, _region(call), caller)
-        except KmsApiError as rejection:
+        except AwsError as rejection:
             await self._record(call, caller, error=(rejection.code, rejection.message))
-            raise AwsError(rejection.code, rejection.message) from rejection
+            raise
         except Exception:
             await self._record(call, caller, error=INTERNAL_FAILURE)
             raise
@@ -154,7 +154,7 @@ class KeyService:
         try:
             request = build_request(call.request_id, call.operation, _region(call), parameters)
             reply = await self._send_request(request, _authenticate(call, engine), engine)
-        except (KmsError, KmsApiError) as rejection:
+        except KmsError as rejection:
             raise AwsError(rejection.code, rejection.message) from rejection
         return aws_json.parse_result(call.operation, reply.result)
 
@@ -164,7 +164,7 @@ class KeyService:
         """Sends `request` to the function `kms.serve`, and returns the reply.
 
         Before returning, updates this process's view of the KMS keys with the changes that the request made. Raises
-        KmsError, KmsApiError or ReplyTimeoutError.
+        KmsError, AwsError or ReplyTimeoutError.
         """
         client = await self._get_request_client()
         reply = await client.request(engine.sign_request(request, authenticated), authenticated.secret)
@@ -233,7 +233,7 @@ def _region(call: Call) -> str:
 
 
 def _identify_caller(call: Call, engine: KeyEngine) -> Caller:
-    """Identifies who sent a read-only KMS API call. Raises KmsApiError."""
+    """Identifies who sent a read-only KMS API call. Raises AwsError."""
     session = None if call.principal is None else call.principal.session
     if isinstance(session, Session) and session.temporary:
         return engine.get_caller(session, call.source_ip, call.region, by_tls=call.is_tls)
@@ -243,7 +243,7 @@ def _identify_caller(call: Call, engine: KeyEngine) -> Caller:
 
 
 def _authenticate(call: Call, engine: KeyEngine) -> AuthenticatedSession:
-    """Returns the caller's session with its secret key. Raises KmsApiError if the caller cannot use KMS.
+    """Returns the caller's session with its secret key. Raises AwsError if the caller cannot use KMS.
 
     The operator's credential has no session, so one is created for it.
     """
@@ -253,7 +253,7 @@ def _authenticate(call: Call, engine: KeyEngine) -> AuthenticatedSession:
     elif principal is not None and principal.kind == "operator":
         session = engine.create_operator_session(principal.name).session
     else:
-        raise KmsApiError("AccessDeniedException", "This credential cannot be used for KMS; sign with an access key")
+        raise AwsError("AccessDeniedException", "This credential cannot be used for KMS; sign with an access key")
     # Include the properties of the call, because policies can use them as condition keys.
     return engine.with_secret(session.with_call_context(call.source_ip, call.region, by_tls=call.is_tls))
 

@@ -7,6 +7,7 @@ from typing import Any
 
 from sixfold import Context
 from sixfold import clock as clocks
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import (
     KeyReplied,
     KeyRequested,
@@ -15,7 +16,6 @@ from sixfold_functions.kms import aws_json, signed_requests
 from sixfold_functions.kms.audit import chains, records
 from sixfold_functions.kms.call import Caller, Outcome
 from sixfold_functions.kms.engine import AuthenticatedSession, KeyEngine
-from sixfold_functions.kms.errors import KmsApiError
 from sixfold_functions.kms.replay_cache import ReplayCache
 from sixfold_functions.kms.uncommitted_changes import UncommittedChanges
 
@@ -25,10 +25,10 @@ REPLAYED = "ReplayedRequestException"
 
 
 async def check_replay(request: KeyRequested, ctx: Context) -> None:
-    """Stores the id of `request` to detect replays. Raises KmsApiError if the request was already handled."""
+    """Stores the id of `request` to detect replays. Raises AwsError if the request was already handled."""
     replay_cache = ReplayCache(ctx.table(STATE))
     if await replay_cache.has(request.request_id):
-        raise KmsApiError(REPLAYED, "the request was already handled; send a new request")
+        raise AwsError(REPLAYED, "the request was already handled; send a new request")
     await replay_cache.add(request.request_id, clocks.now_ms(ctx.clock), keep_ms=2 * signed_requests.FRESH_MS)
 
 
@@ -48,7 +48,7 @@ def parse_parameters_or_empty(request: KeyRequested) -> Mapping[str, Any]:
     """Returns the parameters of a rejected request for its audit record; empty if they are invalid."""
     try:
         return aws_json.parse_parameters(request.operation, request.parameters)
-    except KmsApiError:
+    except AwsError:
         return {}
 
 

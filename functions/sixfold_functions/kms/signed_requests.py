@@ -18,11 +18,12 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives import hpke
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import KeyChanged, KeyReplied, KeyRequested
 from sixfold_functions.kms import authorization, epochs, multi_region
 from sixfold_functions.kms.call import Call, Caller, Change, OperationContext, Outcome
 from sixfold_functions.kms.crypto import encryption_context
-from sixfold_functions.kms.errors import KmsApiError, validation_error
+from sixfold_functions.kms.errors import validation_error
 from sixfold_functions.kms.operations import lifecycle, table
 from sixfold_functions.kms.operations.table import OPERATIONS
 
@@ -145,31 +146,31 @@ def partition_key(operation: str, access_key_id: str) -> str:
 
 
 def check_signature(request: KeyRequested, caller: Caller) -> None:
-    """Raises KmsApiError if the signature of the request is invalid."""
+    """Raises AwsError if the signature of the request is invalid."""
     if not is_signed(caller.secret, request):
-        raise KmsApiError(
+        raise AwsError(
             "InvalidSignatureException",
             "The request signature we calculated does not match the signature you provided.",
         )
 
 
 def check_fresh(request: KeyRequested, now_ms: int) -> None:
-    """Raises KmsApiError if the time of the request's signature differs from `now_ms` by more than five minutes."""
+    """Raises AwsError if the time of the request's signature differs from `now_ms` by more than five minutes."""
     if abs(now_ms - request.signed_at_ms) > FRESH_MS:
-        raise KmsApiError(
+        raise AwsError(
             "RequestExpiredException",
             f"Signature not yet current or expired: signed at {request.signed_at_ms}, now {now_ms}",
         )
 
 
 def perform(request: KeyRequested, parameters: Mapping[str, Any], caller: Caller, service: OperationContext) -> Outcome:
-    """Performs an authenticated request. Raises KmsApiError."""
+    """Performs an authenticated request. Raises AwsError."""
     check_request(request)
     region = service.key_store.region(request.region)
     call = Call(request.operation, parameters, region, caller, service)
     if request.operation == MAINTENANCE:
         if caller.kind != "Root":
-            raise KmsApiError("AccessDeniedException", f"{request.operation} can only be called by the system")
+            raise AwsError("AccessDeniedException", f"{request.operation} can only be called by the system")
         return Outcome(changes=_maintenance_changes(call))
     outcome = table.run(call)
     if outcome.changes:
@@ -197,9 +198,9 @@ def _maintenance_changes(call: Call) -> list[Change]:
 
 
 def check_request(request: KeyRequested) -> None:
-    """Raises KmsApiError if the operation cannot be requested by an event, or if a field has an invalid size."""
+    """Raises AwsError if the operation cannot be requested by an event, or if a field has an invalid size."""
     if not (is_mutating(request.operation) or request.operation in PLAINTEXT_OPERATIONS):
-        raise KmsApiError(
+        raise AwsError(
             "UnsupportedOperationException",
             f"{request.operation[:64]} is not available through events; call it at the gateway",
         )
@@ -215,7 +216,7 @@ def check_request(request: KeyRequested) -> None:
 def encrypt_plaintext(request: KeyRequested, outcome: Outcome) -> bytes:
     """Encrypts the `Plaintext` of a KMS operation's result for the public key in `request.recipient`.
 
-    Returns empty bytes if the result has no plaintext. Raises KmsApiError.
+    Returns empty bytes if the result has no plaintext. Raises AwsError.
     """
     plaintext = outcome.result.get("Plaintext")
     if plaintext is None:

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from sixfold import errors
+from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold_functions.git import client as git
 from sixfold_functions.iam import client as iam
@@ -38,7 +39,7 @@ async def assume_role(process: Process, work: Work) -> iam.Session | None:
     advice = f"`sixfold role create NAME --for-pipeline {work.pipeline} --policy FILE` creates one"
     try:
         session = iam.session_for_pipeline(directory, name, work.pipeline, now_s, ref=ref)
-    except iam.IamApiError:
+    except AwsError:
         where = f" for {ref}" if ref else ""
         raise DeniedError(
             f"there is no role {name} that trusts the pipeline {work.pipeline}{where}; {advice}"

@@ -9,7 +9,7 @@ from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 
 from sixfold.gateway import Gateway, Route
-from sixfold.gateway.aws.service import AwsError
+from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.problems import Problem
 from sixfold_functions.aws import frame
 from sixfold_functions.iam import client as iam

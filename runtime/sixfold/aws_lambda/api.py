@@ -23,7 +23,8 @@ from sixfold.bus.base import Cleanup, TopicSpec
 from sixfold.function import AnyFunction
 from sixfold.gateway.aws import rest
 from sixfold.gateway.aws.account import ACCOUNT
-from sixfold.gateway.aws.service import AwsError, Call, Service
+from sixfold.gateway.aws.errors import AwsError
+from sixfold.gateway.aws.service import Call, Service
 from sixfold.gateway.routes import BODY_BYTES_MAX as ROUTE_BODY_BYTES_MAX
 from sixfold.gateway.routes import Gateway, Route
 from sixfold.publisher import Publisher

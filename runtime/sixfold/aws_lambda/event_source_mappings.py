@@ -26,7 +26,8 @@ from sixfold.bus.base import EARLIEST, LATEST, BusError, Record, Start, TopicPar
 from sixfold.files.lock import FileLock
 from sixfold.function import AnyFunction, Batch, Retry
 from sixfold.gateway.aws import rest
-from sixfold.gateway.aws.service import AwsError, Call, Service
+from sixfold.gateway.aws.errors import AwsError
+from sixfold.gateway.aws.service import Call, Service
 from sixfold.gateway.routes import Gateway, Route
 from sixfold.process import Process
 from sixfold.publisher import Publisher

@@ -17,7 +17,8 @@ from starlette.types import Message
 
 from sixfold.dashboard.blocks import Action, Cell, Page, Tone
 from sixfold.gateway.aws import account, endpoint, service, validation
-from sixfold.gateway.aws.service import AwsError, Call
+from sixfold.gateway.aws.errors import AwsError
+from sixfold.gateway.aws.service import Call
 from sixfold.gateway.dashboard_routes import DashboardContext
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import Tags

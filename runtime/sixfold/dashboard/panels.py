@@ -37,7 +37,7 @@ from sixfold.dashboard.blocks import (
 )
 from sixfold.dashboard.panel import Panel, View
 from sixfold.function import TIMERS_TABLE, AnyFunction
-from sixfold.gateway.aws.service import AwsError
+from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.dashboard_routes import DashboardContext
 from sixfold.gateway.function_status import FunctionStatus
 from sixfold.process import Process

@@ -30,7 +30,7 @@ from sixfold.dashboard.panel import Panel, View
 from sixfold.files import private_files
 from sixfold.gateway import auth, problems
 from sixfold.gateway.aws import account
-from sixfold.gateway.aws.service import AwsError
+from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.dashboard_routes import DashboardContext
 from sixfold.gateway.problems import Problem
 from sixfold.supervisor import control

@@ -25,7 +25,7 @@ from sixfold import sigv4
 from sixfold.credentials import Principal, Verifier
 from sixfold.gateway import problems
 from sixfold.gateway.aws import endpoint, parser
-from sixfold.gateway.aws.service import AwsError
+from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import BODY_BYTES_MAX, BODY_TIMEOUT_S, PasswordCheck, Route, SignedCallback, Signer
 

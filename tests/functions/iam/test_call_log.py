@@ -17,13 +17,13 @@ from sixfold.bus.base import TopicSpec
 from sixfold.catalog import Catalog
 from sixfold.gateway.app import create_app
 from sixfold.gateway.aws import endpoint
+from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call
 from sixfold.process import Process
 from sixfold.testing import ManualClock
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.iam import admin, api_call, development_issuer
 from sixfold_functions.iam.capability import capability as identity_capability
-from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.sts.service import StsService
 from sixfold_functions.iam.topics import topics
 from sixfold_functions.root_key import root_key
@@ -160,7 +160,7 @@ async def test_a_flood_of_anonymous_calls_is_counted_not_copied() -> None:
 
     async def publish(call: IamCallRecorded) -> None:
         if down:
-            raise IamApiError("ServiceUnavailable", "the log is down")
+            raise AwsError("ServiceUnavailable", "the log is down")
         written.append(call)
 
     log = api_call.RejectedCallLog(publish, clock)

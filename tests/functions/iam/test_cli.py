@@ -17,6 +17,7 @@ from tests.functions.kms.local_system import System
 from typer.testing import CliRunner, Result
 
 from sixfold.cli.main import app
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.iam import client as iam
 from sixfold_functions.iam import development_issuer
 from sixfold_functions.iam.directory import open_directory
@@ -130,7 +131,7 @@ async def test_a_role_for_a_pipeline_is_that_pipelines_alone(system: System, tmp
     await run_json(system, "role", "create", "ship", "--for-pipeline", "web")
     directory = await (await system.process.resources.get(open_directory)).current()
     assert iam.session_for_pipeline(directory, "ship", "web", system.clock.now()).role == "ship"
-    with pytest.raises(iam.IamApiError):
+    with pytest.raises(AwsError):
         iam.session_for_pipeline(directory, "ship", "payroll", system.clock.now())
 
 

@@ -17,11 +17,11 @@ from tests.functions.iam.tokens import TestIssuer
 from tests.functions.kms.local_system import running_system
 from tests.support import buses
 
+from sixfold.gateway.aws.errors import AwsError
 from sixfold.testing import ManualClock
 from sixfold_events.types.iam import PolicyChanged, RoleDefined, UserChanged
 from sixfold_functions.iam import authorization
 from sixfold_functions.iam.directory import Directory, InvalidEntryError, policy_arn, role_arn
-from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.sts import jwks_fetcher, oidc, sessions
 
 DISCOVERY, KEYS = "/.well-known/openid-configuration", "/keys"
@@ -202,7 +202,7 @@ async def test_last_good_keys_are_used_for_an_hour_while_the_issuer_is_unavailab
     clock.advance(jwks_fetcher.STALE_S_MAX - 1)
     assert await fetch_key_ids(fetcher, issuer) == ["k1"]
     clock.advance(1)
-    with pytest.raises(IamApiError, match="IDPCommunicationError"):
+    with pytest.raises(AwsError, match="IDPCommunicationError"):
         await fetch_key_ids(fetcher, issuer)
     site.publish([issuer.jwk()])
     clock.advance(jwks_fetcher.REFETCH_DELAY_S)
@@ -237,7 +237,7 @@ async def test_keys_that_are_not_the_issuers_own_are_rejected(site: Site, change
     issuer = issuer_at(site)
     site.publish([issuer.jwk()])
     INVALID_SITES[change](site, issuer)
-    with pytest.raises(IamApiError, match="IDPCommunicationError"):
+    with pytest.raises(AwsError, match="IDPCommunicationError"):
         await fetch_key_ids(jwks_fetcher.JwksClient(ManualClock()), issuer)
     assert "/elsewhere" not in site.requested_paths
 

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.functions.iam.tokens import NOW_S, URL, TestIssuer, b64
 
-from sixfold_functions.iam.errors import IamApiError
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.iam.sts import oidc
 
 ES256 = TestIssuer("ES256")
@@ -23,7 +23,7 @@ def joined(*segments: bytes) -> str:
 
 
 def get_error_code(text: str, issuer: TestIssuer = ES256, now_s: float = NOW_S) -> str:
-    with pytest.raises(IamApiError) as caught:
+    with pytest.raises(AwsError) as caught:
         oidc.verify(text, issuer.registered(), now_s)
     return caught.value.code
 

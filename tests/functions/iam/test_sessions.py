@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sixfold_functions.iam.errors import IamApiError
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.iam.sts import sessions
 
 KEYS = sessions.SessionKeys(b"s" * 32, b"t" * 32)
@@ -27,7 +27,7 @@ SESSION = sessions.Session(
 
 def test_a_session_ends_at_its_second() -> None:
     sessions.check_time(SESSION, 1999.9)
-    with pytest.raises(IamApiError, match="ExpiredTokenException"):
+    with pytest.raises(AwsError, match="ExpiredTokenException"):
         sessions.check_time(SESSION, 2000)
 
 
@@ -36,7 +36,7 @@ def test_token_of_another_root_key_is_invalid() -> None:
     credentials = sessions.mint(KEYS, SESSION, os.urandom)
     other = sessions.SessionKeys(KEYS.sts, b"u" * 32)
     for keys, access_key_id in ((other, credentials.access_key_id), (KEYS, "ASIABBBBBBBBBBBBBBBB")):
-        with pytest.raises(IamApiError, match="UnrecognizedClientException"):
+        with pytest.raises(AwsError, match="UnrecognizedClientException"):
             sessions.open_token(keys, access_key_id, credentials.session_token)
 
 
@@ -49,7 +49,7 @@ def test_a_token_with_one_changed_character_is_rejected(place: int, char: str) -
     """The unused bits of the last one included."""
     changed = TOKEN[:place] + char + TOKEN[place + 1 :]
     if changed != TOKEN:
-        with pytest.raises(IamApiError, match="UnrecognizedClientException"):
+        with pytest.raises(AwsError, match="UnrecognizedClientException"):
             sessions.open_token(KEYS, SESSION.access_key_id, changed)
 
 

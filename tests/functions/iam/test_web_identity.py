@@ -11,8 +11,9 @@ from tests.functions.iam import principals
 from tests.functions.iam.principals import ALLOW_ALL, call, rejected
 from tests.functions.kms.local_system import ISSUER, System
 
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.iam import development_issuer
-from sixfold_functions.iam.client import Credentials, IamApiError, StsError, assume_role
+from sixfold_functions.iam.client import Credentials, StsError, assume_role
 from sixfold_functions.iam.directory import SINGLE_USE_TAG, issuer_arn
 from sixfold_functions.iam.sts.service import TokenReplayCache
 
@@ -131,8 +132,8 @@ async def test_a_token_opens_one_session_where_its_issuer_is_registered_so(syste
     uses = [gateway.use("issuer", "id", f"call {index}") for index, gateway in enumerate(gateways * 4)]
     outcomes = await asyncio.gather(*uses, return_exceptions=True)
     assert [error is None for error in outcomes].count(True) == 1
-    assert {type(error) for error in outcomes} == {type(None), IamApiError}
-    with pytest.raises(IamApiError, match="has no jti"):
+    assert {type(error) for error in outcomes} == {type(None), AwsError}
+    with pytest.raises(AwsError, match="has no jti"):
         await gateways[0].use("issuer", "", "call")
     for gateway in gateways:
         await gateway.close()

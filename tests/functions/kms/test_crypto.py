@@ -17,11 +17,11 @@ from hypothesis import strategies as st
 from tests.functions.kms import published_vectors
 from tests.functions.kms.test_operations import DOMAIN, Kms
 
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import KeyChanged
 from sixfold_functions.kms import key_store
 from sixfold_functions.kms.crypto import asymmetric, ciphertext, encryption_context
 from sixfold_functions.kms.crypto.ciphertext import kbkdf
-from sixfold_functions.kms.errors import KmsApiError
 
 VECTORS = json.loads((Path(__file__).parent / "blob_v1_vectors.json").read_text())
 KEY, VERSION = bytes(range(32)), bytes(range(100, 116))
@@ -92,7 +92,7 @@ class VectorKms(Kms):
     def try_call(self, rejection: str, operation: str, **parameters: Any) -> Mapping[str, Any] | None:
         try:
             return self(operation, **parameters)
-        except KmsApiError as rejected:
+        except AwsError as rejected:
             code, message = rejected.code, rejected.message
         assert code == rejection
         assert not message or code == "ValidationException"

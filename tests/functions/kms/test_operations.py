@@ -12,12 +12,12 @@ from typing import Any
 
 import pytest
 
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import KeyChanged
 from sixfold_functions.kms import authorization, key_store, multi_region
 from sixfold_functions.kms.call import Call, Caller, Change, OperationContext
 from sixfold_functions.kms.crypto import asymmetric
 from sixfold_functions.kms.decision_cache import DecisionCache
-from sixfold_functions.kms.errors import KmsApiError
 from sixfold_functions.kms.operations import lifecycle, table
 from sixfold_functions.policy import document
 from sixfold_functions.root_key import file_format
@@ -83,7 +83,7 @@ class Kms:
         return outcome.result
 
     def rejected(self, operation: str, principal: Caller | None = None, **parameters: Any) -> str:
-        with pytest.raises(KmsApiError) as caught:
+        with pytest.raises(AwsError) as caught:
             self(operation, principal, **parameters)
         return caught.value.code
 
@@ -333,7 +333,7 @@ def test_a_grant_is_retired_by_its_token_and_is_another_one_unless_it_has_a_name
 def test_region_name_cannot_collide_with_other_record_keys() -> None:
     """Else a key of region `alias` would take the place of an alias in the compacted topic."""
     for region in ("alias", "key", "grant", "", "eu-north-1/key", "EU-north-1", "local/alias", "x" * 70, "a-b\n"):
-        with pytest.raises(KmsApiError, match="region: expected"):
+        with pytest.raises(AwsError, match="region: expected"):
             authorization.check_region(region)
     for good in ("local", "eu-north-1", "us-gov-west-1"):
         authorization.check_region(good)

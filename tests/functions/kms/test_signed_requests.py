@@ -12,10 +12,10 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from tests.functions.kms.test_operations import NOW_MS, SILENT, Kms, caller, recording_caller
 
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import KeyRequested
 from sixfold_functions.kms import aws_json, key_store, signed_requests
 from sixfold_functions.kms.call import Caller, OperationContext, Outcome
-from sixfold_functions.kms.errors import KmsApiError
 from sixfold_functions.policy import document
 from sixfold_functions.root_key import file_format
 
@@ -64,7 +64,7 @@ SEALED = signed_requests.encrypt_plaintext(ISSUED_BY, ISSUED)
 
 
 def get_error_code(key_request: KeyRequested, principal: Caller | None = None) -> str:
-    with pytest.raises(KmsApiError) as caught:
+    with pytest.raises(AwsError) as caught:
         signed_requests.encrypt_plaintext(key_request, perform(key_request, principal or caller("r"), KMS.service))
     return caught.value.code
 
@@ -81,7 +81,7 @@ def test_one_flipped_bit_of_the_blob_is_rejected() -> None:
     for bit in range(len(blob) * 8):
         changed = bytearray(blob)
         changed[bit // 8] ^= 1 << bit % 8
-        with pytest.raises(KmsApiError) as caught:
+        with pytest.raises(AwsError) as caught:
             perform(request("Decrypt", {"CiphertextBlob": bytes(changed)}), caller("r"), KMS.service)
         assert (caught.value.code, caught.value.message) == ("InvalidCiphertextException", ""), bit
 
@@ -91,12 +91,12 @@ def test_one_changed_field_of_a_request_breaks_its_signature(name: str) -> None:
     signed_requests.check_signature(ISSUED_BY, caller("r"))
     old = getattr(ISSUED_BY, name)
     new = {**old, "a": "b"} if isinstance(old, dict) else old + {str: "x", bytes: b"x", int: 1}[type(old)]
-    with pytest.raises(KmsApiError, match="InvalidSignatureException"):
+    with pytest.raises(AwsError, match="InvalidSignatureException"):
         signed_requests.check_signature(msgspec.structs.replace(ISSUED_BY, **{name: new}), caller("r"))
 
 
 def test_a_signature_of_another_secret_is_rejected() -> None:
-    with pytest.raises(KmsApiError, match="InvalidSignatureException"):
+    with pytest.raises(AwsError, match="InvalidSignatureException"):
         signed_requests.check_signature(ISSUED_BY, dataclasses.replace(caller("r"), secret="other"))
 
 
@@ -162,7 +162,7 @@ def test_wrapped_material_cannot_be_moved_to_another_key() -> None:
 def test_a_key_of_another_root_is_rejected_and_so_are_new_ones_beside_it() -> None:
     foreign_context = KMS.service._replace(domain=file_format.DomainKeys(b"e" * 32, "11" * 8))
     for key_request in (ISSUED_BY, request("CreateKey"), request("Decrypt", BLOB)):
-        with pytest.raises(KmsApiError, match=r"KMSInternalException: .*root key 0{16}, but .*restore"):
+        with pytest.raises(AwsError, match=r"KMSInternalException: .*root key 0{16}, but .*restore"):
             perform(key_request, caller("r"), foreign_context)
 
 

@@ -22,7 +22,7 @@ from sixfold.bus import NewRecord, TopicSpec
 from sixfold.bus.base import EARLIEST, LATEST, Start
 from sixfold.errors import DeclarationError
 from sixfold.gateway.aws import parser, service, validation
-from sixfold.gateway.aws.service import AwsError
+from sixfold.gateway.aws.errors import AwsError
 from sixfold.worker import dead_letters, runner
 
 NOW_MS = 1_415_811_600_000

@@ -25,6 +25,7 @@ from botocore.serialize import create_serializer
 from sixfold import errors
 from sixfold.gateway.aws import account, endpoint, parser, validation
 from sixfold.gateway.aws import service as models
+from sixfold.gateway.aws.errors import AwsError
 
 KMS, STS, IAM = SERVICES = [models.load_model(name) for name in ("kms", "sts", "iam")]
 
@@ -56,7 +57,7 @@ CASES: list[tuple[str, str, Mapping[str, Any], list[tuple[str, str]]]] = [
 
 
 def get_validation_message(shape: StructureShape | None, parameters: Mapping[str, Any]) -> str:
-    with pytest.raises(models.AwsError) as caught:
+    with pytest.raises(AwsError) as caught:
         validation.check(shape, parameters)
     assert caught.value.code == "ValidationException"
     return caught.value.message
@@ -106,7 +107,7 @@ def shape(name: str) -> Any:
 def test_an_invalid_body_is_a_serialization_error() -> None:
     deep = (b'{"a": ' * 10_000, b"[" * 100_000)
     for body in (b"[]", b"null", b"\xff", b"{", *deep, b"1e999"):
-        with pytest.raises(models.AwsError, match="SerializationException"):
+        with pytest.raises(AwsError, match="SerializationException"):
             parser.parse_json(shape("Encrypt"), body)
 
 
@@ -124,7 +125,7 @@ def test_an_invalid_body_is_a_serialization_error() -> None:
 )
 def test_a_json_member_of_another_type_is_rejected(operation: str, member: str, wrong: list[Any]) -> None:
     for value in wrong:
-        with pytest.raises(models.AwsError, match="SerializationException"):
+        with pytest.raises(AwsError, match="SerializationException"):
             parser.parse_json(shape(operation), json.dumps({member: value}).encode())
 
 
@@ -139,7 +140,7 @@ def test_unknown_and_null_members_are_ignored() -> None:
 
 def test_an_invalid_form_field_is_malformed_input() -> None:
     for name in ("Tags.member.x.Key", "Tags.member.-1.Key", "Tags.member." + "9" * 5000, "DurationSeconds"):
-        with pytest.raises(models.AwsError, match="MalformedInput"):
+        with pytest.raises(AwsError, match="MalformedInput"):
             parser.parse_query(STS.operation_model("AssumeRole").input_shape, {name: "1e3"})
 
 
@@ -202,7 +203,7 @@ def test_botocore_raises_the_class_of_each_error(model: ServiceModel) -> None:
     operation = model.operation_model(model.operation_names[0])
     codec, _ = select_codec(*serialize_request(operation, {}))
     for shape in model.error_shapes:
-        error = models.AwsError(shape.error_code, "why <it> failed")
+        error = AwsError(shape.error_code, "why <it> failed")
         status = models.get_status(error, model)
         assert 400 <= status < 600
         response = parse_response(operation, status, codec.error(error, model, status, "an-id"))

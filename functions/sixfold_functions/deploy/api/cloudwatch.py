@@ -11,7 +11,7 @@ from collections.abc import Mapping
 
 from sixfold.errors import UsageError
 from sixfold.gateway.aws import account
-from sixfold.gateway.aws.service import AwsError
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.deploy import alarms
 from sixfold_functions.deploy.api.request import Request, unsupported_error

@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from msgspec.structs import replace
 
 from sixfold.gateway.aws import account
-from sixfold.gateway.aws.service import AwsError
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.deploy import DeploymentChanged, DeploymentRequested, Step
 from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.deploy import catalog, client, model

@@ -10,7 +10,7 @@ import re
 import secrets
 from collections.abc import Mapping
 
-from sixfold.gateway.aws.service import AwsError
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.deploy import catalog, registration
 from sixfold_functions.deploy.api import tags

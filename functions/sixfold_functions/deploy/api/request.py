@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from sixfold.files.lock import FileLock
 from sixfold.gateway.aws import account
-from sixfold.gateway.aws.service import AwsError
+from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold_functions.aws.operation import ApiRequest, Result
 from sixfold_functions.deploy import catalog

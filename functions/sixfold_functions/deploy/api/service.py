@@ -9,7 +9,8 @@ from botocore.model import OperationModel
 
 from sixfold.gateway import Gateway
 from sixfold.gateway.aws import validation
-from sixfold.gateway.aws.service import Address, AwsError
+from sixfold.gateway.aws.errors import AwsError
+from sixfold.gateway.aws.service import Address
 from sixfold_functions.aws import frame
 from sixfold_functions.aws.operation import Operation
 from sixfold_functions.deploy import catalog

@@ -7,7 +7,7 @@ import unicodedata
 from collections.abc import Iterable, Mapping, Sequence
 
 from sixfold.gateway.aws import account
-from sixfold.gateway.aws.service import AwsError
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.deploy.api.request import ECHO_CHARS_MAX, Request, check_limit
 from sixfold_functions.deploy.catalog import Document

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from sixfold.gateway.aws.service import AwsError
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.git.api.pull_requests import get_actor, load_current, parse_page_size, require_open, save
 from sixfold_functions.git.api.request import ECHO_CHARS_MAX, CodeCommitRequest, Repository

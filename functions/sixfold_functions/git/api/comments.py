@@ -10,7 +10,7 @@ import collections
 import uuid
 from collections.abc import Mapping
 
-from sixfold.gateway.aws.service import AwsError
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.git.api.pull_requests import (
     authorize_owner,

@@ -8,7 +8,7 @@ import re
 import uuid
 from collections.abc import Iterable, Mapping
 
-from sixfold.gateway.aws.service import AwsError
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.git import access, merge
 from sixfold_functions.git.api import merges

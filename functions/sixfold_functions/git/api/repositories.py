@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from sixfold.aws_lambda import LambdaFunction
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.account import ACCOUNT, REGION
-from sixfold.gateway.aws.service import AwsError
+from sixfold.gateway.aws.errors import AwsError
 from sixfold.publisher import Publisher
 from sixfold_events.types.git import GitPushed
 from sixfold_functions.aws.operation import Access, Operation, Result

@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from sixfold.gateway.aws import account
-from sixfold.gateway.aws.service import AwsError, Call
+from sixfold.gateway.aws.errors import AwsError
+from sixfold.gateway.aws.service import Call
 from sixfold.process import Process
 from sixfold_events.types.git import NO_COMMIT
 from sixfold_functions.aws.operation import ApiContext, ApiRequest, Result

@@ -9,7 +9,8 @@ from typing import Any
 from botocore.model import ListShape, OperationModel, Shape, StructureShape
 
 from sixfold.gateway.aws import validation
-from sixfold.gateway.aws.service import Address, AwsError
+from sixfold.gateway.aws.errors import AwsError
+from sixfold.gateway.aws.service import Address
 from sixfold_functions.aws import frame
 from sixfold_functions.aws.operation import Operation
 from sixfold_functions.git import catalog, client, refs

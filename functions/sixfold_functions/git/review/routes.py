@@ -17,7 +17,7 @@ from starlette.responses import Response
 
 from sixfold import clock as clocks
 from sixfold.gateway import Gateway, Route
-from sixfold.gateway.aws.service import AwsError
+from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.problems import Problem
 from sixfold.process import Process
 from sixfold.publisher import Publisher

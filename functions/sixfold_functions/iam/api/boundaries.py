@@ -12,9 +12,9 @@ from collections.abc import Callable, Mapping
 
 from msgspec.structs import replace
 
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.iam.api.operation import OperationRequest, OperationResult
 from sixfold_functions.iam.directory import Role, User
-from sixfold_functions.iam.errors import IamApiError
 
 BOUNDARY_CONDITION_KEY = "iam:PermissionsBoundary"
 
@@ -22,11 +22,11 @@ BOUNDARY_CONDITION_KEY = "iam:PermissionsBoundary"
 def requested_boundary(request: OperationRequest) -> str:
     """Returns the policy ARN in the request's parameter `PermissionsBoundary`, or an empty string.
 
-    Raises IamApiError if there is no such policy.
+    Raises AwsError if there is no such policy.
     """
     arn = str(request.get("PermissionsBoundary") or "")
     if arn and request.directory.managed_policy(arn) is None:
-        raise IamApiError("NoSuchEntity", f"Scope ARN: {arn} does not exist or is not attachable.")
+        raise AwsError("NoSuchEntity", f"Scope ARN: {arn} does not exist or is not attachable.")
     return arn
 
 

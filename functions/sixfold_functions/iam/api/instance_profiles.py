@@ -11,12 +11,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.iam import InstanceProfileChanged
 from sixfold_functions.iam import authorization
 from sixfold_functions.iam.api import operation, roles
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
 from sixfold_functions.iam.directory import Role, profile_arn
-from sixfold_functions.iam.errors import IamApiError
 
 PROFILES_MAX, ROLES_MAX = 1000, 1
 """AWS's quotas per account and per profile."""
@@ -123,12 +123,12 @@ def _find(request: OperationRequest) -> InstanceProfileChanged:
 
 
 def _check_pass_role(request: OperationRequest, role: Role) -> None:
-    """Raises IamApiError (AccessDenied) if the caller may not pass the role to instances."""
+    """Raises AwsError (AccessDenied) if the caller may not pass the role to instances."""
     context = {"iam:PassedToService": (PASSED_TO,), **roles.tags(request)}
     now_s = request.now_ms / 1000
     if not authorization.permits(request.directory, request.session, "iam:PassRole", role.arn, context, now_s).allowed:
         arn = authorization.session_arn(request.session)
-        raise IamApiError(
+        raise AwsError(
             "AccessDenied", f"User: {arn} is not authorized to perform: iam:PassRole on resource: {role.arn}"
         )
 

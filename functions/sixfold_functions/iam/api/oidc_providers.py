@@ -10,12 +10,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.iam import IssuerRegistered
 from sixfold_functions.iam import directory
 from sixfold_functions.iam.api import operation
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
 from sixfold_functions.iam.directory import issuer_arn
-from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.policy import condition_keys, trust_policy
 
 PROVIDERS_MAX = 100
@@ -31,7 +31,7 @@ def create(request: OperationRequest) -> OperationResult:
     """Handles CreateOpenIDConnectProvider."""
     url = request.parameters["Url"]
     if url in request.directory.registrations:
-        raise IamApiError("EntityAlreadyExists", f"Provider with url {url} already exists.")
+        raise AwsError("EntityAlreadyExists", f"Provider with url {url} already exists.")
     operation.check_quota(len(request.directory.registrations) + 1, PROVIDERS_MAX, "OpenIdConnectProvidersPerAccount")
     event = IssuerRegistered(
         entry=f"issuer/{url}",
@@ -120,7 +120,7 @@ def _lookup(request: OperationRequest) -> IssuerRegistered | None:
 def _find(request: OperationRequest) -> IssuerRegistered:
     provider = _lookup(request)
     if provider is None:
-        raise IamApiError("NoSuchEntity", f"OpenIDConnect Provider not found for arn {resource(request)}")
+        raise AwsError("NoSuchEntity", f"OpenIDConnect Provider not found for arn {resource(request)}")
     return provider
 
 
@@ -133,7 +133,7 @@ def _validate(event: IssuerRegistered) -> IssuerRegistered:
     try:
         directory.parse_issuer(event)
     except directory.InvalidEntryError as error:
-        raise IamApiError("InvalidInput", str(error)) from error
+        raise AwsError("InvalidInput", str(error)) from error
     return event
 
 

@@ -15,10 +15,10 @@ from urllib.parse import quote
 
 from msgspec.structs import replace
 
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_events import Event
 from sixfold_events.types.iam import InstanceProfileChanged, IssuerRegistered, RoleDefined, UserChanged
 from sixfold_functions.iam.directory import Directory, Group, InvalidEntryError, Role, User
-from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.sts import sessions
 from sixfold_functions.policy import condition_keys
 
@@ -66,33 +66,33 @@ class Operation(NamedTuple):
     """Returns further ARNs for which the caller needs permission."""
 
 
-def not_found_error(entity: str) -> IamApiError:
+def not_found_error(entity: str) -> AwsError:
     """Creates AWS's error for a missing entity. `entity` is, for example, `The user with name x`."""
-    return IamApiError("NoSuchEntity", f"{entity} cannot be found.")
+    return AwsError("NoSuchEntity", f"{entity} cannot be found.")
 
 
-def already_exists_error(entity: str) -> IamApiError:
+def already_exists_error(entity: str) -> AwsError:
     """Creates AWS's error for a name that is already in use. `entity` is, for example, `User with name x`."""
-    return IamApiError("EntityAlreadyExists", f"{entity} already exists.")
+    return AwsError("EntityAlreadyExists", f"{entity} already exists.")
 
 
-def delete_conflict_error(reason: str) -> IamApiError:
+def delete_conflict_error(reason: str) -> AwsError:
     """Creates AWS's error DeleteConflict. `reason` says what the caller must do first, such as "delete policies"."""
-    return IamApiError("DeleteConflict", f"Cannot delete entity, must {reason} first.")
+    return AwsError("DeleteConflict", f"Cannot delete entity, must {reason} first.")
 
 
 def check_quota(count: int, limit: int, name: str) -> None:
-    """Raises IamApiError (LimitExceeded) if `count` is larger than `limit`."""
+    """Raises AwsError (LimitExceeded) if `count` is larger than `limit`."""
     if count > limit:
-        raise IamApiError("LimitExceeded", f"Cannot exceed quota for {name}: {limit}")
+        raise AwsError("LimitExceeded", f"Cannot exceed quota for {name}: {limit}")
 
 
 def get_user(request: OperationRequest) -> User:
-    """Returns the user in the parameter `UserName`; without it, the calling user. Raises IamApiError."""
+    """Returns the user in the parameter `UserName`; without it, the calling user. Raises AwsError."""
     name = request.get("UserName")
     if name is None:
         if request.session.kind != sessions.USER:
-            raise IamApiError("ValidationError", "Must specify userName when calling with non-User credentials")
+            raise AwsError("ValidationError", "Must specify userName when calling with non-User credentials")
         name = request.session.name
     user = request.directory.users.get(name)
     if user is None:
@@ -101,7 +101,7 @@ def get_user(request: OperationRequest) -> User:
 
 
 def get_role(request: OperationRequest) -> Role:
-    """Returns the role in the parameter `RoleName`. Raises IamApiError if it does not exist."""
+    """Returns the role in the parameter `RoleName`. Raises AwsError if it does not exist."""
     role = request.directory.roles.get(request.get("RoleName", ""))
     if role is None:
         raise not_found_error(f"The role with name {request.get('RoleName')}")
@@ -109,7 +109,7 @@ def get_role(request: OperationRequest) -> Role:
 
 
 def get_group(request: OperationRequest) -> Group:
-    """Returns the group in the parameter `GroupName`. Raises IamApiError if it does not exist."""
+    """Returns the group in the parameter `GroupName`. Raises AwsError if it does not exist."""
     group = request.directory.groups.get(request.get("GroupName", ""))
     if group is None:
         raise not_found_error(f"The group with name {request.get('GroupName')}")
@@ -127,17 +127,17 @@ def is_name_in_use(names: Iterable[str], name: str) -> bool:
 
 
 def parse_tags(request: OperationRequest) -> dict[str, str]:
-    """Returns the parameter `Tags` as a dict. Raises IamApiError for duplicate or reserved names."""
+    """Returns the parameter `Tags` as a dict. Raises AwsError for duplicate or reserved names."""
     pairs = request.get("Tags", ())
     if len({condition_keys.fold(pair["Key"]) for pair in pairs}) < len(pairs):
-        raise IamApiError("InvalidInput", "Duplicate tag keys found. Please note that Tag keys are case insensitive.")
+        raise AwsError("InvalidInput", "Duplicate tag keys found. Please note that Tag keys are case insensitive.")
     if any(pair["Key"].lower().startswith("aws:") for pair in pairs):
-        raise IamApiError("InvalidInput", "Tag keys that begin with aws: are reserved for AWS.")
+        raise AwsError("InvalidInput", "Tag keys that begin with aws: are reserved for AWS.")
     return {pair["Key"]: pair["Value"] for pair in pairs}
 
 
 def merge_tags(old: Mapping[str, str], new: Mapping[str, str]) -> dict[str, str]:
-    """Adds or replaces tags. Names are case-insensitive. Raises IamApiError if there are too many."""
+    """Adds or replaces tags. Names are case-insensitive. Raises AwsError if there are too many."""
     names = {condition_keys.fold(name) for name in new}
     tags = {name: value for name, value in old.items() if condition_keys.fold(name) not in names} | dict(new)
     check_quota(len(tags), TAGS_MAX, "TagsPerResource")
@@ -185,12 +185,12 @@ def encode_document(text: str) -> str:
 def validate_policy(read: Callable[[T], object], event: T) -> T:
     """Checks that the function `read` can parse `event`, and returns `event`.
 
-    Raises IamApiError (MalformedPolicyDocument) if the parsing fails.
+    Raises AwsError (MalformedPolicyDocument) if the parsing fails.
     """
     try:
         read(event)
     except InvalidEntryError as error:
-        raise IamApiError("MalformedPolicyDocument", str(error)) from error
+        raise AwsError("MalformedPolicyDocument", str(error)) from error
     return event
 
 
@@ -199,7 +199,7 @@ def paginate(
 ) -> dict[str, Any]:
     """Returns the page of `items` that the request's `Marker` and `MaxItems` select, sorted by name.
 
-    `member` is the name of the list in the response, and `format_item` formats one item. Raises IamApiError (ValidationError).
+    `member` is the name of the list in the response, and `format_item` formats one item. Raises AwsError (ValidationError).
     """
     after = _decode_marker(request.get("Marker"))
     names = sorted(name for name in items if after is None or name > after)
@@ -219,7 +219,7 @@ def _decode_marker(marker: str | None) -> str | None:
     try:
         return base64.urlsafe_b64decode(marker.encode("ascii")).decode()
     except (binascii.Error, ValueError) as error:
-        raise IamApiError("ValidationError", "Marker is invalid; expected the Marker of an earlier page") from error
+        raise AwsError("ValidationError", "Marker is invalid; expected the Marker of an earlier page") from error
 
 
 def filter_by_path_prefix(request: OperationRequest, items: Mapping[str, T], path: Callable[[T], str]) -> dict[str, T]:

@@ -8,12 +8,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.iam import GroupChanged, PolicyChanged, RoleDefined, UserChanged
 from sixfold_functions.iam import authorization, aws_policies, directory
 from sixfold_functions.iam.api import groups, operation, roles, users
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
 from sixfold_functions.iam.directory import Group, InvalidEntryError, ManagedPolicy, NamedPolicy, Role, User, policy_arn
-from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.explain import build_session
 from sixfold_functions.policy import condition_keys, document, explain
 from sixfold_functions.policy.document import Policy, Request
@@ -55,7 +55,7 @@ class _EntityKind:
         size, size_max = sum(policy_size(text) for text in policies.values()), SIZES_MAX[self._name]
         if size > size_max:
             name = self._find(request).name
-            raise IamApiError(
+            raise AwsError(
                 "LimitExceeded", f"Maximum policy size of {size_max} bytes exceeded for {self._name.lower()} {name}"
             )
         return OperationResult(changes=[self._with_policies(request, policies)])
@@ -86,16 +86,16 @@ class _EntityKind:
             raise self._no_policy_error(name)
         return OperationResult(changes=[self._with_policies(request, policies)])
 
-    def _no_policy_error(self, name: str) -> IamApiError:
+    def _no_policy_error(self, name: str) -> AwsError:
         return operation.not_found_error(f"The {self._name.lower()} policy with name {name}")
 
     def attach(self, request: OperationRequest) -> OperationResult:
         """Handles AttachUserPolicy, AttachGroupPolicy, AttachRolePolicy. No effect if already attached."""
         event, arn = self._find(request).event, request.parameters["PolicyArn"]
         if not arn.startswith("arn:"):
-            raise IamApiError("ValidationError", "Invalid ARN:  Could not be parsed!")
+            raise AwsError("ValidationError", "Invalid ARN:  Could not be parsed!")
         if request.directory.managed_policy(arn) is None:
-            raise IamApiError("NoSuchEntity", f"Policy {arn} does not exist or is not attachable.")
+            raise AwsError("NoSuchEntity", f"Policy {arn} does not exist or is not attachable.")
         attached = [attached_arn for attached_arn in event.attached if attached_arn != arn] + [arn]
         operation.check_quota(len(attached), ATTACHED_MAX, f"PoliciesPer{self._name}")
         return OperationResult(changes=[replace(event, attached=attached)])
@@ -104,7 +104,7 @@ class _EntityKind:
         """Handles DetachUserPolicy, DetachGroupPolicy, DetachRolePolicy."""
         event, arn = self._find(request).event, request.parameters["PolicyArn"]
         if arn not in event.attached:
-            raise IamApiError("NoSuchEntity", f"Policy {arn} was not found.")
+            raise AwsError("NoSuchEntity", f"Policy {arn} was not found.")
         return OperationResult(
             changes=[replace(event, attached=[attached_arn for attached_arn in event.attached if attached_arn != arn])]
         )
@@ -173,7 +173,7 @@ def create(request: OperationRequest) -> OperationResult:
     """Handles CreatePolicy."""
     name, text = request.parameters["PolicyName"], request.parameters["PolicyDocument"]
     if operation.is_name_in_use((policy.event.name for policy in request.directory.managed.values()), name):
-        raise IamApiError(
+        raise AwsError(
             "EntityAlreadyExists", f"A policy called {name} already exists. Duplicate names are not allowed."
         )
     operation.check_quota(len(request.directory.managed) + 1, POLICIES_MAX, "PoliciesPerAccount")
@@ -223,9 +223,9 @@ def delete(request: OperationRequest) -> OperationResult:
     """Handles DeletePolicy. The call is rejected if the policy is attached or has several versions."""
     policy = _find_local(request)
     if _attached_to(request, policy.arn) or _bounded_by(request, policy.arn):
-        raise IamApiError("DeleteConflict", "Cannot delete a policy attached to entities.")
+        raise AwsError("DeleteConflict", "Cannot delete a policy attached to entities.")
     if len(policy.event.versions) > 1:
-        raise IamApiError(
+        raise AwsError(
             "DeleteConflict",
             "This policy has more than one version. Before you delete a policy, you must delete the "
             "policy's versions. The default version is deleted with the policy.",
@@ -237,9 +237,7 @@ def create_version(request: OperationRequest) -> OperationResult:
     """Handles CreatePolicyVersion."""
     event, text = _find_local(request).event, request.parameters["PolicyDocument"]
     if len(event.versions) >= VERSIONS_MAX:
-        raise IamApiError(
-            "LimitExceeded", f"A managed policy can have up to {VERSIONS_MAX} versions. Delete one first."
-        )
+        raise AwsError("LimitExceeded", f"A managed policy can have up to {VERSIONS_MAX} versions. Delete one first.")
     operation.check_quota(policy_size(text), SIZE_MAX, "PolicySize")
     number = event.version_count + 1
     version = f"v{number}"
@@ -254,9 +252,9 @@ def create_version(request: OperationRequest) -> OperationResult:
 
 
 def _check_version(text: str) -> None:
-    """Raises IamApiError if the `SubjectVersion` of a policy document is not 2012-10-17, as managed policies require."""
+    """Raises AwsError if the `SubjectVersion` of a policy document is not 2012-10-17, as managed policies require."""
     if json.loads(text).get("Version") != document.VERSION:
-        raise IamApiError("MalformedPolicyDocument", f"Policy document must be version {document.VERSION} or greater.")
+        raise AwsError("MalformedPolicyDocument", f"Policy document must be version {document.VERSION} or greater.")
 
 
 def get_version(request: OperationRequest) -> OperationResult:
@@ -287,7 +285,7 @@ def delete_version(request: OperationRequest) -> OperationResult:
     event = _find_local(request).event
     version = _version(request, event)
     if version == event.default_version:
-        raise IamApiError("DeleteConflict", "Cannot delete the default version of a policy.")
+        raise AwsError("DeleteConflict", "Cannot delete the default version of a policy.")
     return OperationResult(
         changes=[
             replace(
@@ -320,22 +318,22 @@ def list_entities(request: OperationRequest) -> OperationResult:
 def _find(request: OperationRequest) -> ManagedPolicy:
     policy = request.directory.managed_policy(request.parameters["PolicyArn"])
     if policy is None:
-        raise IamApiError("NoSuchEntity", f"Policy {request.parameters['PolicyArn']} was not found.")
+        raise AwsError("NoSuchEntity", f"Policy {request.parameters['PolicyArn']} was not found.")
     return policy
 
 
 def _find_local(request: OperationRequest) -> ManagedPolicy:
-    """Returns the managed policy that the request names. Raises IamApiError if it is missing or belongs to AWS."""
+    """Returns the managed policy that the request names. Raises AwsError if it is missing or belongs to AWS."""
     policy = _find(request)
     if policy.arn not in request.directory.managed:
-        raise IamApiError("AccessDenied", f"{policy.arn} is a policy of AWS, which cannot be changed.")
+        raise AwsError("AccessDenied", f"{policy.arn} is a policy of AWS, which cannot be changed.")
     return policy
 
 
 def _version(request: OperationRequest, event: PolicyChanged) -> str:
     version = str(request.parameters["VersionId"])
     if version not in event.versions:
-        raise IamApiError("NoSuchEntity", f"Policy {request.parameters['PolicyArn']} version {version} does not exist.")
+        raise AwsError("NoSuchEntity", f"Policy {request.parameters['PolicyArn']} version {version} does not exist.")
     return version
 
 
@@ -417,7 +415,7 @@ SIMULATED_CALLS_MAX = 1000
 def simulate(request: OperationRequest) -> OperationResult:
     """Handles SimulatePrincipalPolicy, with results in pages."""
     if request.get("PermissionsBoundaryPolicyInputList") or request.get("ResourcePolicy"):
-        raise IamApiError("InvalidInput", "ResourcePolicy and PermissionsBoundaryPolicyInputList are not supported")
+        raise AwsError("InvalidInput", "ResourcePolicy and PermissionsBoundaryPolicyInputList are not supported")
     try:
         session = build_session(
             request.directory, request.parameters["PolicySourceArn"], request.now_ms / 1000, tags={}
@@ -428,9 +426,9 @@ def simulate(request: OperationRequest) -> OperationResult:
             for number, text in enumerate(request.get("PolicyInputList", ()), 1)
         ]
     except InvalidEntryError as error:
-        raise IamApiError("NoSuchEntity", "Unable to retrieve specified IAM entity.") from error
+        raise AwsError("NoSuchEntity", "Unable to retrieve specified IAM entity.") from error
     except document.MalformedPolicyError as error:
-        raise IamApiError("InvalidInput", str(error)) from error
+        raise AwsError("InvalidInput", str(error)) from error
     policies = [*((named_policy.label, named_policy.policy) for named_policy in identity_policies), *input_policies]
     context = authorization.principal_context(request.directory, session, request.now_ms / 1000)
     context |= {
@@ -445,7 +443,7 @@ def simulate(request: OperationRequest) -> OperationResult:
         for resource in request.get("ResourceArns", ["*"])
     ]
     if len(calls) > SIMULATED_CALLS_MAX:
-        raise IamApiError(
+        raise AwsError(
             "InvalidInput",
             f"The call has {len(calls)} combinations of actions and resources, expected at most {SIMULATED_CALLS_MAX}",
         )

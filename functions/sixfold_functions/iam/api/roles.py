@@ -7,12 +7,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.iam import RoleDefined
 from sixfold_functions.iam import directory
 from sixfold_functions.iam.api import boundaries, operation
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
 from sixfold_functions.iam.directory import SESSION_S_DEFAULT, Role, role_arn
-from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.policy import document
 from sixfold_functions.policy.document import MalformedPolicyError
 
@@ -60,13 +60,13 @@ def create(request: OperationRequest) -> OperationResult:
 def _with_trusted_ids(request: OperationRequest, event: RoleDefined) -> RoleDefined:
     """Returns a copy of `event` that stores the unique id of each user and role in its trust policy.
 
-    Raises IamApiError (MalformedPolicyDocument).
+    Raises AwsError (MalformedPolicyDocument).
     """
     trust = directory.parse_role(operation.validate_policy(directory.parse_role, event)).trust
     try:
         return replace(event, trusted_ids=document.resolve_principal_ids(trust, request.directory.principal_id))
     except MalformedPolicyError as error:
-        raise IamApiError("MalformedPolicyDocument", str(error)) from error
+        raise AwsError("MalformedPolicyDocument", str(error)) from error
 
 
 def get(request: OperationRequest) -> OperationResult:

@@ -15,7 +15,8 @@ from sixfold import clock as clocks
 from sixfold import zones
 from sixfold.bus.base import BusError
 from sixfold.files.lock import FileLock
-from sixfold.gateway.aws.service import AwsError, Call, Service
+from sixfold.gateway.aws.errors import AwsError
+from sixfold.gateway.aws.service import Call, Service
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold.supervisor import control
@@ -25,7 +26,6 @@ from sixfold_functions.iam.api.operation import Operation, OperationRequest, Ope
 from sixfold_functions.iam.api_call import CallRecorder, get_caller_session
 from sixfold_functions.iam.authentication import get_session_keys
 from sixfold_functions.iam.directory import FRESH_S, Directory, open_directory
-from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.sts import sessions
 from sixfold_functions.iam.sts.service import INTERNAL_FAILURE
 
@@ -67,19 +67,16 @@ class IamService:
         """Authorizes, performs and records an IAM API call. Returns the response. Raises AwsError."""
         session = get_caller_session(call, int(self._process.clock.now()))
         operation = OPERATIONS[call.operation]
-        try:
-            if operation.changes:
-                async with self._change_lock.hold(self._process.clock):
-                    return await self._perform(call, session, operation)
-            return await self._perform(call, session, operation)
-        except IamApiError as rejection:
-            raise AwsError(rejection.code, rejection.message) from rejection
+        if operation.changes:
+            async with self._change_lock.hold(self._process.clock):
+                return await self._perform(call, session, operation)
+        return await self._perform(call, session, operation)
 
     async def _perform(self, call: Call, session: sessions.Session, operation: Operation) -> Mapping[str, Any]:
         audit_fields: dict[str, Any] = {"parameters": _recorded_parameters(call)}
         try:
             if operation.changes and zones.home_url():  # the lock that orders changes is a file in the home zone
-                raise IamApiError(
+                raise AwsError(
                     "InvalidAction", f"Only the home zone changes users, roles and policies; call {zones.home_url()}"
                 )
             keys = await get_session_keys(self._process)
@@ -100,9 +97,9 @@ class IamService:
 
             try:
                 result = decide(await directory_view.current(age_s_max=0.0 if operation.changes else FRESH_S))
-            except IamApiError:
+            except AwsError:
                 result = decide(await directory_view.current())
-        except IamApiError as rejection:
+        except AwsError as rejection:
             await self._recorder.record_call(call, session, rejection=rejection, **audit_fields)
             raise
         except Exception:
@@ -114,16 +111,16 @@ class IamService:
             for change in result.changes:
                 await self._publisher.publish(change)
         except BusError as error:
-            raise IamApiError("ServiceUnavailable", "The change could not be stored; try again") from error
+            raise AwsError("ServiceUnavailable", "The change could not be stored; try again") from error
         if result.changes:
             await directory_view.current()
         return result.result
 
     def _authorize(self, call: Call, request: OperationRequest, operation: Operation) -> None:
-        """Raises IamApiError (AccessDenied) if the caller may not make this call."""
+        """Raises AwsError (AccessDenied) if the caller may not make this call."""
         session = request.session
         if session.temporary and session.kind in (sessions.USER, sessions.FEDERATED):
-            raise IamApiError(
+            raise AwsError(
                 "InvalidClientTokenId",
                 "Temporary credentials of a user cannot call IAM; sign with the user's access key",
             )
@@ -142,7 +139,7 @@ class IamService:
                 request.directory, session, action, resource, context, self._process.clock.now()
             )
             if not verdict.allowed:
-                raise IamApiError(
+                raise AwsError(
                     "AccessDenied",
                     f"User: {authorization.session_arn(session)} is not authorized to perform: {action} "
                     f"on resource: {resource} {verdict.rejection(action)}",

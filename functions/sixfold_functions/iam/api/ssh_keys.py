@@ -15,12 +15,12 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 from msgspec.structs import replace
 
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.iam import SshPublicKey
 from sixfold_functions.iam.api import operation, users
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
 from sixfold_functions.iam.api_call import OPERATOR_SESSION_S
 from sixfold_functions.iam.directory import Directory, User
-from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.sts import sessions
 
 KEYS_MAX = 5
@@ -74,7 +74,7 @@ def upload(request: OperationRequest) -> OperationResult:
     """Handles UploadSSHPublicKey."""
     user, body = operation.get_user(request), _normalize(request.parameters["SSHPublicKeyBody"])
     if any(_base64_part(key.body) == _base64_part(body) for _, key in _iter_keys(request.directory)):
-        raise IamApiError("DuplicateSSHPublicKey", "A user has this SSH public key already; create another key")
+        raise AwsError("DuplicateSSHPublicKey", "A user has this SSH public key already; create another key")
     operation.check_quota(len(user.event.ssh_keys) + 1, KEYS_MAX, "SSHPublicKeysPerUser")
     key = SshPublicKey(
         key_id=operation.unique_id("APKA", request.entropy)[:20], body=body, created_at_ms=request.now_ms
@@ -126,7 +126,7 @@ def _find(request: OperationRequest) -> tuple[User, SshPublicKey]:
 def _normalize(text: str) -> str:
     """Converts a public key from OpenSSH or PEM format to one line in OpenSSH format.
 
-    Raises IamApiError for an invalid key. The message does not contain `text`, which might be a private key.
+    Raises AwsError for an invalid key. The message does not contain `text`, which might be a private key.
     """
     try:
         if text.lstrip().startswith("-----BEGIN"):
@@ -139,7 +139,7 @@ def _normalize(text: str) -> str:
     except (ValueError, UnsupportedAlgorithm, NotImplementedError):
         public = None
     if public is None or (isinstance(public, rsa.RSAPublicKey) and public.key_size < RSA_BITS_MIN):
-        raise IamApiError(
+        raise AwsError(
             "InvalidPublicKey",
             f"Expected one public key: Ed25519, ECDSA, or RSA with at least {RSA_BITS_MIN} bits; "
             "create one with `ssh-keygen -t ed25519`, and use its .pub file",

@@ -7,12 +7,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.iam import AccessKeyChanged, UserChanged
 from sixfold_functions.iam import directory
 from sixfold_functions.iam.api import boundaries, operation
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
 from sixfold_functions.iam.directory import ACCOUNT, ROOT_ARN, User, user_arn
-from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.sts import sessions
 from sixfold_functions.policy import condition_keys
 
@@ -283,7 +283,7 @@ def _no_password(request: OperationRequest) -> OperationResult:
 
 
 def _no_password_to_delete(request: OperationRequest) -> OperationResult:
-    raise IamApiError("NoSuchEntity", f"Cannot find Login Profile for User {operation.get_user(request).name}")
+    raise AwsError("NoSuchEntity", f"Cannot find Login Profile for User {operation.get_user(request).name}")
 
 
 UNSUPPORTED_OPERATIONS = {

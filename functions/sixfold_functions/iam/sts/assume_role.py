@@ -11,10 +11,10 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.iam import authorization
 from sixfold_functions.iam.authorization import call_condition_keys
 from sixfold_functions.iam.directory import ACCOUNT, ROOT_ARN, SESSION_S_DEFAULT, Directory, Role, role_arn
-from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.sts import oidc, sessions
 from sixfold_functions.policy import condition_keys, document, trust_policy
 from sixfold_functions.policy.document import Principal, Verdict
@@ -37,40 +37,40 @@ class SessionPolicies(NamedTuple):
 def parse_session_policies(parameters: Mapping[str, Any]) -> SessionPolicies:
     """Reads the session policies from the parameters `Policy` and `PolicyArns`. Checks only their size.
 
-    Raises IamApiError (ValidationError, PackedPolicyTooLarge).
+    Raises AwsError (ValidationError, PackedPolicyTooLarge).
     """
     text = parameters.get("Policy")
     arns = tuple(descriptor.get("arn", "") for descriptor in parameters.get("PolicyArns", ()))
     if text is not None and len(text) > CHARS_MAX:
-        raise IamApiError(
+        raise AwsError(
             "ValidationError",
             f"1 validation error detected: Value '{text}' at 'policy' failed to satisfy constraint: Member must have "
             f"length less than or equal to {CHARS_MAX}",
         )
     if len(arns) > ARNS_MAX:
-        raise IamApiError(
+        raise AwsError(
             "ValidationError",
             f"The limit of ARNs for the PolicyArns parameter was exceeded. {ARNS_MAX} ARNs can be requested at most in an "
             "API request.",
         )
     size = len(text or "") + sum(map(len, arns))
     if size > CHARS_MAX:
-        raise IamApiError(
+        raise AwsError(
             "PackedPolicyTooLarge", f"The session policies have {size} characters, expected at most {CHARS_MAX}"
         )
     return SessionPolicies(() if text is None else (text,), arns)
 
 
 def check_session_policies(directory: Directory, session_policies: SessionPolicies) -> None:
-    """Raises IamApiError if a session policy is malformed or does not exist."""
+    """Raises AwsError if a session policy is malformed or does not exist."""
     for text in session_policies.policies:
         try:
             document.parse_permission_policy(text)
         except document.MalformedPolicyError as error:
-            raise IamApiError("MalformedPolicyDocument", str(error)) from error
+            raise AwsError("MalformedPolicyDocument", str(error)) from error
     for arn in session_policies.arns:
         if directory.managed_policy(arn) is None:
-            raise IamApiError(
+            raise AwsError(
                 "ValidationError", f"The policy {arn[:128]} does not exist; expected a managed policy of the account"
             )
 
@@ -104,17 +104,17 @@ class AssumedRole(NamedTuple):
 
 
 def role_name(arn: str) -> str:
-    """Returns the name in a role's ARN. Raises IamApiError (ValidationError)."""
+    """Returns the name in a role's ARN. Raises AwsError (ValidationError)."""
     name = arn.removeprefix(ROLE_ARN_PREFIX).rpartition("/")[2]
     if not arn.startswith(ROLE_ARN_PREFIX) or not name:
-        raise IamApiError("ValidationError", f"{arn[:128]} is invalid; expected {role_arn('NAME')}")
+        raise AwsError("ValidationError", f"{arn[:128]} is invalid; expected {role_arn('NAME')}")
     return name
 
 
 def parse_web_identity_call(
     parameters: Mapping[str, Any], source_ip: str, region: str, *, by_tls: bool
 ) -> WebIdentityRequest:
-    """Reads and validates the parameters of an AssumeRoleWithWebIdentity call. Raises IamApiError."""
+    """Reads and validates the parameters of an AssumeRoleWithWebIdentity call. Raises AwsError."""
     arn = parameters["RoleArn"]
     return WebIdentityRequest(
         arn,
@@ -134,16 +134,16 @@ def assume_with_web_identity(
 ) -> AssumedRole:
     """Returns the session that an AssumeRoleWithWebIdentity call opens, with its identity and role.
 
-    Raises IamApiError with AWS's codes. The public keys of the `issuers` must already be fetched. The token is verified
+    Raises AwsError with AWS's codes. The public keys of the `issuers` must already be fetched. The token is verified
     before the role is looked up, so that only callers with a valid token can find out which roles exist.
     """
     identity = oidc.verify(call.web_identity_token, issuers, now_s)
     role = directory.roles.get(call.role_name)
     if role is None or role.arn != call.role_arn or not is_trusted(role, identity, call, now_s):
-        raise IamApiError("AccessDenied", f"Not authorized to perform {trust_policy.WEB_IDENTITY}")
+        raise AwsError("AccessDenied", f"Not authorized to perform {trust_policy.WEB_IDENTITY}")
     check_session_policies(directory, call.session_policies)
     if call.duration_s > role.session_s_max:
-        raise IamApiError(
+        raise AwsError(
             "ValidationError", "The requested DurationSeconds exceeds the MaxSessionDuration set for this role."
         )
     session = sessions.Session(
@@ -216,25 +216,25 @@ class AssumeRoleCaller(NamedTuple):
 
 
 def parse_tags(parameters: Mapping[str, Any]) -> dict[str, str]:
-    """Returns the parameter `Tags` as a dict. Raises IamApiError for too many tags or duplicate names."""
+    """Returns the parameter `Tags` as a dict. Raises AwsError for too many tags or duplicate names."""
     pairs: Sequence[Mapping[str, str]] = parameters.get("Tags", ())
     tags = {pair["Key"]: pair["Value"] for pair in pairs}
     if len(pairs) > TAGS_MAX:
-        raise IamApiError("ValidationError", f"Tags has {len(pairs)} members, expected at most {TAGS_MAX}")
+        raise AwsError("ValidationError", f"Tags has {len(pairs)} members, expected at most {TAGS_MAX}")
     if len({condition_keys.fold(pair["Key"]) for pair in pairs}) < len(pairs):
-        raise IamApiError(
+        raise AwsError(
             "InvalidParameterValue", "Duplicate tag keys found. Please note that Tag keys are case insensitive."
         )
     return tags
 
 
 def parse_request(parameters: Mapping[str, Any]) -> AssumeRoleRequest:
-    """Reads and validates the parameters of an AssumeRole call. Raises IamApiError."""
+    """Reads and validates the parameters of an AssumeRole call. Raises AwsError."""
     tags = parse_tags(parameters)
     transitive = tuple(parameters.get("TransitiveTagKeys", ()))
     names_by_folded = {condition_keys.fold(name): name for name in tags}
     if any(condition_keys.fold(name) not in names_by_folded for name in transitive):
-        raise IamApiError(
+        raise AwsError(
             "InvalidParameterValue", "The specified transitive tag key must be included in the requested tags."
         )
     transitive = tuple(names_by_folded[condition_keys.fold(name)] for name in transitive)
@@ -283,7 +283,7 @@ def service_caller(name: str, now_s: float, *, by_tls: bool, source_arn: str = "
 def assume(
     directory: Directory, caller: AssumeRoleCaller, call: AssumeRoleRequest, access_key_id: str, now_s: float
 ) -> sessions.Session:
-    """Returns the session that an AssumeRole call opens at `now_s`. Raises IamApiError with AWS's codes."""
+    """Returns the session that an AssumeRole call opens at `now_s`. Raises AwsError with AWS's codes."""
     if _OTHER_ACCOUNT.match(call.role_arn):
         raise access_denied_error(caller, trust_policy.ASSUME, call.role_arn)
     role = directory.roles.get(role_name(call.role_arn))
@@ -292,11 +292,11 @@ def assume(
         raise access_denied_error(caller, trust_policy.ASSUME, call.role_arn)
     chained = caller.session is not None and caller.session.kind == sessions.ROLE
     if call.duration_s > role.session_s_max:
-        raise IamApiError(
+        raise AwsError(
             "ValidationError", "The requested DurationSeconds exceeds the MaxSessionDuration set for this role."
         )
     if chained and call.duration_s > CHAINED_S_MAX:
-        raise IamApiError(
+        raise AwsError(
             "ValidationError",
             "The requested DurationSeconds exceeds the 1 hour session limit for roles assumed by role chaining",
         )
@@ -329,11 +329,11 @@ def inherited_tags(session: sessions.Session | None) -> dict[str, tuple[str, ...
 def _source_identity(session: sessions.Session | None, call: AssumeRoleRequest) -> str:
     """Returns the source identity of the new session.
 
-    It cannot be changed within a chain of roles; raises IamApiError if the call tries to.
+    It cannot be changed within a chain of roles; raises AwsError if the call tries to.
     """
     current = session.source_identity if session is not None else ""
     if current and call.source_identity not in ("", current):
-        raise IamApiError("ValidationError", "SourceIdentity cannot be changed once it is set on a session")
+        raise AwsError("ValidationError", "SourceIdentity cannot be changed once it is set on a session")
     return call.source_identity or current
 
 
@@ -341,7 +341,7 @@ def _is_allowed(role: Role, caller: AssumeRoleCaller, call: AssumeRoleRequest) -
     inherited = {condition_keys.fold(name): name for name in inherited_tags(caller.session)}
     for name in call.tags:
         if condition_keys.fold(name) in inherited:
-            raise IamApiError(
+            raise AwsError(
                 "InvalidParameterValue",
                 "One of the specified transitive tag keys can't be set because it conflicts with a transitive tag key "
                 "from the calling session.",
@@ -400,14 +400,14 @@ def _context(role: Role, call: AssumeRoleRequest) -> dict[str, tuple[str, ...]]:
 def credential_duration_s(session: sessions.Session, operation: str, requested_s: int | None) -> int:
     """Returns the duration of a session that GetSessionToken or GetFederationToken opens.
 
-    Raises IamApiError if `requested_s` is too long, or if a caller other than the operator uses session credentials.
+    Raises AwsError if `requested_s` is too long, or if a caller other than the operator uses session credentials.
     """
     if session.kind in (sessions.ROLE, sessions.FEDERATED) or (session.kind == sessions.USER and session.temporary):
-        raise IamApiError("AccessDenied", f"Cannot call {operation} with session credentials")
+        raise AwsError("AccessDenied", f"Cannot call {operation} with session credentials")
     duration_s_max = ROOT_TOKEN_S_MAX if session.kind == sessions.ROOT else TOKEN_S_DEFAULT * 3
     duration_s = min(TOKEN_S_DEFAULT, duration_s_max) if requested_s is None else requested_s
     if duration_s > duration_s_max:
-        raise IamApiError(
+        raise AwsError(
             "ValidationError", f"DurationSeconds is {duration_s}, expected at most {duration_s_max} for this caller"
         )
     return duration_s
@@ -416,7 +416,7 @@ def credential_duration_s(session: sessions.Session, operation: str, requested_s
 def session_token(
     session: sessions.Session, duration_s: int | None, access_key_id: str, now_s: float
 ) -> sessions.Session:
-    """Returns the session that GetSessionToken opens. Raises IamApiError."""
+    """Returns the session that GetSessionToken opens. Raises AwsError."""
     session_s = credential_duration_s(session, "GetSessionToken", duration_s)
     return sessions.Session(
         access_key_id=access_key_id,
@@ -430,9 +430,9 @@ def session_token(
     )
 
 
-def access_denied_error(caller: AssumeRoleCaller, action: str, resource: str) -> IamApiError:
+def access_denied_error(caller: AssumeRoleCaller, action: str, resource: str) -> AwsError:
     """Creates the error for a call that is not allowed."""
-    return IamApiError(
+    return AwsError(
         "AccessDenied", f"User: {caller.arn} is not authorized to perform: {action} on resource: {resource}"
     )
 
@@ -449,7 +449,7 @@ FEDERATE = "sts:GetFederationToken"
 def federate(
     directory: Directory, session: sessions.Session, parameters: Mapping[str, Any], access_key_id: str, now_s: float
 ) -> sessions.Session:
-    """Returns the session that a GetFederationToken call opens at `now_s`. Raises IamApiError with AWS's codes."""
+    """Returns the session that a GetFederationToken call opens at `now_s`. Raises AwsError with AWS's codes."""
     duration_s = credential_duration_s(session, "GetFederationToken", parameters.get("DurationSeconds"))
     session_policies, tags = parse_session_policies(parameters), parse_tags(parameters)
     caller = session_caller(directory, session, now_s)

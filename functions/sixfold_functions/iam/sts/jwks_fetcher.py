@@ -21,9 +21,9 @@ from urllib.parse import urlsplit
 import structlog
 
 from sixfold import clock as clocks
+from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold_functions.iam import directory
-from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.sts import oidc
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ class JwksClient:
     ) -> Mapping[str, oidc.Issuer]:
         """Returns `issuers` with the public keys that are needed to verify the token `unverified`.
 
-        Raises IamApiError (IDPCommunicationError) if the keys cannot be fetched.
+        Raises AwsError (IDPCommunicationError) if the keys cannot be fetched.
         """
         issuer = issuers.get(unverified.issuer)
         if issuer is None or not issuer.fetched:
@@ -96,7 +96,7 @@ class JwksClient:
                         "cannot fetch the keys of an issuer", action="iam.jwks.failed", issuer=url, reason=str(error)
                     )
             if now_s - cached.fetched_s >= STALE_S_MAX:
-                raise IamApiError(
+                raise AwsError(
                     "IDPCommunicationError", "Couldn't retrieve verification key from your identity provider"
                 )
             return cached.keys

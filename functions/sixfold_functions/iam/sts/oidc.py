@@ -14,7 +14,7 @@ import warnings
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from sixfold_functions.iam.errors import IamApiError
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.policy import condition_keys
 
 if TYPE_CHECKING:  # joserfc needs 3 MB, and a system without issuers never uses it
@@ -193,12 +193,12 @@ class UnverifiedToken(NamedTuple):
     payload: Mapping[str, Any]
 
 
-def _invalid_token_error(message: str) -> IamApiError:
-    return IamApiError("InvalidIdentityToken", message)
+def _invalid_token_error(message: str) -> AwsError:
+    return AwsError("InvalidIdentityToken", message)
 
 
 def parse_token(token: str) -> UnverifiedToken:
-    """Parses a token without verifying it. Raises IamApiError (InvalidIdentityToken)."""
+    """Parses a token without verifying it. Raises AwsError (InvalidIdentityToken)."""
     signed = parse_jws(token)
     body = _parse_object(signed.payload, "payload")
     issuer = body.get("iss")
@@ -210,7 +210,7 @@ def parse_token(token: str) -> UnverifiedToken:
 def parse_jws(token: str) -> Jws:
     """Parses a JWS in compact serialization without verifying it.
 
-    Raises IamApiError (InvalidIdentityToken).
+    Raises AwsError (InvalidIdentityToken).
     """
     if len(token) > TOKEN_CHARS_MAX:
         raise _invalid_token_error(f"The token has {len(token)} characters, expected at most {TOKEN_CHARS_MAX}")
@@ -275,7 +275,7 @@ def _parse_object(data: bytes, part: str) -> dict[str, Any]:
 
 
 def verify(token: str, issuers: Mapping[str, Issuer], now_s: float) -> Identity:
-    """Verifies a token at `now_s` and returns its identity. Raises IamApiError with AWS's codes."""
+    """Verifies a token at `now_s` and returns its identity. Raises AwsError with AWS's codes."""
     unverified = parse_token(token)
     issuer = issuers.get(unverified.issuer)
     if issuer is None:
@@ -289,7 +289,7 @@ def verify(token: str, issuers: Mapping[str, Issuer], now_s: float) -> Identity:
 def verify_signature(signed: Jws, key_set: KeySet) -> None:
     """Verifies the signature of a token with the key in `key_set` that its header names.
 
-    Raises IamApiError (InvalidIdentityToken).
+    Raises AwsError (InvalidIdentityToken).
     """
     from joserfc import jws
     from joserfc.errors import JoseError, SecurityWarning
@@ -309,7 +309,7 @@ def verify_signature(signed: Jws, key_set: KeySet) -> None:
 def _verify_claims(issuer: Issuer, payload: Mapping[str, Any], now_s: float) -> Identity:
     expires, issued, earliest = _date(payload, "exp"), _date(payload, "iat"), _date(payload, "nbf", required=False)
     if now_s >= expires + LEEWAY_S:
-        raise IamApiError(
+        raise AwsError(
             "ExpiredTokenException", f"Token expired: current date/time {int(now_s)} is after {int(expires)}"
         )
     if issued > now_s + LEEWAY_S or (earliest is not None and earliest > now_s + LEEWAY_S):
@@ -358,12 +358,12 @@ def _claims(payload: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
         if name in _REGISTERED or not texts or len(texts) != len(values):
             continue
         if len(name) > TEXT_CHARS_MAX or any(len(text) > TEXT_CHARS_MAX for text in texts) or len(texts) > TAGS_MAX:
-            raise IamApiError(
+            raise AwsError(
                 "PackedPolicyTooLarge", f"The claim {name[:32]!r} is larger than {TEXT_CHARS_MAX} characters"
             )
         claims[name] = texts
     if len(claims) > TAGS_MAX:
-        raise IamApiError("PackedPolicyTooLarge", f"The token has {len(claims)} claims, expected at most {TAGS_MAX}")
+        raise AwsError("PackedPolicyTooLarge", f"The token has {len(claims)} claims, expected at most {TAGS_MAX}")
     return claims
 
 

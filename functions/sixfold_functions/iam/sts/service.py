@@ -17,7 +17,8 @@ from msgspec.structs import replace
 
 from sixfold import clock as clocks
 from sixfold.bus.base import BusError
-from sixfold.gateway.aws.service import AwsError, Call, Service, UnknownOperation
+from sixfold.gateway.aws.errors import AwsError
+from sixfold.gateway.aws.service import Call, Service, UnknownOperation
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold_events import Event
@@ -26,7 +27,6 @@ from sixfold_functions.iam import authorization
 from sixfold_functions.iam.api_call import OPERATOR_SESSION_S, CallRecorder, RejectedCallLog, get_caller_session
 from sixfold_functions.iam.authentication import get_session_keys
 from sixfold_functions.iam.directory import ACCOUNT, FRESH_S, Directory, open_directory
-from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.sts import assume_role, oidc, sessions
 from sixfold_functions.iam.sts.assume_role import AssumedRole, assume_with_web_identity, parse_web_identity_call
 from sixfold_functions.iam.sts.jwks_fetcher import open_fetcher
@@ -51,21 +51,21 @@ class TokenReplayCache:
     async def use(self, issuer: str, token_id: str, call_id: str) -> None:
         """Marks a token as used by the call `call_id`.
 
-        Raises IamApiError if another call has used it, or if the bus is unavailable.
+        Raises AwsError if another call has used it, or if the bus is unavailable.
         """
         if not token_id:
-            raise IamApiError("InvalidIdentityToken", "The token has no jti, which is required for this issuer")
+            raise AwsError("InvalidIdentityToken", "The token has no jti, which is required for this issuer")
         token = hashlib.sha256(f"{issuer}\n{token_id}".encode()).hexdigest()
         used = TokenUsed(token=token, call_id=call_id, used_at_ms=clocks.now_ms(self._clock))
         try:
             await self._publisher.publish(used)
             await self._follower.catch_up()
         except BusError as error:
-            raise IamApiError(
+            raise AwsError(
                 "ServiceUnavailable", "Cannot check whether the token was already used; try again"
             ) from error
         if self._first_uses[token].call_id != call_id:
-            raise IamApiError("InvalidIdentityToken", "The token was already used; request a new one from its issuer")
+            raise AwsError("InvalidIdentityToken", "The token was already used; request a new one from its issuer")
 
     def _apply(self, event: Event) -> None:
         assert isinstance(event, TokenUsed)
@@ -80,7 +80,7 @@ class TokenReplayCache:
 
 
 ACTION = "AssumeRoleWithWebIdentity"
-INTERNAL_FAILURE = IamApiError("InternalFailure", "Internal error; see the gateway's log")
+INTERNAL_FAILURE = AwsError("InternalFailure", "Internal error; see the gateway's log")
 """Error in the record of a call that failed because of an internal error."""
 
 
@@ -115,7 +115,7 @@ class StsService:
     async def get_caller_identity(self, call: Call) -> Mapping[str, Any]:
         """Handles GetCallerIdentity, which every caller may use. Raises AwsError."""
         session = self._caller(call)
-        await self._record_result(call, session)
+        await self._recorder.record_call(call, session)
         return {
             "UserId": authorization.user_id(session),
             "Account": ACCOUNT,
@@ -124,7 +124,9 @@ class StsService:
 
     async def get_access_key_info(self, call: Call) -> Mapping[str, Any]:
         """Handles GetAccessKeyInfo, which every caller may use. Raises AwsError."""
-        await self._record_result(call, self._caller(call), parameters={"AccessKeyId": call.parameters["AccessKeyId"]})
+        await self._recorder.record_call(
+            call, self._caller(call), parameters={"AccessKeyId": call.parameters["AccessKeyId"]}
+        )
         return {"Account": ACCOUNT}
 
     async def assume_role(self, call: Call) -> Mapping[str, Any]:
@@ -157,8 +159,9 @@ class StsService:
         session, now_s = self._caller(call), self._process.clock.now()
         duration_s = call.parameters.get("DurationSeconds")
         if call.parameters.get("SerialNumber") or call.parameters.get("TokenCode"):
-            rejection = IamApiError("AccessDenied", "MFA devices are not supported; remove SerialNumber and TokenCode")
-            await self._record_result(call, session, rejection)
+            rejection = AwsError("AccessDenied", "MFA devices are not supported; remove SerialNumber and TokenCode")
+            await self._recorder.record_call(call, session, rejection=rejection)
+            raise rejection
         _, credentials = await self._issue(
             call, session, lambda _, new_id: assume_role.session_token(session, duration_s, new_id, now_s)
         )
@@ -192,37 +195,17 @@ class StsService:
             keys, new_id = await self._keys(), sessions.access_key_id(self._entropy)
             try:
                 new_session = decide(await directory_view.current(age_s_max=FRESH_S), new_id)
-            except IamApiError:
+            except AwsError:
                 new_session = decide(await directory_view.current(), new_id)
             credentials = sessions.mint(keys, new_session, self._entropy)
-        except IamApiError as rejection:
-            await self._record_result(call, session, rejection, resource=resource)
-            raise AwsError(rejection.code, rejection.message) from rejection
-        except Exception:
-            await self._record_result(call, session, INTERNAL_FAILURE, resource=resource, raises=False)
+        except AwsError as rejection:
+            await self._recorder.record_call(call, session, rejection=rejection, resource=resource)
             raise
-        await self._record_result(call, session, resource=resource, issued=new_session)
+        except Exception:
+            await self._recorder.record_call(call, session, rejection=INTERNAL_FAILURE, resource=resource)
+            raise
+        await self._recorder.record_call(call, session, resource=resource, issued=new_session)
         return new_session, credentials
-
-    async def _record_result(
-        self,
-        call: Call,
-        session: sessions.Session,
-        rejection: IamApiError | None = None,
-        *,
-        raises: bool = True,
-        **audit_fields: Any,
-    ) -> None:
-        """Writes an STS call and its result to the audit trail. Raises AwsError if that fails.
-
-        If `rejection` is set and `raises` is true, raises `rejection` as AwsError afterwards.
-        """
-        try:
-            await self._recorder.record_call(call, session, rejection=rejection, **audit_fields)
-        except IamApiError as failure:
-            raise AwsError(failure.code, failure.message) from failure
-        if rejection is not None and raises:
-            raise AwsError(rejection.code, rejection.message)
 
     def _caller(self, call: Call) -> sessions.Session:
         return get_caller_session(call, int(self._process.clock.now()))
@@ -239,9 +222,9 @@ class StsService:
             if assumed.identity.once is not None:
                 await self._replay_cache.use(assumed.identity.issuer, assumed.identity.once, call.request_id)
             credentials = sessions.mint(await self._keys(), assumed.session, self._entropy)
-        except IamApiError as rejection:
+        except AwsError as rejection:
             await self._record_call(call, rejection)
-            raise AwsError(rejection.code, rejection.message) from rejection
+            raise
         except Exception:
             await self._record_call(call, INTERNAL_FAILURE)
             raise
@@ -249,7 +232,7 @@ class StsService:
         return _build_response(assumed, credentials)
 
     async def operator_session(self, name: str) -> sessions.Credentials:
-        """Creates credentials for the operator, whom the gateway has authenticated. Raises IamApiError."""
+        """Creates credentials for the operator, whom the gateway has authenticated. Raises AwsError."""
         now_s = int(self._process.clock.now())
         session = sessions.Session(
             access_key_id=sessions.access_key_id(self._entropy),
@@ -269,7 +252,7 @@ class StsService:
         )
         try:
             credentials = sessions.mint(await self._keys(), session, self._entropy)
-        except IamApiError as rejection:
+        except AwsError as rejection:
             await self._recorder.record(replace(record, error_code=rejection.code, error_message=rejection.message))
             raise
         await self._recorder.record(replace(record, access_key_id=session.access_key_id))
@@ -291,19 +274,13 @@ class StsService:
             error_message=error.message,
             called_at_ms=self._now_ms(),
         )
-        try:
-            await self._rejections.record(record)
-        except IamApiError as rejection:
-            raise AwsError(rejection.code, rejection.message) from rejection
+        await self._rejections.record(record)
 
-    async def _record_call(self, call: Call, result: AssumedRole | IamApiError) -> None:
+    async def _record_call(self, call: Call, result: AssumedRole | AwsError) -> None:
         # Anyone with an account at a public issuer can get a valid token, so a rejected caller does not count as
         # authenticated.
         record = self._recorder.record if isinstance(result, AssumedRole) else self._rejections.record
-        try:
-            await record(_build_call_record(call, result, self._now_ms()))
-        except IamApiError as rejection:
-            raise AwsError(rejection.code, rejection.message) from rejection
+        await record(_build_call_record(call, result, self._now_ms()))
 
     async def _assume(self, call: Call) -> AssumedRole:
         request = parse_web_identity_call(call.parameters, call.source_ip, call.region, by_tls=call.is_tls)
@@ -318,7 +295,7 @@ class StsService:
 
         try:
             return await decide(await directory_view.current(age_s_max=FRESH_S))
-        except IamApiError:
+        except AwsError:
             # Retry with the latest data: the issuer or the role may be new.
             return await decide(await directory_view.current())
 
@@ -329,7 +306,7 @@ class StsService:
         return clocks.now_ms(self._process.clock)
 
 
-def _build_call_record(call: Call, result: AssumedRole | IamApiError, now_ms: int) -> IamCallRecorded:
+def _build_call_record(call: Call, result: AssumedRole | AwsError, now_ms: int) -> IamCallRecorded:
     def text(name: str) -> str:
         return str(call.parameters.get(name, ""))[:256]
 
@@ -362,7 +339,7 @@ def _build_call_record(call: Call, result: AssumedRole | IamApiError, now_ms: in
 def _claimed_issuer(text: str) -> str:
     try:
         return oidc.parse_token(text).issuer[:256]
-    except IamApiError:
+    except AwsError:
         return ""
 
 

@@ -19,7 +19,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from msgspec.structs import replace
 
-from sixfold_functions.iam.errors import IamApiError
+from sixfold.gateway.aws.errors import AwsError
 
 Entropy = Callable[[int], bytes]
 """A source of random bytes: `os.urandom`, except in tests."""
@@ -114,7 +114,7 @@ def mint(keys: SessionKeys, session: Session, entropy: Entropy) -> Credentials:
     sealed = header + AESGCM(_token_key(keys, salt)).encrypt(iv, plaintext, _LABEL + header)
     token = base64.urlsafe_b64encode(sealed).rstrip(b"=").decode()
     if len(token) > TOKEN_CHARS_MAX:
-        raise IamApiError(
+        raise AwsError(
             "PackedPolicyTooLarge",
             f"Serialized token too large for session. Token size of {len(token)} bytes exceeds the maximum allowed limit of "
             f"{TOKEN_CHARS_MAX} bytes.",
@@ -140,18 +140,18 @@ def derive_secret(keys: SessionKeys, access_key: str) -> str:
 def open_token(keys: SessionKeys, access_key: str, token: str) -> Session:
     """Decrypts a session token, whether or not it has expired.
 
-    Raises IamApiError (UnrecognizedClientException) if it is invalid.
+    Raises AwsError (UnrecognizedClientException) if it is invalid.
     """
     session = _unseal(keys, token)
     if session is None or not hmac.compare_digest(session.access_key_id.encode(), access_key.encode()):
-        raise IamApiError("UnrecognizedClientException", "The security token included in the request is invalid.")
+        raise AwsError("UnrecognizedClientException", "The security token included in the request is invalid.")
     return session
 
 
 def check_time(session: Session, now_s: float) -> None:
-    """Raises IamApiError (ExpiredTokenException) if the session has expired."""
+    """Raises AwsError (ExpiredTokenException) if the session has expired."""
     if now_s >= session.expires_at_s:
-        raise IamApiError("ExpiredTokenException", "The security token included in the request is expired")
+        raise AwsError("ExpiredTokenException", "The security token included in the request is expired")
 
 
 def _token_key(keys: SessionKeys, salt: bytes) -> bytes:

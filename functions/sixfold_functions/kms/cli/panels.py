@@ -14,7 +14,7 @@ from typing import Any
 from sixfold.dashboard import blocks
 from sixfold.dashboard.blocks import Block, Cell, Code, DescriptionList, Note, Page, Table, link
 from sixfold.dashboard.panel import Panel, View
-from sixfold.gateway.aws.service import AwsError
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.kms import key_store
 from sixfold_functions.kms.engine import open_engine
 

@@ -14,11 +14,11 @@ from rich.text import Text
 
 from sixfold import errors
 from sixfold.cli import base, output
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.iam import client as identity
 from sixfold_functions.kms import authorization, condition_keys, key_store
 from sixfold_functions.kms.call import Call, Caller, OperationContext
 from sixfold_functions.kms.crypto import asymmetric
-from sixfold_functions.kms.errors import KmsApiError
 from sixfold_functions.kms.topics import topics
 from sixfold_functions.policy import explain as policy_explain
 from sixfold_functions.policy.condition_keys import canonical_name
@@ -63,7 +63,7 @@ def explain_call(
     """Explains why `session` may or may not do `action` on `resource`.
 
     `pairs` is the encryption context. `context` sets the values of policy condition keys, and overrides the values that
-    a real request would have. Raises InvalidEntryError, or KmsApiError if the resource is invalid.
+    a real request would have. Raises InvalidEntryError, or AwsError if the resource is invalid.
     """
     session = session.with_call_context("", region, by_tls=False)
     caller_arn = identity.session_arn(session)
@@ -236,7 +236,7 @@ def explain(
                     region=resource.split(":")[3] if resource.startswith("arn:aws:kms:") else region,
                     now_s=now_s,
                 )
-            except (identity.InvalidEntryError, KmsApiError) as error:
+            except (identity.InvalidEntryError, AwsError) as error:
                 raise errors.UsageError(str(error)) from error
 
     explanation = base.run(run())

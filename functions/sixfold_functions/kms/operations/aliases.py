@@ -8,10 +8,10 @@ Source: AWS KMS Developer Guide, "Controlling access to aliases".
 
 from __future__ import annotations
 
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import AliasChanged
 from sixfold_functions.kms import authorization, key_store
 from sixfold_functions.kms.call import Call, Outcome
-from sixfold_functions.kms.errors import KmsApiError
 from sixfold_functions.kms.operations import keys
 
 ALIASES_MAX = 50
@@ -19,21 +19,21 @@ ALIASES_MAX = 50
 
 
 def validate_alias(alias: str) -> str:
-    """Returns `alias` if it is a valid alias name that AWS has not reserved. Raises KmsApiError otherwise."""
+    """Returns `alias` if it is a valid alias name that AWS has not reserved. Raises AwsError otherwise."""
     if alias.startswith("alias/aws/"):
-        raise KmsApiError(
+        raise AwsError(
             "NotAuthorizedException", "The alias name for a customer managed CMK cannot begin with alias/aws/."
         )
     if not alias.startswith("alias/") or alias == "alias/":
-        raise KmsApiError(
+        raise AwsError(
             "ValidationException",
             'Alias must start with the prefix "alias/". Please see '
             "https://docs.aws.amazon.com/kms/latest/developerguide/kms-alias.html",
         )
     if ":" in alias:
-        raise KmsApiError("ValidationException", f"{alias} contains invalid characters for an alias")
+        raise AwsError("ValidationException", f"{alias} contains invalid characters for an alias")
     if not key_store.ALIAS.match(alias):
-        raise KmsApiError("InvalidAliasNameException", "expected alias/ and 1 to 250 letters, digits, /, _ or -")
+        raise AwsError("InvalidAliasNameException", "expected alias/ and 1 to 250 letters, digits, /, _ or -")
     return alias
 
 
@@ -41,7 +41,7 @@ def create_alias(call: Call) -> Outcome:
     """Handles CreateAlias. Needs permission for the alias and for the key."""
     target = call.get("TargetKeyId", "")
     if "alias/" in target:
-        raise KmsApiError("ValidationException", "Aliases must refer to keys. Not aliases")
+        raise AwsError("ValidationException", "Aliases must refer to keys. Not aliases")
     key = authorization.get_usable_key(call, key_ref=target)
     return Outcome(
         {}, key_store.key_arn(key), (build_alias_event(call, validate_alias(call.get("AliasName", "")), key.key_id),)
@@ -51,13 +51,13 @@ def create_alias(call: Call) -> Outcome:
 def build_alias_event(call: Call, alias: str, key_id: str) -> AliasChanged:
     """Returns the event that creates `alias` for a key.
 
-    Raises KmsApiError if the caller lacks permission, the alias exists, or the key has too many aliases.
+    Raises AwsError if the caller lacks permission, the alias exists, or the key has too many aliases.
     """
     _authorize(call, alias)
     region = call.region
     if alias in region.aliases:
         arn = key_store.arn_prefix(region.name) + alias
-        raise KmsApiError("AlreadyExistsException", f"An alias with the name {arn} already exists")
+        raise AwsError("AlreadyExistsException", f"An alias with the name {arn} already exists")
     _check_limit(call, key_id)
     now_ms = call.service.now_ms
     entry = key_store.record_key(region.name, alias)
@@ -68,7 +68,7 @@ def build_alias_event(call: Call, alias: str, key_id: str) -> AliasChanged:
 
 def _check_limit(call: Call, key_id: str) -> None:
     if len(call.region.list_aliases(key_id)) >= ALIASES_MAX:
-        raise KmsApiError("LimitExceededException", f"A key can have at most {ALIASES_MAX} aliases")
+        raise AwsError("LimitExceededException", f"A key can have at most {ALIASES_MAX} aliases")
 
 
 def update_alias(call: Call) -> Outcome:
@@ -81,7 +81,7 @@ def update_alias(call: Call) -> Outcome:
     old_key = authorization.authorize(call, call.region.find(existing.key_id), call.operation)
     key = authorization.get_usable_key(call, key_ref=call.get("TargetKeyId", ""))
     if (old_key.usage, old_key.spec == "SYMMETRIC_DEFAULT") != (key.usage, key.spec == "SYMMETRIC_DEFAULT"):
-        raise KmsApiError("ValidationException", "An alias can only be moved to a key of the same type and usage")
+        raise AwsError("ValidationException", "An alias can only be moved to a key of the same type and usage")
     if key.key_id != existing.key_id:
         _check_limit(call, key.key_id)
     changed = AliasChanged(
@@ -118,7 +118,7 @@ def _get_alias(call: Call, alias: str) -> AliasChanged:
     _authorize(call, alias)
     existing = call.region.aliases.get(alias)
     if existing is None:
-        raise KmsApiError("NotFoundException", f"Alias {key_store.arn_prefix(call.region.name)}{alias} is not found.")
+        raise AwsError("NotFoundException", f"Alias {key_store.arn_prefix(call.region.name)}{alias} is not found.")
     return existing
 
 

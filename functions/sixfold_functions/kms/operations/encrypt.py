@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import KeyChanged
 from sixfold_functions.kms import authorization, key_material, key_store, key_types
 from sixfold_functions.kms.call import Call, Outcome
 from sixfold_functions.kms.crypto import asymmetric, ciphertext, encryption_context
 from sixfold_functions.kms.crypto.ciphertext import InvalidBlobError, parse
-from sixfold_functions.kms.errors import KmsApiError, validation_error
+from sixfold_functions.kms.errors import validation_error
 from sixfold_functions.kms.operations import keys
 
 DATA_KEY_BYTES_MAX = 1024
@@ -56,7 +57,7 @@ def _current_material_field(key: KeyChanged, member: str = "KeyMaterialId") -> d
 def decrypt_blob(
     call: Call, action: str, id_name: str, algorithm_name: str, context_name: str
 ) -> tuple[KeyChanged, bytes, str]:
-    """Decrypts the request's `CiphertextBlob`. Returns (key, plaintext, algorithm). Raises KmsApiError.
+    """Decrypts the request's `CiphertextBlob`. Returns (key, plaintext, algorithm). Raises AwsError.
 
     The arguments ending in `_name` are names of request parameters, which differ between Decrypt and ReEncrypt.
     """
@@ -81,11 +82,11 @@ def decrypt_blob(
             private = call.service.loader.load(key_material.unwrap_material(call, key))
             return key, asymmetric.decrypt(private, algorithm, ciphertext), algorithm
         except asymmetric.DecryptionError:
-            raise KmsApiError("InvalidCiphertextException") from None
+            raise AwsError("InvalidCiphertextException") from None
     try:
         header, _ = parse(ciphertext)
     except InvalidBlobError:
-        raise KmsApiError("InvalidCiphertextException") from None
+        raise AwsError("InvalidCiphertextException") from None
     owner = call.region.find_by_version(header.version_id)
     if owner is None and any(region.find_by_version(header.version_id) for region in call.service.key_store.regions()):
         raise authorization.cross_account_error(call, "the resource associated with this ciphertext")
@@ -93,12 +94,12 @@ def decrypt_blob(
         lookup = authorization.find(call, key_ref)
         authorization.authorize(call, lookup, action)
         if lookup.key is not owner:
-            raise KmsApiError(
+            raise AwsError(
                 "IncorrectKeyException",
                 "The key ID in the request does not identify a CMK that can perform this operation.",
             )
     if owner is None:
-        raise KmsApiError("InvalidCiphertextException")
+        raise AwsError("InvalidCiphertextException")
     key = authorization.authorize(call, authorization.find(call, key_ref or owner.key_id), action)
     authorization.check_state(call.operation, key)
     authorization.check_usage(call.operation, key, key_types.ENCRYPT)
@@ -106,7 +107,7 @@ def decrypt_blob(
     try:
         plaintext = cipher.unseal(ciphertext, call.get(context_name) or {})
     except InvalidBlobError:
-        raise KmsApiError("InvalidCiphertextException") from None
+        raise AwsError("InvalidCiphertextException") from None
     return key, plaintext, key_types.SYMMETRIC
 
 
@@ -164,7 +165,7 @@ def generate_data_key(call: Call) -> Outcome:
     """Handles GenerateDataKey and GenerateDataKeyWithoutPlaintext."""
     key = authorization.get_usable_key(call, key_types.ENCRYPT)
     if key.spec != key_types.SYMMETRIC:
-        raise KmsApiError(
+        raise AwsError(
             "InvalidKeyUsageException",
             f"{key_store.key_arn(key)} key usage is {key.usage} which is not valid for {call.operation}.",
         )
@@ -183,7 +184,7 @@ def generate_data_key(call: Call) -> Outcome:
     return _build_outcome(key, CiphertextBlob=sealed, Plaintext=plaintext, **_current_material_field(key))
 
 
-def _out_of_bounds_error(size: int) -> KmsApiError:
+def _out_of_bounds_error(size: int) -> AwsError:
     bound, limit = ("less", DATA_KEY_BYTES_MAX) if size > DATA_KEY_BYTES_MAX else ("greater", 1)
     return validation_error(
         f"1 validation error detected: Value '{size}' at 'numberOfBytes' failed to satisfy constraint: "
@@ -206,7 +207,7 @@ def _build_outcome(key: KeyChanged, **result: Any) -> Outcome:
 
 
 def _get_context(call: Call, key: KeyChanged) -> Mapping[str, str]:
-    """Returns the request's encryption context. Raises KmsApiError if it is invalid or given for an asymmetric key."""
+    """Returns the request's encryption context. Raises AwsError if it is invalid or given for an asymmetric key."""
     context: Mapping[str, str] = call.get("EncryptionContext") or {}
     if context and key.spec != key_types.SYMMETRIC:
         raise validation_error("EncryptionContext is not supported for asymmetric keys")
@@ -215,7 +216,7 @@ def _get_context(call: Call, key: KeyChanged) -> Mapping[str, str]:
 
 
 def check_context(context: Mapping[str, str]) -> None:
-    """Raises KmsApiError if an encryption context is invalid, or has names that differ only in case."""
+    """Raises AwsError if an encryption context is invalid, or has names that differ only in case."""
     try:
         encryption_context.encode(context)
     except encryption_context.InvalidContextError as error:
@@ -246,13 +247,13 @@ def generate_pair(call: Call) -> Outcome:
     """Handles GenerateDataKeyPair and GenerateDataKeyPairWithoutPlaintext."""
     key = authorization.get_usable_key(call, key_types.ENCRYPT)
     if key.spec != key_types.SYMMETRIC:
-        raise KmsApiError(
+        raise AwsError(
             "InvalidKeyUsageException",
             f"{key_store.key_arn(key)} key usage is {key.usage} which is not valid for {call.operation}.",
         )
     spec = call.get("KeyPairSpec", "")
     if spec not in key_types.SPECS:
-        raise KmsApiError("UnsupportedOperationException", f"Key pair spec {spec} is not supported here.")
+        raise AwsError("UnsupportedOperationException", f"Key pair spec {spec} is not supported here.")
     context = call.get("EncryptionContext") or {}
     check_context(context)
     material = key_material.unwrap_material(call, key)

@@ -17,10 +17,11 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import GrantChanged, KeyChanged
 from sixfold_functions.kms import authorization, key_store, key_types
 from sixfold_functions.kms.call import Call, Outcome
-from sixfold_functions.kms.errors import KmsApiError, validation_error
+from sixfold_functions.kms.errors import validation_error
 from sixfold_functions.kms.operations import keys
 
 GRANTS_MAX = 50_000
@@ -53,7 +54,7 @@ def create_grant(call: Call) -> Outcome:
         if grant.name and _is_same(existing, grant):
             return Outcome({"GrantId": existing.grant_id, "GrantToken": existing.token}, key_store.key_arn(key))
     if len(existing_grants) >= GRANTS_MAX:
-        raise KmsApiError("LimitExceededException", f"A key can have at most {GRANTS_MAX} grants")
+        raise AwsError("LimitExceededException", f"A key can have at most {GRANTS_MAX} grants")
     authorization.check_dry_run(call)
     return Outcome({"GrantId": grant.grant_id, "GrantToken": grant.token}, key_store.key_arn(key), (grant,))
 
@@ -69,7 +70,7 @@ def _build_grant(call: Call, key: KeyChanged) -> GrantChanged:
     for_services = [name for name in _SERVICES if call.get(name) or constraints.get(name)]
     if for_services:
         # Ignoring a constraint would create a grant that allows more than its author intended.
-        raise KmsApiError(
+        raise AwsError(
             "UnsupportedOperationException",
             f"{for_services[0]} is only for AWS services, which do not exist here; remove it.",
         )
@@ -82,7 +83,7 @@ def _build_grant(call: Call, key: KeyChanged) -> GrantChanged:
     for arn in filter(None, (call.get("GranteePrincipal"), call.get("RetiringPrincipal"))):
         unique_id = call.service.identify(arn) if _PRINCIPAL.match(arn) else None
         if unique_id is None:
-            raise KmsApiError("InvalidArnException", f"ARN {arn!r} is not an existing principal")
+            raise AwsError("InvalidArnException", f"ARN {arn!r} is not an existing principal")
         if unique_id:
             principal_ids[arn] = unique_id
     token = call.service.entropy(32)
@@ -115,7 +116,7 @@ def _build_grant(call: Call, key: KeyChanged) -> GrantChanged:
 
 
 def _check_delegated(call: Call, lookup: key_store.KeyLookup, grant: GrantChanged) -> None:
-    """Raises KmsApiError if the new `grant` allows more than the grant that lets the caller create grants."""
+    """Raises AwsError if the new `grant` allows more than the grant that lets the caller create grants."""
     if authorization.is_allowed_by_policy(call, lookup, call.operation):
         return
     for parent in authorization.find_grants(call, grant.key_id, call.operation):
@@ -125,7 +126,7 @@ def _check_delegated(call: Call, lookup: key_store.KeyLookup, grant: GrantChange
         )
         if is_within and set(grant.operations) <= set(parent.operations):
             return
-    raise KmsApiError(
+    raise AwsError(
         "AccessDeniedException", "The grant would allow more than the grant that allows you to create grants"
     )
 
@@ -152,7 +153,7 @@ def list_retirable_grants(call: Call) -> Outcome:
     """Handles ListRetirableGrants: grants of all keys in the region that a principal may retire."""
     authorization.authorize_without_key(call)
     if not _PRINCIPAL.match(call.get("RetiringPrincipal", "")):
-        raise KmsApiError("InvalidArnException", f"ARN is not valid: {call.get('RetiringPrincipal')}")
+        raise AwsError("InvalidArnException", f"ARN is not valid: {call.get('RetiringPrincipal')}")
     descriptions = [
         _describe(call, candidate)
         for grants in call.region.grants.values()
@@ -214,11 +215,11 @@ def _find_grant(call: Call) -> GrantChanged:
             for candidate in grants.values():
                 if candidate.token == call.get("GrantToken"):
                     return candidate
-        raise KmsApiError("InvalidGrantTokenException", "Invalid grant token")
+        raise AwsError("InvalidGrantTokenException", "Invalid grant token")
     if not call.get("KeyId") or not call.get("GrantId"):
         raise validation_error("Expected a grant token, or the key's ARN and the grant's id")
     if not call.get("KeyId").startswith("arn:"):
-        raise KmsApiError("NotFoundException", f"Invalid arn {call.get('KeyId')}")
+        raise AwsError("NotFoundException", f"Invalid arn {call.get('KeyId')}")
     key = authorization.find(call, call.get("KeyId")).key
     grant = call.region.grants.get(key.key_id if key else "", {}).get(call.get("GrantId"))
     if grant is None:
@@ -229,7 +230,7 @@ def _find_grant(call: Call) -> GrantChanged:
 def _get_grant(call: Call, key_id: str) -> GrantChanged:
     grant = call.region.grants.get(key_id, {}).get(call.get("GrantId"))
     if grant is None:
-        raise KmsApiError("NotFoundException", f"Grant ID {call.get('GrantId')} not found")
+        raise AwsError("NotFoundException", f"Grant ID {call.get('GrantId')} not found")
     return grant
 
 

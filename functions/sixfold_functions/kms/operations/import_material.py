@@ -12,11 +12,12 @@ import msgspec
 from cryptography.hazmat.primitives import keywrap
 from msgspec.structs import replace
 
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import KeyChanged
 from sixfold_functions.kms import authorization, key_store, key_types, multi_region
 from sixfold_functions.kms.call import Call, Outcome
 from sixfold_functions.kms.crypto import asymmetric, ciphertext
-from sixfold_functions.kms.errors import KmsApiError, validation_error
+from sixfold_functions.kms.errors import validation_error
 from sixfold_functions.kms.key_store import MaterialInfo
 from sixfold_functions.kms.operations import keys
 from sixfold_functions.root_key.file_format import DomainKeys
@@ -97,10 +98,10 @@ VALID_DAYS_MAX = 365
 
 
 def _get_external_key(call: Call) -> KeyChanged:
-    """Returns the KMS key that the request names. Raises KmsApiError if the key's origin is not EXTERNAL."""
+    """Returns the KMS key that the request names. Raises AwsError if the key's origin is not EXTERNAL."""
     key = authorization.get_usable_key(call)
     if key.origin != key_store.EXTERNAL:
-        raise KmsApiError(
+        raise AwsError(
             "UnsupportedOperationException",
             f"{key_store.key_arn(key)} origin is {key.origin} which is not valid for this operation.",
         )
@@ -115,7 +116,7 @@ def get_parameters(call: Call) -> Outcome:
     key = _get_external_key(call)
     algorithm, spec = call.get("WrappingAlgorithm", ""), call.get("WrappingKeySpec", "")
     if algorithm not in ALGORITHMS or not spec.startswith("RSA_"):
-        raise KmsApiError(
+        raise AwsError(
             "UnsupportedOperationException",
             f"WrappingAlgorithm {algorithm} with WrappingKeySpec {spec} is not supported; "
             f"expected an RSA key and one of {', '.join(sorted(ALGORITHMS))}",
@@ -159,7 +160,7 @@ def import_material(call: Call) -> Outcome:
 
 
 def _parse_expiry_ms(call: Call) -> int:
-    """Returns when the material of an ImportKeyMaterial request expires; 0 for never. Raises KmsApiError."""
+    """Returns when the material of an ImportKeyMaterial request expires; 0 for never. Raises AwsError."""
     valid_to: datetime.datetime | None = call.get("ValidTo")
     if (call.get("ExpirationModel") or EXPIRES) == DOES_NOT_EXPIRE:
         if valid_to is not None:
@@ -176,16 +177,16 @@ def _parse_expiry_ms(call: Call) -> int:
 
 
 def _decrypt_material(call: Call, key: KeyChanged) -> bytes:
-    """Decrypts and validates the key material of an ImportKeyMaterial request. Raises KmsApiError."""
+    """Decrypts and validates the key material of an ImportKeyMaterial request. Raises AwsError."""
     service, arn = call.service, key_store.key_arn(key)
     try:
         parameters = decrypt_token(service.domain, arn, call.get("ImportToken", b""), service.now_ms)
         material = unwrap_material(parameters, service.loader, call.get("EncryptedKeyMaterial", b""))
     except TokenError as error:
         code = "ExpiredImportTokenException" if error.expired else "InvalidImportTokenException"
-        raise KmsApiError(code, f"{error}; call GetParametersForImport again") from error
+        raise AwsError(code, f"{error}; call GetParametersForImport again") from error
     except asymmetric.DecryptionError:
-        raise KmsApiError("InvalidCiphertextException") from None
+        raise AwsError("InvalidCiphertextException") from None
     if not key_types.SPECS[key.spec].asymmetric:
         size = ciphertext.KEY_BYTES if key.spec == key_types.SYMMETRIC else asymmetric.key_bytes(key.spec)
         if len(material) != size:
@@ -202,14 +203,14 @@ def _decrypt_material(call: Call, key: KeyChanged) -> bytes:
     return private
 
 
-def _incorrect_material_error(message: str) -> KmsApiError:
-    return KmsApiError("IncorrectKeyMaterialException", f"The key material cannot be imported: {message}")
+def _incorrect_material_error(message: str) -> AwsError:
+    return AwsError("IncorrectKeyMaterialException", f"The key material cannot be imported: {message}")
 
 
 def _is_new(call: Call, key: KeyChanged, version: str) -> bool:
     """Returns whether the key material with the id `version` is imported into `key` for the first time.
 
-    Raises KmsApiError if the import is not allowed.
+    Raises AwsError if the import is not allowed.
     """
     import_type, material_id = call.get("ImportType"), call.get("KeyMaterialId")
     if key.spec != key_types.SYMMETRIC and (import_type or material_id or call.get("KeyMaterialDescription")):
@@ -222,7 +223,7 @@ def _is_new(call: Call, key: KeyChanged, version: str) -> bool:
     if material_id and material_id != keys.material_id(version):
         raise _incorrect_material_error("it does not match KeyMaterialId")
     if is_new == (version in key.version_metadata):
-        raise KmsApiError(
+        raise AwsError(
             "IncorrectKeyMaterialException",
             f"Key material (id: {keys.material_id(version)}) being imported as {NEW} is already associated with KMS key "
             f"{key_store.key_arn(key)}."
@@ -230,12 +231,12 @@ def _is_new(call: Call, key: KeyChanged, version: str) -> bool:
             else f"Imported key material does not have the expected identifier ({keys.material_id(key.current_version)}).",
         )
     if is_new and key.multi_region == multi_region.REPLICA:
-        raise KmsApiError(
+        raise AwsError(
             "UnsupportedOperationException",
             f"{key_store.key_arn(key)} is a replica; import new key material into its primary key first.",
         )
     if is_new and key_store.pending_version(key):
-        raise KmsApiError(
+        raise AwsError(
             "KMSInvalidStateException",
             f"{key_store.key_arn(key)} has key material that is pending rotation; rotate the key or delete that material first.",
         )
@@ -251,7 +252,7 @@ def delete_material(call: Call) -> Outcome:
     material_id = call.get("KeyMaterialId")
     ids = {keys.material_id(version): version for version in key.version_metadata}
     if material_id and material_id not in ids:
-        raise KmsApiError("NotFoundException", f"{key_store.key_arn(key)} has no key material {material_id}")
+        raise AwsError("NotFoundException", f"{key_store.key_arn(key)} has no key material {material_id}")
     version = ids[material_id] if material_id else key.current_version
     if version not in key.versions:
         return _build_outcome(key, version, None)

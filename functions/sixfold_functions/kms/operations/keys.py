@@ -10,11 +10,12 @@ from typing import Any, TypedDict
 import msgspec
 from msgspec.structs import replace
 
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import AuditRecordAppended, KeyChanged, KeyUsed
 from sixfold_functions.kms import authorization, condition_keys, key_store, key_types, multi_region
 from sixfold_functions.kms.call import Call, Outcome
 from sixfold_functions.kms.crypto import asymmetric, ciphertext
-from sixfold_functions.kms.errors import KmsApiError, validation_error
+from sixfold_functions.kms.errors import validation_error
 from sixfold_functions.kms.multi_region import PRIMARY
 from sixfold_functions.policy import document
 from sixfold_functions.policy.document import MalformedPolicyError, Principal, Request, evaluate, parse_key_policy
@@ -118,13 +119,13 @@ def material_id(version: str) -> str:
 def paginate(call: Call, items: Sequence[Any], member: str, *, default: int = 100) -> dict[str, Any]:
     """Returns a response with the page of `items` that the request's `Limit` and `Marker` select.
 
-    The page is in the field named `member`. A marker is the index of the next item. Raises KmsApiError if it is
+    The page is in the field named `member`. A marker is the index of the next item. Raises AwsError if it is
     invalid.
     """
     limit = call.get("Limit") or default
     text = call.get("Marker") or "0"
     if not (text.isascii() and text.isdecimal() and len(text) < 10):
-        raise KmsApiError("InvalidMarkerException", "Could not deserialize marker")
+        raise AwsError("InvalidMarkerException", "Could not deserialize marker")
     start = int(text)
     response: dict[str, Any] = {member: list(items[start : start + limit]), "Truncated": start + limit < len(items)}
     if response["Truncated"]:
@@ -133,19 +134,19 @@ def paginate(call: Call, items: Sequence[Any], member: str, *, default: int = 10
 
 
 def parse_tags(tag_list: Sequence[Mapping[str, str]]) -> dict[str, str]:
-    """Converts AWS's list of tags to a dict. Raises KmsApiError for reserved or duplicate names, or too many tags."""
+    """Converts AWS's list of tags to a dict. Raises AwsError for reserved or duplicate names, or too many tags."""
     tags = {tag["TagKey"]: tag["TagValue"] for tag in tag_list}
     if any(name.lower().startswith("aws:") for name in tags):
-        raise KmsApiError("TagException", "Tags beginning with aws: are reserved")
+        raise AwsError("TagException", "Tags beginning with aws: are reserved")
     if len(tags) < len(tag_list):
-        raise KmsApiError("TagException", "Duplicate tag keys")
+        raise AwsError("TagException", "Duplicate tag keys")
     if len(tags) > TAGS_MAX:
-        raise KmsApiError("TagException", "Too many tags")
+        raise AwsError("TagException", "Too many tags")
     return tags
 
 
 def check_description(text: str) -> str:
-    """Returns `text` if it is short enough for the description of a key. Raises KmsApiError otherwise.
+    """Returns `text` if it is short enough for the description of a key. Raises AwsError otherwise.
 
     The gateway has the same check, but requests that arrive as events do not go through the gateway.
     """
@@ -170,10 +171,10 @@ def create_key(call: Call) -> Outcome:
         resource = f"{key_store.arn_prefix(call.region.name)}key/*"
         authorization.authorize_without_key(call._replace(operation=operation), resource, spec_context)
     if origin not in ("AWS_KMS", "EXTERNAL") or call.get("CustomKeyStoreId") or call.get("XksKeyId"):
-        raise KmsApiError("UnsupportedOperationException", "Custom key stores are not supported.")
+        raise AwsError("UnsupportedOperationException", "Custom key stores are not supported.")
     foreign_root_ids = service.key_store.root_ids() - {service.domain.root_id}
     if foreign_root_ids:
-        raise KmsApiError(
+        raise AwsError(
             "KMSInternalException",
             f"Keys exist that need root key {min(foreign_root_ids)}, but the current root key is "
             f"{service.domain.root_id}; restore the root key",
@@ -221,13 +222,13 @@ def with_material(call: Call, key: KeyChanged, material: bytes, kind: str) -> Ke
 
 
 def _parse_spec_and_usage(call: Call) -> tuple[key_types.KeySpec, str]:
-    """Returns the requested key spec and usage. Raises KmsApiError if they are incompatible."""
+    """Returns the requested key spec and usage. Raises AwsError if they are incompatible."""
     name = call.get("KeySpec") or call.get("CustomerMasterKeySpec") or key_types.SYMMETRIC
     if call.get("KeySpec") and call.get("CustomerMasterKeySpec"):
         raise validation_error("You cannot specify KeySpec and CustomerMasterKeySpec in the same request.")
     spec = key_types.SPECS.get(name)
     if spec is None:
-        raise KmsApiError("UnsupportedOperationException", f"Key spec {name} is not supported here.")
+        raise AwsError("UnsupportedOperationException", f"Key spec {name} is not supported here.")
     usage = call.get("KeyUsage") or (key_types.ENCRYPT if name == key_types.SYMMETRIC else "")
     if not usage:
         raise validation_error(
@@ -254,7 +255,7 @@ class StoredPolicy(TypedDict):
 
 
 def _parse_policy(call: Call, key_id: str) -> StoredPolicy:
-    """Validates and returns the key policy in the request's parameter `Policy`. Raises KmsApiError."""
+    """Validates and returns the key policy in the request's parameter `Policy`. Raises AwsError."""
     text: str = call.get("Policy") or ""
     if not text:
         return StoredPolicy(policy="", principal_ids={})
@@ -262,29 +263,29 @@ def _parse_policy(call: Call, key_id: str) -> StoredPolicy:
 
 
 def validate_policy(call: Call, text: str, arn: str) -> StoredPolicy:
-    """Validates `text` as the policy of the KMS key `arn`. Raises KmsApiError if it is invalid.
+    """Validates `text` as the policy of the KMS key `arn`. Raises AwsError if it is invalid.
 
     The policy must also allow the caller to change it later, unless the request sets `BypassPolicyLockoutSafetyCheck`.
     """
     try:
         policy = parse_key_policy(text)
     except MalformedPolicyError as error:
-        raise KmsApiError("MalformedPolicyDocumentException", str(error)) from error
+        raise AwsError("MalformedPolicyDocumentException", str(error)) from error
     for principal in (statement_principal for statement in policy for statement_principal in statement.principals):
         if problem := document.principal_problem(principal):
-            raise KmsApiError("MalformedPolicyDocumentException", problem)
+            raise AwsError("MalformedPolicyDocumentException", problem)
     if not call.get("BypassPolicyLockoutSafetyCheck"):
         names = [Principal("AWS", arn) for arn in (*call.caller.arns, authorization.ROOT_ARN)]
         request = Request("kms:PutKeyPolicy", arn, call.caller.conditions, names)
         if not evaluate([policy], request).allowed:
-            raise KmsApiError(
+            raise AwsError(
                 "MalformedPolicyDocumentException",
                 "The new key policy will not allow you to update the key policy in the future.",
             )
     try:
         return StoredPolicy(policy=text, principal_ids=document.resolve_principal_ids(policy, call.service.identify))
     except MalformedPolicyError as error:
-        raise KmsApiError("MalformedPolicyDocumentException", str(error)) from error
+        raise AwsError("MalformedPolicyDocumentException", str(error)) from error
 
 
 def describe_key(call: Call) -> Outcome:
@@ -327,7 +328,7 @@ def tag_resource(call: Call) -> Outcome:
     key = authorization.get_usable_key(call)
     tags = {**key.tags, **parse_tags(call.get("Tags", ()))}
     if len(tags) > TAGS_MAX:
-        raise KmsApiError("LimitExceededException", f"A key can have at most {TAGS_MAX} tags")
+        raise AwsError("LimitExceededException", f"A key can have at most {TAGS_MAX} tags")
     return Outcome({}, key_store.key_arn(key), (replace(key, tags=tags),))
 
 
@@ -461,14 +462,14 @@ def get_last_usage(call: Call) -> Outcome:
 
 
 def _get_primary_key(call: Call) -> KeyChanged:
-    """Returns the KMS key that the request names. Raises KmsApiError if it is not a multi-Region primary key."""
+    """Returns the KMS key that the request names. Raises AwsError if it is not a multi-Region primary key."""
     if "alias/" in call.get("KeyId", ""):
-        raise KmsApiError("InvalidArnException", "Key Aliases are not supported for this operation.")
+        raise AwsError("InvalidArnException", "Key Aliases are not supported for this operation.")
     key = authorization.get_usable_key(call)
     if not key.multi_region:
-        raise KmsApiError("UnsupportedOperationException", f"{key_store.key_arn(key)} is not a multi-region key.")
+        raise AwsError("UnsupportedOperationException", f"{key_store.key_arn(key)} is not a multi-region key.")
     if key.multi_region != multi_region.PRIMARY:
-        raise KmsApiError(
+        raise AwsError(
             "UnsupportedOperationException",
             f"{key_store.key_arn(key)} is not a multi-Region primary key, so it is not valid for {call.operation}.",
         )
@@ -489,7 +490,7 @@ def replicate(call: Call) -> Outcome:
             replica_call._replace(operation=operation), f"{key_store.arn_prefix(region)}key/*", spec_context
         )
     if region == key.region or key.key_id in replica_call.region.keys:
-        raise KmsApiError("AlreadyExistsException", f"{arn} already exists")
+        raise AwsError("AlreadyExistsException", f"{arn} already exists")
     policy = call.get("Policy") or ""
     primary = replace(key, replica_regions=[*key.replica_regions, region])
     blank = KeyChanged(

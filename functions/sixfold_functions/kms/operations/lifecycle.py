@@ -9,11 +9,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import KeyChanged
 from sixfold_functions.kms import authorization, condition_keys, key_store, key_types, multi_region
 from sixfold_functions.kms.call import Call, Change, Outcome
 from sixfold_functions.kms.crypto import ciphertext
-from sixfold_functions.kms.errors import KmsApiError, validation_error
+from sixfold_functions.kms.errors import validation_error
 from sixfold_functions.kms.operations import keys
 
 DAY_MS = keys.DAY_MS
@@ -24,18 +25,18 @@ AUTOMATIC, ON_DEMAND = "AUTOMATIC", "ON_DEMAND"
 
 
 def _get_rotatable_key(call: Call, *origins: str) -> KeyChanged:
-    """Returns the KMS key that the request names. Raises KmsApiError if its material cannot be rotated.
+    """Returns the KMS key that the request names. Raises AwsError if its material cannot be rotated.
 
     `origins` are the key origins that are accepted in addition to AWS_KMS.
     """
     key = authorization.get_usable_key(call)
     if key.spec != key_types.SYMMETRIC or key.origin not in (*origins, "AWS_KMS"):
-        raise KmsApiError(
+        raise AwsError(
             "UnsupportedOperationException",
             f"{key_store.key_arn(key)} spec is {key.spec} and origin {key.origin}, which is not valid for this operation.",
         )
     if key.multi_region == multi_region.REPLICA and call.operation not in ("GetKeyRotationStatus", "ListKeyRotations"):
-        raise KmsApiError(
+        raise AwsError(
             "UnsupportedOperationException",
             f"{key_store.key_arn(key)} is a multi-region replica key which is not valid for {call.operation}.",
         )
@@ -80,7 +81,7 @@ def rotate(call: Call) -> Outcome:
     key = _get_rotatable_key(call, key_store.EXTERNAL)
     kinds = [key_store.version_metadata(key, version).kind for version in key.version_metadata]
     if kinds.count(ON_DEMAND) >= ON_DEMAND_MAX:
-        raise KmsApiError(
+        raise AwsError(
             "LimitExceededException",
             "The on-demand rotations limit has been reached for the given keyId. "
             "No more on-demand rotations can be performed for this key.",
@@ -93,16 +94,16 @@ def rotate(call: Call) -> Outcome:
 
 
 def _rotate_to_imported(call: Call, key: KeyChanged) -> KeyChanged:
-    """Rotates a key to the material that was imported for its next rotation. Raises KmsApiError."""
+    """Rotates a key to the material that was imported for its next rotation. Raises AwsError."""
     version = key_store.pending_version(key)
     if not version:
-        raise KmsApiError(
+        raise AwsError(
             "KMSInvalidStateException",
             f"No available key material pending rotation for the key: {key_store.key_arn(key)}.",
         )
     missing_regions = multi_region.regions_missing_version(call.service.key_store, key, version)
     if missing_regions:
-        raise KmsApiError(
+        raise AwsError(
             "KMSInvalidStateException",
             f"{key_store.key_arn(key)} cannot be rotated: import the new key material in {', '.join(missing_regions)} first.",
         )

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import hmac
 
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.kms import authorization, key_material, key_store, key_types
 from sixfold_functions.kms.call import Call, Outcome
 from sixfold_functions.kms.crypto import asymmetric
-from sixfold_functions.kms.errors import KmsApiError, validation_error
+from sixfold_functions.kms.errors import validation_error
 
 # Shared secrets: key agreement (ECDH) and key encapsulation (ML-KEM, FIPS 203).
 
@@ -54,7 +55,7 @@ def decapsulate(call: Call) -> Outcome:
     try:
         secret = asymmetric.decapsulate(private, call.get("SharedSecretCiphertextBlob", b""))
     except asymmetric.DecryptionError:
-        raise KmsApiError("InvalidCiphertextException") from None
+        raise AwsError("InvalidCiphertextException") from None
     authorization.check_dry_run(call)
     arn = key_store.key_arn(key)
     return Outcome({"KeyId": arn, "SharedSecret": secret, "EncapsulationAlgorithm": algorithm}, arn)
@@ -84,7 +85,7 @@ def verify(call: Call) -> Outcome:
     except asymmetric.InvalidInputError as error:
         raise validation_error(str(error)) from error
     if not valid:
-        raise KmsApiError("KMSInvalidSignatureException")
+        raise AwsError("KMSInvalidSignatureException")
     authorization.check_dry_run(call)
     arn = key_store.key_arn(key)
     return Outcome({"KeyId": arn, "SignatureValid": True, "SigningAlgorithm": algorithm}, arn)
@@ -106,7 +107,7 @@ def verify_mac(call: Call) -> Outcome:
     algorithm = authorization.check_algorithm(key, call.get("MacAlgorithm") or "")
     code = asymmetric.compute_mac(key_material.unwrap_material(call, key), algorithm, call.get("Message", b""))
     if not hmac.compare_digest(code, call.get("Mac", b"")):
-        raise KmsApiError("KMSInvalidMacException")
+        raise AwsError("KMSInvalidMacException")
     authorization.check_dry_run(call)
     arn = key_store.key_arn(key)
     return Outcome({"KeyId": arn, "MacValid": True, "MacAlgorithm": algorithm}, arn)
@@ -116,7 +117,7 @@ def get_public_key(call: Call) -> Outcome:
     """Handles GetPublicKey."""
     key = authorization.get_usable_key(call)
     if not key.public_key:
-        raise KmsApiError(
+        raise AwsError(
             "UnsupportedOperationException",
             f"{key_store.key_arn(key)} is not an asymmetric key, so it has no public key.",
         )

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.kms import authorization
 from sixfold_functions.kms.call import Call, Outcome
-from sixfold_functions.kms.errors import KmsApiError
 from sixfold_functions.kms.operations import aliases, encrypt, grants, import_material, keys, lifecycle, sign
 
 # Custom key stores (AWS CloudHSM clusters, external key managers) are not supported.
@@ -20,9 +20,9 @@ from sixfold_functions.kms.operations import aliases, encrypt, grants, import_ma
 
 
 def reject_unsupported(call: Call) -> Outcome:
-    """Handles all operations on custom key stores. Raises KmsApiError (UnsupportedOperationException)."""
+    """Handles all operations on custom key stores. Raises AwsError (UnsupportedOperationException)."""
     authorization.authorize_without_key(call)
-    raise KmsApiError(
+    raise AwsError(
         "UnsupportedOperationException",
         f"{call.operation} is not supported, because there are no custom key stores. "
         "Create keys without CustomKeyStoreId and XksKeyId; the root key protects them",
@@ -97,9 +97,9 @@ OPERATIONS: Mapping[str, Operation] = {
 
 
 def run(call: Call) -> Outcome:
-    """Runs the handler of the KMS operation that `call` requests. Raises KmsApiError."""
+    """Runs the handler of the KMS operation that `call` requests. Raises AwsError."""
     if call.get("Recipient") is not None:
-        raise KmsApiError(
+        raise AwsError(
             "UnsupportedOperationException",
             "Recipient is not supported, because there are no attested enclaves. Remove it",
         )

@@ -24,7 +24,7 @@ from starlette.responses import FileResponse, Response
 from sixfold import errors
 from sixfold.files import private_files
 from sixfold.gateway import Gateway, Principal, Route
-from sixfold.gateway.aws.service import AwsError
+from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold_events.types.pipeline import Artifact
 from sixfold_functions.pipeline import client

@@ -11,7 +11,7 @@ import json
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 
-from sixfold.gateway.aws.service import AwsError
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.catalog import Document
 from sixfold_functions.pipeline import model
 from sixfold_functions.pipeline.api import action_types

@@ -10,7 +10,7 @@ import uuid
 from collections.abc import Mapping
 
 from sixfold.errors import UsageError
-from sixfold.gateway.aws.service import AwsError
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.pipeline import ActionReported, PipelineSignalled, PipelineTriggered
 from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.git import client as git

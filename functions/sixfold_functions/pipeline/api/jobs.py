@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 from sixfold.gateway.aws import account
-from sixfold.gateway.aws.service import AwsError
+from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold_events.types.pipeline import ActionReported, Artifact
 from sixfold_functions.aws.operation import Access, Operation, Result

@@ -8,7 +8,7 @@ import uuid
 from collections.abc import Mapping
 
 from sixfold.gateway.aws import account
-from sixfold.gateway.aws.service import AwsError
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.pipeline import PipelineDefined, PipelineTriggered
 from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.catalog import Change, Document
@@ -52,7 +52,7 @@ def _is_trusted(directory: iam.Directory, arn: str, pipeline: Document, now_s: f
         configuration[key] for configuration in settings for key in ("BranchName", "Branch") if key in configuration
     }
     for ref in ("", *(f"refs/heads/{branch}" for branch in branches)):
-        with contextlib.suppress(iam.IamApiError):
+        with contextlib.suppress(AwsError):
             iam.session_for_pipeline(directory, name, pipeline["name"], now_s, ref=ref)
             return True
     return False

@@ -17,7 +17,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sized
 
 from sixfold.gateway.aws import account
-from sixfold.gateway.aws.service import AwsError, Call
+from sixfold.gateway.aws.errors import AwsError
+from sixfold.gateway.aws.service import Call
 from sixfold_events.types.pipeline import ActionReported, PipelineDefined, PipelineSignalled, PipelineTriggered
 from sixfold_functions.aws.operation import ApiContext, ApiRequest
 from sixfold_functions.catalog import Change

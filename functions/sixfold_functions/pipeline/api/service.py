@@ -10,7 +10,8 @@ from typing import Any
 from botocore.model import OperationModel, StructureShape
 
 from sixfold.gateway.aws import validation
-from sixfold.gateway.aws.service import Address, AwsError
+from sixfold.gateway.aws.errors import AwsError
+from sixfold.gateway.aws.service import Address
 from sixfold.gateway.aws.validation import Violation
 from sixfold_functions.aws import frame
 from sixfold_functions.aws.operation import Operation

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
-from sixfold.gateway.aws.service import AwsError
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.pipeline import Artifact
 from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.catalog import Document

@@ -19,7 +19,7 @@ from starlette import requests
 from starlette.responses import JSONResponse, Response
 
 from sixfold.gateway import Gateway, Route
-from sixfold.gateway.aws.service import AwsError
+from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import BODY_TIMEOUT_S
 from sixfold.process import Process

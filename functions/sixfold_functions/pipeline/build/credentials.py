@@ -26,6 +26,7 @@ import msgspec
 from sixfold import errors
 from sixfold.files import system_file
 from sixfold.gateway.aws import account
+from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold_functions.iam import client as iam
 from sixfold_functions.pipeline import permission
@@ -100,7 +101,7 @@ async def serve_credentials(
         )
         try:
             wait_s = await _issue(process, work, directory, log)
-        except iam.IamApiError as error:
+        except AwsError as error:
             raise CredentialsError(f"the role's credentials cannot be created: {error.message}") from error
         renewal_task = asyncio.create_task(_renew(process, work, directory, log, wait_s))
         exit_stack.push_async_callback(_cancel, {renewal_task})
@@ -131,7 +132,7 @@ async def _renew(process: Process, work: Work, directory: int, log: BuildLog, wa
         await process.clock.sleep(wait_s)
         try:
             wait_s = await _issue(process, work, directory, log)
-        except (errors.SixfoldError, iam.IamApiError, OSError) as error:
+        except (errors.SixfoldError, AwsError, OSError) as error:
             log.write_line(f"the role's credentials were not renewed: {error}")
             wait_s = _RETRY_S
 

@@ -21,7 +21,8 @@ from starlette.types import Scope
 from sixfold import errors
 from sixfold.credentials import Principal
 from sixfold.gateway.aws import parser, serializer, service, validation
-from sixfold.gateway.aws.service import Address, AwsError, Call, Handler, RejectionCallback, Service, UnknownOperation
+from sixfold.gateway.aws.errors import AwsError
+from sixfold.gateway.aws.service import Address, Call, Handler, RejectionCallback, Service, UnknownOperation
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import BODY_BYTES_MAX as ROUTE_BODY_BYTES_MAX
 from sixfold.gateway.routes import BODY_TIMEOUT_S

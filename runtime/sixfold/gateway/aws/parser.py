@@ -20,7 +20,7 @@ from urllib.parse import parse_qsl
 import msgspec
 from botocore.model import ListShape, MapShape, Shape, StructureShape
 
-from sixfold.gateway.aws.service import AwsError
+from sixfold.gateway.aws.errors import AwsError
 
 FIELDS_MAX = 4_096
 """Maximum number of fields in a form. IAM's largest calls have a few hundred."""

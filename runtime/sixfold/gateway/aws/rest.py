@@ -21,7 +21,8 @@ from starlette.responses import Response
 from sixfold import errors
 from sixfold.gateway.aws import endpoint, parser, serializer, service, validation
 from sixfold.gateway.aws import service as models
-from sixfold.gateway.aws.service import AwsError, Call, Handler, Service
+from sixfold.gateway.aws.errors import AwsError
+from sixfold.gateway.aws.service import Call, Handler, Service
 from sixfold.gateway.routes import Endpoint, Route
 
 JSON = "application/json"

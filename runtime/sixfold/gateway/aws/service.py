@@ -1,4 +1,4 @@
-"""Interface for capabilities that implement AWS services: `Service`, its operations, `Call` and `AwsError`."""
+"""Interface for capabilities that implement AWS services: `Service`, its operations and `Call`."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from botocore.loaders import JSONFileLoader, Loader
 from botocore.model import OperationModel, ServiceModel
 
 from sixfold.credentials import Principal
+from sixfold.gateway.aws.errors import AwsError
 
 # Errors for AWS clients: code and message, with the HTTP status from the service's model.
 
@@ -27,17 +28,6 @@ STATUS: Mapping[str, int] = {
 }
 """Status of error codes that no service model contains; others are 400. AWS, "Common Errors" of the STS and KMS API
 references."""
-
-
-class AwsError(Exception):
-    """Rejects a call with AWS's `code` and `message`. `members` are added to the error's structure."""
-
-    def __init__(self, code: str, message: str = "", *, status: int | None = None, **members: Any) -> None:
-        super().__init__(f"{code}: {message}")
-        self.code = code
-        self.message = message
-        self.status = status
-        self.members = members
 
 
 def get_status(error: AwsError, model: ServiceModel | None) -> int:

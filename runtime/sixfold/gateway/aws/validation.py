@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import regex
 from botocore.model import ListShape, MapShape, Shape, StringShape, StructureShape
 
-from sixfold.gateway.aws.service import AwsError
+from sixfold.gateway.aws.errors import AwsError
 
 REPORTED_VIOLATIONS_MAX = 10
 """Maximum number of violations per response, so that a long list of invalid members gives a short response."""
