@@ -131,7 +131,7 @@ async def step(event: rollout.GroupEvent, ctx: Context) -> None:
     try:
         commands = await agent_commands.sign(effects, event.group_id, limits, ctx)
     except Exception as error:
-        if not _is_last_attempt(ctx):
+        if not ctx.is_last_attempt:
             raise
         reason = f"could not sign the commands to the instances: {get_message(error)}"
         after, failure_effects = rollout.fail_deployment(after, now_ms, limits, reason)
@@ -145,11 +145,6 @@ async def step(event: rollout.GroupEvent, ctx: Context) -> None:
             ctx.schedule(due, DeploymentTimerFired(group_id=after.id, due_at_ms=timer.due_ms), name=after.id)
         else:
             ctx.unschedule(after.id)
-
-
-def _is_last_attempt(ctx: Context) -> bool:
-    """Returns whether the record becomes a dead letter if this attempt fails."""
-    return ctx.attempt >= RETRY.attempts_max
 
 
 @function(
@@ -185,7 +180,7 @@ async def task(event: PreparationRequested | AlarmCheckRequested | RetirementReq
         except PlanError as error:
             prepared = msgspec.structs.replace(prepared, error_code=error.code, problem=str(error))
         except Exception as error:
-            if not (limit.expired() or _is_last_attempt(ctx)):
+            if not (limit.expired() or ctx.is_last_attempt):
                 raise
             cause = f"it took over {TASK_TIMEOUT_S:g} s" if limit.expired() else get_message(error)
             problem = f"could not be prepared in {ctx.attempt} attempts: {cause}"

@@ -100,7 +100,7 @@ async def task(request: ActionRequested, ctx: Context) -> None:
     try:
         outcome = await tasks.run(ctx.process, work)
     except Exception as error:
-        if ctx.attempt < TASK_RETRY.attempts_max:
+        if not ctx.is_last_attempt:
             raise
         # The run must end.
         outcome = tasks.build_report(work, FAILED, f"internal error: {str(error) or type(error).__name__}")
@@ -170,7 +170,7 @@ async def invoke(request: ActionRequested, ctx: Context) -> None:
         await invocation.invoke(ctx.process, work, work.job.id)
     except errors.SixfoldError as error:
         is_denied = isinstance(error, permission.DeniedError)
-        if not (is_denied or isinstance(error, invocation.InvocationError) or ctx.attempt >= INVOKE_RETRY.attempts_max):
+        if not (is_denied or isinstance(error, invocation.InvocationError) or ctx.is_last_attempt):
             raise
         code = "PermissionError" if is_denied else "JobFailed"
         # The report names the job, so it has no effect if the function reported a result before it failed.

@@ -21,6 +21,7 @@ import msgspec
 from sixfold import encryption, errors
 from sixfold.bus.base import NewRecord, Record, State, TopicPartition
 from sixfold.context import BatchContext, Context
+from sixfold.effects import BatchEffects, Effects
 from sixfold.function import AnyFunction
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
@@ -28,7 +29,7 @@ from sixfold.state import timers
 from sixfold.state.deduplication import compute_digest
 from sixfold.state.table import TableReader
 from sixfold.telemetry.skipped_records import SkipReason
-from sixfold.worker import processor, retry
+from sixfold.worker import retry
 from sixfold.worker.decoder import EventDecoder, RawDecoder
 from sixfold.worker.executor import call_in_thread
 from sixfold.worker.partition import Partition
@@ -143,7 +144,8 @@ class DryRun:
             if record.topic == self.function.retry_topic
             else retry.RetriedRecord(record, 1)
         )
-        ctx = Context(self.function, retried.record, self._process, self.rows, retried.attempt)
+        effects = Effects(self.function, retried.record, self._process, self.rows, retried.attempt)
+        ctx = Context(effects)
         result: Any = None
         error: BaseException | None = None
         started_s = self._now()
@@ -155,8 +157,8 @@ class DryRun:
             result = await self._call_handler(event, ctx)
             if self.function.replies and isinstance(result, Event):
                 ctx.reply(result)
-            await self._encrypt_outputs(ctx)
-            return self._build_result(ctx, result, self._now() - started_s)
+            await self._encrypt_outputs(effects)
+            return self._build_result(effects, result, self._now() - started_s)
         except Exception as raised:
             error = raised
         return DryRunResult(
@@ -174,7 +176,7 @@ class DryRun:
                 else retry.RetriedRecord(record, 1)
             )
             original = retried.record
-            event_id = Context(self.function, original, self._process, self.rows).event_id
+            event_id = Effects(self.function, original, self._process, self.rows).event_id
             try:
                 event = events[index] if events is not None else await self._decode(original)
             except Exception as error:
@@ -197,7 +199,8 @@ class DryRun:
             partition_key: Partition(TopicPartition(*partition_key), self.rows) for partition_key in partition_keys
         }
         items = [(record, partitions[record.topic, record.partition]) for _, record, _ in deliverable]
-        ctx = BatchContext(self.function, items, self._process, attempts)
+        effects = BatchEffects(self.function, items, self._process, attempts)
+        ctx = BatchContext(effects)
         result: Any = None
         error: BaseException | None = None
         started_s = self._now()
@@ -210,11 +213,11 @@ class DryRun:
         duration_s = self._now() - started_s
         results = {}
         for position, (index, _, _) in enumerate(deliverable):
-            failure = error or ctx.failures.get(position)
+            failure = error or effects.failures.get(position)
             if failure is None:
                 try:
-                    await self._encrypt_outputs(ctx[position])
-                    results[index] = self._build_result(ctx[position], result, duration_s)
+                    await self._encrypt_outputs(effects[position])
+                    results[index] = self._build_result(effects[position], result, duration_s)
                     continue
                 except Exception as raised:
                     failure = raised
@@ -252,21 +255,22 @@ class DryRun:
                 raise retry.AttemptTimeoutError(f"took longer than timeout_s={limit_s:g}") from error
             raise
 
-    async def _encrypt_outputs(self, ctx: Context) -> None:
+    async def _encrypt_outputs(self, effects: Effects) -> None:
         """Encrypts the secret fields of the handler's outputs, so that a dry run does not show their values."""
         if encryption.emits_encrypted_fields(self.function):
-            await processor.encrypt_outputs(ctx)
+            await effects.encrypt()
 
-    def _build_result(self, ctx: Context, result: Any, duration_s: float) -> DryRunResult:
-        emitted, rows = ctx.emitted, ctx.writes()
+    def _build_result(self, effects: Effects, result: Any, duration_s: float) -> DryRunResult:
+        emitted = tuple(event for event, _ in effects.emitted)
+        rows = effects.encode_writes()
         return DryRunResult(
-            record=ctx.record,
-            event_id=ctx.event_id,
+            record=effects.record,
+            event_id=effects.event_id,
             emitted=emitted,
-            outputs=ctx.outputs()[: len(emitted)],  # a reply comes last
+            outputs=effects.encode_outputs()[: len(emitted)],  # a reply comes last
             rows=rows,
-            timers=dict(ctx.timers),
-            reply=ctx.reply_event,
+            timers=dict(effects.timers),
+            reply=effects.reply,
             result=result,
             duration_s=duration_s,
         )

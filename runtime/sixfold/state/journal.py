@@ -41,8 +41,7 @@ class Journal:
     """A memory-mapped file that lists the records that a function's handlers are working on.
 
     After a crash, the next process reads the file to count the interrupted attempts. Each concurrent handler call has
-    its own slot in the file. For speed, the class `RecordProcessor` writes its slot directly into the attribute
-    `memory`.
+    its own slot in the file.
     """
 
     def __init__(self, directory: Path, process: str, function: str, slots: int) -> None:
@@ -91,6 +90,10 @@ class Journal:
             self._partitions += new_partitions
             private_files.replace(self._names, json.dumps(self._partitions).encode())
         return {partition: self._partitions.index(partition) for partition in partitions}
+
+    def begin_one(self, slot: int, record: Record, partition_number: int, attempt: int) -> None:
+        """Does the same as `begin`, for a function that handles one record at a time."""
+        RUN.pack_into(self.memory, slot * SLOT_BYTES, record.offset, 1, partition_number, attempt)
 
     def begin(self, slot: int, records: Sequence[tuple[Record, int]], attempt: int) -> None:
         """Records in the journal that a handler call starts to work on `records`. `slot` is the index of its entry.

@@ -202,7 +202,7 @@ class Tracing:
     def wrap_batch_handler(self, call: Handler, group: str, system: str, records: Sequence[Record]) -> Handler:
         """Wraps the handler `call` in a tracing span for a batch, with links to the spans that created `records`."""
 
-        async def traced(events: Any, ctx: Any) -> Any:
+        async def traced(events: Any, effects: Any) -> Any:
             topic = records[0].topic
             values = span_attributes(
                 {
@@ -212,16 +212,16 @@ class Tracing:
                     "topic": topic,
                     "group": group,
                     "batch": len(records),
-                    "attempt": ctx.attempt,
+                    "attempt": effects.attempt,
                 }
             )
             parents = [_get_header(record, "traceparent") for record in records[:LINKS_MAX]]
             with self._consumer_span(topic, values, parents, is_single_record=False) as span:
-                result = await call(events, ctx)
-                if ctx.failures:
-                    first = next(iter(ctx.failures.values()))
+                result = await call(events, effects)
+                if effects.failures:
+                    first = next(iter(effects.failures.values()))
                     self._record_error(span, first)
-                    span.set_attributes(span_attributes({"failed": len(ctx.failures)}))
+                    span.set_attributes(span_attributes({"failed": len(effects.failures)}))
                 return result
 
         return traced

@@ -7,22 +7,23 @@ complete. The failed ones are retried, together with those that must stay in ord
 
 from __future__ import annotations
 
-import asyncio
 import functools
 import itertools
 from collections.abc import Sequence
 from typing import cast
 
 from sixfold import encryption, errors
-from sixfold.bus.base import BusError, NewRecord, Record, State
+from sixfold.bus.base import BusError, Record
 from sixfold.context import BatchContext
+from sixfold.effects import BatchEffects, Effects
 from sixfold.schema_registry import resolver
 from sixfold.state.deduplication import compute_digest
 from sixfold.telemetry import tracing
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker import executor, queues, retry
 from sixfold.worker.partition import Partition
-from sixfold.worker.processor import Processor, encrypt_outputs
+from sixfold.worker.processor import ATTEMPT_ERRORS, NO_RESULTS, Processor, to_attempt_error
+from sixfold.worker.queues import Chunk
 from sixfold_events import DecodeError, Event
 from sixfold_events.type_registry import UnknownSchemaError
 
@@ -44,29 +45,35 @@ class BatchProcessor(Processor):
                 self._dead_letter_exhausted(item, attempt - 1)
             return
         if (open_until_s := self._breaker_open_until(now)) is not None:
-            self._retry_later(queue, items, [(len(items), attempt)], open_until_s)
+            self._retry_later(queue, items, [Chunk(len(items), attempt)], open_until_s)
             return
         items, decoded = self._postpone_undecodable(queue, items, await self._decode_batch(items), attempt, now)
         deliverable, events = await self._select_deliverable(items, decoded, attempt, now) if items else ((), ())
         if not deliverable:
             self._cancel_breaker_call()
             return
-        originals, attempts = deliverable, [attempt] * len(deliverable)
-        if self._retry_topic is not None and any(record.topic == self._retry_topic for record, _ in deliverable):
-            originals = [(self._get_original(record), partition) for record, partition in deliverable]
-            attempts = [self._attempt_number(record, attempt) for record, _ in deliverable]
-        ctx = BatchContext(self._function, originals, self._process, attempts)
-        error = await self._call(slot, events, deliverable, ctx, attempt, now)
+        effects = self._create_effects(deliverable, attempt)
+        error = await self._run_attempt(slot, events, deliverable, effects, attempt, now)
         now, started_s = self._process.clock.monotonic(), now
         self._counters.observe(now - started_s)
         self._counters.observe_batch(len(events))
-        self._record_breaker_result(error or next(iter(ctx.failures.values()), None), now)
-        if error is None:
-            await self._complete_batch(queue, deliverable, ctx, attempt, now)
-        else:
+        self._record_breaker_result(error or next(iter(effects.failures.values()), None), now)
+        if error is not None:
             self._fail_batch(queue, deliverable, attempt, error, now)
+        elif effects.is_empty and deliverable[0].partition.deduplicator is None:
+            self._complete_all(deliverable)
+        else:
+            await self._complete_batch(queue, deliverable, effects, attempt, now)
 
-    def _next_chunk(self, queue: queues.RecordQueue, *, exclusive: bool) -> tuple[int, int]:
+    def _create_effects(self, items: Sequence[queues.QueuedRecord], attempt: int) -> BatchEffects:
+        """Returns empty effects for a batch. For records of the retry topic, they refer to the original records."""
+        if self._retry_topic is None or all(item.record.topic != self._retry_topic for item in items):
+            return BatchEffects(self._function, items, self._process, [attempt] * len(items))
+        originals = [(self._get_original(record), partition) for record, partition in items]
+        attempts = [self._attempt_number(item.record, attempt) for item in items]
+        return BatchEffects(self._function, originals, self._process, attempts)
+
+    def _next_chunk(self, queue: queues.RecordQueue, *, exclusive: bool) -> Chunk:
         """Returns the number of records in the next batch from `queue`, and the batch's attempt number.
 
         Records that failed together before a restart are retried together. `exclusive` is true if one of these records may
@@ -77,26 +84,22 @@ class BatchProcessor(Processor):
         count, attempt = queue.chunks.popleft() if queue.chunks else (self._function.batch.size, 1)
         record, partition = queue.items[0]
         if attempt > 1 or not partition.attempts:
-            return count, attempt
+            return Chunk(count, attempt)
         failed_attempts = partition.attempts.get(record.offset, 0)
         if exclusive and self._function.batch.bisect:
-            return 1, failed_attempts + 1
+            return Chunk(1, failed_attempts + 1)
         head = itertools.islice(queue.items, count)
         same_attempt = itertools.takewhile(
-            lambda item: item[1].attempts.get(item[0].offset, 0) == failed_attempts, head
+            lambda item: item.partition.attempts.get(item.record.offset, 0) == failed_attempts, head
         )
-        return sum(1 for _ in same_attempt), failed_attempts + 1
+        return Chunk(sum(1 for _ in same_attempt), failed_attempts + 1)
 
     def _mark_started(self, items: list[queues.QueuedRecord], attempt: int) -> list[queues.QueuedRecord]:
-        """Returns the `items` that this worker may still handle, and marks them as started.
-
-        While the worker stops or gives up a partition, it may handle a record only if it has already started a later
-        record of that partition.
-        """
-        stopped, started = self.stopped(), []
+        """Returns the `items` that this worker may still handle, and marks them as started."""
+        started = []
         for item in items:
-            record, partition = item
-            if (stopped or not partition.accepting) and not partition.fills_gap(record, attempt):
+            record, partition = item.record, item.partition
+            if not self._may_start(record, partition, attempt):
                 self._on_partition_idle()
                 continue
             if record.offset > partition.highest:
@@ -172,7 +175,7 @@ class BatchProcessor(Processor):
         else:
             queue = self._postpone(queue, postponed, now_s + wait_s)
         if attempt > 1 or queue.chunks:  # otherwise they join the next batch, so that later records are not blocked
-            queue.chunks.appendleft((len(postponed), attempt))
+            queue.chunks.appendleft(Chunk(len(postponed), attempt))
         return [items[index] for index in readable], [decoded[index] for index in readable]
 
     async def _select_deliverable(
@@ -190,7 +193,7 @@ class BatchProcessor(Processor):
         has_age_limit = self._function.retry.age_max_s is not None
         if (
             not has_age_limit
-            and items[0][1].deduplicator is None
+            and items[0].partition.deduplicator is None
             and not any(isinstance(event, (SkipReason, Exception)) for event in decoded)
         ):
             return items, cast("Sequence[Event]", decoded)
@@ -220,60 +223,47 @@ class BatchProcessor(Processor):
             events.append(event)
         return deliverable, events
 
-    async def _call(
+    async def _run_attempt(
         self,
         slot: executor.WorkerSlot,
         events: Sequence[Event],
         items: Sequence[queues.QueuedRecord],
-        ctx: BatchContext,
+        effects: BatchEffects,
         attempt: int,
         now_s: float,
     ) -> BaseException | None:
         """Calls the handler with a batch of events. Returns the exception that the handler raised, or None."""
-        partitions: list[Partition] = list(dict.fromkeys(partition for _, partition in items))
-        for partition in partitions:
-            partition.running += 1
-        slot.partitions = partitions
         error: BaseException | None = None
+        self._acquire(slot, list(dict.fromkeys(item.partition for item in items)))
         try:
             if self._function.cpu_bound:
                 await self._executor.prepare(slot)
                 now_s = self._process.clock.monotonic()
             if self._function.prepare is not None:
-                await self._function.prepare(ctx)
+                await self._function.prepare(BatchContext(effects))
                 now_s = self._process.clock.monotonic()
             slot.started_s = now_s
             if self._journal is not None:
-                in_flight = [(record, partition.journal_number) for record, partition in items]
+                in_flight = [(item.record, item.partition.journal_number) for item in items]
                 self._journal.begin(slot.number, in_flight, attempt)
-            call = self._executor.inline or self._executor.bind(slot)
+            call: tracing.Handler = functools.partial(self._executor.call, slot)
             if self._process.tracing is not None:
                 system = tracing.messaging_system(self._process.bus_url)
-                call = self._process.tracing.wrap_batch_handler(call, self._function.name, system, ctx.records)
-            await call(events, ctx)
-        except asyncio.CancelledError as cancelled:
-            if slot.cancelled:
-                raise
-            error = cancelled
-        except Exception as raised:
-            error = raised
-        except SystemExit as system_exit:
-            error = retry.error_from_exit(system_exit)
+                call = self._process.tracing.wrap_batch_handler(call, self._function.name, system, effects.records)
+            await call(events, effects)
+        except ATTEMPT_ERRORS as raised:
+            error = to_attempt_error(slot, raised)
         slot.started_s = None
         if slot.interrupt is not None:
-            error = await self._finish_interrupt(slot, error, ctx[0])
-        slot.partitions = ()
-        for partition in partitions:
-            partition.running -= 1
-            if not partition.accepting:
-                self._on_partition_idle()
+            error = await self._finish_interrupt(slot, error, effects[0])
+        self._release(slot)
         return error
 
     async def _complete_batch(
         self,
         queue: queues.RecordQueue,
         items: Sequence[queues.QueuedRecord],
-        ctx: BatchContext,
+        effects: BatchEffects,
         attempt: int,
         now_s: float,
     ) -> None:
@@ -281,54 +271,43 @@ class BatchProcessor(Processor):
 
         A record is retried or dead-lettered if the handler marked it with `ctx.fail`, or if its results are too large.
         """
-        if not ctx.is_used and items[0][1].deduplicator is None:
-            self._complete_all(items)
-            return
         blocked: set[object] = set()
         retries: list[queues.QueuedRecord] = []
         due_s, has_dropped_rows = now_s, False
         for index, item in enumerate(items):
-            record, partition = item
-            scope = self._ordering_scope(index, record, partition)
+            scope = self._ordering_scope(index, item.record, item.partition)
             if scope in blocked:
                 retries.append(item)
                 continue
-            error = ctx.failures.get(index)
+            error = effects.failures.get(index)
             if error is None and has_dropped_rows:
                 # This record saw the rows of a dead letter: with tables, a batch has one partition number.
-                self._retry_later(queue, items[index:], [(len(items) - index, attempt)], now_s)
+                self._retry_later(queue, items[index:], [Chunk(len(items) - index, attempt)], now_s)
                 return
-            size = 0
-            outputs: Sequence[NewRecord] = ()
-            rows: State = {}
             if error is None:
-                try:
-                    if self._encrypts_output:
-                        await encrypt_outputs(ctx[index])
-                    outputs, rows = ctx.outputs_and_writes(index)
-                    if rows:
-                        await self._outputs.copartitioning.admit(self._get_original(record), rows)
-                    if outputs or rows:
-                        size = self._outputs.measure(self._function, outputs, rows)
-                except Exception as raised:
-                    error = raised
+                error = await self._complete_record(item, effects.by_index.get(index))
             if error is None:
-                if size:
-                    partition.add_output(outputs, rows, size)
-                    self._counters.emitted += len(outputs)
-                    if ctx[index].is_late:
-                        self._count_skipped(SkipReason.LATE, self._get_original(record))
-                if partition.deduplicator is not None:
-                    self._remember_digest(partition, compute_digest(self._get_original(record)))
-                self._complete(partition, record, size)
-            elif (retry_decision := self._handle_failure(item, ctx.attempts[index], error, now_s)) is not None:
+                continue
+            next_attempt = self._handle_failure(item, effects.attempts[index], error, now_s)
+            if next_attempt is not None:
                 blocked.add(scope)
                 retries.append(item)
-                due_s = max(due_s, retry_decision.at_s)
-            else:
-                has_dropped_rows = has_dropped_rows or ctx[index].wrote_rows
+                due_s = max(due_s, next_attempt.at_s)
+            elif effects[index].has_written_rows:
+                has_dropped_rows = True
         if retries:
-            self._retry_later(queue, retries, [(len(retries), attempt + 1)], due_s)
+            self._retry_later(queue, retries, [Chunk(len(retries), attempt + 1)], due_s)
+
+    async def _complete_record(self, item: queues.QueuedRecord, effects: Effects | None) -> Exception | None:
+        """Adds one record of a batch and its effects to the next commit. Returns the error if they cannot be stored."""
+        record, partition = item.record, item.partition
+        try:
+            results = NO_RESULTS if effects is None or effects.is_empty else await self._encode_results(effects)
+        except Exception as error:
+            return error
+        digest = None if partition.deduplicator is None else compute_digest(self._get_original(record))
+        self._succeed(record, partition, results, digest)
+        return None
 
     def _attempt_number(self, record: Record, attempt: int) -> int:
         """Returns the attempt number of `record` in the `attempt`-th try of its batch.
@@ -371,11 +350,11 @@ class BatchProcessor(Processor):
                 reason=retry.describe(error),
             )
             half = len(items) // 2
-            self._retry_later(queue, items, [(half, attempt), (len(items) - half, attempt)], decision.at_s)
+            self._retry_later(queue, items, [Chunk(half, attempt), Chunk(len(items) - half, attempt)], decision.at_s)
             return
         if self._function.uses_retry_topic and not isinstance(decision, retry.Drop | retry.StopFunction):
             for item in items:  # each record has its own attempt count
-                self._handle_failure(item, self._attempt_number(item[0], attempt), error, now_s)
+                self._handle_failure(item, self._attempt_number(item.record, attempt), error, now_s)
             return
         if isinstance(decision, retry.SendToDeadLetters):
             self._counters.failures += 1
@@ -385,13 +364,13 @@ class BatchProcessor(Processor):
         if (retry_decision := self._apply_decision(decision, items[0], attempt, error, now_s)) is not None:
             for record, partition in items:
                 partition.fail(record, attempt)
-            self._retry_later(queue, items, [(len(items), retry_decision.attempt)], retry_decision.at_s)
+            self._retry_later(queue, items, [Chunk(len(items), retry_decision.attempt)], retry_decision.at_s)
 
     def _retry_later(
         self,
         queue: queues.RecordQueue,
         items: Sequence[queues.QueuedRecord],
-        chunks: Sequence[tuple[int, int]],
+        chunks: Sequence[Chunk],
         at_s: float,
     ) -> None:
         delayed_queue = self._postpone(queue, items, at_s)

@@ -20,8 +20,8 @@ from sixfold.worker import executor, queues, retry
 from sixfold.worker.batch_processor import BatchProcessor
 from sixfold.worker.committer import Committer
 from sixfold.worker.partition import OutputValidator, Partition
-from sixfold.worker.processor import RecordProcessor
 from sixfold.worker.queues import DelayedQueues
+from sixfold.worker.record_processor import RecordProcessor
 from sixfold.worker.settings import WorkerSettings
 
 

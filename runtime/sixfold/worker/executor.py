@@ -29,11 +29,11 @@ import structlog
 from sixfold import errors, platform
 from sixfold.bus.base import Record, TopicPartition
 from sixfold.context import BatchContext, Context
+from sixfold.effects import BatchEffects, Effects, EmittedEvent, ScheduledEvent
 from sixfold.function import AnyFunction, Function
 from sixfold.process import Process
-from sixfold.publisher import Headers
 from sixfold.worker.partition import Partition
-from sixfold_events import Event, Tombstone
+from sixfold_events import Event
 from sixfold_events.type_registry import TypeRegistry
 
 LENGTH = struct.Struct(">I")
@@ -74,19 +74,28 @@ class CallRequest:
 
 @dataclass(frozen=True)
 class HandlerOutput:
-    """What a handler in a child process produced for one record: emitted events, their headers, timers, a reply."""
+    """What a handler in a child process produced for one record: emitted events, timers and a reply."""
 
-    emitted: list[Event | Tombstone]
-    headers: dict[int, Headers]
-    timers: dict[str, tuple[int, Event] | None]
+    emitted: list[EmittedEvent]
+    timers: dict[str, ScheduledEvent | None]
     reply: Event | None
+
+    @classmethod
+    def from_effects(cls, effects: Effects) -> HandlerOutput:
+        return cls(effects.emitted, effects.timers, effects.reply)
+
+    def copy_to(self, effects: Effects) -> None:
+        effects.emitted = self.emitted
+        effects.timers = self.timers
+        effects.reply = self.reply
 
 
 @dataclass(frozen=True)
 class CallResponse:
     """A child process's reply to a handler call: the results of each record, or the handler's exception."""
 
-    outputs: list[HandlerOutput]
+    outputs: dict[int, HandlerOutput]
+    """By the record's index in the call."""
     failures: dict[int, BaseException]
     error: BaseException | None = None
 
@@ -115,7 +124,7 @@ class _NoRows:
 
 @dataclass(frozen=True)
 class _PartitionStub:
-    """Stands in for a `Partition` in a child process, with only the attributes that `BatchContext` needs."""
+    """Stands in for a `Partition` in a child process, with only the attributes that `BatchEffects` needs."""
 
     tp: TopicPartition
     tables: _NoRows
@@ -147,35 +156,31 @@ def import_function(handler: HandlerRef) -> AnyFunction:
 def call_handler(function: AnyFunction, call: CallRequest) -> CallResponse:
     """Calls the handler of `function`, and returns its outputs or its error. Runs in a worker's child process."""
     process = Process(name=call.name, data_dir=call.data_dir, registry=TypeRegistry(), parent_bus_url=call.bus_url)
-    rows = _NoRows()
-    batch: Any = None
     try:
         if function.batch is None:
-            contexts = [Context(function, call.records[0], process, rows, call.attempts[0])]
-            result = function.handler(call.events, contexts[0])
-            if function.replies and isinstance(result, Event):
-                contexts[0].reply(result)
-            failures: dict[int, BaseException] = {}
-        else:
-            items = [
-                (record, _PartitionStub(TopicPartition(record.topic, record.partition), rows))
-                for record in call.records
-            ]
-            batch = BatchContext(function, items, process, call.attempts)
-            function.handler(call.events, batch)
-            contexts, failures = (
-                list(batch),
-                {index: to_picklable(failure) for index, failure in batch.failures.items()},
-            )
+            return _call_with_record(function, call, process)
+        return _call_with_batch(function, call, process)
     except Exception as error:
-        return CallResponse([], {}, to_picklable(error))
-    return CallResponse(
-        [
-            HandlerOutput(list(context.emitted), context.headers, context.timers, context.reply_event)
-            for context in contexts
-        ],
-        failures,
-    )
+        return CallResponse({}, {}, to_picklable(error))
+
+
+def _call_with_record(function: AnyFunction, call: CallRequest, process: Process) -> CallResponse:
+    effects = Effects(function, call.records[0], process, _NoRows(), call.attempts[0])
+    ctx = Context(effects)
+    result = function.handler(call.events, ctx)
+    if function.replies and isinstance(result, Event):
+        ctx.reply(result)
+    return CallResponse({0: HandlerOutput.from_effects(effects)}, {})
+
+
+def _call_with_batch(function: AnyFunction, call: CallRequest, process: Process) -> CallResponse:
+    rows = _NoRows()
+    items = [(record, _PartitionStub(TopicPartition(record.topic, record.partition), rows)) for record in call.records]
+    batch = BatchEffects(function, items, process, call.attempts)
+    function.handler(call.events, BatchContext(batch))
+    outputs = {index: HandlerOutput.from_effects(effects) for index, effects in batch.by_index.items()}
+    failures = {index: to_picklable(failure) for index, failure in batch.failures.items()}
+    return CallResponse(outputs, failures)
 
 
 def to_picklable(error: BaseException) -> BaseException:
@@ -226,7 +231,7 @@ def main() -> None:
             reply = to_message(call_handler(function, call))
         except Exception as error:  # the result cannot be pickled
             reply = to_message(
-                CallResponse([], {}, RemoteError(f"the result of the handler cannot be pickled: {error}"))
+                CallResponse({}, {}, RemoteError(f"the result of the handler cannot be pickled: {error}"))
             )
         replies.write(reply)
         replies.flush()
@@ -350,40 +355,33 @@ class HandlerProcess:
         self._process: ChildProcess | None = None
         self._killed: list[ChildProcess] = []
 
-    async def call(self, events: Any, context: Context | BatchContext) -> None:
-        """Calls the handler and stores its results in `context`. Raises the handler's exception.
+    async def call(self, events: Any, effects: Effects | BatchEffects) -> None:
+        """Calls the handler and stores its results in `effects`. Raises the handler's exception.
 
         Cancelling the call kills the process; the next call starts a new one.
         """
+        request = CallRequest(
+            events=events,
+            records=[effects.record] if isinstance(effects, Effects) else effects.records,
+            attempts=[effects.attempt] if isinstance(effects, Effects) else effects.attempts,
+            name=effects.process.name,
+            data_dir=effects.process.data_dir,
+            bus_url=effects.process.bus_url,
+        )
         try:
             process = await self._ensure_started()
-            is_batch = isinstance(context, BatchContext)
-            response: CallResponse = await self._request(
-                process,
-                CallRequest(
-                    events=events,
-                    records=context.records if isinstance(context, BatchContext) else [context.record],
-                    attempts=context.attempts if isinstance(context, BatchContext) else [context.attempt],
-                    name=context.process.name,
-                    data_dir=context.process.data_dir,
-                    bus_url=context.process.bus_url,
-                ),
-            )
+            response: CallResponse = await self._request(process, request)
         except BaseException:
             self.kill()
             raise
         if response.error is not None:
             raise response.error
-        for index, output in enumerate(response.outputs):
-            record_context = context[index] if isinstance(context, BatchContext) else context
-            record_context.emit(*output.emitted)
-            record_context.headers.update(output.headers)
-            record_context.timers.update(output.timers)
-            if output.reply is not None:
-                record_context.reply(output.reply)
-        if is_batch:
-            for index, error in response.failures.items():
-                context.fail(index, error)  # type: ignore[union-attr]
+        if isinstance(effects, Effects):
+            response.outputs[0].copy_to(effects)
+            return
+        for index, output in response.outputs.items():
+            output.copy_to(effects[index])
+        effects.failures.update(response.failures)
 
     async def start(self) -> None:
         """Starts the process if it is not running.
@@ -493,27 +491,14 @@ def call_in_thread(handler: Callable[[Any, Any], Any], event: Any, context: Any)
 
 
 class HandlerExecutor:
-    """Runs a function's sync handler in a thread or, if it is CPU-bound, in a child process.
-
-    An async handler needs neither: callers await the attribute `inline` directly.
-    """
+    """Runs a function's handler: in the event loop if it is async, else in a thread or a child process."""
 
     def __init__(self, function: AnyFunction, threads_max: int) -> None:
         self._children: dict[WorkerSlot, HandlerProcess] = {}
-        self.inline: Callable[[Any, Any], Awaitable[Any]] | None = (
-            function.handler if inspect.iscoroutinefunction(function.handler) else None
-        )
-        """The async handler to await in the event loop; None for sync handlers, which use `call_sync`."""
+        self._is_async = inspect.iscoroutinefunction(function.handler)
         self._function = function
         self._threads_max = threads_max
         self._pool: futures.ThreadPoolExecutor | None = None
-
-    def bind(self, slot: WorkerSlot) -> Callable[[Any, Any], Awaitable[Any]]:
-        """Wraps the synchronous handler in an async function that takes the events and the context.
-
-        `slot` is the worker task that makes these calls.
-        """
-        return lambda events, context: self.call_sync(slot, events, context)
 
     async def prepare(self, slot: WorkerSlot) -> None:
         """Starts a child process for `slot` if the handler is CPU-bound.
@@ -523,18 +508,28 @@ class HandlerExecutor:
         if self._function.cpu_bound:
             await self._children.setdefault(slot, HandlerProcess(self._function)).start()
 
-    async def call_sync(self, slot: WorkerSlot, event: Any, context: Any) -> Any:
-        """Calls a handler that is not async, in a thread. A CPU-bound handler runs in the child process of `slot`."""
+    def call(self, slot: WorkerSlot, event: Any, effects: Effects | BatchEffects) -> Awaitable[Any]:
+        """Calls the handler with an event or a list of events, and with a context that adds to `effects`.
+
+        Await the result. A CPU-bound handler runs in the child process of `slot`.
+        """
         if self._function.cpu_bound:
-            return await self._children.setdefault(slot, HandlerProcess(self._function)).call(event, context)
+            return self._children.setdefault(slot, HandlerProcess(self._function)).call(event, effects)
+        ctx = Context(effects) if isinstance(effects, Effects) else BatchContext(effects)
+        if self._is_async:
+            call: Awaitable[Any] = self._function.handler(event, ctx)
+            return call
+        return self._call_in_pool(slot, event, ctx)
+
+    async def _call_in_pool(self, slot: WorkerSlot, event: Any, ctx: Context | BatchContext) -> Any:
         if self._pool is None:
             self._pool = futures.ThreadPoolExecutor(self._threads_max, thread_name_prefix=self._function.name)
         handler = self._function.handler
-        call = slot.thread = self._pool.submit(contextvars.copy_context().run, call_in_thread, handler, event, context)
+        call = slot.thread = self._pool.submit(contextvars.copy_context().run, call_in_thread, handler, event, ctx)
         result = await asyncio.wrap_future(call)
         return await result if inspect.isawaitable(result) else result
 
-    async def wait_for_timed_out_thread(self, slot: WorkerSlot, context: Context) -> None:
+    async def wait_for_timed_out_thread(self, slot: WorkerSlot, effects: Effects) -> None:
         """Handles the timeout of a sync handler, whose thread cannot be cancelled.
 
         If possible, it requests a restart of the whole process. Otherwise it waits until the thread ends, which delays
@@ -543,15 +538,15 @@ class HandlerExecutor:
         call, slot.thread = slot.thread, None
         if call is None or call.done():
             return
-        replace = context.process.replace
+        replace = effects.process.replace
         consequence = "the queue waits for it" if replace is None else "the process will be replaced"
         structlog.get_logger().error(
             f"sync handler exceeded timeout_s and cannot be cancelled; {consequence}",
             action="handler.unstoppable",
             function=self._function.name,
-            topic=context.record.topic,
-            partition=context.record.partition,
-            offset=context.record.offset,
+            topic=effects.record.topic,
+            partition=effects.record.partition,
+            offset=effects.record.offset,
         )
         if replace is not None:
             replace(f"{self._function.name} did not return within timeout_s={self._function.timeout_s:g}")

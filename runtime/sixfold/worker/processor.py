@@ -1,5 +1,6 @@
-"""Decodes records and calls the handler. After a failed attempt, retries the record or stores a dead letter.
+"""What all processors do around a handler call: store its results, or retry the record, or store a dead letter.
 
+`record_processor.py` and `batch_processor.py` have the loops that call the handler.
 `retry.py` decides what happens after each attempt. `dispatcher.py` keeps records that wait for a retry.
 """
 
@@ -8,35 +9,29 @@ from __future__ import annotations
 import abc
 import asyncio
 import datetime
-import functools
 import random
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import NamedTuple
 
 import structlog
 
 from sixfold import clock as clocks
-from sixfold import context, encryption, errors, request_reply
+from sixfold import encryption, errors, request_reply
 from sixfold.bus import base, validation
 from sixfold.bus.base import ROW_BYTES_MAX, NewRecord, Record
-from sixfold.context import Context
+from sixfold.effects import Effects
 from sixfold.function import AnyFunction
 from sixfold.process import Process
-from sixfold.schema_registry import resolver
 from sixfold.state import timers
-from sixfold.state.deduplication import compute_digest
-from sixfold.state.journal import RUN, SLOT_BYTES, Journal
-from sixfold.telemetry import tracing
+from sixfold.state.journal import Journal
 from sixfold.telemetry.metrics import Counters
 from sixfold.telemetry.skipped_records import SkipReason
-from sixfold.worker import dead_letters, decoder, executor, queues, retry
+from sixfold.worker import dead_letters, decoder, queues, retry
 from sixfold.worker.committer import Committer
 from sixfold.worker.executor import HandlerExecutor, WorkerSlot
 from sixfold.worker.partition import OutputValidator, Partition, counted_bytes
 from sixfold.worker.retry import BreakerState, CircuitBreaker
 from sixfold.worker.settings import WorkerSettings
-from sixfold_events import Event
-from sixfold_events.type_registry import UnknownSchemaError
 
 HALF_OPEN_WAIT_S = 0.1
 """Interval between checks whether the trial call of a half-open circuit breaker has ended."""
@@ -50,6 +45,28 @@ LONG_WAIT_S = 10.0
 
 class ExpiredError(errors.PermanentError):
     """A record is older than the function's `Retry.age_max_s`."""
+
+
+class Results(NamedTuple):
+    """The effects of a handler call for one record, encoded for the commit."""
+
+    outputs: Sequence[NewRecord]
+    rows: base.State
+    size_bytes: int
+    is_late: bool
+
+
+NO_RESULTS = Results((), {}, 0, is_late=False)
+
+ATTEMPT_ERRORS = (Exception, SystemExit, asyncio.CancelledError)
+"""The exceptions that fail an attempt, and not the worker."""
+
+
+def to_attempt_error(slot: WorkerSlot, error: BaseException) -> BaseException:
+    """Returns the error with which an attempt failed. Raises `error` if it cancels the slot's task, not only the call."""
+    if isinstance(error, asyncio.CancelledError) and slot.cancelled:
+        raise error
+    return retry.error_from_exit(error) if isinstance(error, SystemExit) else error
 
 
 class Processor(abc.ABC):
@@ -120,6 +137,56 @@ class Processor(abc.ABC):
         that sets `exclusive` must make sure that no other handler of the function runs.
         """
 
+    def _may_start(self, record: Record, partition: Partition, attempt: int) -> bool:
+        """Returns whether this worker may still handle `record`.
+
+        While the worker stops or gives up a partition, it may handle a record only if it has already started a later
+        record of that partition.
+        """
+        return (partition.accepting and not self.stopped()) or partition.fills_gap(record, attempt)
+
+    def _acquire(self, slot: WorkerSlot, partitions: Sequence[Partition]) -> None:
+        """Notes that `slot` handles records of `partitions`. The worker does not give them up before `_release`."""
+        slot.partitions = partitions
+        for partition in partitions:
+            partition.running += 1
+
+    def _release(self, slot: WorkerSlot) -> None:
+        partitions = slot.partitions
+        slot.partitions = ()
+        for partition in partitions:
+            partition.running -= 1
+            if not partition.accepting:
+                self._on_partition_idle()
+
+    async def _encode_results(self, effects: Effects) -> Results:
+        """Encrypts and encodes the effects of a handler call. Raises an error if the bus could not store them."""
+        if self._encrypts_output:
+            await effects.encrypt()
+        outputs = effects.encode_outputs()
+        rows = effects.encode_writes()
+        if not outputs and not rows:
+            return NO_RESULTS
+        if rows:
+            await self._outputs.copartitioning.admit(effects.record, rows)
+        size_bytes = self._outputs.measure(self._function, outputs, rows)
+        return Results(outputs, rows, size_bytes, effects.is_late)
+
+    def _succeed(self, record: Record, partition: Partition, results: Results, digest: int | None) -> None:
+        """Adds a handled record and its results to the next commit.
+
+        The event's `digest` is stored with them, so that the delivery mode "effectively-once" skips duplicates.
+        """
+        size_bytes = results.size_bytes
+        if size_bytes:
+            partition.add_output(results.outputs, results.rows, size_bytes)
+            self._counters.emitted += len(results.outputs)
+            if results.is_late:
+                self._count_skipped(SkipReason.LATE, self._get_original(record))
+        if digest is not None and partition.deduplicator is not None:
+            partition.deduplicator.add(digest, clocks.now_ms(self._process.clock))
+        self._complete(partition, record, size_bytes)
+
     def _breaker_open_until(self, now_s: float) -> float | None:
         """When the circuit breaker allows the next call; None if it allows one now."""
         if self._circuit is None or self._circuit.may_call(now_s):
@@ -188,29 +255,21 @@ class Processor(abc.ABC):
             )
 
     async def _finish_interrupt(
-        self, slot: WorkerSlot, error: BaseException | None, first_context: Context | None
+        self, slot: WorkerSlot, error: BaseException | None, effects: Effects
     ) -> BaseException | None:
         """Returns an error that says why the worker cancelled a handler call.
 
         Returns None if the handler finished normally despite the cancellation.
         """
         reason = slot.take_interrupt()
-        if error is not None and first_context is not None and isinstance(reason, retry.AttemptTimeoutError):
-            await self._executor.wait_for_timed_out_thread(slot, first_context)
+        if error is not None and isinstance(reason, retry.AttemptTimeoutError):
+            await self._executor.wait_for_timed_out_thread(slot, effects)
         elif error is not None:
             self._executor.abandon(slot)
         return None if error is None else reason
 
     def _count_skipped(self, reason: SkipReason, record: Record) -> None:
         self._counters.skips.add(reason, record.topic, record.partition, record.offset)
-
-    def _remember_digest(self, partition: Partition, digest: int | None) -> None:
-        """Stores the `digest` of a handled event, so that the delivery mode "effectively-once" skips duplicates.
-
-        Call this method after adding the event's results to the next commit.
-        """
-        if digest is not None and partition.deduplicator is not None:
-            partition.deduplicator.add(digest, clocks.now_ms(self._process.clock))
 
     def _complete(self, partition: Partition, record: Record, size_bytes: int) -> None:
         self._counters.records += 1
@@ -234,7 +293,7 @@ class Processor(abc.ABC):
         Returns the time of the next attempt if the record's queue must wait for it. Raises `error` if the function must
         stop.
         """
-        age_s = self._age_s(item[0])
+        age_s = self._age_s(item.record)
         decision = retry.decide_after_attempt(self._function.retry, attempt, error, now_s, self._rng, age_s=age_s)
         return self._apply_decision(decision, item, attempt, error, now_s)
 
@@ -356,165 +415,3 @@ class Processor(abc.ABC):
         size = sum(map(counted_bytes, outputs))
         partition.add_output(outputs, {}, size, on_stored)
         self._complete(partition, record, size)
-
-
-async def encrypt_outputs(ctx: Context) -> None:
-    """Encrypts fields of the events that a handler emitted."""
-    await ctx.encrypt_outputs((await ctx.process.resources.get(encryption.open_encryptor)).encrypt)
-
-
-# Handlers that take one event at a time.
-
-
-class RecordProcessor(Processor):
-    """Calls a handler with one record at a time."""
-
-    async def process_queue(
-        self, slot: executor.WorkerSlot, queue: queues.RecordQueue, *, exclusive: bool = False
-    ) -> None:
-        # The hot path: attributes are looked up once, not per record.
-        function, process, decode, inline = self._function, self._process, self._decode, self._executor.inline
-        monotonic, observe, items = process.clock.monotonic, self._counters.observe, queue.items
-        decrypts_input, encrypts_output = self._decrypts_input, self._encrypts_output
-        retry_topic, has_replies, cpu_bound = self._retry_topic, function.replies, function.cpu_bound
-        if process.tracing is not None:
-            inline = self._with_tracing(process.tracing, inline or functools.partial(self._executor.call_sync, slot))
-        circuit, has_age_limit, attempts_max = (
-            self._circuit,
-            function.retry.age_max_s is not None,
-            function.retry.attempts_max,
-        )
-        counters, committer, new_context = self._counters, self._committer, context.Context
-        now = monotonic()
-        deadline_s, records_left, stopped = (
-            now + self._settings.time_slice_s,
-            1 if exclusive else self._settings.time_slice_records,
-            self.stopped,
-        )
-        memory, slot_offset = b"" if self._journal is None else self._journal.memory, slot.number * SLOT_BYTES
-        while items and records_left and now < deadline_s:
-            item = record, partition = items.popleft()
-            attempt = 1
-            if partition.attempts and (failed_attempts := partition.attempts.get(record.offset)):
-                if record.offset in partition.suspects and not exclusive:
-                    items.appendleft(item)
-                    return
-                attempt = failed_attempts + 1
-            if (not partition.accepting or stopped()) and not partition.fills_gap(record, attempt):
-                self._on_partition_idle()
-                continue
-            if circuit is not None and (open_until_s := self._breaker_open_until(now)) is not None:
-                if self._postpone(queue, [item], open_until_s) is queue:
-                    return
-                continue
-            records_left -= 1
-            if attempt > attempts_max:
-                self._cancel_breaker_call()
-                self._dead_letter_exhausted(item, attempt - 1)
-                continue
-            if record.offset > partition.highest:
-                partition.highest = record.offset
-            original = record
-            if retry_topic is not None and record.topic == retry_topic:
-                original, due_attempt, _ = retry.parse_retry_record(record)
-                attempt = max(attempt, due_attempt)
-            ctx = new_context(function, original, process, partition.tables, attempt)
-            if original is not record:
-                ctx.timer_partition = partition.tp.partition
-            outputs: Sequence[NewRecord] = ()
-            rows: base.State = {}
-            size = 0
-            error: BaseException | None = None
-            skip: SkipReason | None = None
-            digest = None if partition.deduplicator is None else compute_digest(original)
-            slot.partitions = partition.as_tuple
-            partition.running += 1
-            try:
-                if has_age_limit:
-                    self._check_age(record)
-                try:
-                    event = decode(original)
-                except UnknownSchemaError:
-                    event = await resolver.decode_with_lookup(process, functools.partial(decode, original))
-                if type(event) is SkipReason:  # isinstance is slow for an Enum
-                    skip = event
-                elif digest is not None and await self._is_duplicate(partition, digest):
-                    skip = SkipReason.DUPLICATE
-                else:
-                    if decrypts_input and isinstance(event, Event):
-                        event = await encryption.decrypt(process, function, event)
-                    if cpu_bound:
-                        await self._executor.prepare(slot)
-                        now = monotonic()
-                    slot.started_s = now
-                    if memory:
-                        RUN.pack_into(memory, slot_offset, record.offset, 1, partition.journal_number, attempt)
-                    result = await (inline(event, ctx) if inline else self._executor.call_sync(slot, event, ctx))
-                    if has_replies and isinstance(result, Event):
-                        ctx.reply(result)
-                    if ctx.has_effects:
-                        if encrypts_output:
-                            await encrypt_outputs(ctx)
-                        outputs, rows = ctx.outputs(), ctx.writes()
-                    if rows:
-                        await self._outputs.copartitioning.admit(original, rows)
-                    if outputs or rows:
-                        size = self._outputs.measure(function, outputs, rows)
-            except asyncio.CancelledError as cancelled:
-                if slot.cancelled:
-                    raise
-                error = cancelled
-            except Exception as raised:
-                error = raised
-            except SystemExit as system_exit:
-                error = retry.error_from_exit(system_exit)
-            was_called, slot.started_s = slot.started_s is not None, None
-            last, now = now, monotonic()
-            if was_called:
-                observe(now - last)
-            elif skip is not None:
-                self._count_skipped(skip, original)
-            if slot.interrupt is not None:
-                error = await self._finish_interrupt(slot, error, ctx)
-            slot.partitions = ()
-            partition.running -= 1
-            if not partition.accepting:
-                self._on_partition_idle()
-            if circuit is not None:
-                if was_called:
-                    self._record_breaker_result(error, now)
-                else:
-                    circuit.cancel_call()
-            if error is None:
-                if size:
-                    partition.add_output(outputs, rows, size)
-                    counters.emitted += len(outputs)
-                    if ctx.is_late:
-                        self._count_skipped(SkipReason.LATE, original)
-                if was_called and digest is not None:
-                    self._remember_digest(partition, digest)
-                counters.records += 1  # inlines `_complete`
-                partition.complete(record)
-                committer.add(partition, size)
-                if size and committer.is_full:
-                    return
-            elif not was_called and isinstance(error, errors.TemporaryError):
-                key_queue = self._queues.isolate(queue, record.key)
-                if self._postpone(key_queue, [item], now + self._wait_to_read_s(record, error)) is queue:
-                    return
-            elif (retry_decision := self._handle_failure(item, attempt, error, now)) is not None and (
-                self._postpone(queue, [item], retry_decision.at_s) is queue
-            ):
-                return
-
-    def _with_tracing(self, spans: tracing.Tracing, call: tracing.Handler) -> tracing.Handler:
-        """Returns a handler that runs `call` in a new tracing span for each record. Emitted events join that trace."""
-        group, system = self._function.name, tracing.messaging_system(self._process.bus_url)
-
-        async def traced(event: Any, ctx: context.Context) -> Any:
-            span = spans.process_span(ctx.record, ctx.attributes, attempt=ctx.attempt, group=group, system=system)
-            with span as traceparent:
-                ctx.continue_trace(traceparent)
-                return await call(event, ctx)
-
-        return traced

@@ -17,6 +17,7 @@ import itertools
 import zlib
 from collections import deque
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from sixfold import clock as clocks
 from sixfold.bus.base import Record
@@ -26,7 +27,19 @@ from sixfold.worker.partition import Partition, PartitionState, backlog_size_byt
 QUEUES_PER_SLOT = 16
 """Queues per slot. With many queues, a key that waits for a retry blocks only a sixteenth of a slot's keys."""
 
-QueuedRecord = tuple[Record, Partition]
+
+class QueuedRecord(NamedTuple):
+    """A record that waits for its handler, and the partition from which it was read."""
+
+    record: Record
+    partition: Partition
+
+
+class Chunk(NamedTuple):
+    """A batch to retry: the next `size` records of a queue, and the number of their attempt."""
+
+    size: int
+    attempt: int
 
 
 class QueueState(enum.Enum):
@@ -52,8 +65,8 @@ class RecordQueue:
         self.items: deque[QueuedRecord] = deque()
         self.bytes = 0
         """Size of its records; counted for batches only."""
-        self.chunks: deque[tuple[int, int]] = deque()
-        """Batches to retry: number of records at the front of the queue, and number of the attempt."""
+        self.chunks: deque[Chunk] = deque()
+        """The batches to retry, which are at the front of the queue."""
         self.state = QueueState.IDLE
 
     @property
@@ -61,8 +74,8 @@ class RecordQueue:
         """Whether an earlier process died while it was handling the record that is now first in this queue."""
         if not self.items:
             return False
-        record, partition = self.items[0]
-        return record.offset in partition.suspects
+        first = self.items[0]
+        return first.record.offset in first.partition.suspects
 
 
 class QueueSet:
@@ -112,7 +125,7 @@ class QueueSet:
                 queue = next(self._keyless) if key is None else self._keyed[zlib.crc32(key) % len(self._keyed)]
                 if self._isolated and key in self._isolated:
                     queue = self._isolated[key]
-                queue.items.append((record, partition))
+                queue.items.append(QueuedRecord(record, partition))
                 if self._batch is not None:
                     queue.bytes += backlog_size_bytes(record)
                 self._wake(queue)
@@ -120,7 +133,7 @@ class QueueSet:
         queue = self._shared
         if self._ordering == "partition":
             queue = self._by_partition.setdefault(partition.state if self._tables else partition, RecordQueue())
-        queue.items.extend(zip(records, itertools.repeat(partition)))
+        queue.items.extend([QueuedRecord(record, partition) for record in records])
         if self._batch is not None:
             queue.bytes += sum(map(backlog_size_bytes, records))
         self._wake(queue)
@@ -144,7 +157,7 @@ class QueueSet:
             # This batch gets its own queue; the shared queue keeps collecting for the other slots.
             batch_queue = RecordQueue()
             batch_queue.items.extend(self.take(queue, self._batch.size))
-            batch_queue.chunks.append((len(batch_queue.items), 1))
+            batch_queue.chunks.append(Chunk(len(batch_queue.items), attempt=1))
             batch_queue.state = QueueState.RUNNING
             self._wake(queue)
             return batch_queue
@@ -164,7 +177,7 @@ class QueueSet:
         items = queue.items
         bytes_max = self._batch.bytes_max
         while items and len(batch) < count:
-            record_bytes = backlog_size_bytes(items[0][0])
+            record_bytes = backlog_size_bytes(items[0].record)
             if batch and size + record_bytes > bytes_max:
                 break
             size += record_bytes
@@ -199,7 +212,7 @@ class QueueSet:
         items = list(queue.items)
         queue.items.clear()
         for item in items:
-            (key_queue if item[0].key == key else queue).items.append(item)
+            (key_queue if item.record.key == key else queue).items.append(item)
         return key_queue
 
     def delay(self, queue: RecordQueue, items: Sequence[QueuedRecord]) -> RecordQueue:
@@ -284,7 +297,7 @@ class DelayedQueues:
     def skip_rejected(self) -> None:
         """Ends the delay of each queue that is empty, or whose first record's partition is leaving this worker."""
         for queue, (_, task) in list(self._waits.items()):
-            if not queue.items or not queue.items[0][1].accepting:
+            if not queue.items or not queue.items[0].partition.accepting:
                 task.cancel()
                 del self._waits[queue]
                 self._release(queue)

@@ -150,15 +150,15 @@ def test_every_record_runs_once_and_in_order(
             queues.resume(waiting.pop(rng.randrange(len(waiting))))
         elif choice == 3 and running:
             queue, item = running.pop(rng.randrange(len(running)))
-            if item[0].offset not in failed and rng.random() < 0.3:
-                failed.add(item[0].offset)
-                key_queue = queues.isolate(queue, item[0].key) if rng.random() < 0.5 else queue
+            if item.record.offset not in failed and rng.random() < 0.3:
+                failed.add(item.record.offset)
+                key_queue = queues.isolate(queue, item.record.key) if rng.random() < 0.5 else queue
                 postponed = queues.delay(key_queue, [item])
                 waiting.append(postponed)
                 if postponed is not queue:
                     queues.resume(queue)
             else:
-                completed.append(item[0])
+                completed.append(item.record)
                 queues.resume(queue)
     assert sorted(queued_record.offset for queued_record in completed) == list(range(len(keys)))
     group_of = operator.attrgetter({"partition": "partition", "key": "key", "none": "offset"}[ordering])
@@ -176,7 +176,7 @@ def test_an_isolated_key_delays_no_other() -> None:
     waiting = queues.delay(queues.isolate(queue, key), [first])
     queues.resume(queue)
     queues.add(owner, [record(0, 100, key), record(0, 101, b"another")])
-    assert [item[0].key for item in waiting.items] == [key] * 3
+    assert [item.record.key for item in waiting.items] == [key] * 3
     assert sum(len(ready_queue.items) for ready_queue in queues.ready) == 99
     waiting.items.clear()
     queues.resume(waiting)

@@ -166,13 +166,15 @@ async def test_no_record_of_a_lost_partition_is_started() -> None:
 async def test_a_stop_notices_a_batch_that_finishes_after_its_handler() -> None:
     @function(on=Order, emits=Bill, batch=Batch(window_s=0))
     async def remind(orders: list[Order], ctx: Any) -> None:
-        await eventually(lambda: not ctx.items[0][1].accepting, "the worker stops")
+        [(_, slot)] = worker.calls()
+        await eventually(lambda: not slot.partitions[0].accepting, "the worker stops")
         ctx[0].schedule(datetime.timedelta(hours=1), Bill(number=0), name="the first name needs a call of the bus")
 
     with capture_logs() as logs:
         async with Harness(remind, topics=ONE, limits=dataclasses.replace(LIMITS, drain_s=20)) as harness:
+            worker = harness.worker(remind)
             await harness.publish(Order(number=0))
-            await eventually(lambda: harness.worker(remind).calls(), "the handler runs")
+            await eventually(worker.calls, "the handler runs")
     assert not filter_logs(logs, "drain.abandoned")
 
 

@@ -67,7 +67,7 @@ async def run_build(work: Work, ctx: Context) -> ActionReported | None:
                 run_when_allowed(), _wait_until_ended(process, work, may_start), show_progress()
             )
     except Exception as error:
-        if ctx.attempt < RETRY.attempts_max and not limit.expired():
+        if not (ctx.is_last_attempt or limit.expired()):
             raise
         # This was the last attempt, and the execution must end, so report the error as a failed build.
         timeout_message = f"the build did not end within timeout_s plus {BUILD_OVERHEAD_S:.0f} s"

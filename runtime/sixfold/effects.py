@@ -1,0 +1,304 @@
+"""What a handler call did: its emitted events, table writes, timers and reply.
+
+A handler adds effects through its `Context` (`context.py`) and never sees these classes. If the handler returns, the
+worker encodes the effects and commits them together with the record's offset (`worker/committer.py`). If the handler
+raises an exception, the worker drops them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple, Protocol
+
+import msgspec
+
+from sixfold import clock as clocks
+from sixfold import encryption, publisher, request_reply, topics
+from sixfold.bus.base import NewRecord, Record, Rows, State, TopicPartition
+from sixfold.function import AnyFunction
+from sixfold.process import Process
+from sixfold.state import timers as state_timers
+from sixfold.state.table import Table, TableReader
+from sixfold.telemetry import tracing
+from sixfold_events import Event, Tombstone, cloudevents
+
+_REPLY_INDEX = -1_000_000
+"""Index for the event id of a reply. It is far from the indexes of emitted and scheduled events, so that ids stay
+unique."""
+
+_PendingRows = dict[str, bytes | None]
+"""Uncommitted rows of a table by key. None deletes a row."""
+
+
+class EmittedEvent(NamedTuple):
+    """An event that a handler emitted, with the headers for its record."""
+
+    event: Event | Tombstone
+    headers: publisher.Headers | None
+
+
+class ScheduledEvent(NamedTuple):
+    """An event that a timer publishes at `due_ms`, in Unix milliseconds."""
+
+    due_ms: int
+    event: Event
+
+
+class Effects:
+    """The effects of one attempt to handle one record."""
+
+    __slots__ = (
+        "_attributes",
+        "_reader",
+        "_tables",
+        "_timer_partition",
+        "attempt",
+        "emitted",
+        "function",
+        "is_late",
+        "process",
+        "record",
+        "reply",
+        "timers",
+    )
+
+    def __init__(
+        self,
+        function: AnyFunction,
+        record: Record,
+        process: Process,
+        reader: TableReader,
+        attempt: int = 1,
+        timer_partition: int | None = None,
+    ) -> None:
+        """`timer_partition` is the number of the partition that stores the timers, by default that of `record`.
+
+        The two may differ if `record` came back through the retry topic.
+        """
+        self.function = function
+        self.record = record
+        self.process = process
+        self.attempt = attempt
+        self.emitted: list[EmittedEvent] = []
+        self.timers: dict[str, ScheduledEvent | None] = {}
+        """Timers by name. None cancels a timer."""
+        self.reply: Event | None = None
+        self.is_late = False
+        """Whether the record belongs to a window that was already closed."""
+        self._reader = reader
+        self._timer_partition = timer_partition
+        self._tables: dict[str, Table] = {}
+        self._attributes: cloudevents.Attributes | None = None
+
+    @property
+    def attributes(self) -> cloudevents.Attributes:
+        """The record's CloudEvents attributes, parsed at first use."""
+        if self._attributes is None:
+            record = self.record
+            self._attributes = cloudevents.parse_attributes(record.headers, record.timestamp_ms, record.value)
+        return self._attributes
+
+    @property
+    def event_id(self) -> str:
+        """The id of the handled event, or the record's position if the event has no id."""
+        return self.attributes.id or f"{self.record.topic}-{self.record.partition}-{self.record.offset}"
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the handler has not emitted an event, opened a table, set a timer or replied."""
+        return not (self.emitted or self._tables or self.timers) and self.reply is None
+
+    @property
+    def has_written_rows(self) -> bool:
+        """Whether the handler changed a row of a table."""
+        return any(table.writes() for table in self._tables.values())
+
+    def open_table(self, name: str) -> Table:
+        """Returns the table `name` of the record's partition. Its writes become part of these effects."""
+        if name not in self._tables:
+            self._tables[name] = self._create_table(name)
+        return self._tables[name]
+
+    def set_timer(self, name: str | None, scheduled: ScheduledEvent | None) -> None:
+        """Sets a timer, or cancels it if `scheduled` is None. A timer without a name is stored under its event's id."""
+        key = self._derive_id(-1 - len(self.timers)) if name is None else f"{state_timers.NAMED_PREFIX}{name}"
+        self.timers[key] = scheduled
+
+    def mark_late(self) -> None:
+        """Notes that the record belongs to a window that was already closed."""
+        self.is_late = True
+
+    def continue_trace(self, traceparent: str) -> None:
+        """Adds all emitted events to the trace that `traceparent` names, not to the handled record's trace."""
+        self._attributes = msgspec.structs.replace(self.attributes, traceparent=traceparent)
+
+    async def encrypt(self) -> None:
+        """Encrypts the encrypted fields of the emitted events, the reply and the scheduled events."""
+        encryptor = await self.process.resources.get(encryption.open_encryptor)
+        for index, (event, headers) in enumerate(self.emitted):
+            if isinstance(event, Event):
+                self.emitted[index] = EmittedEvent(await encryptor.encrypt(event), headers)
+        if self.reply is not None:
+            self.reply = await encryptor.encrypt(self.reply)
+        for name, scheduled in self.timers.items():
+            if scheduled is not None:
+                self.timers[name] = ScheduledEvent(scheduled.due_ms, await encryptor.encrypt(scheduled.event))
+
+    def encode_outputs(self) -> list[NewRecord]:
+        """Returns the emitted events and then the reply, as records.
+
+        Their ids are derived from the handled event, so a retry gives the same ids.
+        """
+        if not self.emitted and self.reply is None:
+            return []
+        now_ms = clocks.now_ms(self.process.clock)
+        records = [self._encode(event, index, now_ms, headers) for index, (event, headers) in enumerate(self.emitted)]
+        if self.reply is not None and (partition := request_reply.get_reply_partition(self.record)) is not None:
+            reply = self._encode(self.reply, _REPLY_INDEX, now_ms)
+            key = self.event_id.encode()
+            records.append(msgspec.structs.replace(reply, topic=topics.REPLIES.name, key=key, partition=partition))
+        return records
+
+    def encode_writes(self) -> State:
+        """Returns the changes to tables and timers, as rows."""
+        state: dict[tuple[str, int], Rows] = {}
+        for name, table in self._tables.items():
+            if rows := table.writes():
+                state[name, self.record.partition] = rows
+        if self.timers:
+            state.update(self._encode_timers())
+        return state
+
+    def _create_table(self, name: str) -> Table:
+        return Table(name, self.record.partition, self._reader)
+
+    def _encode_timers(self) -> State:
+        timers: dict[str, state_timers.Timer | None] = dict.fromkeys(self.timers)
+        for index, (name, scheduled) in enumerate(self.timers.items()):
+            if scheduled is not None:
+                record = self._encode(scheduled.event, -1 - index, scheduled.due_ms)
+                timers[name] = state_timers.create_timer(record, due_ms=scheduled.due_ms)
+        partition = self.record.partition if self._timer_partition is None else self._timer_partition
+        return state_timers.to_writes(partition, timers)
+
+    def _encode(
+        self, event: Event | Tombstone, index: int, time_ms: int, headers: publisher.Headers | None = None
+    ) -> NewRecord:
+        attributes, process = self.attributes, self.process
+        output_attributes = cloudevents.Attributes(
+            id=self._derive_id(index),
+            type=event.__event__.type,
+            source=f"/functions/{self.function.name}",
+            time_ms=time_ms,
+            correlation_id=attributes.correlation_id or self.event_id,
+            causation_id=self.event_id,
+            traceparent=attributes.traceparent,
+        )
+        if process.tracing is not None:
+            system = tracing.messaging_system(process.bus_url)
+            traceparent = process.tracing.record_create_span(event.__event__.topic, system, output_attributes)
+            output_attributes = msgspec.structs.replace(output_attributes, traceparent=traceparent)
+        schema_prefix = process.registry.get_schema_prefix(type(event)) if isinstance(event, Event) else None
+        return publisher.to_record(event, output_attributes, schema_prefix=schema_prefix, headers=headers)
+
+    def _derive_id(self, index: int) -> str:
+        record = self.record
+        cause = cloudevents.source_key(record.topic, record.partition, record.offset, self.attributes)
+        return cloudevents.deterministic_id(self.function.name, cause, index)
+
+
+class AssignedPartition(Protocol):
+    """A partition that a worker consumes, as `BatchEffects` needs it: topic, number, and a reader for its tables."""
+
+    @property
+    def tp(self) -> TopicPartition: ...
+
+    @property
+    def tables(self) -> TableReader: ...
+
+
+class BatchEffects:
+    """The effects of one attempt to handle a batch: the `Effects` of each record, and the records that failed."""
+
+    def __init__(
+        self,
+        function: AnyFunction,
+        items: Sequence[tuple[Record, AssignedPartition]],
+        process: Process,
+        attempts: Sequence[int],
+    ) -> None:
+        self.function = function
+        self.process = process
+        self.attempts = attempts
+        """The attempt number of each record. Records from a retry topic may have different numbers."""
+        self.failures: dict[int, BaseException] = {}
+        """The errors that the handler passed to `ctx.fail`, by the record's index."""
+        self.by_index: dict[int, Effects] = {}
+        """The effects of the records whose context the handler has used."""
+        self._items = items
+        self._pending_rows: dict[int, dict[str, _PendingRows]] = {}
+        """The uncommitted rows of all records, by partition number and table."""
+
+    def __len__(self) -> int:
+        return len(self._items)
+
+    def __getitem__(self, index: int) -> Effects:
+        """Returns the effects of the record at `index`. They are created at first use."""
+        if index not in self.by_index:
+            record, partition = self._items[index]
+            pending_rows = self._pending_rows.setdefault(partition.tp.partition, {})
+            self.by_index[index] = _BatchRecordEffects(self, record, partition, self.attempts[index], pending_rows)
+        return self.by_index[index]
+
+    @property
+    def attempt(self) -> int:
+        """The highest attempt number of the records."""
+        return max(self.attempts, default=1)
+
+    @property
+    def records(self) -> list[Record]:
+        return [record for record, _ in self._items]
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the handler has not used the context of a single record or marked a record as failed."""
+        return not (self.by_index or self.failures)
+
+
+class _BatchRecordEffects(Effects):
+    """The effects of one record in a batch. The batch's records with the same partition number share their tables."""
+
+    __slots__ = ("_pending_rows",)
+
+    def __init__(
+        self,
+        batch: BatchEffects,
+        record: Record,
+        partition: AssignedPartition,
+        attempt: int,
+        pending_rows: dict[str, _PendingRows],
+    ) -> None:
+        super().__init__(batch.function, record, batch.process, partition.tables, attempt, partition.tp.partition)
+        self._pending_rows = pending_rows
+
+    def _create_table(self, name: str) -> Table:
+        return _SharedTable(name, self.record.partition, self._reader, self._pending_rows.setdefault(name, {}))
+
+
+class _SharedTable(Table):
+    """A table as one record of a batch sees it. It also shows the uncommitted writes of the batch's earlier records.
+
+    The method `writes` returns only the writes of this one record.
+    """
+
+    def __init__(self, name: str, partition: int, reader: TableReader, pending_rows: _PendingRows) -> None:
+        super().__init__(name, partition, reader)
+        self._writes = pending_rows
+        self._own_writes: _PendingRows = {}
+
+    def _write(self, key: str, data: bytes | None) -> None:
+        super()._write(key, data)
+        self._own_writes[key] = data
+
+    def writes(self) -> Rows:
+        return {key.encode(): value for key, value in self._own_writes.items()}

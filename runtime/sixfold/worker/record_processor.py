@@ -1,0 +1,171 @@
+"""The loop that calls a handler with one record at a time.
+
+For each record: decode it, call the handler, and add the handler's effects to the next commit. If a step fails, the
+record is retried or becomes a dead letter.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+from sixfold import encryption, errors
+from sixfold.bus.base import Record
+from sixfold.context import Context
+from sixfold.effects import Effects
+from sixfold.schema_registry import resolver
+from sixfold.state.deduplication import compute_digest
+from sixfold.telemetry import tracing
+from sixfold.telemetry.skipped_records import SkipReason
+from sixfold.worker import retry
+from sixfold.worker.executor import WorkerSlot
+from sixfold.worker.partition import Partition
+from sixfold.worker.processor import ATTEMPT_ERRORS, NO_RESULTS, Processor, Results, to_attempt_error
+from sixfold.worker.queues import QueuedRecord, RecordQueue
+from sixfold_events import Event
+from sixfold_events.type_registry import UnknownSchemaError
+
+
+class RecordProcessor(Processor):
+    """Calls a handler with one record at a time."""
+
+    async def process_queue(self, slot: WorkerSlot, queue: RecordQueue, *, exclusive: bool = False) -> None:
+        """Handles the records of `queue` in order, until it is empty, must wait, or has used up its time slice."""
+        now_s = self._process.clock.monotonic()
+        deadline_s = now_s + self._settings.time_slice_s
+        records_left = 1 if exclusive else self._settings.time_slice_records
+        may_continue = True
+        while may_continue and queue.items and records_left and now_s < deadline_s:
+            if queue.starts_with_suspect and not exclusive:
+                return
+            item = queue.items.popleft()
+            record, partition = item.record, item.partition
+            attempt = partition.attempts.get(record.offset, 0) + 1
+            if not self._may_start(record, partition, attempt):
+                self._on_partition_idle()
+            elif (open_until_s := self._breaker_open_until(now_s)) is not None:
+                may_continue = self._postpone_record(queue, item, open_until_s)
+            elif attempt > self._function.retry.attempts_max:
+                records_left -= 1
+                self._cancel_breaker_call()
+                self._dead_letter_exhausted(item, attempt - 1)
+            else:
+                records_left -= 1
+                may_continue = await self._run_attempt(slot, queue, item, attempt, now_s)
+                now_s = self._process.clock.monotonic()
+
+    async def _run_attempt(
+        self, slot: WorkerSlot, queue: RecordQueue, item: QueuedRecord, attempt: int, now_s: float
+    ) -> bool:
+        """Makes one attempt to handle a record. Returns whether the next record of `queue` may follow immediately."""
+        record, partition = item.record, item.partition
+        if record.offset > partition.highest:
+            partition.highest = record.offset
+        effects = self._create_effects(record, partition, attempt)
+        digest = None if partition.deduplicator is None else compute_digest(effects.record)
+        results = NO_RESULTS
+        error: BaseException | None = None
+
+        self._acquire(slot, partition.as_tuple)
+        try:
+            event = await self._read_event(record, partition, effects.record, digest)
+            if type(event) is SkipReason:  # isinstance is slow for an Enum
+                self._count_skipped(event, effects.record)
+            else:
+                results = await self._call_handler(slot, item, event, effects, now_s)
+        except ATTEMPT_ERRORS as raised:
+            error = to_attempt_error(slot, raised)
+        was_called = self._stop_timing(slot)
+        if slot.interrupt is not None:
+            error = await self._finish_interrupt(slot, error, effects)
+        self._release(slot)
+
+        if self._circuit is not None:
+            self._report_to_breaker(error, was_called=was_called)
+        if error is not None:
+            return self._fail(queue, item, effects.attempt, error, was_called=was_called)
+        self._succeed(record, partition, results, digest if was_called else None)
+        return results is NO_RESULTS or not self._committer.is_full
+
+    def _create_effects(self, record: Record, partition: Partition, attempt: int) -> Effects:
+        """Returns empty effects for an attempt. For a record of the retry topic, they refer to the original record."""
+        if record.topic != self._retry_topic:
+            return Effects(self._function, record, self._process, partition.tables, attempt)
+        retried = retry.parse_retry_record(record)
+        attempt = max(attempt, retried.attempt)
+        return Effects(self._function, retried.record, self._process, partition.tables, attempt, partition.tp.partition)
+
+    async def _read_event(self, record: Record, partition: Partition, original: Record, digest: int | None) -> Any:
+        """Returns the decoded and decrypted event of `original`, or the `SkipReason` if the handler must not see it.
+
+        `original` is `record` itself, unless `record` comes from the retry topic.
+        """
+        if self._function.retry.age_max_s is not None:
+            self._check_age(record)
+        try:
+            event = self._decode(original)
+        except UnknownSchemaError:
+            event = await resolver.decode_with_lookup(self._process, functools.partial(self._decode, original))
+        if digest is not None and type(event) is not SkipReason and await self._is_duplicate(partition, digest):
+            return SkipReason.DUPLICATE
+        if self._decrypts_input and isinstance(event, Event):
+            return await encryption.decrypt(self._process, self._function, event)
+        return event
+
+    async def _call_handler(
+        self, slot: WorkerSlot, item: QueuedRecord, event: Any, effects: Effects, now_s: float
+    ) -> Results:
+        """Calls the handler and returns its encoded effects. Its time limit counts from `now_s`."""
+        if self._function.cpu_bound:
+            await self._executor.prepare(slot)
+            now_s = self._process.clock.monotonic()
+        slot.started_s = now_s
+        if self._journal is not None:
+            self._journal.begin_one(slot.number, item.record, item.partition.journal_number, effects.attempt)
+        if self._process.tracing is None:
+            reply = await self._executor.call(slot, event, effects)
+        else:
+            reply = await self._call_in_span(self._process.tracing, slot, event, effects)
+        if self._function.replies and isinstance(reply, Event):
+            Context(effects).reply(reply)
+        return NO_RESULTS if effects.is_empty else await self._encode_results(effects)
+
+    async def _call_in_span(self, spans: tracing.Tracing, slot: WorkerSlot, event: Any, effects: Effects) -> Any:
+        """Calls the handler in a new tracing span. The events that it emits join that trace."""
+        system = tracing.messaging_system(self._process.bus_url)
+        with spans.process_span(
+            effects.record, effects.attributes, attempt=effects.attempt, group=self._function.name, system=system
+        ) as traceparent:
+            effects.continue_trace(traceparent)
+            return await self._executor.call(slot, event, effects)
+
+    def _stop_timing(self, slot: WorkerSlot) -> bool:
+        """Ends the time limit of the slot's call and records its duration. Returns False if no call was started."""
+        if slot.started_s is None:
+            return False
+        self._counters.observe(self._process.clock.monotonic() - slot.started_s)
+        slot.started_s = None
+        return True
+
+    def _report_to_breaker(self, error: BaseException | None, *, was_called: bool) -> None:
+        if was_called:
+            self._record_breaker_result(error, self._process.clock.monotonic())
+        else:
+            self._cancel_breaker_call()
+
+    def _fail(
+        self, queue: RecordQueue, item: QueuedRecord, attempt: int, error: BaseException, *, was_called: bool
+    ) -> bool:
+        """Retries a failed record or stores a dead letter. Returns whether `queue` may continue."""
+        now_s = self._process.clock.monotonic()
+        if not was_called and isinstance(error, errors.TemporaryError):
+            # The record cannot be read yet. That costs no attempt, and need not delay other keys.
+            key_queue = self._queues.isolate(queue, item.record.key)
+            due_s = now_s + self._wait_to_read_s(item.record, error)
+            return self._postpone(key_queue, [item], due_s) is not queue
+        next_attempt = self._handle_failure(item, attempt, error, now_s)
+        return next_attempt is None or self._postpone_record(queue, item, next_attempt.at_s)
+
+    def _postpone_record(self, queue: RecordQueue, item: QueuedRecord, due_s: float) -> bool:
+        """Postpones a record. Returns whether `queue` may continue, because its other records need not wait."""
+        return self._postpone(queue, [item], due_s) is not queue
