@@ -16,6 +16,7 @@ import typer
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.cli import base, output
+from sixfold.cli.command import Result, command
 from sixfold.files import object_store
 from sixfold.supervisor import control
 from sixfold.waits import Wait
@@ -59,8 +60,8 @@ class BackupSummary(msgspec.Struct, frozen=True, kw_only=True):
     warnings: list[str]
 
 
-@app.command()
-def start(
+@command(app)
+async def start(
     ctx: typer.Context,
     url: Url,
     retention_days: Annotated[
@@ -72,14 +73,13 @@ def start(
             show_default=f"{settings.RETENTION_DAYS}, or as before",
         ),
     ] = None,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Turn the backup on. Returns after the first full copy, or at once if the system does not run.
 
     Example:  sixfold backup start s3://backups/sixfold --retention-days 14
     """
-    summary = base.run(_start(base.settings(ctx).data_dir, url, retention_days))
-    output.show(summary, as_json=as_json, render=lambda: f"{_format_status(summary)}\n{_VOLUMES_NOTE}")
+    summary = await _start(base.settings(ctx).data_dir, url, retention_days)
+    return Result(summary, [_format_status(summary), _VOLUMES_NOTE])
 
 
 async def _start(data_dir: Path, url: str, retention_days: int | None) -> BackupSummary:
@@ -123,19 +123,15 @@ def _check_location(data_dir: Path, url: str, *, is_new: bool) -> None:
         raise OtherWriterError(url)
 
 
-@app.command()
-def status(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
+@command(app)
+def status(ctx: typer.Context) -> Result:
     """Show the last backed-up second. Exits with 1 if it is more than 10 s old.
 
     Example:  sixfold backup status
     """
-    try:
-        summary = _build_summary(base.settings(ctx).data_dir)
-    except errors.SixfoldError as error:
-        output.fail(error)
-    output.show(summary, as_json=as_json, render=lambda: _format_status(summary))
-    if summary.problem or summary.age_s > AGE_S_MAX or not summary.latest_ms:
-        raise typer.Exit(1)
+    summary = _build_summary(base.settings(ctx).data_dir)
+    is_healthy = not summary.problem and summary.latest_ms and summary.age_s <= AGE_S_MAX
+    return Result(summary, _format_status(summary), exit_code=0 if is_healthy else 1)
 
 
 def _require_settings(data_dir: Path) -> settings.SystemBackupSettings:
@@ -168,29 +164,28 @@ def _format_status(summary: BackupSummary) -> str:
     else:
         lines.append("It has no complete second yet. It works while the system runs.")
     lines += [f"problem: {summary.problem}"] if summary.problem else []
-    return _text([*lines, *(f"warning: {warning}" for warning in summary.warnings)])
+    return _join_lines([*lines, *(f"warning: {warning}" for warning in summary.warnings)])
 
 
-def _text(lines: list[str]) -> str:
-    return "\n".join(map(output.escape_markup, lines))
+def _join_lines(lines: list[str]) -> str:
+    return "\n".join(map(output.escape_control, lines))
 
 
-@app.command()
-def stop(
+@command(app)
+async def stop(
     ctx: typer.Context,
     force: Annotated[
         bool, typer.Option("--force", help="The store is lost: do not copy the volumes' backups and snapshots back.")
     ] = False,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Turn the backup off, and copy the backups of the volumes to the data directory. What is in the store stays there.
 
     Example:  sixfold backup stop
     """
-    url = base.run(_stop(base.settings(ctx).data_dir, force=force))
+    url = await _stop(base.settings(ctx).data_dir, force=force)
     needed = "volumes may need their snapshots there" if force else "clones that were made meanwhile read records there"
     message = f"The backup is off. Keys deleted later stay readable in {url}. Before you remove it: {needed}."
-    output.show({"url": url, "stopped": True}, as_json=as_json, render=lambda: _text([message]))
+    return Result({"url": url, "stopped": True}, message)
 
 
 async def _stop(data_dir: Path, *, force: bool) -> str:
@@ -224,28 +219,25 @@ async def _stop(data_dir: Path, *, force: bool) -> str:
     return url
 
 
-@app.command()
-def verify(
+@command(app)
+async def verify(
     ctx: typer.Context,
     url: Annotated[str | None, typer.Argument(help="By default the backup of this system.", metavar="[URL]")] = None,
     passphrase_file: PassphraseFile = None,
     share_file: ShareFiles = None,
     pin_file: PinFile = None,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Read, decrypt and check everything that a restore needs. Exits with 1 if something is damaged.
 
     Example:  sixfold backup verify
     """
     secrets = _Secrets(base.settings(ctx).data_dir, passphrase_file, share_file or [], pin_file)
-    report = base.run(_verify(url, secrets))
+    report = await _verify(url, secrets)
     lines = [f"{report.url}: checked {report.points:,} restore points and {len(report.volumes)} volumes."]
     lines += [f"It can be restored from {first} to {last}." for first, last in report.restorable]
     lines += [f"problem: {finding}" for finding in report.findings]
     lines += [f"warning: {warning}" for warning in report.warnings]
-    output.show(report, as_json=as_json, render=lambda: _text(lines))
-    if report.findings:
-        raise typer.Exit(1)
+    return Result(report, _join_lines(lines), exit_code=1 if report.findings else 0)
 
 
 async def _verify(url: str | None, secrets: _Secrets) -> VerificationReport:
@@ -262,7 +254,8 @@ async def _verify(url: str | None, secrets: _Secrets) -> VerificationReport:
     return report
 
 
-def restore(
+@command()
+async def restore(
     ctx: typer.Context,
     url: Url,
     to: Annotated[
@@ -275,20 +268,16 @@ def restore(
     passphrase_file: PassphraseFile = None,
     share_file: ShareFiles = None,
     pin_file: PinFile = None,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Bring a system back from its backup, into an empty data directory and bus. It then takes the backup over.
 
     Example:  sixfold restore s3://backups/sixfold --to 2026-11-25T12:00:03Z
     """
     secrets = _Secrets(base.settings(ctx).data_dir, passphrase_file, share_file or [], pin_file)
-    restored = base.run(_restore(ctx, url, to, secrets, keeps_topics=keep_topics))
+    restored = await _restore(ctx, url, to, secrets, keeps_topics=keep_topics)
     lines = [f"The system is back as of {restored.at}. Start it as before, with `sixfold up`."]
-    output.show(
-        restored,
-        as_json=as_json,
-        render=lambda: _text(lines + [f"warning: {warning}" for warning in restored.warnings]),
-    )
+    lines += [f"warning: {warning}" for warning in restored.warnings]
+    return Result(restored, _join_lines(lines))
 
 
 async def _restore(

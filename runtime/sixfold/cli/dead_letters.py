@@ -8,14 +8,15 @@ from typing import Annotated, Any
 
 import msgspec
 import typer
-from rich.markup import escape
 from rich.table import Table
 
 from sixfold import bus
 from sixfold.bus import reader
 from sixfold.cli import base, completion, output, schema
+from sixfold.cli.command import Markup, Result, command, styled
 from sixfold.errors import UsageError
 from sixfold.function import AnyFunction
+from sixfold.process import Process
 from sixfold.waits import Wait
 from sixfold.worker import dead_letters
 from sixfold_events import cloudevents
@@ -41,29 +42,29 @@ def list_dead_letters(
         str | None,
         typer.Argument(help="Only this function.", show_default=False, autocompletion=completion.complete_function),
     ] = None,
-    everything: Annotated[bool, typer.Option("--all", help="Include redriven and discarded ones.")] = False,
+    include_all: Annotated[bool, typer.Option("--all", help="Include redriven and discarded ones.")] = False,
     as_json: output.JsonOption = False,
 ) -> None:
     """List dead letters, oldest first, with their errors.
 
     Example:  sixfold dlq list pipeline.source
     """
-    base.run(_list(ctx, function, everything=everything, as_json=as_json))
+    base.run(_list(ctx, function, include_all=include_all, as_json=as_json))
 
 
-@app.command()
-def show(
+@command(app)
+async def show(
     ctx: typer.Context,
+    process: Process,
     function: FunctionArgument,
     offset: Annotated[int, typer.Argument(min=0, help="Its number in `dlq list`.")],
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Show a dead letter with its event, raw value and stack trace.
 
     Example:  sixfold dlq show pipeline.source 0
     """
-    details = base.run(_show(ctx, function, offset))
-    output.show(details, as_json=as_json, render=lambda: _render_details(details))
+    details = await _read_details(ctx, process, function, offset)
+    return Result(details, _render_details(details))
 
 
 NumbersArgument = Annotated[
@@ -72,24 +73,23 @@ NumbersArgument = Annotated[
 AllOption = Annotated[bool, typer.Option("--all", help="All dead letters that were not handled yet.")]
 
 
-@app.command()
-def redrive(
+@command(app)
+async def redrive(
     ctx: typer.Context,
     function: FunctionArgument,
     numbers: NumbersArgument = None,
-    everything: AllOption = False,
+    include_all: AllOption = False,
     rate: Annotated[float, typer.Option(min=0.1, help="Maximum dead letters per second.")] = dead_letters.RATE_PER_S,
     redrives_max: Annotated[
         int, typer.Option(min=1, help="Skip dead letters that were redriven this often.")
     ] = dead_letters.REDRIVES_MAX,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Send dead letters back to the function that failed. Other functions do not get them again.
 
     Example:  sixfold dlq redrive pipeline.source --all --rate 20
     """
-    offsets = _select_offsets(function, numbers, everything=everything)
-    result = base.run(_redrive(ctx, function, offsets, rate=rate, redrives_max=redrives_max))
+    offsets = _select_offsets(function, numbers, include_all=include_all)
+    result = await _redrive(ctx, function, offsets, rate=rate, redrives_max=redrives_max)
     data = {"function": function, "redriven": result.sent, "looping": result.looping, "gone": result.missing}
     text = f"dead letters sent back to {function}: {len(result.sent)}"
     if result.looping:
@@ -103,31 +103,26 @@ def redrive(
             f"; {len(result.missing)} cannot be sent ({preview}): they were too large to store with their value, and "
             f"the original record no longer exists; discard them with `sixfold dlq drop {function}`"
         )
-    output.show(data, as_json=as_json, render=lambda: escape(text))
+    return Result(data, text)
 
 
-@app.command()
-def drop(
-    ctx: typer.Context,
-    function: FunctionArgument,
-    numbers: NumbersArgument = None,
-    everything: AllOption = False,
-    as_json: output.JsonOption = False,
-) -> None:
+@command(app)
+async def drop(
+    ctx: typer.Context, function: FunctionArgument, numbers: NumbersArgument = None, include_all: AllOption = False
+) -> Result:
     """Discard dead letters: they are no longer listed or redriven. Their data stays in the topic.
 
     Example:  sixfold dlq drop pipeline.source 3 4
     """
-    offsets = _select_offsets(function, numbers, everything=everything)
-    dropped = base.run(_drop(ctx, function, offsets))
-    data = {"function": function, "dropped": dropped}
-    output.show(data, as_json=as_json, render=lambda: f"dead letters discarded: {len(dropped)}")
+    offsets = _select_offsets(function, numbers, include_all=include_all)
+    dropped = await _drop(ctx, function, offsets)
+    return Result({"function": function, "dropped": dropped}, f"dead letters discarded: {len(dropped)}")
 
 
-def _select_offsets(function: str, offsets: list[int] | None, *, everything: bool) -> set[int] | None:
-    if everything == bool(offsets):
+def _select_offsets(function: str, offsets: list[int] | None, *, include_all: bool) -> set[int] | None:
+    if include_all == bool(offsets):
         raise UsageError(f"expected either numbers of dead letters or --all; `sixfold dlq list {function}` lists them")
-    return None if everything else set(offsets or ())
+    return None if include_all else set(offsets or ())
 
 
 async def _redrive(
@@ -183,7 +178,7 @@ async def _check_offsets(letters: dead_letters.DeadLetters, name: str, offsets: 
             raise UsageError(f"{name} has no unhandled dead letter {missing[0]}; `sixfold dlq list {name}` lists them")
 
 
-async def _list(ctx: typer.Context, name: str | None, *, everything: bool, as_json: bool) -> None:
+async def _list(ctx: typer.Context, name: str | None, *, include_all: bool, as_json: bool) -> None:
     catalog = base.get_catalog(ctx)
     async with base.process(ctx) as process:
         event_bus = process.require_bus()
@@ -198,7 +193,7 @@ async def _list(ctx: typer.Context, name: str | None, *, everything: bool, as_js
                 if function.dead_letter_topic not in topics:
                     continue
                 async with dead_letters.DeadLetters(event_bus, function) as letters:
-                    async for stored_letter in letters.letters(handled=everything):
+                    async for stored_letter in letters.letters(handled=include_all):
                         rows.add(
                             _build_row(
                                 stored_letter.number,
@@ -244,49 +239,49 @@ def _render_table(rows: list[dict[str, Any]]) -> Table | str:
     return table
 
 
-async def _show(ctx: typer.Context, name: str, offset: int) -> dict[str, Any]:
-    async with base.process(ctx) as process:
-        event_bus = process.require_bus()
-        function = await _find_function(ctx, event_bus, name)
-        record = None
-        if function.dead_letter_topic in await event_bus.topics():
-            record = await reader.record_at(event_bus, bus.TopicPartition(function.dead_letter_topic, 0), offset)
-        if record is None:
-            raise UsageError(f"{name} has no dead letter {offset}; `sixfold dlq list {name}` lists them")
-        letter = dead_letters.parse_dead_letter(record)
-        async with dead_letters.DeadLetters(event_bus, function) as letters:
-            row = _build_row(record.offset, letter, handled=letters.is_handled(record.offset))
-        source_record = await dead_letters.read_original(event_bus, letter) if letter.missing else None
-        if source_record is not None:
-            letter = dead_letters.with_original_record(letter, source_record)
-        original = bus.Record(
-            topic=letter.topic,
-            partition=letter.partition,
-            offset=letter.offset,
-            timestamp_ms=max(letter.timestamp_ms, 0),
-            key=letter.key,
-            value=letter.value,
-            headers=letter.headers,
-        )
-        await schema.load_record_schema(process, original)
-        return {
-            **row,
-            "gone": bool(letter.missing),
-            "event": output.record_to_json(original, process.registry),
-            "value_base64": base64.b64encode(letter.value or b"").decode(),
-            "error_stack": letter.error_stack,
-        }
+async def _read_details(ctx: typer.Context, process: Process, name: str, offset: int) -> dict[str, Any]:
+    event_bus = process.require_bus()
+    function = await _find_function(ctx, event_bus, name)
+    record = None
+    if function.dead_letter_topic in await event_bus.topics():
+        record = await reader.record_at(event_bus, bus.TopicPartition(function.dead_letter_topic, 0), offset)
+    if record is None:
+        raise UsageError(f"{name} has no dead letter {offset}; `sixfold dlq list {name}` lists them")
+    letter = dead_letters.parse_dead_letter(record)
+    async with dead_letters.DeadLetters(event_bus, function) as letters:
+        row = _build_row(record.offset, letter, handled=letters.is_handled(record.offset))
+    source_record = await dead_letters.read_original(event_bus, letter) if letter.missing else None
+    if source_record is not None:
+        letter = dead_letters.with_original_record(letter, source_record)
+    original = bus.Record(
+        topic=letter.topic,
+        partition=letter.partition,
+        offset=letter.offset,
+        timestamp_ms=max(letter.timestamp_ms, 0),
+        key=letter.key,
+        value=letter.value,
+        headers=letter.headers,
+    )
+    await schema.load_record_schema(process, original)
+    return {
+        **row,
+        "gone": bool(letter.missing),
+        "event": output.record_to_json(original, process.registry),
+        "value_base64": base64.b64encode(letter.value or b"").decode(),
+        "error_stack": letter.error_stack,
+    }
 
 
-def _render_details(details: dict[str, Any]) -> str:
+def _render_details(details: dict[str, Any]) -> Markup:
     event = msgspec.json.format(msgspec.json.encode(details["event"]), indent=2).decode()
     position = f"{details['topic']}:{details['partition']}:{details['original_offset']}"
     availability = "which no longer has it, so it cannot be redriven" if details["gone"] else "where it was read"
     note = f"the value is only in {position} (it {details['missing']}), {availability}\n" if details["missing"] else ""
     handled = "it was redriven or discarded since\n" if details["handled"] else ""
-    text = "\n".join(map(output.escape_markup, f"{note}{event}\n{details['error_stack']}".split("\n")))
-    return (
-        f"[bold]{output.escape_markup(details['function'])}[/bold] could not handle {output.escape_markup(position)} in {details['attempts']} attempts\n"
-        f"{handled}"
-        f"{text}"
+    return styled(
+        "[bold]{}[/bold] could not handle {} in {} attempts\n{}",
+        output.escape_control(details["function"]),
+        output.escape_control(position),
+        details["attempts"],
+        f"{handled}{note}{event}\n{details['error_stack']}",
     )

@@ -17,7 +17,6 @@ from typing import Annotated, Literal
 
 import msgspec
 import typer
-from rich.table import Table
 
 from sixfold import bus, capability, credentials, errors, platform, topics
 from sixfold import clock as clocks
@@ -25,6 +24,7 @@ from sixfold.bus import reader
 from sixfold.capability import Problem
 from sixfold.catalog import Catalog, load_catalog
 from sixfold.cli import base, functions, output, progress
+from sixfold.cli.command import Markup, Result, command, table
 from sixfold.files import system_file
 from sixfold.supervisor import control, formats, listener, plan
 from sixfold.waits import Wait
@@ -337,14 +337,14 @@ async def _read_halted(event_bus: bus.Bus) -> dict[str, str]:
 _COLOURS = {"ok": "green", "skipped": "dim", "warning": "yellow", "fault": "red", "rejected": "red"}
 
 
-def doctor(
+@command()
+async def doctor(
     ctx: typer.Context,
     port: Annotated[
         int, typer.Option("--port", min=0, max=65535, help="Port on which you will start the gateway.")
     ] = plan.PORT,
     only: base.OnlyOption = None,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Find frequent faults of a set-up, and say how to fix each. Changes nothing, and needs no running system.
 
     The exit code is 1 if there is a fault. Warnings do not change it.
@@ -352,10 +352,9 @@ def doctor(
     Example:  sixfold doctor --json
     """
     with Wait("running the checks"):
-        results = base.run(run_checks(base.settings(ctx), port))
-    output.show(results, as_json=as_json, render=lambda: _format_report(results))
-    if any(result.status == "fault" for result in results):
-        raise typer.Exit(1)
+        results = await run_checks(base.settings(ctx), port)
+    has_fault = any(result.status == "fault" for result in results)
+    return Result(results, Markup(_format_report(results)), exit_code=int(has_fault))
 
 
 def _format_report(results: Sequence[CheckResult]) -> str:
@@ -374,12 +373,12 @@ def _colorize(status: str) -> str:
     return f"[{_COLOURS[status]}]{status:<7}[/]"
 
 
+@command()
 def upgrade(
     ctx: typer.Context,
     check: Annotated[bool, typer.Option("--check", help="Check the data, and change nothing.")] = False,
     only: base.OnlyOption = None,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Check whether this version can read the data that another version wrote. The other one may still run.
 
     The exit code is 1 if it cannot. `sixfold up` rejects such a directory.
@@ -395,17 +394,12 @@ def upgrade(
         findings = formats.check(settings.data_dir, settings.bus_url, base.get_catalog(ctx), outside=True)
     stamp = formats.read(settings.data_dir)
     is_readable = all(finding.verdict != "rejected" for finding in findings)
-    if as_json:
-        output.print_json({"readable": is_readable, "last_release": stamp and stamp.release, "formats": findings})
-    else:
-        table = Table("Data", "Result", "Details")
-        for finding in findings:
-            name = output.escape_markup(f"{finding.summary} ({finding.format})")
-            table.add_row(name, _colorize(finding.verdict), output.escape_markup(finding.detail))
-        output.print_view(table)
-        last = f", which Sixfold {stamp.release} used last" if stamp else ""
-        output.print_view(
-            output.escape_markup(f"This version {'can' if is_readable else 'cannot'} use {settings.data_dir}{last}.")
-        )
-    if not is_readable:
-        raise typer.Exit(1)
+    columns = {
+        "Data": lambda finding: f"{finding.summary} ({finding.format})",
+        "Result": lambda finding: Markup(_colorize(finding.verdict)),
+        "Details": lambda finding: finding.detail,
+    }
+    last_use = f", which Sixfold {stamp.release} used last" if stamp else ""
+    conclusion = f"This version {'can' if is_readable else 'cannot'} use {settings.data_dir}{last_use}."
+    data = {"readable": is_readable, "last_release": stamp and stamp.release, "formats": findings}
+    return Result(data, [table(findings, columns), conclusion], exit_code=0 if is_readable else 1)

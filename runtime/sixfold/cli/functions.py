@@ -25,6 +25,7 @@ from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import TopicPartition, reader
 from sixfold.cli import base, output
+from sixfold.cli.command import Result, View, command
 from sixfold.files import system_file
 from sixfold.files.system_file import DeclaredFunction
 from sixfold.process import Process
@@ -130,11 +131,11 @@ class _FunctionsResponse(msgspec.Struct):
     functions: list[RunningFunction]
 
 
+@command()
 def functions(
     ctx: typer.Context,
-    everything: Annotated[bool, typer.Option("--all", help="Include the functions of Sixfold's services.")] = False,
-    as_json: output.JsonOption = False,
-) -> None:
+    include_all: Annotated[bool, typer.Option("--all", help="Include the functions of Sixfold's services.")] = False,
+) -> Result:
     """List your functions with the events that they consume and emit. If you have none, list those of Sixfold.
 
     Yours are those of --app or of the running system. Each function that runs on the bus has its status and its lag.
@@ -152,18 +153,15 @@ def functions(
     names = {row.name for row in rows}
     others = [function for name, function in sorted(running.items()) if name not in names and function.status != "idle"]
     own_rows = [row for row in rows if row.is_user_function]
-    if not everything and (own_rows or others):
+    if not include_all and (own_rows or others):
         rows = own_rows
     entries: list[dict[str, Any]] = [{"name": function.name, "own": True, "running": function} for function in others]
     entries += [{**msgspec.to_builtins(row), "running": running.get(row.name)} for row in rows]
     no_functions = "no function is running; to list those in your code, add --app FILE or set SIXFOLD_APP"
-    output.show(
-        entries,
-        as_json=as_json,
-        render=lambda: _render_declarations(others, rows, running) if entries else no_functions,
-    )
-    if not as_json and len(rows) < len(names):
-        output.print_view(f"--all also lists the {len(names) - len(rows)} functions of Sixfold's services")
+    views: list[View] = [_render_declarations(others, rows, running) if entries else no_functions]
+    if len(rows) < len(names):
+        views.append(f"--all also lists the {len(names) - len(rows)} functions of Sixfold's services")
+    return Result(entries, views)
 
 
 async def read_latest_reports(process: Process) -> dict[str, FunctionReport]:

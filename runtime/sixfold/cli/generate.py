@@ -16,12 +16,14 @@ import sys
 from pathlib import Path
 from typing import Annotated, Any
 
+import msgspec
 import typer
 import yaml
 from rich.markup import escape
 
 from sixfold import bus, encryption
 from sixfold.cli import base, output, schema, topics
+from sixfold.cli.command import Result, Verbatim, command
 from sixfold.devtools import asyncapi as asyncapi_document
 from sixfold.devtools import event_class
 from sixfold.devtools.kafka_acls import PRINCIPAL, required_grants, to_commands, to_strimzi
@@ -39,6 +41,7 @@ class Format(enum.Enum):
     STRIMZI = "strimzi"
 
 
+@command()
 def acl(
     ctx: typer.Context,
     functions: Annotated[
@@ -53,8 +56,7 @@ def acl(
         str, typer.Option("--command-config", help="For commands: file with the administrator's credentials.")
     ] = "",
     cluster: Annotated[str, typer.Option("--cluster", help="For strimzi: name of the Kafka resource.")] = "kafka",
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Print the minimal Kafka ACLs of functions.
 
     Example:  sixfold kafka-acls pipeline.source --format json
@@ -68,15 +70,15 @@ def acl(
     acl_grants = [
         grant for function in selected for grant in required_grants(function, names, template=template, key_topics=keys)
     ]
-    if as_json or output_format is Format.JSON:
-        output.print_json(acl_grants)
+    if output_format is Format.JSON:
+        text = f"{msgspec.json.encode(acl_grants).decode()}\n"
     elif output_format is Format.STRIMZI:
-        sys.stdout.write(yaml.safe_dump_all(to_strimzi(acl_grants, cluster=cluster), sort_keys=False))
+        text = yaml.safe_dump_all(to_strimzi(acl_grants, cluster=cluster), sort_keys=False)
     else:
         bus_url = base.settings(ctx).bus_url
         bootstrap = bus_url.removeprefix("kafka://") if bus_url.startswith("kafka://") else "$KAFKA"
-        for command in to_commands(acl_grants, bootstrap=bootstrap, config=config):
-            sys.stdout.write(command + "\n")
+        text = "".join(f"{line}\n" for line in to_commands(acl_grants, bootstrap=bootstrap, config=config))
+    return Result(acl_grants, Verbatim(text))
 
 
 def asyncapi(

@@ -8,18 +8,17 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
-from rich.markup import escape
 
-from sixfold.cli import output
+from sixfold.cli.command import Result, command
 from sixfold.devtools import project
 
 
+@command()
 def init(
     directory: Annotated[
         Path, typer.Argument(metavar="NAME", help="Name of the project and its directory, or a path that ends with it.")
     ],
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Create a project: an application, its tests, pyproject.toml and a Containerfile. Never overwrites a file.
 
     The project gets a wheel of this installation of Sixfold, from which pip and the Containerfile install it.
@@ -28,15 +27,15 @@ def init(
     """
     new_project = project.create(directory)
     commands = _list_next_commands(directory, new_project.app)
-    result = {**new_project._asdict(), "directory": str(new_project.directory), "next": commands}
+    data = {**new_project._asdict(), "directory": str(new_project.directory), "next": commands}
     lines = [
         f"Created the project {new_project.name} in {new_project.directory}:",
         *(f"  {path}" for path in new_project.files),
         "",
         "Test and run it:",
-        *(f"  {command}" for command in commands),
+        *(f"  {line}" for line in commands),
     ]
-    output.show(result, as_json=as_json, render=lambda: escape("\n".join(lines)))
+    return Result(data, "\n".join(lines))
 
 
 def _list_next_commands(directory: Path, app: str) -> list[str]:

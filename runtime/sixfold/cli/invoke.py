@@ -15,7 +15,8 @@ from rich.text import Text
 
 from sixfold.aws_lambda import LambdaFunction
 from sixfold.aws_lambda.invoke import invoke_for_cli
-from sixfold.cli import base, completion, output, topics, user_code
+from sixfold.cli import base, completion, topics, user_code
+from sixfold.cli.command import Result, command
 from sixfold.devtools import invoke as local_invoke
 from sixfold.errors import UsageError
 from sixfold.function import AnyFunction
@@ -27,7 +28,8 @@ from sixfold.worker import runner
 EVENT_BYTES_MAX = 16 * 1024 * 1024
 
 
-def invoke(
+@command()
+async def invoke(
     ctx: typer.Context,
     function: Annotated[
         str,
@@ -52,8 +54,7 @@ def invoke(
         str | None, typer.Option("--type", help="Type of the event, if the function consumes several.")
     ] = None,
     emit: Annotated[bool, typer.Option("--emit", help="Publish the emitted events.")] = False,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Call a function with an event or a record of the log. Print its result and the events it would emit.
 
     Exit code 1 if it fails. A batch function gets all records of --count in one call.
@@ -70,20 +71,16 @@ def invoke(
             f"expected one of --data JSON, --event FILE and --from TOPIC:PARTITION:OFFSET, found {len(sources)}"
         )
     if position is None and count is not None:
-        output.fail(UsageError("--count needs --from, because --data and --event give one event"))
+        raise UsageError("--count needs --from, because --data and --event give one event")
     logs.to_terminal(include_stdlib=False)  # shows what the handler logs
     with Wait(f"waiting for {function} to return", is_endless=True):  # no spinner: the handler may start a debugger
         if position is not None:
-            invocations = base.run(_invoke_from(ctx, function, position, count or 1, emit=emit))
+            invocations = await _invoke_from(ctx, function, position, count or 1, emit=emit)
         else:
-            invocations = [base.run(_invoke(ctx, function, data, event or "-", event_type, emit=emit))]
-    output.show(
-        invocations[0] if count is None else invocations,
-        as_json=as_json,
-        render=lambda: Group(*(_render(invocation) for invocation in invocations)),
-    )
-    if any(outcome.error is not None for outcome in invocations):
-        raise typer.Exit(1)
+            invocations = [await _invoke(ctx, function, data, event or "-", event_type, emit=emit)]
+    has_failed = any(invocation.error is not None for invocation in invocations)
+    view = Group(*map(_render, invocations))
+    return Result(invocations[0] if count is None else invocations, view, exit_code=int(has_failed))
 
 
 async def _invoke(

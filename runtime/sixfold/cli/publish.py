@@ -29,6 +29,7 @@ from sixfold import bus, encryption, publisher
 from sixfold import clock as clocks
 from sixfold.catalog import SAMPLES
 from sixfold.cli import base, completion, output, schema
+from sixfold.cli.command import Result, Verbatim, command, table
 from sixfold.errors import SixfoldError, UsageError, unknown_name_error
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
@@ -441,8 +442,8 @@ app = typer.Typer(
 )
 
 
-@app.command()
-def types(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
+@command(app)
+def types(ctx: typer.Context) -> Result:
     """List all event types with their topics and fields, those of your own functions first.
 
     Example:  sixfold event types --json
@@ -455,34 +456,29 @@ def types(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
         _build_row(cls)
         for _, cls in sorted(catalog.events.items(), key=lambda item: (item[1] not in own_classes, item[0]))
     ]
-    output.show(rows, as_json=as_json, render=lambda: _render_table(rows))
+    return Result(rows, table(rows, {"Type": "type", "Topic": "topic", "Key": "key", "Fields": "fields"}))
 
 
-@app.command("sample")
-def show_sample(
+@command(app, "sample")
+async def show_sample(
     ctx: typer.Context,
     event_type: Annotated[
         str,
         typer.Argument(metavar="TYPE", help="For example git.pushed.", autocompletion=completion.complete_event_type),
     ],
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Print a sample event as JSON, as input for `publish` or `invoke`.
 
     Example:  sixfold event sample git.pushed > event.json
     """
-    cls = base.run(_find_event_class(ctx, event_type))
+    cls = base.get_catalog(ctx).event(event_type)
     data = build_sample(cls)
     json_format.convert(cls, data)
-    if as_json or not output.console.is_terminal:
-        output.print_json(data)
-    else:
-        text = msgspec.json.format(msgspec.json.encode(data), indent=2).decode()
-        output.console.print(Syntax(text, "json", background_color="default"))
-
-
-async def _find_event_class(ctx: typer.Context, event_type: str) -> type[Event]:
-    return base.get_catalog(ctx).event(event_type)
+    encoded = msgspec.json.encode(data)
+    if not output.console.is_terminal:
+        return Result(data, Verbatim(f"{encoded.decode()}\n"))
+    text = msgspec.json.format(encoded, indent=2).decode()
+    return Result(data, Syntax(text, "json", background_color="default"))
 
 
 def _build_row(cls: type[Event]) -> dict[str, Any]:
@@ -495,10 +491,3 @@ def _build_row(cls: type[Event]) -> dict[str, Any]:
         "fields": list(cls.__struct_fields__),
         "summary": (cls.__doc__ or "").strip().partition("\n")[0],
     }
-
-
-def _render_table(rows: list[dict[str, Any]]) -> Table:
-    table = Table("Type", "Topic", "Key", "Fields")
-    for row in rows:
-        table.add_row(escape(row["type"]), escape(row["topic"]), row["key"] or "", escape(", ".join(row["fields"])))
-    return table

@@ -20,6 +20,7 @@ from sixfold import bus, encryption
 from sixfold import clock as clocks
 from sixfold.catalog import load_catalog
 from sixfold.cli import base, completion, invoke, output, topics, user_code
+from sixfold.cli.command import Result, command
 from sixfold.devtools import recording
 from sixfold.devtools import replay as local_replay
 from sixfold.devtools.replay import Difference
@@ -34,6 +35,7 @@ from sixfold.waits import Wait
 DEFAULT_RECORD_COUNT = 10_000
 
 
+@command()
 def record(
     ctx: typer.Context,
     name: Annotated[
@@ -55,8 +57,7 @@ def record(
     count: Annotated[
         int, typer.Option("--count", min=1, max=recording.RECORDS_MAX, help="Maximum number of records.")
     ] = DEFAULT_RECORD_COUNT,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Write a function's inputs, outputs and table rows to a file for `sixfold replay`.
 
     The file contains unmodified events, including secrets. Only you can read it.
@@ -64,9 +65,9 @@ def record(
     Example:  sixfold record pipeline.source --out pushes.ndjson
     """
     if (name is None) == (topic is None):
-        output.fail(UsageError("nothing to record; name either a function or --topic TOPIC"))
+        raise UsageError("nothing to record; name either a function or --topic TOPIC")
     if out.exists():  # fail before the work, not after it
-        output.fail(recording.CaptureError(f"{out} already exists and is never overwritten; choose another name"))
+        raise recording.CaptureError(f"{out} already exists and is never overwritten; choose another name")
     function = invoke.resolve_function(ctx, name) if name is not None else None
     with Wait(f"recording {topic or name}"):
         recorded, size = base.run(_record(ctx, function, topic or "", start, count, out))
@@ -84,7 +85,7 @@ def record(
         f"{len(recorded.records):,} records, {len(recorded.outputs):,} outputs, {len(recorded.rows):,} rows: "
         f"{out}, {size:,} bytes"
     )
-    output.show(summary, as_json=as_json, render=lambda: message)
+    return Result(summary, message)
 
 
 async def _record(
@@ -128,7 +129,8 @@ PRINTED_DIFFERENCES_MAX = 50
 """Maximum number of printed differences; --json prints all."""
 
 
-def replay(
+@command()
+async def replay(
     ctx: typer.Context,
     file: Annotated[Path, typer.Argument(help="A file written by `sixfold record`.")],
     name: Annotated[
@@ -142,8 +144,7 @@ def replay(
         Path | None, typer.Option("--expect", help="Compare with this file instead of the recorded outputs.")
     ] = None,
     update: Annotated[bool, typer.Option("--update", help="Write the new outputs to the file of --expect.")] = False,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Run a function against recorded events and compare outputs, rows and timers.
 
     Exit code 1 on a difference. Nothing is published or stored. A bus is needed only to decrypt fields, with your
@@ -154,14 +155,11 @@ def replay(
     Example:  sixfold replay pushes.ndjson pipeline.source --expect expected.json --update
     """
     if update and expect is None:
-        output.fail(UsageError("--update needs --expect, the file to write"))
+        raise UsageError("--update needs --expect, the file to write")
     with Wait("replaying the recorded events", is_endless=True):  # no spinner: the handler may start a debugger
-        differences, report = base.run(_replay(ctx, file, name, expect, update=update))
-    output.show(
-        report, as_json=as_json, render=lambda: Group(_format_summary(report), *format_differences(differences))
-    )
-    if differences:
-        raise typer.Exit(1)
+        differences, report = await _replay(ctx, file, name, expect, update=update)
+    view = Group(_format_summary(report), *format_differences(differences))
+    return Result(report, view, exit_code=1 if differences else 0)
 
 
 async def _replay(
@@ -228,6 +226,7 @@ def format_difference(difference: local_replay.Difference) -> Text:
 IDENTIFIER = re.compile(r"[A-Za-z0-9_-]{1,64}")
 
 
+@command()
 def shadow(
     ctx: typer.Context,
     new: Annotated[str, typer.Argument(help="The new version: MODULE:FUNCTION or FILE.py:FUNCTION.")],
@@ -239,7 +238,7 @@ def shadow(
         typer.Option("--id", help="Suffix of its consumer group NAME.shadow.ID.", show_default="the current time"),
     ] = None,
     as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Run a new version of a function on live traffic and report where its outputs would differ.
 
     It publishes, stores and commits nothing. Runs until --count, --seconds or Ctrl-C. Exit code 1 on a difference.
@@ -247,19 +246,14 @@ def shadow(
     Example:  sixfold shadow examples/01-minimal/orders.py:accept --against accept --count 1000
     """
     if not user_code.is_reference(new) and not user_code.is_module(new, base.get_catalog(ctx)):
-        output.fail(UsageError(f"{new} is not a new version; expected FILE.py:FUNCTION or MODULE:FUNCTION"))
+        raise UsageError(f"{new} is not a new version; expected FILE.py:FUNCTION or MODULE:FUNCTION")
     if identifier is not None and not IDENTIFIER.fullmatch(identifier):
-        output.fail(UsageError(f"--id {identifier!r}: expected up to 64 letters, digits, - and _"))
+        raise UsageError(f"--id {identifier!r}: expected up to 64 letters, digits, - and _")
     version = invoke.resolve_function(ctx, new)
     report = base.run(_shadow(ctx, version, against, count, seconds, identifier, as_json=as_json))
     counts = {name: getattr(report, name) for name in ("handled", "compared", "skipped", "differing", "waiting")}
-    output.show(
-        {"function": against, **counts, "differences": report.differences},
-        as_json=as_json,
-        render=lambda: _shadow_summary(counts),
-    )
-    if report.differing:
-        raise typer.Exit(1)
+    data = {"function": against, **counts, "differences": report.differences}
+    return Result(data, _shadow_summary(counts), exit_code=1 if report.differing else 0)
 
 
 async def _shadow(

@@ -16,6 +16,7 @@ from rich.table import Table
 from sixfold import bus, errors
 from sixfold.catalog import SCHEMAS, Catalog, load_catalog
 from sixfold.cli import base, output
+from sixfold.cli.command import Result, command, styled
 from sixfold.errors import UsageError
 from sixfold.process import Process
 from sixfold.schema_registry import registration, resolver
@@ -118,6 +119,42 @@ async def load_record_schema(process: Process, record: bus.Record) -> None:
             )
 
 
+app = typer.Typer(
+    help="Check, freeze, compare and register the schemas of event types.",
+    epilog="Example:  sixfold schema check",
+    no_args_is_help=True,
+)
+
+
+@command(app)
+def check(ctx: typer.Context, directory: DirectoryOption = None) -> Result:
+    """Check that all event types are frozen, unchanged and compatible with all versions.
+
+    Exit code 1 if not.
+
+    Example:  sixfold schema check
+    """
+    schemas_dir, classes = select_classes(ctx, directory)
+    problems = compatibility.check(schemas_dir, classes)
+    rows = [{"type": problem.event_type, "path": str(problem.path), "message": problem.message} for problem in problems]
+    if not problems:
+        return Result(rows, f"{len(classes)} event types are frozen and compatible")
+    return Result(
+        rows, [styled("[red]{}[/red] {}: {}", row["type"], row["path"], row["message"]) for row in rows], exit_code=1
+    )
+
+
+@command(app)
+def freeze(ctx: typer.Context, directory: DirectoryOption = None) -> Result:
+    """Write the schemas of all versions that are not frozen yet. Existing files are not changed.
+
+    Example:  sixfold schema freeze
+    """
+    schemas_dir, classes = select_classes(ctx, directory)
+    written = [str(path) for path in compatibility.freeze(schemas_dir, classes)]
+    return Result(written, "\n".join(written) or "nothing new: every version is frozen")
+
+
 # `sixfold schema diff`: changes between two schemas, and the compatibility that they break.
 
 _REGISTRY = "registry:"
@@ -134,7 +171,8 @@ class _NamedSchema(NamedTuple):
     cls: type[Event] | None = None
 
 
-def diff(
+@command(app)
+async def diff(
     ctx: typer.Context,
     old: Reference,
     new: Annotated[
@@ -152,13 +190,12 @@ def diff(
     ] = None,
     directory: DirectoryOption = None,
     registry: RegistryOption = None,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Show the changes between two schemas and their compatibility. Exit code 1 if it violates --level.
 
     Example:  sixfold schema diff order.placed@1 order.placed
     """
-    before, after = base.run(_resolve_pair(ctx, old, new, directory, registry))
+    before, after = await _resolve_pair(ctx, old, new, directory, registry)
     changes = compatibility.diff(before.schema, after.schema)
     json_data = after.cls is not None and after.cls.__event__.format != "avro"
     breaks = {
@@ -175,9 +212,7 @@ def diff(
         "level": required_level.value,
         "compatible": not violated,
     }
-    output.show(data, as_json=as_json, render=lambda: _render_diff(data))
-    if violated:
-        raise typer.Exit(1)
+    return Result(data, _render_diff(data), exit_code=1 if violated else 0)
 
 
 async def _resolve_pair(
@@ -273,7 +308,8 @@ def _render_diff(data: dict[str, Any]) -> RenderableType:
 _COLOURS = {"register": "green", "known": "dim", "incompatible": "red"}
 
 
-def register(
+@command(app)
+async def register(
     ctx: typer.Context,
     types: Annotated[
         list[str] | None,
@@ -286,17 +322,15 @@ def register(
     ] = None,
     directory: DirectoryOption = None,
     registry: RegistryOption = None,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Register all frozen versions in order. If one is incompatible, nothing is registered; exit code 1.
 
     Example:  sixfold schema register --registry http://127.0.0.1:8081
     """
     settings = resolve_registry_settings(os.environ, registry)
-    steps = base.run(_register(ctx, types or [], settings, strategy or settings.subjects, directory, apply=apply))
-    output.show(steps, as_json=as_json, render=lambda: _registration_table(steps, apply=apply))
-    if any(step.action == "incompatible" for step in steps):
-        raise typer.Exit(1)
+    steps = await _register(ctx, types or [], settings, strategy or settings.subjects, directory, apply=apply)
+    is_incompatible = any(step.action == "incompatible" for step in steps)
+    return Result(steps, _registration_table(steps, apply=apply), exit_code=int(is_incompatible))
 
 
 async def _register(
@@ -343,60 +377,3 @@ def _registration_table(steps: list[RegistrationStep], *, apply: bool) -> Render
     if not apply and pending_count:
         return Group(table, f"{pending_count} to register; use --apply to do it")
     return table
-
-
-app = typer.Typer(
-    help="Check, freeze, compare and register the schemas of event types.",
-    epilog="Example:  sixfold schema check",
-    no_args_is_help=True,
-)
-
-
-@app.command()
-def check(
-    ctx: typer.Context,
-    directory: DirectoryOption = None,
-    as_json: output.JsonOption = False,
-) -> None:
-    """Check that all event types are frozen, unchanged and compatible with all versions.
-
-    Exit code 1 if not.
-
-    Example:  sixfold schema check
-    """
-    schemas_dir, classes = select_classes(ctx, directory)
-    problems = compatibility.check(schemas_dir, classes)
-    rows = [{"type": problem.event_type, "path": str(problem.path), "message": problem.message} for problem in problems]
-    output.show(
-        rows,
-        as_json=as_json,
-        render=lambda: (
-            "\n".join(
-                f"[red]{escape(row['type'])}[/red] {escape(row['path'])}: {escape(row['message'])}" for row in rows
-            )
-            or f"{len(classes)} event types are frozen and compatible"
-        ),
-    )
-    if problems:
-        raise typer.Exit(1)
-
-
-@app.command()
-def freeze(
-    ctx: typer.Context,
-    directory: DirectoryOption = None,
-    as_json: output.JsonOption = False,
-) -> None:
-    """Write the schemas of all versions that are not frozen yet. Existing files are not changed.
-
-    Example:  sixfold schema freeze
-    """
-    schemas_dir, classes = select_classes(ctx, directory)
-    written = [str(path) for path in compatibility.freeze(schemas_dir, classes)]
-    output.show(
-        written, as_json=as_json, render=lambda: escape("\n".join(written)) or "nothing new: every version is frozen"
-    )
-
-
-app.command()(diff)
-app.command()(register)

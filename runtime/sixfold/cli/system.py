@@ -26,6 +26,7 @@ from sixfold import capability, credentials, errors, extras, platform, zones
 from sixfold import clock as clocks
 from sixfold.catalog import Catalog, load_catalog
 from sixfold.cli import base, output, progress
+from sixfold.cli.command import Markup, Result, View, command, table
 from sixfold.errors import UsageError
 from sixfold.files import system_file
 from sixfold.supervisor import control, entrypoint, formats, function_processes, plan, spawn, supervisor
@@ -45,7 +46,8 @@ _GATEWAY_WAIT_S = 8.0
 Names = Annotated[list[str], typer.Argument(help="Names of processes, or their beginnings: volume.storage.a")]
 
 
-def status(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
+@command()
+async def status(ctx: typer.Context) -> Result:
     """Show all processes of the running system, and all running or unhealthy functions.
 
     Also shows the processes of `sixfold run --detach`.
@@ -53,21 +55,17 @@ def status(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
     Example:  sixfold status --json
     """
     detached = function_processes.read_detached_status(base.settings(ctx).data_dir)
-    system_status, functions = base.run(_status(ctx, detached))
-    if as_json:
-        output.print_json({**msgspec.structs.asdict(system_status), "functions": functions})
-        return
-    output.print_view(render_table(system_status))
+    system_status, functions = await _status(ctx, detached)
+    views: list[View] = [render_table(system_status)]
     if detached is not None and system_status.pid == detached.pid:
-        output.print_view(
-            "started by `sixfold run --detach`; `sixfold top` shows rates and lags, `sixfold down` stops them"
-        )
+        views.append("started by `sixfold run --detach`; `sixfold top` shows rates and lags, `sixfold down` stops them")
     elif functions is None:
-        output.print_view("function status unavailable: gateway not responding")
+        views.append("function status unavailable: gateway not responding")
     elif active_functions := [function for function in functions if function.status != "idle"]:
         from sixfold.cli import functions as function_commands
 
-        output.print_view(function_commands.render_table(active_functions))
+        views.append(function_commands.render_table(active_functions))
+    return Result({**msgspec.structs.asdict(system_status), "functions": functions}, views)
 
 
 async def _status(
@@ -98,29 +96,32 @@ async def _status(
         return system_status, None
 
 
-def start(ctx: typer.Context, names: Names, as_json: output.JsonOption = False) -> None:
+@command()
+async def start(ctx: typer.Context, names: Names) -> Result:
     """Start stopped processes. Returns when they are ready.
 
     Example:  sixfold start volume.storage.a
     """
-    _send_request(ctx, "start", names, as_json=as_json)
+    return await _send_request(ctx, "start", names)
 
 
-def stop(ctx: typer.Context, names: Names, as_json: output.JsonOption = False) -> None:
+@command()
+async def stop(ctx: typer.Context, names: Names) -> Result:
     """Stop processes. Returns when they have ended. They stay stopped until `start` or the next `up`.
 
     Example:  sixfold stop volume.storage.a
     """
-    _send_request(ctx, "stop", names, as_json=as_json)
+    return await _send_request(ctx, "stop", names)
 
 
-def down(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
+@command()
+async def down(ctx: typer.Context) -> Result:
     """Stop the running system, and functions of `sixfold run --detach`. Returns when all processes have ended.
 
     Example:  sixfold down
     """
-    base.run(_down(ctx))
-    output.show({"stopped": True}, as_json=as_json, render=lambda: "the system is stopped")
+    await _down(ctx)
+    return Result({"stopped": True}, "the system is stopped")
 
 
 async def _down(ctx: typer.Context) -> None:
@@ -146,22 +147,15 @@ def _describe_pending(data_dir: Path) -> str:
         return ""
 
 
-def _send_request(ctx: typer.Context, action: control.Action, names: list[str], *, as_json: bool) -> None:
+async def _send_request(ctx: typer.Context, action: control.Action, names: list[str]) -> Result:
     data_dir = base.settings(ctx).data_dir
     if system_file.read_if_running(data_dir) is None and function_processes.read_detached_status(data_dir) is not None:
         raise UsageError(
             f"`sixfold {action}` controls the processes of `sixfold up`, but those on {data_dir} belong to `sixfold run "
             "--detach`; repeat that command to restart them, or stop them with `sixfold down`"
         )
-    states = base.run(control.request(data_dir, action, names))
-    output.show(states, as_json=as_json, render=lambda: _render_states(states))
-
-
-def _render_states(states: dict[str, str]) -> Table:
-    table = Table("Process", "State")
-    for name, state in states.items():
-        table.add_row(escape(name), _colorize(state))
-    return table
+    states = await control.request(data_dir, action, names)
+    return Result(states, table(states, {"Process": str, "State": lambda name: Markup(_colorize(states[name]))}))
 
 
 def render_table(status: SystemStatus) -> Table:
@@ -323,7 +317,7 @@ def up(
         specs = plan.plan(
             catalog.capabilities, settings, own_functions=plan.consuming_functions(catalog.user_functions)
         )
-        output.show(specs, as_json=as_json, render=lambda: _render_plan(specs))
+        Result(specs, _render_plan(specs)).print(as_json=as_json)
         return
     if not detach:
         _print_warnings(settings)
@@ -471,7 +465,7 @@ def _detach(settings: plan.Settings, *, as_json: bool, dashboard: bool) -> None:
         output.errors.print(text, markup=False, highlight=False, soft_wrap=True)
         raise typer.Exit(code if code > 0 else 1)
     status = msgspec.json.decode(line, type=SystemStatus)
-    output.show(status, as_json=as_json, render=lambda: render_table(status))
+    Result(status, render_table(status)).print(as_json=as_json)
     if not as_json:
         print_summary(status, settings)
     if dashboard:

@@ -21,8 +21,10 @@ from sixfold import topics as required
 from sixfold.bus import reader
 from sixfold.catalog import Catalog
 from sixfold.cli import base, completion, functions, output
+from sixfold.cli.command import Result, command
 from sixfold.errors import SixfoldError, UsageError, unknown_name_error
 from sixfold.function import INTERNAL_TOPIC_SUFFIXES
+from sixfold.process import Process
 from sixfold.topics import TopicPlan, TopicStep
 from sixfold.waits import Wait
 
@@ -164,21 +166,17 @@ def topics(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
     Example:  sixfold topics --json
     """
     if ctx.invoked_subcommand is None:
-        _list(ctx, as_json=as_json)
+        list_topics(ctx=ctx, as_json=as_json)
 
 
-@app.command("list")
-def list_topics(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
+@command(app, "list")
+async def list_topics(ctx: typer.Context) -> Result:
     """List all topics with their number of records and the lag of each function.
 
     Example:  sixfold topics list --json
     """
-    _list(ctx, as_json=as_json)
-
-
-def _list(ctx: typer.Context, *, as_json: bool) -> None:
-    rows = base.run(_describe_topics(ctx))
-    output.show(rows, as_json=as_json, render=lambda: _render_table(rows))
+    rows = await _describe_topics(ctx)
+    return Result(rows, _render_table(rows))
 
 
 async def _describe_topics(ctx: typer.Context) -> list[dict[str, Any]]:
@@ -235,8 +233,8 @@ def _render_table(rows: list[dict[str, Any]]) -> Table:
     return output.merge_rows(table)
 
 
-@app.command("create")
-def create(
+@command(app, "create")
+async def create(
     ctx: typer.Context,
     name: Annotated[str, typer.Argument(metavar="TOPIC")],
     partitions: Annotated[int, typer.Option("--partitions", min=1, help="Number of partitions.")] = 6,
@@ -246,8 +244,7 @@ def create(
     retention_h: Annotated[
         float | None, typer.Option("--retention-h", min=0, help="Delete records after this many hours.")
     ] = None,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Create a topic that no function declares.
 
     Example:  sixfold topics create orders --partitions 12
@@ -259,85 +256,67 @@ def create(
         spec = msgspec.structs.replace(spec, cleanup=bus.Cleanup.COMPACT, retention_ms=None)
     elif retention_h is not None:
         spec = msgspec.structs.replace(spec, retention_ms=round(retention_h * 3_600_000))
-    base.run(_create(ctx, spec))
-    output.show(spec, as_json=as_json, render=lambda: f"created topic {escape(name)} ({partitions} partitions)")
-
-
-async def _create(ctx: typer.Context, spec: bus.TopicSpec) -> None:
     async with base.process(ctx) as process:
         if spec.name in await process.require_bus().topics():
             raise UsageError(f"topic {spec.name!r} exists already; `sixfold topics` shows its settings")
         await process.require_bus().create_topics([spec])
+    return Result(spec, f"created topic {name} ({partitions} partitions)")
 
 
-@app.command("plan")
-def plan(
-    ctx: typer.Context,
-    allow_partitions: AllowOption = False,
-    everything: AllOption = False,
-    as_json: output.JsonOption = False,
-) -> None:
+@command(app, "plan")
+async def plan(
+    ctx: typer.Context, process: Process, allow_partitions: AllowOption = False, include_all: AllOption = False
+) -> Result:
     """Show which topics are missing, and how existing ones differ from their declarations. Exit code 1 on a conflict.
 
     With --app, these are the topics that `sixfold run` needs for your functions.
 
     Example:  sixfold topics plan
     """
-    topic_plan = base.run(
-        _plan_and_apply(ctx, allow_partitions=allow_partitions, everything=everything, should_apply=False)
+    return await _plan_and_apply(
+        ctx, process, allow_partitions=allow_partitions, include_all=include_all, should_apply=False
     )
-    _show(topic_plan, as_json=as_json, is_applied=False)
 
 
-@app.command("apply")
-def apply(
-    ctx: typer.Context,
-    allow_partitions: AllowOption = False,
-    everything: AllOption = False,
-    as_json: output.JsonOption = False,
-) -> None:
+@command(app, "apply")
+async def apply(
+    ctx: typer.Context, process: Process, allow_partitions: AllowOption = False, include_all: AllOption = False
+) -> Result:
     """Execute the changes that `plan` shows. Conflicts are not changed and give exit code 1.
 
     Example:  sixfold topics apply
     """
-    topic_plan = base.run(
-        _plan_and_apply(ctx, allow_partitions=allow_partitions, everything=everything, should_apply=True)
+    return await _plan_and_apply(
+        ctx, process, allow_partitions=allow_partitions, include_all=include_all, should_apply=True
     )
-    _show(topic_plan, as_json=as_json, is_applied=True)
 
 
 async def _plan_and_apply(
-    ctx: typer.Context, *, allow_partitions: bool, everything: bool, should_apply: bool
-) -> TopicPlan:
-    async with base.process(ctx) as process:
-        bus = process.require_bus()
-        catalog = base.get_catalog(ctx)
-        existing = await bus.topics()
-        declared = {spec.name: spec for spec in catalog.topics_on(existing)}
-        user_functions = () if everything else catalog.user_functions
-        required_specs = (
-            required.required_topics(user_functions, catalog.topic_settings, existing) if user_functions else declared
-        )
-        topic_plan = required.plan(
-            required_specs.values(), existing, allow_partitions=allow_partitions, functions=catalog.functions.values()
-        )
-        # Exclude retry topics and changelogs of functions, which are created when needed, so that nobody deletes them.
-        owned = tuple(f"{name}." for name in catalog.functions)
-        unknown = tuple(
-            topic
-            for topic in topic_plan.unknown
-            if topic not in declared and not (topic.startswith(owned) and topic.endswith(INTERNAL_TOPIC_SUFFIXES))
-        )
-        topic_plan = msgspec.structs.replace(topic_plan, unknown=unknown)
-        if should_apply:
-            await required.apply(bus, topic_plan.todo)
-        return topic_plan
-
-
-def _show(topic_plan: TopicPlan, *, as_json: bool, is_applied: bool) -> None:
-    output.show(_as_json(topic_plan), as_json=as_json, render=lambda: _render_plan(topic_plan, is_applied=is_applied))
-    if topic_plan.conflicts:
-        raise typer.Exit(1)
+    ctx: typer.Context, process: Process, *, allow_partitions: bool, include_all: bool, should_apply: bool
+) -> Result:
+    bus = process.require_bus()
+    catalog = base.get_catalog(ctx)
+    existing = await bus.topics()
+    declared = {spec.name: spec for spec in catalog.topics_on(existing)}
+    user_functions = () if include_all else catalog.user_functions
+    required_specs = (
+        required.required_topics(user_functions, catalog.topic_settings, existing) if user_functions else declared
+    )
+    topic_plan = required.plan(
+        required_specs.values(), existing, allow_partitions=allow_partitions, functions=catalog.functions.values()
+    )
+    # Exclude retry topics and changelogs of functions, which are created when needed, so that nobody deletes them.
+    owned = tuple(f"{name}." for name in catalog.functions)
+    unknown = tuple(
+        topic
+        for topic in topic_plan.unknown
+        if topic not in declared and not (topic.startswith(owned) and topic.endswith(INTERNAL_TOPIC_SUFFIXES))
+    )
+    topic_plan = msgspec.structs.replace(topic_plan, unknown=unknown)
+    if should_apply:
+        await required.apply(bus, topic_plan.todo)
+    view = _render_plan(topic_plan, is_applied=should_apply)
+    return Result(_as_json(topic_plan), view, exit_code=1 if topic_plan.conflicts else 0)
 
 
 def _as_json(topic_plan: TopicPlan) -> dict[str, Any]:

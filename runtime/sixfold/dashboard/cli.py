@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
-from rich.markup import escape
 
 from sixfold import clock as clocks
 from sixfold import credentials, extras, platform
 from sixfold.cli import base, output
+from sixfold.cli.command import Result
 from sixfold.dashboard import tokens
 from sixfold.errors import UsageError
 from sixfold.files import private_files, system_file
@@ -63,7 +63,7 @@ def dashboard(
     # A browser sends the part after `#` to no server, so no proxy logs it.
     link = f"{url.rstrip('/')}/dashboard/#ticket={tokens.sign(claims, secret)}"
     text = f"Open this link within {lifetime_s // 60} minutes. It signs you in once, as {identity}:\n{link}"
-    output.show({"url": link, "expires_at_s": now_s + lifetime_s}, as_json=as_json, render=lambda: escape(text))
+    Result({"url": link, "expires_at_s": now_s + lifetime_s}, text).print(as_json=as_json)
     if not print_only and not as_json:
         _open(link)
 

@@ -373,7 +373,7 @@ def test_a_table_loses_no_text_and_is_wrapped_only_in_a_terminal(
         monkeypatch.setattr(output.console, "_width", columns)
     key, table = "arn:aws:kms:local:000000000000:key/21f4e838-86d1-4d03-a16c-df3608b63ec0", Table("key", "also")
     table.add_row(key, "x" * 60)
-    output.show({}, as_json=False, render=lambda: table)
+    output.print_view(table)
     cells = [line.split("│")[1].strip() for line in capsys.readouterr().out.splitlines() if line.startswith("│")]
     assert ("".join(cells), len(cells) > 1) == (key, bool(columns))
 

@@ -11,11 +11,11 @@ from typing import Annotated, Any, NamedTuple
 
 import typer
 from rich import progress
-from rich.markup import escape
 
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.cli import base, output
+from sixfold.cli.command import Result, Verbatim, command
 from sixfold.waits import Wait
 from sixfold_events import Event
 from sixfold_events.types.kms import AuditCheckpointed, AuditRecordAppended
@@ -60,23 +60,21 @@ a busy machine."""
 POLL_INTERVAL_S = 5.0
 
 
-def key(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
+@command()
+async def key(ctx: typer.Context) -> Result:
     """Print the key that verifies the checkpoints of the audit trail.
 
     Store it outside of the system. The format is C2SP's.
 
     Example:  sixfold audit key > audit.key
     """
-
-    async def run() -> Verifier:
-        return derive_signer(root_key.open_root(base.settings(ctx).data_dir)).verifier
-
-    verifier = base.run(run())
+    verifier = derive_signer(root_key.open_root(base.settings(ctx).data_dir)).verifier
     data = {"name": verifier.name, "key_hash": verifier.key_hash.hex(), "key": str(verifier)}
-    _print(str(verifier) + "\n") if not as_json else output.print_json(data)
+    return Result(data, Verbatim(f"{verifier}\n"))
 
 
-def checkpoints(
+@command()
+async def checkpoints(
     ctx: typer.Context,
     show_all: Annotated[
         bool, typer.Option("--all", help="Print all checkpoints, not only the newest of each chain.")
@@ -85,24 +83,22 @@ def checkpoints(
         bool, typer.Option("--wait", help="Wait until a checkpoint includes all current calls: about 70 seconds.")
     ] = False,
     as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Print signed checkpoints.
 
     Store them outside of the system. Later, check the audit trail against them with `verify --from-checkpoint FILE`.
 
     Example:  sixfold audit checkpoints --wait > saved.txt
     """
-    events = base.run(_wait_for_checkpoints(ctx) if wait else read_trail(ctx)).checkpoints
+    trail = await _wait_for_checkpoints(ctx) if wait else await read_trail(ctx)
+    events = trail.checkpoints
     newest: dict[str, AuditCheckpointed] = {}
     for event in events:
         newest[event.chain] = max(newest.get(event.chain, event), event, key=lambda candidate: candidate.size)
     selected = events if show_all else list(newest.values())
-    if as_json:
-        output.print_json(selected)
-        return
-    if not selected:
+    if not selected and not as_json:
         output.errors.print("There is no checkpoint yet. One is signed a minute after a call.", markup=False)
-    _print("\n".join(event.note for event in selected))
+    return Result(selected, Verbatim("\n".join(event.note for event in selected)))
 
 
 async def _wait_for_checkpoints(ctx: typer.Context) -> Trail:
@@ -185,10 +181,6 @@ def _filter_verified(
     return verified
 
 
-def _print(text: str) -> None:
-    output.console.print(text, markup=False, highlight=False, soft_wrap=True, end="")
-
-
 app = typer.Typer(
     no_args_is_help=True,
     help="Show and verify the audit trail of KMS, IAM and STS calls.",
@@ -236,16 +228,15 @@ def tail(
         base.run(run())
 
 
-@app.command()
-def verify(
+@command(app)
+async def verify(
     ctx: typer.Context,
     file: EntriesOption = None,
     checkpoints: CheckpointsOption = None,
     key: KeyOption = None,
     from_checkpoint: SavedOption = None,
     proof: Annotated[Path | None, typer.Option(help="Check only this proof (`sixfold audit prove`).")] = None,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Verify the audit trail against all signed checkpoints.
 
     The exit code is 1 if an entry was changed, removed, moved or inserted, or if a signature is invalid.
@@ -253,63 +244,51 @@ def verify(
     Example:  sixfold audit verify --from-checkpoint saved.txt
     """
     if proof:
-        _verify_proof(ctx, proof, key, from_checkpoint, as_json=as_json)
-        return
-
-    async def run() -> tuple[int, VerificationReport]:
-        if checkpoints and not file:
-            raise errors.UsageError(
-                "--checkpoints can only be used with --file; otherwise the checkpoints are read from the system"
-            )
-        if file and not (checkpoints or from_checkpoint):
-            raise errors.UsageError(
-                "--file needs --checkpoints or --from-checkpoint, because changes are detected with checkpoints"
-            )
-        verifiers = load_verifiers(ctx, key)
-        saved = [checkpoint for _, checkpoint in load_saved_checkpoints(from_checkpoint, verifiers)]
-        logged: list[AuditCheckpointed] | None = None
-        if file is None:
-            entries, logged = await read_trail(ctx)
-        else:
-            entries, logged = read_entries(file), read_checkpoints(checkpoints) if checkpoints else None
-        tracked_entries = with_progress(entries, "checking the entries")
-        return len(entries), check(tracked_entries, logged, verifiers, saved)
-
-    count, report = base.run(run())
+        return _verify_proof(ctx, proof, key, from_checkpoint)
+    if checkpoints and not file:
+        raise errors.UsageError(
+            "--checkpoints can only be used with --file; otherwise the checkpoints are read from the system"
+        )
+    if file and not (checkpoints or from_checkpoint):
+        raise errors.UsageError(
+            "--file needs --checkpoints or --from-checkpoint, because changes are detected with checkpoints"
+        )
+    verifiers = load_verifiers(ctx, key)
+    saved = [checkpoint for _, checkpoint in load_saved_checkpoints(from_checkpoint, verifiers)]
+    logged: list[AuditCheckpointed] | None = None
+    if file is None:
+        entries, logged = await read_trail(ctx)
+    else:
+        entries, logged = read_entries(file), read_checkpoints(checkpoints) if checkpoints else None
+    tracked_entries = with_progress(entries, "checking the entries")
+    report = check(tracked_entries, logged, verifiers, saved)
     data = {
-        "entries": count,
+        "entries": len(entries),
         "covered": report.covered,
         "problems": [
             {"chain": problem.chain, "seq": problem.seq, "message": problem.message} for problem in report.problems
         ],
     }
-    output.show(data, as_json=as_json, render=lambda: _format_report(count, report))
-    if report.problems:
-        raise typer.Exit(1)
+    return Result(data, _format_report(len(entries), report), exit_code=1 if report.problems else 0)
 
 
-def _verify_proof(
-    ctx: typer.Context, path: Path, key: Path | None, from_checkpoint: Path | None, *, as_json: bool
-) -> None:
-    async def run() -> tuple[dict[str, Any], VerifiedCheckpoint]:
-        verifiers = load_verifiers(ctx, key)
-        saved = [checkpoint for _, checkpoint in load_saved_checkpoints(from_checkpoint, verifiers)]
-        try:
-            return proofs.check(proofs.parse(_read(path)), verifiers, saved)
-        except proofs.ProofError as error:
-            raise errors.SixfoldError(f"{path} is not a valid proof: {error}") from error
-
-    record, signed = base.run(run())
+def _verify_proof(ctx: typer.Context, path: Path, key: Path | None, from_checkpoint: Path | None) -> Result:
+    verifiers = load_verifiers(ctx, key)
+    saved = [checkpoint for _, checkpoint in load_saved_checkpoints(from_checkpoint, verifiers)]
+    try:
+        record, signed = proofs.check(proofs.parse(_read(path)), verifiers, saved)
+    except proofs.ProofError as error:
+        raise errors.SixfoldError(f"{path} is not a valid proof: {error}") from error
     data = {"proved": True, "chain": signed.chain, "size": signed.checkpoint.size, "record": record}
     text = (
         f"Proved: {record.get('eventName')} at {record.get('eventTime')}, event {record.get('eventID')}, is included in "
         f"a signed checkpoint with {signed.checkpoint.size} entries of {signed.chain}."
     )
-    output.show(data, as_json=as_json, render=lambda: output.escape_markup(text))
+    return Result(data, output.escape_control(text))
 
 
 def _format_report(count: int, report: VerificationReport) -> str:
-    lines = [escape(f"{problem.chain}, entry {problem.seq}: {problem.message}") for problem in report.problems]
+    lines = [f"{problem.chain}, entry {problem.seq}: {problem.message}" for problem in report.problems]
     if lines:
         lines.insert(0, f"{len(lines)} problems in {count} entries:")
     lines.append(f"{sum(report.covered.values())} of {count} entries match signed checkpoints.")

@@ -10,12 +10,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
-from rich.table import Table
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.cli import base, output
+from sixfold.cli import base
+from sixfold.cli.command import Markup, Result, View, command, styled, table
 from sixfold.files import private_files
+from sixfold.process import Process
 from sixfold_events.types.kms import AliasChanged, GrantChanged, KeyChanged, KeyUsed
 from sixfold_functions.kms import epochs, key_store
 from sixfold_functions.kms.cli import root_key
@@ -30,6 +31,8 @@ app = typer.Typer(
     help="Manage keys, and create and decrypt data keys.",
     epilog="Example:  sixfold kms create-key --alias alias/payments",
 )
+
+_KEY_EVENTS = (KeyChanged, AliasChanged, GrantChanged, KeyUsed)
 
 RoleOption = Annotated[str | None, typer.Option("--role", help="Role to assume. Default: act as the operator.")]
 TokenOption = Annotated[Path | None, typer.Option("--token-file", help="File with the web identity token (JWT).")]
@@ -49,83 +52,67 @@ for _command in (root_key.init, root_key.unseal, root_key.seal):
 app.command("rotate-root")(root_key.rotate_root)
 
 
-@app.command()
-def status(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
+@command(app, events=_KEY_EVENTS)
+async def status(process: Process) -> Result:
     """Show the state of the root key and the number of keys.
 
     The exit code is 1 if the root key cannot be used.
 
     Example:  sixfold kms status
     """
-    root_status = get_status(base.settings(ctx).data_dir)
-    store = base.run(_load_key_store(ctx))
-    counts = [(len(region.keys), len(region.aliases)) for region in store.regions()]
-    key_count, alias_count = sum(count[0] for count in counts), sum(count[1] for count in counts)
+    root_status = get_status(process.data_dir)
+    store = await _load_key_store(process)
+    key_count = sum(len(region.keys) for region in store.regions())
+    alias_count = sum(len(region.aliases) for region in store.regions())
     data = {"root": root_status, "irrecoverable_after_h": epochs.BOUND_HOURS, "keys": key_count, "aliases": alias_count}
-
-    def render() -> str:
-        if root_status.problem:
-            return f"[red]not usable[/red]: {root_status.problem}"
-        if not root_status.exists:
-            return f"there is no root key yet; the first start creates {root_status.path}"
-        share_progress = (
-            f" ({root_status.shares_entered} of {root_status.needed} shares entered)"
-            if root_status.needed and root_status.sealed
-            else ""
-        )
-        lines = [
-            f"root key: {root_status.path}, seal: {root_status.seal}, {'[yellow]sealed[/yellow]' if root_status.sealed else 'open'}{share_progress}",
-            f"epoch: {root_status.epoch}"
-            + (f", since {_format_time(root_status.epoch_since_ms)}" if root_status.epoch_since_ms else ""),
-            f"last destruction of an old domain key: {_format_time(root_status.shredded_ms)}",
-            f"a deleted key cannot be recovered {epochs.BOUND_HOURS} h after its DeletionDate, if this system is running",
-            f"keys: {key_count}, aliases: {alias_count}",
-        ]
-        return "\n".join(lines)
-
-    output.show(data, as_json=as_json, render=render)
     if root_status.problem:
-        raise typer.Exit(1)
+        return Result(data, styled("[red]not usable[/red]: {}", root_status.problem), exit_code=1)
+    if not root_status.exists:
+        return Result(data, f"there is no root key yet; the first start creates {root_status.path}")
+    state = Markup("[yellow]sealed[/yellow]" if root_status.sealed else "open")
+    if root_status.needed and root_status.sealed:
+        state = styled("{} ({} of {} shares entered)", state, root_status.shares_entered, root_status.needed)
+    since = f", since {_format_time(root_status.epoch_since_ms)}" if root_status.epoch_since_ms else ""
+    lines: list[View] = [
+        styled("root key: {}, seal: {}, {}", root_status.path, root_status.seal, state),
+        f"epoch: {root_status.epoch}{since}",
+        f"last destruction of an old domain key: {_format_time(root_status.shredded_ms)}",
+        f"a deleted key cannot be recovered {epochs.BOUND_HOURS} h after its DeletionDate, if this system is running",
+        f"keys: {key_count}, aliases: {alias_count}",
+    ]
+    return Result(data, lines)
 
 
 def _format_time(ms: int) -> str:
     return clocks.format_ms(ms // 1000 * 1000)
 
 
-@app.command("create-key")
-def create_key(
+@command(app, "create-key")
+async def create_key(
     ctx: typer.Context,
     alias: Annotated[str, typer.Option(help="Alias of the key, for example alias/payments.")] = "",
     description: Annotated[str, typer.Option()] = "",
     region: RegionOption = key_store.REGION,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Create a key.
 
     Example:  sixfold kms create-key --alias alias/payments
     """
-
     if alias and not alias.startswith("alias/"):
-        output.fail(errors.UsageError(f"--alias is {alias!r}; expected alias/{alias}"))
-
-    async def run() -> str:
-        async with _kms(ctx, None, None, region) as kms:
-            return await kms.create_key(alias=alias, description=description)
-
-    arn = base.run(run())
+        raise errors.UsageError(f"--alias is {alias!r}; expected alias/{alias}")
+    async with _kms(ctx, None, None, region) as kms:
+        arn = await kms.create_key(alias=alias, description=description)
     alias_suffix = f" ({alias})" if alias else ""
-    output.show(
-        {"arn": arn, "alias": alias}, as_json=as_json, render=lambda: f"Created key [bold]{arn}[/bold]{alias_suffix}."
-    )
+    return Result({"arn": arn, "alias": alias}, styled("Created key [bold]{}[/bold]{}.", arn, alias_suffix))
 
 
-@app.command()
-def keys(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
+@command(app, events=_KEY_EVENTS)
+async def keys(process: Process) -> Result:
     """List keys and their aliases.
 
     Example:  sixfold kms keys
     """
-    store = base.run(_load_key_store(ctx))
+    store = await _load_key_store(process)
     rows: list[dict[str, Any]] = [
         {
             "arn": key_store.key_arn(key),
@@ -139,18 +126,12 @@ def keys(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
         for region in store.regions()
         for key in region.keys.values()
     ]
-
-    def render_table() -> Table:
-        table = Table("key", "aliases", "spec", "state", "created")
-        for row in rows:
-            table.add_row(row["arn"], ", ".join(row["aliases"]), row["spec"], row["state"], row["created"])
-        return table
-
-    output.show(rows, as_json=as_json, render=render_table)
+    columns = {"key": "arn", "aliases": "aliases", "spec": "spec", "state": "state", "created": "created"}
+    return Result(rows, table(rows, columns))
 
 
-@app.command("data-key")
-def data_key(
+@command(app, "data-key")
+async def data_key(
     ctx: typer.Context,
     key: Annotated[str, typer.Option("--key", help="Key id, ARN or alias.")],
     role: RoleOption = None,
@@ -161,34 +142,28 @@ def data_key(
     blob: Annotated[Path | None, typer.Option(help="Write the ciphertext blob to this file.")] = None,
     out: OutOption = None,
     show: ShowOption = False,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Create a data key and print its ciphertext blob.
 
     The plaintext key is only available with --out or --show.
 
     Example:  sixfold kms data-key --key alias/payments --context topic=payments --show
     """
-
-    async def run() -> client.DataKey:
-        async with _kms(ctx, role, token_file, region) as kms:
-            generated_key = await kms.generate_data_key(key, _parse_context(context), number_of_bytes=number_of_bytes)
-        if blob:
-            _write(blob, generated_key.ciphertext_blob)
-        if out:
-            private_files.replace(out, generated_key.plaintext)
-        return generated_key
-
-    generated_key = base.run(run())
+    async with _kms(ctx, role, token_file, region) as kms:
+        generated_key = await kms.generate_data_key(key, _parse_context(context), number_of_bytes=number_of_bytes)
+    if blob:
+        _write(blob, generated_key.ciphertext_blob)
+    if out:
+        private_files.replace(out, generated_key.plaintext)
     text = base64.b64encode(generated_key.ciphertext_blob).decode()
     data = {"key_id": generated_key.key_id, "ciphertext_blob": text}
     if show:
         data["plaintext"] = base64.b64encode(generated_key.plaintext).decode()
-    output.show(data, as_json=as_json, render=lambda: "\n".join(f"{name}: {value}" for name, value in data.items()))
+    return Result(data, "\n".join(f"{name}: {value}" for name, value in data.items()))
 
 
-@app.command()
-def decrypt(
+@command(app)
+async def decrypt(
     ctx: typer.Context,
     blob: Annotated[str, typer.Argument(help="Ciphertext blob: a file, or the content in base64.")],
     role: RoleOption = None,
@@ -198,28 +173,24 @@ def decrypt(
     region: RegionOption = key_store.REGION,
     out: OutOption = None,
     show: ShowOption = False,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Decrypt a ciphertext blob.
 
     The plaintext is only available with --out or --show. Without them, the command checks that decryption is possible.
 
     Example:  sixfold kms decrypt blob.bin --context topic=payments --show
     """
-
-    async def run() -> bytes:
-        sealed, pairs = _read_blob(blob), _parse_context(context)
-        async with _kms(ctx, role, token_file, region) as kms:
-            plaintext = await kms.decrypt(sealed, pairs, key_id=key)
-        if out:
-            private_files.replace(out, plaintext)
-        return plaintext
-
-    plaintext = base.run(run())
+    ciphertext = _read_blob(blob)
+    encryption_context = _parse_context(context)
+    async with _kms(ctx, role, token_file, region) as kms:
+        plaintext = await kms.decrypt(ciphertext, encryption_context, key_id=key)
+    if out:
+        private_files.replace(out, plaintext)
     data: dict[str, Any] = {"bytes": len(plaintext)}
     if show:
         data["plaintext"] = base64.b64encode(plaintext).decode()
-    output.show(data, as_json=as_json, render=lambda: f"Decrypted: {', '.join(f'{k} {v}' for k, v in data.items())}.")
+    details = ", ".join(f"{name} {value}" for name, value in data.items())
+    return Result(data, f"Decrypted: {details}.")
 
 
 @asynccontextmanager
@@ -256,15 +227,14 @@ def _read_token(path: Path) -> str:
         raise errors.UsageError(f"cannot read the token {path}: {error}") from error
 
 
-async def _load_key_store(ctx: typer.Context) -> key_store.KeyStore:
+async def _load_key_store(process: Process) -> key_store.KeyStore:
     store = key_store.KeyStore()
-    async with base.process(ctx, events=[KeyChanged, AliasChanged, GrantChanged, KeyUsed]) as process:
-        await process.require_bus().create_topics(topics)
-        follower = process.topic_view("kms.keys", store.apply)
-        try:
-            await follower.catch_up()
-        finally:
-            await follower.close()
+    await process.require_bus().create_topics(topics)
+    follower = process.topic_view("kms.keys", store.apply)
+    try:
+        await follower.catch_up()
+    finally:
+        await follower.close()
     return store
 
 

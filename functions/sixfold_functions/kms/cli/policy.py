@@ -13,8 +13,9 @@ from rich.table import Table
 from rich.text import Text
 
 from sixfold import errors
-from sixfold.cli import base, output
+from sixfold.cli.command import Result, command
 from sixfold.gateway.aws.errors import AwsError
+from sixfold.process import Process
 from sixfold_functions.iam import client as identity
 from sixfold_functions.kms import authorization, condition_keys, key_store
 from sixfold_functions.kms.call import Call, Caller, OperationContext
@@ -184,13 +185,13 @@ def group() -> None:
     """Explain decisions of policies."""
 
 
-@app.command()
-def explain(
-    ctx: typer.Context,
+@command(app)
+async def explain(
+    process: Process,
     principal: Annotated[str, typer.Argument(help="Caller: role/NAME, user/NAME or an ARN.")],
     action: Annotated[str, typer.Argument(help="Action, for example kms:Decrypt or sts:AssumeRole.")],
     resource: Annotated[str, typer.Argument(help="Id, ARN or alias of a key, ARN of a role, or `*`.")] = "*",
-    pairs: Annotated[
+    context: Annotated[
         list[str] | None, typer.Option("--context", help="Entry of the encryption context, for example topic=payments.")
     ] = None,
     tag: Annotated[list[str] | None, typer.Option(help="Tag or claim of the session, for example team=risk.")] = None,
@@ -199,48 +200,42 @@ def explain(
     ] = None,
     session_policy: Annotated[Path | None, typer.Option(help="File with a session policy (JSON).")] = None,
     region: Annotated[str, typer.Option(help="Region of a key without an ARN.")] = key_store.REGION,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Explain why a role or user may or may not do something.
 
     Shows the decision, the statement that decided, and why the other statements do not apply.
 
     Example:  sixfold policy explain role/reader kms:Decrypt alias/payments --tag team=risk --context topic=payments
     """
-
-    async def run() -> Explanation:
-        session_policies = () if session_policy is None else (_read_policy(session_policy),)
-        async with base.process(ctx) as process:
-            await process.require_bus().create_topics(topics)
-            store = key_store.KeyStore()
-            follower = process.topic_view("kms.keys", store.apply)
-            directory_view = await process.resources.get(identity.open_directory)
-            directory = await directory_view.current()
-            try:
-                await follower.catch_up()
-            finally:
-                await follower.close()
-            now_s = process.clock.now()
-            try:
-                session = identity.build_session(
-                    directory, principal, now_s, tags=_parse_pairs("--tag", tag), policies=session_policies
-                )
-                return explain_call(
-                    directory,
-                    store,
-                    session,
-                    action,
-                    resource,
-                    {canonical_name(name): (value,) for name, value in _parse_pairs("--condition", condition).items()},
-                    _parse_pairs("--context", pairs),
-                    region=resource.split(":")[3] if resource.startswith("arn:aws:kms:") else region,
-                    now_s=now_s,
-                )
-            except (identity.InvalidEntryError, AwsError) as error:
-                raise errors.UsageError(str(error)) from error
-
-    explanation = base.run(run())
-    output.show(_to_json(explanation), as_json=as_json, render=lambda: _render(explanation))
+    session_policies = () if session_policy is None else (_read_policy(session_policy),)
+    await process.require_bus().create_topics(topics)
+    store = key_store.KeyStore()
+    follower = process.topic_view("kms.keys", store.apply)
+    directory_view = await process.resources.get(identity.open_directory)
+    directory = await directory_view.current()
+    try:
+        await follower.catch_up()
+    finally:
+        await follower.close()
+    now_s = process.clock.now()
+    try:
+        session = identity.build_session(
+            directory, principal, now_s, tags=_parse_pairs("--tag", tag), policies=session_policies
+        )
+        explanation = explain_call(
+            directory,
+            store,
+            session,
+            action,
+            resource,
+            {canonical_name(name): (value,) for name, value in _parse_pairs("--condition", condition).items()},
+            _parse_pairs("--context", context),
+            region=resource.split(":")[3] if resource.startswith("arn:aws:kms:") else region,
+            now_s=now_s,
+        )
+    except (identity.InvalidEntryError, AwsError) as error:
+        raise errors.UsageError(str(error)) from error
+    return Result(_to_json(explanation), _render(explanation))
 
 
 def _read_policy(path: Path) -> str:

@@ -16,6 +16,7 @@ from rich.text import Text
 
 from sixfold import errors, platform
 from sixfold.cli import base, output
+from sixfold.cli.command import Result, command
 from sixfold.cli.progress import reporting
 from sixfold.process import Process
 from sixfold.supervisor import control
@@ -42,7 +43,7 @@ app.add_typer(rows.app, name="rows")
 _COLORS = {election.PRIMARY: "green", election.REPLICA: "green", election.STOPPED: "red", client.SILENT: "red"}
 
 
-@app.command()
+@command(app)
 def up(
     ctx: typer.Context,
     name: Annotated[str, typer.Argument(help="Name of the database, and of its first schema.")] = "main",
@@ -59,18 +60,14 @@ def up(
         typer.Option("--failover-ms", min=500, max=600_000, help="Silence of the primary before a replica takes over."),
     ] = None,
     kms_key: creation.KmsKey = creation.KMS_KEY,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Make a database with a primary and one replica, or change one. Prints how to reach it.
 
     Starts the system if none runs. From then on, `sixfold up` starts the database too.
 
     Example:  sixfold mysql up shop --replicas 2
     """
-    try:
-        topics.check_name(name)
-    except errors.UsageError as error:
-        output.fail(error)
+    topics.check_name(name)
     creation.prepare(ctx)
     servers = None if replicas is None else creation.server_names(replicas + 1)
     options = {
@@ -81,7 +78,8 @@ def up(
         "failover_ms": failover_ms,
     }
     changes = {field: value for field, value in options.items() if value is not None}
-    creation.show_connection_info(base.run(_up(ctx, name, changes, kms_key)), as_json=as_json)
+    connection_info = base.run(_up(ctx, name, changes, kms_key))
+    return Result(connection_info, creation.render_connection_info(connection_info))
 
 
 async def _up(ctx: typer.Context, name: str, changes: dict[str, Any], kms_key: str) -> creation.ConnectionInfo:
@@ -132,19 +130,15 @@ async def _change(
                     await creation.start_processes(process, database, [process_name])
 
 
-@app.command()
-def status(ctx: typer.Context, name: Name = "", as_json: output.JsonOption = False) -> None:
+@command(app)
+async def status(process: Process, name: Name = "") -> Result:
     """Show the primary, the replicas with their lag and GTIDs, and the quorum.
 
     Example:  sixfold mysql status shop
     """
-
-    async def load_status() -> client.DatabaseStatus:
-        async with base.process(ctx) as process:
-            return await client.status(process, await topics.load_definition(process, name))
-
-    database_status = base.run(load_status())
-    output.show(database_status, as_json=as_json, render=lambda: _render_status(database_status))
+    database = await topics.load_definition(process, name)
+    database_status = await client.status(process, database)
+    return Result(database_status, _render_status(database_status))
 
 
 def _render_status(database_status: client.DatabaseStatus) -> RenderableType:
@@ -185,18 +179,13 @@ def _render_quorum(database_status: client.DatabaseStatus) -> Text:
     return line.append(f"{count}; durable to {database_status.gtid}")
 
 
-@app.command("list")
-def list_all(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
+@command(app, "list")
+async def list_all(process: Process) -> Result:
     """List the databases.
 
     Example:  sixfold mysql list
     """
-
-    async def load_statuses() -> list[client.DatabaseStatus]:
-        async with base.process(ctx) as process:
-            return await client.statuses(process)
-
-    statuses = base.run(load_statuses())
+    statuses = await client.statuses(process)
     table = Table("database", "address", "primary", "replicas", "quorum", box=None)
     for database_status in statuses:
         replicas = sum(server.role == election.REPLICA for server in database_status.servers)
@@ -211,30 +200,23 @@ def list_all(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
             *roles,
             _render_quorum(database_status),
         )
-    output.show(
-        statuses, as_json=as_json, render=lambda: table if statuses else "no databases; make one: sixfold mysql up"
-    )
+    return Result(statuses, table if statuses else "no databases; make one: sixfold mysql up")
 
 
-@app.command()
-def promote(
-    ctx: typer.Context,
+@command(app)
+async def promote(
+    process: Process,
     name: Name = "",
     server: Annotated[str, typer.Option("--server", help="The replica. Default: the one with the least lag.")] = "",
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Make a replica the primary. No commit is lost; open transactions are rolled back.
 
     Example:  sixfold mysql promote shop --server b
     """
-
-    async def run() -> str:
-        async with base.process(ctx) as process:
-            with Wait("handing over"):
-                return await client.promote(process, await topics.load_definition(process, name), server)
-
-    primary = base.run(run())
-    output.show({"primary": primary}, as_json=as_json, render=lambda: f"server {primary} is the primary")
+    with Wait("handing over"):
+        database = await topics.load_definition(process, name)
+        primary = await client.promote(process, database, server)
+    return Result({"primary": primary}, f"server {primary} is the primary")
 
 
 @app.command()
@@ -270,11 +252,8 @@ def shell(
             return f"[client]\nsocket={platform.descriptor_path(directory) / engine.SOCKET}\n{login}\n".encode()
 
     content = base.run(build_options())
-    try:
-        with reporting():
-            programs = engine.find_programs()
-    except errors.SixfoldError as error:
-        output.fail(error)
+    with reporting():
+        programs = engine.find_programs()
     with keys.memory_file(content) as descriptor:
         os.set_inheritable(descriptor, True)
         argv = [programs.path("mariadb"), f"--defaults-file={platform.descriptor_path(descriptor)}"]
@@ -282,51 +261,42 @@ def shell(
         os.execve(argv[0], argv, {**os.environ, **programs.environment})  # noqa: S606 (no shell is wanted)
 
 
-@app.command()
-def delete(
+@command(app)
+async def delete(
     ctx: typer.Context,
     name: Annotated[str, typer.Argument(help="Name of the database.")],
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
     force: Annotated[bool, typer.Option("--force", help="Also if its protected server is out of reach.")] = False,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Delete a database with its servers and its volume. Its backup stays.
 
     A server of your own keeps its data, and its commits stop waiting.
 
     Example:  sixfold mysql delete experiment --yes
     """
-
-    async def run() -> None:
-        topics.check_name(name)  # an empty name would select the only database
-        async with base.process(ctx) as process:
-            bus, database = process.require_bus(), await topics.load_definition(process, name)
-            with Wait(""):
-                if not yes and not typer.confirm(f"Delete the database {database.name} with all its data?", err=True):
-                    raise errors.UsageError("nothing was deleted")
-            await protect.release(process, database, force=force)
-            await topics.define(process, msgspec.structs.replace(database, deleted=True))
-            with Wait("stopping its processes"), contextlib.suppress(control.NoSystemError):
-                names = await creation.list_processes(process, database.name)
-                await creation.remove_processes(process, {f"mysql.endpoint.{database.name}"} & set(names))
-                with contextlib.suppress(errors.SixfoldError):  # the last seconds stay restorable too
-                    await volumes.Backup(process, database.volume).complete(backups.DELETE_TIMEOUT_S)
-                for storage in (False, True):  # the primary needs its volume until it has stopped
-                    await creation.remove_processes(
-                        process,
-                        [
-                            process_name
-                            for process_name in names
-                            if process_name.startswith("mysql.storage.") == storage
-                        ],
-                    )
-            await volumes.delete_volume(bus, process.data_dir, database.volume)
-            own_topics = {topics.servers_topic(database.name).name, progress.checkpoint_topic(database.name).name}
-            for topic in own_topics.intersection(await bus.topics()):
-                await bus.delete_topic(topic)
-            await asyncio.to_thread(
-                shutil.rmtree, topics.database_directory(process.data_dir, database.name), ignore_errors=True
-            )
-
-    base.run(run())
-    output.show({"deleted": name}, as_json=as_json, render=lambda: f"database {name} is deleted")
+    topics.check_name(name)  # an empty name would select the only database
+    async with base.process(ctx) as process:
+        bus, database = process.require_bus(), await topics.load_definition(process, name)
+        with Wait(""):
+            if not yes and not typer.confirm(f"Delete the database {database.name} with all its data?", err=True):
+                raise errors.UsageError("nothing was deleted")
+        await protect.release(process, database, force=force)
+        await topics.define(process, msgspec.structs.replace(database, deleted=True))
+        with Wait("stopping its processes"), contextlib.suppress(control.NoSystemError):
+            names = await creation.list_processes(process, database.name)
+            await creation.remove_processes(process, {f"mysql.endpoint.{database.name}"} & set(names))
+            with contextlib.suppress(errors.SixfoldError):  # the last seconds stay restorable too
+                await volumes.Backup(process, database.volume).complete(backups.DELETE_TIMEOUT_S)
+            for storage in (False, True):  # the primary needs its volume until it has stopped
+                await creation.remove_processes(
+                    process,
+                    [process_name for process_name in names if process_name.startswith("mysql.storage.") == storage],
+                )
+        await volumes.delete_volume(bus, process.data_dir, database.volume)
+        own_topics = {topics.servers_topic(database.name).name, progress.checkpoint_topic(database.name).name}
+        for topic in own_topics.intersection(await bus.topics()):
+            await bus.delete_topic(topic)
+        await asyncio.to_thread(
+            shutil.rmtree, topics.database_directory(process.data_dir, database.name), ignore_errors=True
+        )
+    return Result({"deleted": name}, f"database {name} is deleted")

@@ -12,6 +12,7 @@ from rich.text import Text
 
 from sixfold import clock, errors
 from sixfold.cli import base, output
+from sixfold.cli.command import Result, command
 from sixfold.process import Process
 from sixfold.supervisor import control
 from sixfold.waits import Wait
@@ -108,7 +109,7 @@ def format_check(check: DatabaseBackupChecked | None) -> Text:
     return Text(f"a restore up to {check.gtid or 'the start'} worked at {when}, in {check.duration_ms / 1000:.1f} s")
 
 
-def _show(status: BackupStatus, *, as_json: bool) -> None:
+def _render_status(status: BackupStatus) -> Table:
     table = Table.grid(padding=(0, 2))
     table.add_column(style="bold")
     table.add_column(overflow="fold")
@@ -124,45 +125,41 @@ def _show(status: BackupStatus, *, as_json: bool) -> None:
                 f"{stored_snapshot.at}  {stored_snapshot.gtid}  {stored_snapshot.size_bytes / 1e6:,.0f} MB"
             ),
         )
-    output.show(status, as_json=as_json, render=lambda: table)
+    return table
 
 
-def backups(ctx: typer.Context, name: Name = "", as_json: output.JsonOption = False) -> None:
+@command()
+async def backups(process: Process, name: Name = "") -> Result:
     """Show the times to which a database can be restored, its snapshots, and the last check. Also of a deleted one.
 
     Example:  sixfold mysql backups shop
     """
-
-    async def load_status() -> BackupStatus:
-        async with base.process(ctx) as process:
-            return await _load_backup_status(process, await _load_definition(process, name))
-
-    _show(base.run(load_status()), as_json=as_json)
+    database = await _load_definition(process, name)
+    status = await _load_backup_status(process, database)
+    return Result(status, _render_status(status))
 
 
-def snapshot(ctx: typer.Context, name: Name = "", as_json: output.JsonOption = False) -> None:
+@command()
+async def snapshot(process: Process, name: Name = "") -> Result:
     """Check the backup now by restoring it, and store the result as a snapshot.
 
     Example:  sixfold mysql snapshot shop
     """
-
-    async def run() -> BackupStatus:
-        async with base.process(ctx) as process:
-            database = await topics.load_definition(process, name)
-            secrets = await keys.unlock(process, database, wait=False)
-            with Wait(f"checking the backup of {database.name}", "backing up the last commits") as wait:
-                with contextlib.suppress(volumes.ObjectDamagedError):  # the check reports what it cannot restore
-                    await volumes.Backup(process, database.volume).update()
-                result = await cycle.run(process, database, secrets, wait.update)
-            if result.error:
-                raise DatabaseError(f"the check of {database.name} failed: {result.error}")
-            return await _load_backup_status(process, database)
-
-    _show(base.run(run()), as_json=as_json)
+    database = await topics.load_definition(process, name)
+    secrets = await keys.unlock(process, database, wait=False)
+    with Wait(f"checking the backup of {database.name}", "backing up the last commits") as wait:
+        with contextlib.suppress(volumes.ObjectDamagedError):  # the check reports what it cannot restore
+            await volumes.Backup(process, database.volume).update()
+        result = await cycle.run(process, database, secrets, wait.update)
+    if result.error:
+        raise DatabaseError(f"the check of {database.name} failed: {result.error}")
+    status = await _load_backup_status(process, database)
+    return Result(status, _render_status(status))
 
 
-def retain(
-    ctx: typer.Context,
+@command()
+async def retain(
+    process: Process,
     name: Name = "",
     days: Annotated[
         int | None, typer.Option("--days", min=1, max=35, help="It can be restored to any second of so many days.")
@@ -170,34 +167,28 @@ def retain(
     every_s: Annotated[
         int | None, typer.Option("--snapshot-every-s", min=1, max=86_400, help="Interval of checks and snapshots.")
     ] = None,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Change how long a database's backup is kept, and how often it is checked.
 
     Example:  sixfold mysql retain shop --days 14
     """
-
-    async def run() -> BackupStatus:
-        async with base.process(ctx) as process:
-            previous = await topics.load_definition(process, name)
-            database = msgspec.structs.replace(
-                previous,
-                retention_days=days or previous.retention_days,
-                snapshot_every_s=every_s or previous.snapshot_every_s,
-            )
-            if database != previous:
-                await topics.define(process, database)
-                with Wait("restarting its backup"), contextlib.suppress(control.NoSystemError):
-                    if (service := f"mysql.backup.{database.name}") in await creation.list_processes(
-                        process, database.name
-                    ):
-                        await control.send_request(process.data_dir, "stop", [service])
-                        await control.send_request(process.data_dir, "start", [service])
-            return await _load_backup_status(process, database)
-
-    _show(base.run(run()), as_json=as_json)
+    previous = await topics.load_definition(process, name)
+    database = msgspec.structs.replace(
+        previous,
+        retention_days=days or previous.retention_days,
+        snapshot_every_s=every_s or previous.snapshot_every_s,
+    )
+    if database != previous:
+        await topics.define(process, database)
+        with Wait("restarting its backup"), contextlib.suppress(control.NoSystemError):
+            if (service := f"mysql.backup.{database.name}") in await creation.list_processes(process, database.name):
+                await control.send_request(process.data_dir, "stop", [service])
+                await control.send_request(process.data_dir, "start", [service])
+    status = await _load_backup_status(process, database)
+    return Result(status, _render_status(status))
 
 
+@command()
 def restore(
     ctx: typer.Context,
     new: New,
@@ -208,32 +199,24 @@ def restore(
     ] = None,
     replicas: creation.Replicas = 1,
     port: creation.Port = None,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Make a new database with all that another one had committed at a time. That one may be running, lost or deleted.
 
     Example:  sixfold mysql restore yesterday --from shop --to 2026-12-24T10:15:03Z
     """
-    try:
-        at_ms = None if to is None else clock.parse_ms(to)
-    except errors.UsageError as error:
-        output.fail(error)
-    _create_from_backup(ctx, new, source, at_ms, replicas or 0, port, shared=False, as_json=as_json)
+    at_ms = None if to is None else clock.parse_ms(to)
+    return _create_from_backup(ctx, new, source, at_ms, replicas or 0, port, shared=False)
 
 
+@command()
 def clone(
-    ctx: typer.Context,
-    new: New,
-    source: Source = "",
-    replicas: creation.Replicas = 0,
-    port: creation.Port = None,
-    as_json: output.JsonOption = False,
-) -> None:
+    ctx: typer.Context, new: New, source: Source = "", replicas: creation.Replicas = 0, port: creation.Port = None
+) -> Result:
     """Make a new database with all that a running one has committed now. It shares that one's backup.
 
     Example:  sixfold mysql clone experiment --from shop
     """
-    _create_from_backup(ctx, new, source, None, replicas or 0, port, shared=True, as_json=as_json)
+    return _create_from_backup(ctx, new, source, None, replicas or 0, port, shared=True)
 
 
 def _create_from_backup(
@@ -245,9 +228,8 @@ def _create_from_backup(
     port: int | None,
     *,
     shared: bool,
-    as_json: bool,
-) -> None:
-    async def run() -> creation.ConnectionInfo:
+) -> Result:
+    async def create() -> Result:
         async with base.process(ctx) as process:
             bus, source = process.require_bus(), await _load_definition(process, source_name)
             if new == source.name:
@@ -271,16 +253,13 @@ def _create_from_backup(
             with Wait("making its volume"):
                 restored = await volumes.Backup(process, source.volume).restore(database.volume, at_ms, shared=shared)
             await creation.start(process, database)
-            if not as_json:
-                output.console.print(f"{new} has what {source.name} had at {clock.format_ms(restored.origin.at_ms)}")
-            return creation.write_connection_files(process, database, secrets)
+            connection_info = creation.write_connection_files(process, database, secrets)
+        origin = f"{new} has what {source.name} had at {clock.format_ms(restored.origin.at_ms)}"
+        return Result(connection_info, [origin, creation.render_connection_info(connection_info)])
 
-    try:
-        topics.check_name(new)
-    except errors.UsageError as error:
-        output.fail(error)
+    topics.check_name(new)
     creation.prepare(ctx)
-    creation.show_connection_info(base.run(run()), as_json=as_json)
+    return base.run(create())
 
 
 _INHERITED = ("kms_key", "data_key", "origin", "failover_ms", "buffer_pool_mb", "snapshot_every_s", "retention_days")

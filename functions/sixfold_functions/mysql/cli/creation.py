@@ -61,12 +61,9 @@ class ConnectionInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def prepare(ctx: typer.Context) -> None:
-    """Makes sure that MariaDB is installed and that Sixfold is running. Exits the command if either step fails."""
-    try:
-        with progress.reporting():
-            engine.find_programs()
-    except errors.SixfoldError as error:
-        output.fail(error)
+    """Makes sure that MariaDB is installed and that Sixfold is running. Raises SixfoldError or `typer.Exit`."""
+    with progress.reporting():
+        engine.find_programs()
     if base.running_system(ctx) is None:
         settings = base.settings(ctx)
         location_args = ("--data-dir", str(settings.data_dir), "--bus", settings.bus_url)
@@ -214,8 +211,8 @@ def write_connection_files(process: Process, database: DatabaseDefined, keys: Ke
     )
 
 
-def show_connection_info(connection_info: ConnectionInfo, *, as_json: bool) -> None:
-    """Prints how to reach a database."""
+def render_connection_info(connection_info: ConnectionInfo) -> Table:
+    """Formats how to reach a database."""
     table = Table.grid(padding=(0, 2))
     table.add_column(style="bold")
     table.add_column(overflow="fold")
@@ -224,4 +221,4 @@ def show_connection_info(connection_info: ConnectionInfo, *, as_json: bool) -> N
     table.add_row("password in", output.escape_markup(connection_info.password_file))
     table.add_row("TLS with", output.escape_markup(connection_info.ca_file))
     table.add_row("try it", f"sixfold mysql shell {connection_info.name}")
-    output.show(connection_info, as_json=as_json, render=lambda: table)
+    return table

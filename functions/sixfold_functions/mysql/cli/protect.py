@@ -27,6 +27,7 @@ from rich.text import Text
 from sixfold import clock as clocks
 from sixfold import errors, platform
 from sixfold.cli import base, output, progress
+from sixfold.cli.command import Result, command
 from sixfold.files import private_files
 from sixfold.files.lock import FileLock, LockHeldError
 from sixfold.process import Process
@@ -68,6 +69,7 @@ class ProtectResult(msgspec.Struct, frozen=True):
     """The database that protects the server; empty if it was only checked."""
 
 
+@command()
 def protect_server(
     ctx: typer.Context,
     address: Annotated[str, typer.Argument(metavar="HOST[:PORT]", help="The MariaDB server.")],
@@ -81,33 +83,26 @@ def protect_server(
     name: Annotated[str, typer.Option("--name", help=f"Name of the database. Default: {DEFAULT_NAME}.")] = "",
     only_check: Annotated[bool, typer.Option("--check", help="Only check the server; change nothing.")] = False,
     kms_key: creation.KmsKey = creation.KMS_KEY,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Make the commits of your own MariaDB durable in six copies. From then on, they wait while Sixfold is down.
 
     Run it again to continue after an interruption, or to change the password. `sixfold mysql delete` undoes it.
 
     Example:  sixfold mysql protect db.example.com --ca-file ca.pem --check
     """
-    try:
-        topics.check_name(name or DEFAULT_NAME)
-        server = _parse_server(address, user, ca_file)
-        password = _read_password(password_file, user)
-        with progress.reporting():
-            version = engine.find_programs().version("mariadbd")
-    except errors.SixfoldError as error:
-        output.fail(error)
+    topics.check_name(name or DEFAULT_NAME)
+    server = _parse_server(address, user, ca_file)
+    password = _read_password(password_file, user)
+    with progress.reporting():
+        version = engine.find_programs().version("mariadbd")
     checks, state = base.run(_examine(server, password, version))
     has_failed = any(check.state == "failed" for check in checks)
     outcome = ProtectResult(checks)
     if state is not None and not has_failed and not only_check:
         creation.prepare(ctx)
         outcome = ProtectResult(checks, base.run(_protect(ctx, name, kms_key, server, password, state)))
-    output.show(outcome, as_json=as_json, render=lambda: _render_outcome(outcome))
-    if has_failed:
-        output.fail(
-            DatabaseError("the server does not meet all requirements; fix those that failed, and run this again")
-        )
+    error = DatabaseError("the server does not meet all requirements; fix those that failed, and run this again")
+    return Result(outcome, _render_outcome(outcome), error=error if has_failed else None)
 
 
 def _read(path: Path) -> str:

@@ -15,6 +15,7 @@ from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import validation
 from sixfold.cli import base, output
+from sixfold.cli.command import Result, Verbatim, command, styled
 from sixfold.process import Process
 from sixfold.supervisor import control
 from sixfold.waits import Wait
@@ -60,8 +61,8 @@ class SubscriptionStatus(msgspec.Struct, frozen=True, kw_only=True):
     error: str
 
 
-@app.command()
-def add(
+@command(app)
+async def add(
     ctx: typer.Context,
     table: TableName,
     database: Database = "",
@@ -74,40 +75,36 @@ def add(
         Path | None, typer.Option("--output", "-o", help="Write the event class and a function to this new file.")
     ] = None,
     as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Subscribe a table, and print a function for its changes. The events are not encrypted.
 
     For a table that is subscribed already, no change is skipped or repeated.
 
     Example:  sixfold mysql rows add orders --snapshot --output app.py
     """
-
-    async def run() -> AddResult:
-        if file is not None and (file.exists() or not file.parent.is_dir()):
-            raise errors.UsageError(f"--output {file}: expected a new file in an existing directory")
-        async with base.process(ctx) as process:
-            definition = await topics.load_definition(process, database)
-            with Wait(f"subscribing {table}"):
-                return await _add(
-                    process, definition, _parse_table_name(definition, table), topic, as_string or [], snapshot=snapshot
-                )
-
-    result = base.run(run())
-    for warning in result.warnings:
-        output.errors.print(f"[yellow]warning:[/yellow] {output.escape_markup(warning)}", soft_wrap=True)
+    if file is not None and (file.exists() or not file.parent.is_dir()):
+        raise errors.UsageError(f"--output {file}: expected a new file in an existing directory")
+    async with base.process(ctx) as process:
+        definition = await topics.load_definition(process, database)
+        with Wait(f"subscribing {table}"):
+            table_name = _parse_table_name(definition, table)
+            added = await _add(process, definition, table_name, topic, as_string or [], snapshot=snapshot)
+    for warning in added.warnings:
+        output.errors.print(styled("[yellow]warning:[/yellow] {}", warning), soft_wrap=True)
     hint = "this module reads them"
     if file is not None:
-        try:
-            file.write_text(result.module)
-        except OSError as error:
-            output.fail(errors.UsageError(f"cannot write {file}: {error.strerror}; run it again with another file"))
+        _write_module(file, added.module)
         hint = f"handle them with: sixfold run {file}"
-    if as_json:
-        output.print_json(result)
-        return
-    output.errors.print(output.escape_markup(f"changes of {result.table} go to {result.topic}, not encrypted; {hint}"))
-    if file is None:
-        typer.echo(result.module, nl=False)
+    if not as_json:
+        output.errors.print(styled("changes of {} go to {}, not encrypted; {}", added.table, added.topic, hint))
+    return Result(added, Verbatim(added.module if file is None else ""))
+
+
+def _write_module(file: Path, source: str) -> None:
+    try:
+        file.write_text(source)
+    except OSError as error:
+        raise errors.UsageError(f"cannot write {file}: {error.strerror}; run it again with another file") from error
 
 
 def _parse_table_name(database: DatabaseDefined, text: str) -> tables.Name:
@@ -207,19 +204,14 @@ async def _store(process: Process, database: DatabaseDefined, subscriptions: lis
                 await control.send_request(process.data_dir, "start", [name])
 
 
-@app.command("list")
-def list_all(ctx: typer.Context, database: Database = "", as_json: output.JsonOption = False) -> None:
+@command(app, "list")
+async def list_all(process: Process, database: Database = "") -> Result:
     """List the subscribed tables, and how far their changes are published.
 
     Example:  sixfold mysql rows list
     """
-
-    async def load_statuses() -> list[SubscriptionStatus]:
-        async with base.process(ctx) as process:
-            definition = await topics.load_definition(process, database)
-            return list(map(_build_status, definition.rows, await progress.load(process, definition)))
-
-    statuses = base.run(load_statuses())
+    definition = await topics.load_definition(process, database)
+    statuses = list(map(_build_status, definition.rows, await progress.load(process, definition)))
     table = Table("table", "topic", "state", "up to", "published", "rejected", "", box=None)
     for status in statuses:
         cells = (
@@ -233,7 +225,7 @@ def list_all(ctx: typer.Context, database: Database = "", as_json: output.JsonOp
         )
         table.add_row(*map(output.escape_markup, cells), style="red" if status.error else None)
     empty_message = "no table is subscribed; add one: sixfold mysql rows add TABLE"
-    output.show(statuses, as_json=as_json, render=lambda: table if statuses else empty_message)
+    return Result(statuses, table if statuses else empty_message)
 
 
 def _build_status(subscription: RowSubscription, table_progress: TableProgress) -> SubscriptionStatus:
@@ -249,24 +241,15 @@ def _build_status(subscription: RowSubscription, table_progress: TableProgress) 
     )
 
 
-@app.command()
-def remove(ctx: typer.Context, table: TableName, database: Database = "", as_json: output.JsonOption = False) -> None:
+@command(app)
+async def remove(process: Process, table: TableName, database: Database = "") -> Result:
     """Stop publishing the changes of a table. Its topic stays.
 
     Example:  sixfold mysql rows remove orders
     """
-
-    async def run() -> str:
-        async with base.process(ctx) as process:
-            definition = await topics.load_definition(process, database)
-            if (former := _find_subscription(definition, _parse_table_name(definition, table))) is None:
-                raise errors.UsageError(f"{table} is not subscribed; see: sixfold mysql rows list")
-            await _store(
-                process,
-                definition,
-                [row_subscription for row_subscription in definition.rows if row_subscription is not former],
-            )
-            return former.topic
-
-    topic = base.run(run())
-    output.show({"topic": topic}, as_json=as_json, render=lambda: f"nothing more goes to {topic}; its events stay")
+    definition = await topics.load_definition(process, database)
+    subscription = _find_subscription(definition, _parse_table_name(definition, table))
+    if subscription is None:
+        raise errors.UsageError(f"{table} is not subscribed; see: sixfold mysql rows list")
+    await _store(process, definition, [other for other in definition.rows if other is not subscription])
+    return Result({"topic": subscription.topic}, f"nothing more goes to {subscription.topic}; its events stay")

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import sys
 import uuid
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated
 
@@ -15,6 +15,7 @@ from rich.live import Live
 
 from sixfold import errors
 from sixfold.cli import base, output
+from sixfold.cli.command import Result, command
 from sixfold.process import Process
 from sixfold.waits import Wait
 from sixfold_events.types.pipeline import ActionReported, PipelineSignalled
@@ -109,26 +110,20 @@ def _describe_progress(execution: Execution) -> str:
     return f"in progress: {', '.join(names)}" if names else f"it is {execution.phase.value}"
 
 
-def _show(ctx: typer.Context, get: Callable[[Process], Awaitable[Execution]], *, follow: bool, as_json: bool) -> None:
-    """Prints the execution that `get` returns; with `follow`, updates it until it ends."""
-
-    async def read() -> view.ExecutionView:
-        async with base.process(ctx) as process:
-            execution = await _reload(process, await get(process))
-            history = await client.history(process)
-            live = Live(console=output.errors if as_json else output.console, auto_refresh=False, transient=True)
-            with live, _execution_wait(execution) as wait:
-                while follow and execution.phase in model.ACTIVE:
-                    wait.update(_describe_progress(execution))
-                    live.update(view.render_tree(_build_view(process, history, execution)), refresh=True)
-                    await process.clock.sleep(POLL_INTERVAL_S)
-                    execution = await _reload(process, execution)
-            return _build_view(process, history, execution)
-
-    execution_view = base.run(read())
-    output.show(execution_view, as_json=as_json, render=lambda: view.render_tree(execution_view))
-    if follow and execution_view.status != model.SUCCEEDED:
-        raise typer.Exit(1)
+async def _report_execution(process: Process, execution: Execution, *, follow: bool, as_json: bool) -> Result:
+    """Returns the state of `execution` as a result. With `follow`, first shows its progress until it ends."""
+    execution = await _reload(process, execution)
+    history = await client.history(process)
+    live = Live(console=output.errors if as_json else output.console, auto_refresh=False, transient=True)
+    with live, _execution_wait(execution) as wait:
+        while follow and execution.phase in model.ACTIVE:
+            wait.update(_describe_progress(execution))
+            live.update(view.render_tree(_build_view(process, history, execution)), refresh=True)
+            await process.clock.sleep(POLL_INTERVAL_S)
+            execution = await _reload(process, execution)
+    execution_view = _build_view(process, history, execution)
+    has_failed = follow and execution_view.status != model.SUCCEEDED
+    return Result(execution_view, view.render_tree(execution_view), exit_code=int(has_failed))
 
 
 async def _select_execution(process: Process, selector: str, commit: str, *, wait: bool) -> Execution:
@@ -147,11 +142,8 @@ async def _select_execution(process: Process, selector: str, commit: str, *, wai
     return execution
 
 
-@app.command()
-def lint(
-    file: Annotated[Path, typer.Argument(help="The file to check.")] = Path("pipeline.yaml"),
-    as_json: output.JsonOption = False,
-) -> None:
+@command(app)
+def lint(file: Annotated[Path, typer.Argument(help="The file to check.")] = Path("pipeline.yaml")) -> Result:
     """Check a pipeline.yaml and the buildspecs that it names, and show what it would do.
 
     Example:  sixfold pipeline lint
@@ -167,61 +159,52 @@ def lint(
             raise errors.UsageError(f"cannot read {path}: {error.strerror}; name an existing file") from None
 
     notes: list[str] = []
-    try:
-        declaration = definition.parse(read_file(file), file.resolve().parent.name, "the default branch", str(file))
-        for action in declaration.actions():
-            if action.provider == "CodeBuild" and action.input_artifacts[0].name == definition.SOURCE:
-                path = file.parent / action.configuration["BuildspecOverride"]
-                notes += buildspec.parse(read_file(path), str(path)).notes
-    except errors.SixfoldError as error:
-        output.fail(error)
+    declaration = definition.parse(read_file(file), file.resolve().parent.name, "the default branch", str(file))
+    for action in declaration.actions():
+        if action.provider == "CodeBuild" and action.input_artifacts[0].name == definition.SOURCE:
+            path = file.parent / action.configuration["BuildspecOverride"]
+            notes += buildspec.parse(read_file(path), str(path)).notes
     lines = [f"{file} is valid. It starts with {triggers.describe(declaration.triggers[0].git_configuration)}."]
     for stage in declaration.stages[1:]:
         orders = sorted({step.run_order for step in stage.actions})
         groups = (" + ".join(step.name for step in stage.actions if step.run_order == order) for order in orders)
         lines.append(f"  {stage.name}: {', then '.join(groups)}")
-    output.show(declaration, as_json=as_json, render=lambda: "\n".join(map(output.escape_markup, [*lines, *notes])))
+    return Result(declaration, "\n".join(map(output.escape_control, [*lines, *notes])))
 
 
-@app.command("list")
-def list_(
-    ctx: typer.Context,
+@command(app, "list")
+async def list_(
+    process: Process,
     pipeline: Annotated[str | None, typer.Argument(help="List only the executions of this pipeline.")] = None,
     limit: Annotated[int, typer.Option("-n", "--limit", min=1, max=100_000)] = 50,
     as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """List executions, newest first.
 
     Example:  sixfold pipeline list web
     """
-
-    async def read() -> list[view.ExecutionView]:
-        async with base.process(ctx) as process:
-            history = await client.history(process)
-            pipelines = [state for state in history.pipelines() if pipeline in (None, state.name)]
-            pairs = [(state, execution) for state in pipelines for execution in history.executions(state.name)[:limit]]
-            pairs.sort(key=lambda pair: -pair[1].started_at_ms)
-            return [view.build_view(process, *pair, tests=as_json) for pair in pairs[:limit]]
-
-    views = base.run(read())
-    output.show(views, as_json=as_json, render=lambda: view.render_table(views))
+    history = await client.history(process)
+    pipelines = [state for state in history.pipelines() if pipeline in (None, state.name)]
+    pairs = [(state, execution) for state in pipelines for execution in history.executions(state.name)[:limit]]
+    pairs.sort(key=lambda pair: -pair[1].started_at_ms)
+    views = [view.build_view(process, *pair, tests=as_json) for pair in pairs[:limit]]
+    return Result(views, view.render_table(views))
 
 
-@app.command()
-def show(
-    ctx: typer.Context,
+@command(app)
+async def show(
+    process: Process,
     execution: ExecutionArgument,
     follow: Follow = False,
     commit: Commit = "",
     as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Show an execution with its stages, actions and failed tests.
 
     Example:  sixfold pipeline show web --follow
     """
-    _show(
-        ctx, lambda process: _select_execution(process, execution, commit, wait=follow), follow=follow, as_json=as_json
-    )
+    target = await _select_execution(process, execution, commit, wait=follow)
+    return await _report_execution(process, target, follow=follow, as_json=as_json)
 
 
 @app.command()
@@ -305,52 +288,47 @@ async def _print_log(
     write([rest] if rest else [])
 
 
-@app.command()
-def run(
-    ctx: typer.Context,
+@command(app)
+async def run(
+    process: Process,
     pipeline: Name,
     ref: Annotated[str, typer.Option(help="A branch, a tag or a commit. Default: the default branch.")] = "",
     variable: Annotated[list[str] | None, typer.Option(help="NAME=VALUE of a variable. Can be repeated.")] = None,
     follow: Follow = False,
     as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Start an execution. A pipeline.yaml without a role then has your permissions.
 
     Example:  sixfold pipeline run web --ref v1.2 --variable LEVEL=debug --follow
     """
     from sixfold_functions.pipeline import triggers
 
-    async def start(process: Process) -> Execution:
-        if invalid_assignments := [assignment for assignment in variable or () if "=" not in assignment]:
-            raise errors.UsageError(f"--variable is {invalid_assignments[0]!r}; expected NAME=VALUE")
-        values = {name: value for name, _, value in (assignment.partition("=") for assignment in variable or ())}
-        execution_id = str(uuid.uuid4())
-        request = await triggers.start(
-            process, pipeline, execution=execution_id, actor=ACTOR, variables=values, ref=ref
-        )
-        return _require_execution(await client.send(process, request), execution_id)
-
-    _show(ctx, start, follow=follow, as_json=as_json)
+    if invalid_assignments := [assignment for assignment in variable or () if "=" not in assignment]:
+        raise errors.UsageError(f"--variable is {invalid_assignments[0]!r}; expected NAME=VALUE")
+    values = {name: value for name, _, value in (assignment.partition("=") for assignment in variable or ())}
+    execution_id = str(uuid.uuid4())
+    request = await triggers.start(process, pipeline, execution=execution_id, actor=ACTOR, variables=values, ref=ref)
+    started = _require_execution(await client.send(process, request), execution_id)
+    return await _report_execution(process, started, follow=follow, as_json=as_json)
 
 
-async def _signal(process: Process, execution: Execution, signal: str, option: str = "", reason: str = "") -> Execution:
+async def _signal(process: Process, execution: Execution, signal: str, option: str = "", reason: str = "") -> None:
     target_fields = {"pipeline": execution.pipeline, "execution": execution.id, "stage": execution.stage.name}
     await client.send(
         process, PipelineSignalled(**target_fields, signal=signal, actor=ACTOR, option=option, reason=reason)
     )
-    return execution
 
 
-@app.command()
-def approve(
-    ctx: typer.Context,
+@command(app)
+async def approve(
+    process: Process,
     execution: ExecutionArgument,
     reject: Annotated[bool, typer.Option("--reject", help="Fail the execution instead.")] = False,
     message: Annotated[str, typer.Option("--message", "-m", help="Your reason.")] = "",
     action: Annotated[str | None, typer.Option(help="The approval, if the execution waits for several.")] = None,
     follow: Follow = False,
     as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Approve or reject the approval that an execution waits for.
 
     Example:  sixfold pipeline approve web -m "Tried on staging"
@@ -364,72 +342,60 @@ def approve(
         )
         return [action_run for action_run in runs if candidate.get_action(action_run).provider == "Manual"]
 
-    async def send_approval(process: Process) -> Execution:
-        history = await client.history(process)
-        target = _require_execution(history, execution, list_open_approvals, "that waits for an approval")
-        candidates = history.executions(execution) or [target]
-        if (
-            len(
-                choices := [
-                    f"{view.format_name(candidate)} --action {run.name}"
-                    for candidate in candidates
-                    for run in list_open_approvals(candidate)
-                ]
-            )
-            > 1
-        ):
-            raise errors.UsageError(f"several approvals are open; name one of: {', '.join(choices)}")
-        await client.send(
-            process,
-            ActionReported(
-                pipeline=target.pipeline,
-                execution=target.id,
-                run=list_open_approvals(target)[0].id,
-                status=model.FAILED if reject else model.SUCCEEDED,
-                summary=message or f"{'rejected' if reject else 'approved'} by {ACTOR}",
-                actor=ACTOR,
-            ),
-        )
-        return target
-
-    _show(ctx, send_approval, follow=follow, as_json=as_json)
+    history = await client.history(process)
+    target = _require_execution(history, execution, list_open_approvals, "that waits for an approval")
+    candidates = history.executions(execution) or [target]
+    choices = [
+        f"{view.format_name(candidate)} --action {run.name}"
+        for candidate in candidates
+        for run in list_open_approvals(candidate)
+    ]
+    if len(choices) > 1:
+        raise errors.UsageError(f"several approvals are open; name one of: {', '.join(choices)}")
+    await client.send(
+        process,
+        ActionReported(
+            pipeline=target.pipeline,
+            execution=target.id,
+            run=list_open_approvals(target)[0].id,
+            status=model.FAILED if reject else model.SUCCEEDED,
+            summary=message or f"{'rejected' if reject else 'approved'} by {ACTOR}",
+            actor=ACTOR,
+        ),
+    )
+    return await _report_execution(process, target, follow=follow, as_json=as_json)
 
 
-@app.command()
-def retry(
-    ctx: typer.Context,
+@command(app)
+async def retry(
+    process: Process,
     execution: ExecutionArgument,
-    everything: Annotated[bool, typer.Option("--all", help="Also run the stage's successful actions again.")] = False,
+    all_actions: Annotated[bool, typer.Option("--all", help="Also run the stage's successful actions again.")] = False,
     follow: Follow = False,
     as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Run the failed actions of a failed or stopped execution again, and go on from there.
 
     Example:  sixfold pipeline retry web
     """
-
-    async def send_retry(process: Process) -> Execution:
-        history, retryable_phases = await client.history(process), (Phase.FAILED, Phase.STOPPED)
-        target = _require_execution(
-            history, execution, lambda candidate: candidate.phase in retryable_phases, "that has failed or was stopped"
-        )
-        if not target.stages:
-            raise errors.UsageError(
-                f"{view.format_name(target)} did not start: {target.reason}; fix that and push again"
-            )
-        return await _signal(process, target, "retry", "ALL_ACTIONS" if everything else "FAILED_ACTIONS")
-
-    _show(ctx, send_retry, follow=follow, as_json=as_json)
+    history, retryable_phases = await client.history(process), (Phase.FAILED, Phase.STOPPED)
+    target = _require_execution(
+        history, execution, lambda candidate: candidate.phase in retryable_phases, "that has failed or was stopped"
+    )
+    if not target.stages:
+        raise errors.UsageError(f"{view.format_name(target)} did not start: {target.reason}; fix that and push again")
+    await _signal(process, target, "retry", "ALL_ACTIONS" if all_actions else "FAILED_ACTIONS")
+    return await _report_execution(process, target, follow=follow, as_json=as_json)
 
 
-@app.command()
-def rollback(
-    ctx: typer.Context,
+@command(app)
+async def rollback(
+    process: Process,
     execution: Annotated[str, typer.Argument(help="A pipeline, or the execution to go back to as PIPELINE/NUMBER.")],
     stage: StageName,
     follow: Follow = False,
     as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Run a stage again with the artifacts of an earlier execution.
 
     Without a number, that is the last one that succeeded in the stage before the one that last ran it,
@@ -437,22 +403,19 @@ def rollback(
 
     Example:  sixfold pipeline rollback web deploy
     """
-
-    async def send_rollback(process: Process) -> Execution:
-        history, execution_id = await client.history(process), str(uuid.uuid4())
-        predicate = history.rollback_filter(execution, stage)
-        target = _require_execution(history, execution, predicate, f"that succeeded in the stage {stage} earlier")
-        target_fields = {"pipeline": target.pipeline, "execution": target.id, "stage": stage}
-        request = PipelineSignalled(**target_fields, signal="rollback", actor=ACTOR, option=execution_id)
-        return _require_execution(await client.send(process, request), execution_id)
-
-    _show(ctx, send_rollback, follow=follow, as_json=as_json)
+    history, execution_id = await client.history(process), str(uuid.uuid4())
+    predicate = history.rollback_filter(execution, stage)
+    target = _require_execution(history, execution, predicate, f"that succeeded in the stage {stage} earlier")
+    target_fields = {"pipeline": target.pipeline, "execution": target.id, "stage": stage}
+    request = PipelineSignalled(**target_fields, signal="rollback", actor=ACTOR, option=execution_id)
+    started = _require_execution(await client.send(process, request), execution_id)
+    return await _report_execution(process, started, follow=follow, as_json=as_json)
 
 
-@app.command()
-def override(
-    ctx: typer.Context, execution: ExecutionArgument, follow: Follow = False, as_json: output.JsonOption = False
-) -> None:
+@command(app)
+async def override(
+    process: Process, execution: ExecutionArgument, follow: Follow = False, as_json: output.JsonOption = False
+) -> Result:
     """Let an execution pass a condition that has failed or is still being checked.
 
     Example:  sixfold pipeline override web
@@ -463,68 +426,60 @@ def override(
         kinds = (model.BEFORE_ENTRY, model.ON_SUCCESS) if candidate.status in (model.IN_PROGRESS, model.FAILED) else ()
         return [kind for kind in kinds if states.get(kind) in (model.IN_PROGRESS, model.FAILED)]
 
-    async def send_override(process: Process) -> Execution:
-        target = _require_execution(
-            await client.history(process), execution, list_unmet_conditions, "that a condition holds back"
-        )
-        return await _signal(process, target, "override", list_unmet_conditions(target)[0])
-
-    _show(ctx, send_override, follow=follow, as_json=as_json)
+    target = _require_execution(
+        await client.history(process), execution, list_unmet_conditions, "that a condition holds back"
+    )
+    await _signal(process, target, "override", list_unmet_conditions(target)[0])
+    return await _report_execution(process, target, follow=follow, as_json=as_json)
 
 
-@app.command()
-def stop(
-    ctx: typer.Context,
+@command(app)
+async def stop(
+    process: Process,
     execution: ExecutionArgument,
     wait: Annotated[bool, typer.Option("--wait", help="Let the running actions finish first.")] = False,
     as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Stop an execution. A running build is killed. A running deployment is stopped and rolled back.
 
     Example:  sixfold pipeline stop web
     """
-
-    async def send_stop(process: Process) -> Execution:
-        history = await client.history(process)
-        target = _require_execution(
-            history, execution, lambda candidate: candidate.phase in model.ACTIVE, "that has not ended"
-        )
-        return await _signal(process, target, "stop" if wait else "abandon")
-
-    _show(ctx, send_stop, follow=False, as_json=as_json)
+    history = await client.history(process)
+    target = _require_execution(
+        history, execution, lambda candidate: candidate.phase in model.ACTIVE, "that has not ended"
+    )
+    await _signal(process, target, "stop" if wait else "abandon")
+    return await _report_execution(process, target, follow=False, as_json=as_json)
 
 
-def _set_transition(ctx: typer.Context, pipeline: str, stage: str, signal: str, reason: str, *, as_json: bool) -> None:
-    async def send_signal() -> None:
-        async with base.process(ctx) as process:
-            target_fields = {"pipeline": pipeline, "stage": stage, "reason": reason}
-            await client.send(process, PipelineSignalled(**target_fields, signal=signal, actor=ACTOR, option="Inbound"))
-
-    base.run(send_signal())
-    paused = signal == "disable"
-    message = f"Executions of {pipeline} {'wait in front of' if paused else 'can enter'} the stage {stage}."
-    output.show({"pipeline": pipeline, "stage": stage, "paused": paused}, as_json=as_json, render=lambda: message)
+async def _set_transition(process: Process, pipeline: str, stage: str, signal: str, reason: str) -> Result:
+    request = PipelineSignalled(
+        pipeline=pipeline, stage=stage, reason=reason, signal=signal, actor=ACTOR, option="Inbound"
+    )
+    await client.send(process, request)
+    is_paused = signal == "disable"
+    message = f"Executions of {pipeline} {'wait in front of' if is_paused else 'can enter'} the stage {stage}."
+    return Result({"pipeline": pipeline, "stage": stage, "paused": is_paused}, message)
 
 
-@app.command()
-def pause(
-    ctx: typer.Context,
+@command(app)
+async def pause(
+    process: Process,
     pipeline: Name,
     stage: StageName,
     message: Annotated[str, typer.Option("--message", "-m", help="Your reason.")] = "no reason was given",
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Hold executions in front of a stage until `resume`.
 
     Example:  sixfold pipeline pause web deploy -m "No releases over the holidays"
     """
-    _set_transition(ctx, pipeline, stage, "disable", message, as_json=as_json)
+    return await _set_transition(process, pipeline, stage, "disable", message)
 
 
-@app.command()
-def resume(ctx: typer.Context, pipeline: Name, stage: StageName, as_json: output.JsonOption = False) -> None:
+@command(app)
+async def resume(process: Process, pipeline: Name, stage: StageName) -> Result:
     """Let executions enter a paused stage again.
 
     Example:  sixfold pipeline resume web deploy
     """
-    _set_transition(ctx, pipeline, stage, "enable", "", as_json=as_json)
+    return await _set_transition(process, pipeline, stage, "enable", "")

@@ -33,8 +33,8 @@ class Provider(enum.Enum):
     BITBUCKET = "bitbucket"
 
 
-def _describe(process: Process, link: Connection) -> dict[str, Any]:
-    gateway = system_file.gateway_url(process.data_dir) or "https://GATEWAY"
+def _describe(data_dir: Path, link: Connection) -> dict[str, Any]:
+    gateway = system_file.gateway_url(data_dir) or "https://GATEWAY"
     fields = {name: getattr(link, name) for name in ("repository", "provider", "remote", "url", "api_url", "forks")}
     return {**fields, "webhook_url": f"{gateway}/pipeline/connections/{link.repository}"}
 
@@ -48,8 +48,8 @@ def _read_token(file: Path) -> str:
 
 
 @command(app)
-async def connect(
-    process: Process,
+def connect(
+    ctx: typer.Context,
     provider: Annotated[Provider, typer.Argument(help="Where the repository is.")],
     remote: Annotated[str, typer.Argument(metavar="OWNER/NAME", help="Its full name there.")],
     token_file: Annotated[
@@ -69,12 +69,18 @@ async def connect(
     """
     from sixfold_functions.pipeline.connections import connection
 
-    token = _read_token(token_file)
-    with Wait(f"fetching {remote}"):
-        link, secrets = await connection.connect(
-            process, provider.value, remote, token, name=name, url=url, api_url=api_url, forks=forks
-        )
-    description = {**_describe(process, link), "webhook_secret": secrets.webhook_secret}
+    token = _read_token(token_file)  # before the event loop starts, so that Ctrl-C ends the read
+
+    async def fetch() -> tuple[Connection, str]:
+        async with base.process(ctx) as process:
+            with Wait(f"fetching {remote}"):
+                link, secrets = await connection.connect(
+                    process, provider.value, remote, token, name=name, url=url, api_url=api_url, forks=forks
+                )
+        return link, secrets.webhook_secret
+
+    link, webhook_secret = base.run(fetch())
+    description = {**_describe(base.settings(ctx).data_dir, link), "webhook_secret": webhook_secret}
     view = styled(
         "Connected {} as repository [bold]{}[/bold]. In its settings, add this webhook:\n"
         "  URL     {}\n"
@@ -84,7 +90,7 @@ async def connect(
         remote,
         link.repository,
         description["webhook_url"],
-        secrets.webhook_secret,
+        webhook_secret,
         _EVENTS[provider.value],
     )
     return Result(description, view)
@@ -98,7 +104,7 @@ async def connections(process: Process) -> Result:
     """
     from sixfold_functions.pipeline.connections import connection
 
-    rows = [_describe(process, link) for link in await connection.list_all(process)]
+    rows = [_describe(process.data_dir, link) for link in await connection.list_all(process)]
     view = table(
         rows,
         {
@@ -125,4 +131,4 @@ async def disconnect(
     view = styled(
         "Disconnected [bold]{}[/bold]; also delete the webhook and the token of {}", link.repository, link.remote
     )
-    return Result(_describe(process, link), view)
+    return Result(_describe(process.data_dir, link), view)

@@ -6,13 +6,15 @@ import asyncio
 import signal
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 import typer
 
 from sixfold import errors
 from sixfold.cli import base, output, progress
+from sixfold.cli.command import Result, Verbatim, command
+from sixfold.process import Process
 from sixfold.supervisor import control
 from sixfold.waits import Wait
 from sixfold_functions.volume import client, discovery
@@ -40,7 +42,7 @@ STORAGE = "volume.storage."
 """Prefix of the names of storage processes."""
 
 
-@app.command()
+@command(app)
 def append(
     ctx: typer.Context,
     data: Annotated[str | None, typer.Option("--data", help="Text of a single record.")] = None,
@@ -49,40 +51,31 @@ def append(
     ] = None,
     count: Annotated[int | None, typer.Option("--count", min=1, help="Number of generated records.")] = None,
     size: Annotated[int, typer.Option("--size", min=1, max=500_000, help="Bytes of each generated record.")] = 300,
-    timeout: Annotated[float, typer.Option("--timeout", min=0.1, help="Seconds to wait for the quorum.")] = 10.0,
+    timeout_s: Annotated[float, typer.Option("--timeout", min=0.1, help="Seconds to wait for the quorum.")] = 10.0,
     skip: Annotated[int, typer.Option("--skip", min=0, help="Skip this many records at the start.")] = 0,
     volume: VolumeOption = placement.DEFAULT_VOLUME,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Append records. Returns once four of the six copies have fsynced them.
 
     Example:  sixfold volume append --data "hello"
     """
     unit = "record" if file is None else "line"
-    try:
-        records = record_commands.validate_sizes(_load_records(data, file, count, size), unit)
-    except errors.UsageError as error:
-        output.fail(error)
+    records = record_commands.validate_sizes(_load_records(data, file, count, size), unit)
     if skip >= len(records):
-        output.fail(errors.UsageError(f"--skip {skip} skips all {len(records)} records"))
-    appended, seconds = base.run(_append(ctx, volume, record_commands.split_into_parts(records, skip=skip), timeout))
-    if as_json or not appended.error:
-        output.show(
-            {**msgspec.structs.asdict(appended), "seconds": seconds},
-            as_json=as_json,
-            render=lambda: (
-                f"{appended.records} record{'s'[: appended.records != 1]} durable, "
-                f"LSN {appended.first_lsn} to {appended.last_lsn}, in {seconds:.2f} s"
-            ),
-        )
+        raise errors.UsageError(f"--skip {skip} skips all {len(records)} records")
+    appended, seconds = base.run(_append(ctx, volume, record_commands.split_into_parts(records, skip=skip), timeout_s))
+    report = {**msgspec.structs.asdict(appended), "seconds": seconds}
     if appended.error:
-        output.print_error(record_commands.interrupted_error(appended, len(records), unit, volume))
-        raise typer.Exit(130 if appended.error == record_commands.INTERRUPTED else 1)
+        error = record_commands.interrupted_error(appended, len(records), unit, volume)
+        return Result(report, [], error=error, exit_code=130 if appended.error == record_commands.INTERRUPTED else 1)
+    noun = "record" if appended.records == 1 else "records"
+    view = f"{appended.records} {noun} durable, LSN {appended.first_lsn} to {appended.last_lsn}, in {seconds:.2f} s"
+    return Result(report, view)
 
 
 def _load_records(data: str | None, file: Path | None, count: int | None, size: int) -> Iterable[bytes]:
     if sum(option is not None for option in (data, file, count)) != 1:
-        output.fail(errors.UsageError("use one of --data TEXT, --file FILE, or --count N (with --size BYTES)"))
+        raise errors.UsageError("use one of --data TEXT, --file FILE, or --count N (with --size BYTES)")
     if data is not None:
         return [data.encode()]
     if count is not None:
@@ -92,10 +85,10 @@ def _load_records(data: str | None, file: Path | None, count: int | None, size: 
         with progress.reporting(), base.standard_input() if str(file) == "-" else file.open("rb") as stream:
             raw = stream.read()
     except OSError as error:
-        output.fail(errors.UsageError(f"cannot read {file}: {error.strerror}"))
+        raise errors.UsageError(f"cannot read {file}: {error.strerror}") from error
     lines = raw.splitlines()
     if not lines:
-        output.fail(errors.UsageError(f"{file} is empty; expected one record per line"))
+        raise errors.UsageError(f"{file} is empty; expected one record per line")
     return lines
 
 
@@ -116,11 +109,10 @@ async def _append(
 ) -> tuple[record_commands.AppendReport, float]:
     total = sum(len(part.records) for part in parts)
     async with base.process(ctx) as process:
-        bus = process.require_bus()
         started = process.clock.monotonic()
         counts: list[int] = []
         with Wait(f"appending to volume {name}", lambda: f"{sum(counts):,} of {total:,} records are durable"):
-            async with client.VolumeClient(bus, registry=process.registry, clock=process.clock, volume=name) as volume:
+            async with _create_client(process, name) as volume:
                 appended = await record_commands.append(
                     volume,
                     parts,
@@ -131,60 +123,47 @@ async def _append(
         return appended, process.clock.monotonic() - started
 
 
-@app.command()
-def read(
-    ctx: typer.Context,
+@command(app)
+async def read(
+    process: Process,
     start: Annotated[int, typer.Option("--from", min=1, help="LSN of the first record.")] = 1,
     count: Annotated[int, typer.Option("--count", min=1, max=1_000_000, help="Maximum number of records.")] = 10,
     node: Annotated[str | None, typer.Option("--node", help="Read from this node, for example a1.")] = None,
     volume: VolumeOption = placement.DEFAULT_VOLUME,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Read durable records. This needs one node, not a quorum.
 
     Example:  sixfold volume read --from 1 --count 3
     """
-    result = base.run(_read(ctx, volume, start, count, node))
+    async with _create_client(process, volume) as volume_client:
+        result = await volume_client.read(start, count, node=node)
     data = {
         "node": result.node,
         "records": [
             {"lsn": result.first_lsn + index, "data": payload} for index, payload in enumerate(result.payloads)
         ],
     }
-    if not as_json and len(result.payloads) > status.TABLE_ROWS_MAX:
-        for page in status.format_pages(result):
-            output.console.out(page, highlight=False)
-        return
-    output.show(data, as_json=as_json, render=lambda: status.render_records(result))
+    if len(result.payloads) > status.TABLE_ROWS_MAX:
+        return Result(data, Verbatim(f"{page}\n" for page in status.format_pages(result)))
+    return Result(data, status.render_records(result))
 
 
-async def _read(ctx: typer.Context, name: str, start: int, count: int, node: str | None) -> client.ReadResult:
-    async with base.process(ctx) as process:
-        bus = process.require_bus()
-        async with client.VolumeClient(bus, registry=process.registry, clock=process.clock, volume=name) as volume:
-            return await volume.read(start, count, node=node)
+def _create_client(process: Process, volume: str) -> client.VolumeClient:
+    return client.VolumeClient(process.require_bus(), registry=process.registry, clock=process.clock, volume=volume)
 
 
 app.command()(records.follow)
 
 
-@app.command("status")
-def show_status(
-    ctx: typer.Context, volume: VolumeOption = placement.DEFAULT_VOLUME, as_json: output.JsonOption = False
-) -> None:
+@command(app, "status")
+async def show_status(process: Process, volume: VolumeOption = placement.DEFAULT_VOLUME) -> Result:
     """Show the six copies in their zones, with their LSNs and the durable LSN.
 
     Example:  sixfold volume status
     """
-    state = base.run(_status(ctx, volume))
-    output.show(state, as_json=as_json, render=lambda: status.render_volume(state))
-
-
-async def _status(ctx: typer.Context, name: str) -> VolumeState:
-    async with base.process(ctx) as process:
-        bus = process.require_bus()
-        async with client.VolumeClient(bus, registry=process.registry, clock=process.clock, volume=name) as volume:
-            return await volume.status()
+    async with _create_client(process, volume) as volume_client:
+        state = await volume_client.status()
+    return Result(state, status.render_volume(state))
 
 
 app.command()(backup_commands.backups)
@@ -196,16 +175,16 @@ app.command()(serve)
 app.command()(delete)
 
 
-@app.command()
-def replace(
-    ctx: typer.Context,
+@command(app)
+async def replace(
+    process: Process,
     node: Annotated[str, typer.Argument(help="The node to replace, for example a2.", metavar="NODE")],
     undo: Annotated[bool, typer.Option("--undo", help="Keep NODE, whose replacement is not complete yet.")] = False,
-    timeout: Annotated[float, typer.Option("--timeout", min=0.1, help="Seconds to wait for the writer.")] = 10.0,
+    timeout_s: Annotated[float, typer.Option("--timeout", min=0.1, help="Seconds to wait for the writer.")] = 10.0,
     no_wait: Annotated[bool, typer.Option("--no-wait", help="Return as soon as the replacement has started.")] = False,
     volume: VolumeOption = placement.DEFAULT_VOLUME,
     as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Replace a node by a new one in its zone, without interrupting appends.
 
     The new node counts once it has caught up. Then NODE is removed. Until then two sets of six copies count, and --undo
@@ -213,10 +192,10 @@ def replace(
 
     Example:  sixfold volume replace a2
     """
-    replacement, note = base.run(_replace(ctx, volume, node, undo=undo, timeout_s=timeout, wait=not no_wait))
+    replacement, note = await _replace(process, volume, node, undo=undo, timeout_s=timeout_s, wait=not no_wait)
     if note and not as_json:
         output.errors.print(note)
-    output.show(replacement, as_json=as_json, render=lambda: _format_replacement(replacement))
+    return Result(replacement, _format_replacement(replacement))
 
 
 def _format_replacement(replacement: nodes.Replacement) -> str:
@@ -232,32 +211,30 @@ def _format_replacement(replacement: nodes.Replacement) -> str:
 
 
 async def _replace(
-    ctx: typer.Context, name: str, node: str, *, undo: bool, timeout_s: float, wait: bool
+    process: Process, name: str, node: str, *, undo: bool, timeout_s: float, wait: bool
 ) -> tuple[nodes.Replacement, str]:
-    async with base.process(ctx) as process:
-        bus = process.require_bus()
-        async with client.VolumeClient(bus, registry=process.registry, clock=process.clock, volume=name) as volume:
-            replacement = await nodes.start_replacement(volume, node, undo=undo, timeout_s=timeout_s)
-            note = "" if undo else await _start_process(ctx, name, replacement.replacement)
-            if not wait:
-                return replacement, note
-            if note:
-                output.errors.print(note)
-            with Wait(
-                f"filling {replacement.replacement}",
-                outcome=_format_replacement(replacement),
-                needs=_node_process(name, replacement),
-            ) as catch_up:
+    async with _create_client(process, name) as volume:
+        replacement = await nodes.start_replacement(volume, node, undo=undo, timeout_s=timeout_s)
+        note = "" if undo else await _start_process(process.data_dir, name, replacement.replacement)
+        if not wait:
+            return replacement, note
+        if note:
+            output.errors.print(note)
+        with Wait(
+            f"filling {replacement.replacement}",
+            outcome=_format_replacement(replacement),
+            needs=_node_process(name, replacement),
+        ) as catch_up:
 
-                def show_progress(state: VolumeState) -> None:
-                    complete_lsns = {node.node: node.complete_lsn for node in state.nodes}
-                    catch_up.count(complete_lsns.get(replacement.replacement, 0), state.durable_lsn, "records")
+            def show_progress(state: VolumeState) -> None:
+                complete_lsns = {node.node: node.complete_lsn for node in state.nodes}
+                catch_up.count(complete_lsns.get(replacement.replacement, 0), state.durable_lsn, "records")
 
-                try:
-                    return await nodes.watch(volume, replacement, clock=process.clock, progress=show_progress), ""
-                except asyncio.CancelledError:  # Ctrl-C
-                    output.errors.print(_format_replacement(replacement))
-                    raise
+            try:
+                return await nodes.watch(volume, replacement, clock=process.clock, progress=show_progress), ""
+            except asyncio.CancelledError:  # Ctrl-C
+                output.errors.print(_format_replacement(replacement))
+                raise
 
 
 def _node_process(name: str, replacement: nodes.Replacement) -> str:
@@ -266,7 +243,7 @@ def _node_process(name: str, replacement: nodes.Replacement) -> str:
     return f"{STORAGE}{replacement.replacement}" if is_known else ""
 
 
-async def _start_process(ctx: typer.Context, name: str, node: str) -> str:
+async def _start_process(data_dir: Path, name: str, node: str) -> str:
     """Asks the running system to start the storage node `node`.
 
     Returns an empty string on success, and otherwise a message that tells the user what to do.
@@ -276,7 +253,7 @@ async def _start_process(ctx: typer.Context, name: str, node: str) -> str:
     if volume_option:  # the running system only has the default volume
         return manual_hint
     try:
-        await control.request(base.settings(ctx).data_dir, "start", [f"{STORAGE}{node}"])
+        await control.request(data_dir, "start", [f"{STORAGE}{node}"])
     except control.ControlError as error:
         return str(error)
     except errors.SixfoldError:
@@ -287,38 +264,34 @@ async def _start_process(ctx: typer.Context, name: str, node: str) -> str:
 Names = Annotated[list[str], typer.Argument(help="Zones (a, b, c), nodes (a1 … c2) or all.", metavar="ZONE|NODE…")]
 
 
-@app.command()
-def stop(ctx: typer.Context, names: Names, as_json: output.JsonOption = False) -> None:
+@command(app)
+async def stop(ctx: typer.Context, names: Names) -> Result:
     """Stop storage nodes of the running system, as if their zone or machine had failed.
 
     Example:  sixfold volume stop a
     """
-    _control(ctx, "stop", names, as_json=as_json)
+    return await _control_nodes(base.settings(ctx).data_dir, "stop", names)
 
 
-@app.command()
-def start(ctx: typer.Context, names: Names, as_json: output.JsonOption = False) -> None:
+@command(app)
+async def start(ctx: typer.Context, names: Names) -> Result:
     """Start storage nodes again. They catch up without further action.
 
     Example:  sixfold volume start all
     """
-    _control(ctx, "start", names, as_json=as_json)
+    return await _control_nodes(base.settings(ctx).data_dir, "start", names)
 
 
-def _control(ctx: typer.Context, action: control.Action, names: list[str], *, as_json: bool) -> None:
-    states: dict[str, Any] = base.run(_send_control_request(ctx, action, names))
-    output.show(states, as_json=as_json, render=lambda: "\n".join(f"{name}: {state}" for name, state in states.items()))
+async def _control_nodes(data_dir: Path, action: control.Action, names: list[str]) -> Result:
+    selected_nodes = discovery.select_nodes(names, await _load_placements(data_dir))
+    states = await control.request(data_dir, action, [f"{STORAGE}{node}" for node in selected_nodes])
+    return Result(states, "\n".join(f"{name}: {state}" for name, state in states.items()))
 
 
-async def _send_control_request(ctx: typer.Context, action: control.Action, names: list[str]) -> dict[str, Any]:
-    processes = [f"{STORAGE}{node}" for node in discovery.select_nodes(names, await _load_placements(ctx))]
-    return await control.request(base.settings(ctx).data_dir, action, processes)
-
-
-async def _load_placements(ctx: typer.Context) -> tuple[placement.NodePlacement, ...]:
+async def _load_placements(data_dir: Path) -> tuple[placement.NodePlacement, ...]:
     """Returns the storage nodes that the running system manages; the six initial nodes if no system runs."""
     try:
-        system_status = await control.send_request(base.settings(ctx).data_dir, "status")
+        system_status = await control.send_request(data_dir, "status")
     except control.NoSystemError:
         return placement.INITIAL_PLACEMENTS
     nodes = [

@@ -11,9 +11,10 @@ import msgspec
 import typer
 from rich.table import Column, Table
 
-from sixfold import clock, errors
+from sixfold import clock
 from sixfold import clock as clocks
 from sixfold.cli import base, output
+from sixfold.cli.command import Result, command
 from sixfold.files import object_store
 from sixfold.process import Process
 from sixfold.waits import Wait
@@ -67,40 +68,32 @@ class BackupSummary(msgspec.Struct, frozen=True, kw_only=True):
     """Whether objects are missing. Records after them cannot be restored."""
 
 
+@command()
 def backups(
     ctx: typer.Context,
     name: Annotated[str | None, typer.Argument(help="Only this volume.", metavar="NAME")] = None,
     source: From = None,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """List backups with their size and restorable times. Needs only the object store.
 
     Example:  sixfold volume backups --from s3://bucket/sixfold
     """
-    summaries = _list_backups(resolve_url(ctx, source), name)
-    output.show(
-        summaries,
-        as_json=as_json,
-        render=lambda: _build_table(summaries) if summaries else f"no backups in {resolve_url(ctx, source)}",
-    )
+    url = resolve_url(ctx, source)
+    summaries = _list_backups(url, name)
+    return Result(summaries, _build_table(summaries) if summaries else f"no backups in {url}")
 
 
 def _list_backups(url: str, name: str | None) -> list[BackupSummary]:
     now_ms = clocks.now_ms(clocks.SystemClock())
-    try:
-        store = object_store.open_store(url)
-        volume_names = archive.list_volumes(store)
-        if name is not None and name not in volume_names:
-            raise archive.BackupError(
-                f"{store.url} has no backup of volume {name}; existing backups: {', '.join(volume_names) or 'none'}"
-            )
-        return [
-            _summarize_backup(archive.Archive(store, volume), now_ms)
-            for volume in volume_names
-            if name in (None, volume)
-        ]
-    except errors.SixfoldError as error:
-        output.fail(error)
+    store = object_store.open_store(url)
+    volume_names = archive.list_volumes(store)
+    if name is not None and name not in volume_names:
+        raise archive.BackupError(
+            f"{store.url} has no backup of volume {name}; existing backups: {', '.join(volume_names) or 'none'}"
+        )
+    return [
+        _summarize_backup(archive.Archive(store, volume), now_ms) for volume in volume_names if name in (None, volume)
+    ]
 
 
 def _summarize_backup(backup: archive.Archive, now_ms: int) -> BackupSummary:
@@ -150,23 +143,21 @@ def _build_table(summaries: list[BackupSummary]) -> Table:
     return output.fit(table, "levels", "objects", "MB", "last LSN", "clones")
 
 
-def verify(
+@command()
+async def verify(
     ctx: typer.Context,
     source: From = None,
     volume: Source = placement.DEFAULT_VOLUME,
     deep: Annotated[bool, typer.Option("--deep", help="Also compare with the nodes of the running volume.")] = False,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Read a whole backup with its snapshots, and check all checksums, LSNs, epochs and times.
 
     Exit code 1 if it finds a problem.
 
     Example:  sixfold volume verify --deep
     """
-    report = base.run(_verify(ctx, resolve_url(ctx, source), volume, deep=deep))
-    output.show(report, as_json=as_json, render=lambda: _format_report(report))
-    if report.findings:
-        raise typer.Exit(1)
+    report = await _verify(ctx, resolve_url(ctx, source), volume, deep=deep)
+    return Result(report, _format_report(report), exit_code=1 if report.findings else 0)
 
 
 async def _verify(ctx: typer.Context, url: str, volume: str, *, deep: bool) -> backup_verify.VerificationReport:
@@ -241,23 +232,21 @@ class RotationResult(msgspec.Struct, frozen=True, kw_only=True):
     """Objects that could not be re-encrypted, and why."""
 
 
-def rotate(
+@command()
+async def rotate(
     ctx: typer.Context,
     source: From = None,
     volume: Source = placement.DEFAULT_VOLUME,
     reencrypt: Annotated[
         bool, typer.Option("--reencrypt", help="Also re-encrypt older objects under the new data key.")
     ] = False,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Use a new data key for a backup from now on. Running processes load it within half a minute.
 
     Example:  sixfold volume rotate-backup-key --reencrypt
     """
-    rotation = base.run(_rotate(ctx, resolve_url(ctx, source), volume, reencrypt=reencrypt))
-    output.show(rotation, as_json=as_json, render=lambda: _format_rotation(rotation, reencrypt=reencrypt))
-    if rotation.left:
-        raise typer.Exit(1)
+    rotation = await _rotate(ctx, resolve_url(ctx, source), volume, reencrypt=reencrypt)
+    return Result(rotation, _format_rotation(rotation, reencrypt=reencrypt), exit_code=1 if rotation.left else 0)
 
 
 async def _rotate(ctx: typer.Context, url: str, volume: str, *, reencrypt: bool) -> RotationResult:

@@ -13,7 +13,7 @@ from rich.filesize import decimal
 from rich.table import Table
 from rich.text import Text
 
-from sixfold.cli import base, output
+from sixfold.cli.command import Result, command
 from sixfold.process import Process
 from sixfold.waits import Wait
 from sixfold_events.types.volume import VolumeKeysReplied
@@ -45,22 +45,23 @@ def add_to(app: typer.Typer) -> None:
     app.command("rotate-key")(rotate)
 
 
-def show(
-    ctx: typer.Context,
+@command()
+async def show(
+    process: Process,
     names: Names = None,
     volume: Annotated[str, typer.Option("--volume", help="Name of the volume.")] = placement.DEFAULT_VOLUME,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Show the data keys of each node's files, and the progress of re-encryption.
 
     Example:  sixfold volume keys
     """
-    reports = base.run(_request_keys(ctx, volume, names, rotate=False, reencrypt=False, wait=False))
-    output.show(reports, as_json=as_json, render=lambda: _render(reports))
+    reports = await _request_keys(process, volume, names, rotate=False, reencrypt=False, wait=False)
+    return Result(reports, _render(reports))
 
 
-def rotate(
-    ctx: typer.Context,
+@command()
+async def rotate(
+    process: Process,
     names: Names = None,
     reencrypt: Annotated[
         bool, typer.Option("--reencrypt", help="Also re-encrypt older files under the new data key.")
@@ -69,31 +70,29 @@ def rotate(
         bool, typer.Option(help="With --reencrypt: wait until all files are done. They are re-encrypted in any case.")
     ] = True,
     volume: Annotated[str, typer.Option("--volume", help="Name of the volume.")] = placement.DEFAULT_VOLUME,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Create a new data key for each node, for everything that it writes from now on.
 
     Example:  sixfold volume rotate-key --reencrypt
     """
-    reports = base.run(_request_keys(ctx, volume, names, rotate=True, reencrypt=reencrypt, wait=wait and reencrypt))
-    output.show(reports, as_json=as_json, render=lambda: _render(reports))
+    reports = await _request_keys(process, volume, names, rotate=True, reencrypt=reencrypt, wait=wait and reencrypt)
     failed = [
         report
         for report in reports
         if report.error or (wait and reencrypt and report.state and report.state.left_files)
     ]
-    if failed:
-        texts = dict.fromkeys(report.error or (report.state.problem if report.state else "") for report in failed)
-        output.fail(
-            VolumeError(
-                f"{len(reports) - len(failed)} of {len(reports)} nodes have a new data key; failed for "
-                f"{', '.join(report.node for report in failed)}: {' | '.join(texts)}"
-            )
-        )
+    if not failed:
+        return Result(reports, _render(reports))
+    reasons = dict.fromkeys(report.error or (report.state.problem if report.state else "") for report in failed)
+    error = VolumeError(
+        f"{len(reports) - len(failed)} of {len(reports)} nodes have a new data key; failed for "
+        f"{', '.join(report.node for report in failed)}: {' | '.join(reasons)}"
+    )
+    return Result(reports, _render(reports), error=error)
 
 
 async def _request_keys(
-    ctx: typer.Context,
+    process: Process,
     volume: str,
     names: Sequence[str] | None,
     *,
@@ -101,17 +100,16 @@ async def _request_keys(
     reencrypt: bool,
     wait: bool,
 ) -> list[NodeKeys]:
-    async with base.process(ctx) as process:
-        bus = process.require_bus()
-        await bus.create_topics(topics.specs(volume))
-        client = NodeClient(bus, registry=process.registry, clock=process.clock, volume=volume)
-        members = (await discovery.load(bus, process.registry, volume))[0].membership
-        client.set_membership(members)
-        nodes = discovery.select_nodes(names or ["all"], members.member_placements)
-        async with client:
-            requests = (_request_node_keys(client, node, rotate=rotate, reencrypt=reencrypt) for node in nodes)
-            reports = list(await asyncio.gather(*requests))
-            return await _wait_for_reencryption(process, client, reports) if wait else reports
+    bus = process.require_bus()
+    await bus.create_topics(topics.specs(volume))
+    client = NodeClient(bus, registry=process.registry, clock=process.clock, volume=volume)
+    members = (await discovery.load(bus, process.registry, volume))[0].membership
+    client.set_membership(members)
+    nodes = discovery.select_nodes(names or ["all"], members.member_placements)
+    async with client:
+        requests = (_request_node_keys(client, node, rotate=rotate, reencrypt=reencrypt) for node in nodes)
+        reports = list(await asyncio.gather(*requests))
+        return await _wait_for_reencryption(process, client, reports) if wait else reports
 
 
 async def _request_node_keys(

@@ -14,8 +14,7 @@ from rich.table import Table
 from sixfold import clock as clocks
 from sixfold import errors, publisher
 from sixfold.bus.base import LATEST, Record, TopicPartition
-from sixfold.cli import base as base_module
-from sixfold.cli import output
+from sixfold.cli.command import Result, command
 from sixfold.process import Process
 from sixfold.waits import Wait
 from sixfold_events.types.volume import VolumeScrubReported, VolumeScrubRequested
@@ -163,28 +162,33 @@ def build_scrub_result(
     )
 
 
-def scrub(
-    ctx: typer.Context,
+@command()
+async def scrub(
+    process: Process,
     names: Annotated[
         list[str] | None,
         typer.Argument(help="Zones (a, b, c) or nodes, for example a1; by default all.", metavar="[NODE…]"),
     ] = None,
     volume: Annotated[str, typer.Option("--volume", help="Name of the volume.")] = placement.DEFAULT_VOLUME,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Check the complete logs of nodes now, and repair damage from the other nodes.
 
     Exit code 1 if some damage could not be repaired or a node does not respond.
 
     Example:  sixfold volume scrub a1
     """
-    results = base_module.run(_scrub(ctx, volume, names or ["all"]))
-    output.show(results, as_json=as_json, render=lambda: _table(results))
+    members = await _load_membership(process, volume)
+    nodes = discovery.select_nodes(names or ["all"], members.member_placements)
+    with Wait(f"scrubbing {', '.join(nodes)}", "no node has replied yet") as wait:
+
+        def on_report(report: VolumeScrubReported) -> None:
+            wait.count(report.read_bytes, report.total_bytes, f"bytes of {report.node}")
+
+        reports = await request_scrub(process, nodes, on_report, volume=volume)
+    results = [build_scrub_result(node, reports.get(node), volume) for node in nodes]
     failures = [result for result in results if result.state in ("damaged", "no response")]
-    if failures:
-        output.fail(
-            ScrubFailedError("; ".join(f"node {result.node}: {result.error or result.state}" for result in failures))
-        )
+    message = "; ".join(f"node {result.node}: {result.error or result.state}" for result in failures)
+    return Result(results, _table(results), error=ScrubFailedError(message) if failures else None)
 
 
 def _table(results: list[ScrubResult]) -> Table:
@@ -195,19 +199,6 @@ def _table(results: list[ScrubResult]) -> Table:
         size = f"{result.read_bytes / 1_000_000:,.1f} MB"
         table.add_row(result.node, result.state, size, str(result.damaged), str(result.repaired))
     return table
-
-
-async def _scrub(ctx: typer.Context, volume: str, names: list[str]) -> list[ScrubResult]:
-    async with base_module.process(ctx) as process:
-        members = await _load_membership(process, volume)
-        nodes = discovery.select_nodes(names, members.member_placements)
-        with Wait(f"scrubbing {', '.join(nodes)}", "no node has replied yet") as wait:
-
-            def on_report(report: VolumeScrubReported) -> None:
-                wait.count(report.read_bytes, report.total_bytes, f"bytes of {report.node}")
-
-            reports = await request_scrub(process, nodes, on_report, volume=volume)
-    return [build_scrub_result(node, reports.get(node), volume) for node in nodes]
 
 
 async def _load_membership(process: Process, volume: str) -> Membership:

@@ -12,8 +12,8 @@ import typer
 
 from sixfold import clock, errors
 from sixfold.bus.base import Bus, TopicPartition
-from sixfold.cli import base as base_module
-from sixfold.cli import output
+from sixfold.cli import base, output
+from sixfold.cli.command import Result, command
 from sixfold.files import object_store, system_file
 from sixfold.waits import Wait
 from sixfold_functions.volume import client, discovery, disk, topics
@@ -51,7 +51,8 @@ Lsn = Annotated[
 ]
 
 
-def restore(
+@command()
+async def restore(
     ctx: typer.Context,
     new: backups.New,
     to: Annotated[
@@ -63,8 +64,7 @@ def restore(
     lsn: Lsn = None,
     source: backups.From = None,
     volume: backups.Source = placement.DEFAULT_VOLUME,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Create a volume with the records of a backup up to a given time. Needs only the object store.
 
     With the name of the volume that was backed up, a lost volume comes back on an empty data directory. Its backup
@@ -73,13 +73,12 @@ def restore(
     Example:  sixfold volume restore yesterday --to 2026-11-25T12:00:03Z
     """
     if new != volume:
-        _run_create(ctx, new, to, lsn, source, volume, shared=False, as_json=as_json)
-        return
-    restored = base_module.run(_restore_in_place(ctx, volume, to, lsn, backups.resolve_url(ctx, source)))
+        return await _create_from_options(ctx, new, to, lsn, source, volume, shared=False)
+    restored = await _restore_in_place(ctx, volume, to, lsn, backups.resolve_url(ctx, source))
     run = "sixfold up" if volume == placement.DEFAULT_VOLUME else f"sixfold volume serve {volume}"
     state = "comes back at its next start, when KMS runs," if restored.last_lsn is None else "is back"
     message = f"volume {volume} {state} as of {clock.format_ms(restored.at_ms)}. Run it with: {run}"
-    output.show(restored, as_json=as_json, render=lambda: message)
+    return Result(restored, message)
 
 
 async def _restore_in_place(
@@ -90,20 +89,20 @@ async def _restore_in_place(
         raise errors.UsageError("a volume comes back under its own name only to a time; use --to, or another name")
     at_ms = clock.parse_ms(to) if to is not None else None
     backup = archive.Archive(object_store.open_store(url), volume)
-    async with base_module.process(ctx) as process:
+    async with base.process(ctx) as process:
         with Wait(f"restoring volume {volume}") as wait:
             return await system.restore_volume(
                 process, backup, at_ms, progress=lambda _, done, last: wait.count(done, last, "records")
             )
 
 
+@command()
 def delete(
     ctx: typer.Context,
     volume: Annotated[str, typer.Argument(help="Name of the volume.", metavar="NAME")],
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
     force: Annotated[bool, typer.Option("--force", help="Delete it although no backup has its records.")] = False,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Delete the topics of a stopped volume, and its nodes in this data directory. Its backup stays.
 
     Nodes on other machines keep their directories; delete those before they start again.
@@ -111,16 +110,16 @@ def delete(
     Example:  sixfold volume delete yesterday --force
     """
     if not yes and not typer.confirm(f"Delete volume {volume} with all records that its backup lacks?", err=True):
-        output.fail(errors.UsageError("nothing was deleted"))
-    base_module.run(_delete(ctx, volume, force=force))
+        raise errors.UsageError("nothing was deleted")
+    base.run(_delete(ctx, volume, force=force))
     hint = "" if force else f" To bring it back from its backup: sixfold volume restore {volume} --volume {volume}"
     message = f"volume {volume} is deleted.{hint}"
-    output.show({"deleted": volume}, as_json=as_json, render=lambda: message)
+    return Result({"deleted": volume}, message)
 
 
 async def _delete(ctx: typer.Context, volume: str, *, force: bool) -> None:
     specs = topics.specs(volume)
-    async with base_module.process(ctx) as process:
+    async with base.process(ctx) as process:
         bus, data_dir = process.require_bus(), process.data_dir
         existing = await bus.topics()
         if not any(spec.name in existing for spec in specs) and not disk.node_directory(data_dir, volume, "").exists():
@@ -142,7 +141,8 @@ async def _delete(ctx: typer.Context, volume: str, *, force: bool) -> None:
         await client.delete_volume(bus, data_dir, volume)
 
 
-def clone(
+@command()
+async def clone(
     ctx: typer.Context,
     new: backups.New,
     to: Annotated[
@@ -152,41 +152,32 @@ def clone(
     lsn: Lsn = None,
     source: backups.From = None,
     volume: backups.Source = placement.DEFAULT_VOLUME,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Create a volume that shares the records of another one. Nothing is copied, whatever its size.
 
     The clone reads these records from the backup, so the backup must be kept as long as the clone exists.
 
     Example:  sixfold volume clone experiment
     """
-    _run_create(ctx, new, to, lsn, source, volume, shared=True, as_json=as_json)
+    return await _create_from_options(ctx, new, to, lsn, source, volume, shared=True)
 
 
-def _run_create(
-    ctx: typer.Context,
-    new: str,
-    to: str | None,
-    lsn: int | None,
-    source: str | None,
-    volume: str,
-    *,
-    shared: bool,
-    as_json: bool,
-) -> None:
+async def _create_from_options(
+    ctx: typer.Context, new: str, to: str | None, lsn: int | None, source: str | None, volume: str, *, shared: bool
+) -> Result:
+    at_ms = clock.parse_ms(to) if to is not None else None
+    topics.check_name(new)
+    if to is not None and lsn is not None:
+        raise errors.UsageError("use either --to or --to-lsn")
+    if new == volume:
+        raise errors.UsageError(f"{new} is the source volume; choose another name for the new one")
+    url = backups.resolve_url(ctx, source)
     try:
-        at_ms = clock.parse_ms(to) if to is not None else None
-        topics.check_name(new)
-        if to is not None and lsn is not None:
-            raise errors.UsageError("use either --to or --to-lsn")
-        if new == volume:
-            raise errors.UsageError(f"{new} is the source volume; choose another name for the new one")
-    except errors.UsageError as error:
-        output.fail(error)
-    created = base_module.run(
-        _create_with_hint(ctx, new, at_ms, lsn, backups.resolve_url(ctx, source), volume, shared=shared)
-    )
-    output.show(created, as_json=as_json, render=lambda: _format_created(created))
+        created = await _create(ctx, new, at_ms, lsn, url, volume, shared=shared)
+    except object_format.ObjectDamagedError as error:
+        options = f"--volume {volume} --from {url}"
+        raise RestoreError(f"{error}. For the restorable times, see: sixfold volume verify {options}") from error
+    return Result(created, _format_created(created))
 
 
 def _format_created(created: CreatedVolume) -> str:
@@ -196,23 +187,6 @@ def _format_created(created: CreatedVolume) -> str:
         f"volume {created.volume} begins with {created.source} as of {created.at}, {first} to {created.last_lsn:,}, in "
         f"{created.seconds:.1f} s.{where} Run it with: sixfold volume serve {created.volume}"
     )
-
-
-async def _create_with_hint(
-    ctx: typer.Context,
-    new: str,
-    at_ms: int | None,
-    lsn: int | None,
-    url: str,
-    volume: str,
-    *,
-    shared: bool,
-) -> CreatedVolume:
-    try:
-        return await _create(ctx, new, at_ms, lsn, url, volume, shared=shared)
-    except object_format.ObjectDamagedError as error:
-        options = f"--volume {volume} --from {url}"
-        raise RestoreError(f"{error}. For the restorable times, see: sixfold volume verify {options}") from error
 
 
 async def _create(
@@ -225,7 +199,7 @@ async def _create(
     *,
     shared: bool,
 ) -> CreatedVolume:
-    async with base_module.process(ctx) as process:
+    async with base.process(ctx) as process:
         started = process.clock.monotonic()
         backup = Backup(process, volume, url)
         if shared and at_ms is None:
@@ -257,11 +231,11 @@ def serve(ctx: typer.Context, new: backups.New, as_json: output.JsonOption = Fal
 
     Example:  sixfold volume serve yesterday
     """
-    base_module.run(_serve(ctx, new, as_json=as_json))
+    base.run(_serve(ctx, new, as_json=as_json))
 
 
 async def _serve(ctx: typer.Context, volume: str, *, as_json: bool) -> None:
-    settings = base_module.settings(ctx)
+    settings = base.settings(ctx)
     if volume == placement.DEFAULT_VOLUME:
         raise errors.UsageError("the default volume runs with the whole system: sixfold up")
     topics.specs(volume)
@@ -269,20 +243,18 @@ async def _serve(ctx: typer.Context, volume: str, *, as_json: bool) -> None:
     stopping = asyncio.Event()
     for signal_number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(signal_number, stopping.set)
-    async with base_module.process(ctx) as process:
+    async with base.process(ctx) as process:
         new = "" if await _has_started(process.require_bus(), volume) else ", new and empty"
         nodes = (await discovery.load(process.require_bus(), process.registry, volume))[0].membership.members
     async with LocalCluster(settings.data_dir, bus_url=settings.bus_url, volume=volume, nodes=nodes) as cluster:
         await cluster.start_writer()
         await cluster.start_backup()
-        output.show(
-            {"volume": volume, "processes": {name: child.pid for name, child in cluster.processes.items()}},
-            as_json=as_json,
-            render=lambda: (
-                f"volume {volume} is running{new}; use it with --volume {volume}, for example: sixfold volume "
-                f"read --volume {volume}"
-            ),
+        pids = {name: child.pid for name, child in cluster.processes.items()}
+        message = (
+            f"volume {volume} is running{new}; use it with --volume {volume}, for example: "
+            f"sixfold volume read --volume {volume}"
         )
+        Result({"volume": volume, "processes": pids}, message).print(as_json=as_json)
         ended = await _wait_for_first_exit(cluster, stopping)
         if ended is not None:
             raise errors.SixfoldError(

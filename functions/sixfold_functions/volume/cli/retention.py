@@ -11,8 +11,9 @@ import typer
 from sixfold import clock as clocks
 from sixfold import errors, publisher
 from sixfold.bus.base import Bus
-from sixfold.cli import base as base_module
-from sixfold.cli import output
+from sixfold.cli import base
+from sixfold.cli.command import Result, command
+from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeRetentionSet
 from sixfold_functions.volume import discovery, topics
@@ -37,7 +38,8 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True):
     """Maximum size of a storage node's log; 0: no limit by size."""
 
 
-def retain(
+@command()
+async def retain(
     ctx: typer.Context,
     age: Annotated[
         str | None, typer.Option("--age", help="Maximum age of records: 90m, 12h, 7d.", metavar="AGE")
@@ -48,8 +50,7 @@ def retain(
     ] = None,
     forever: Annotated[bool, typer.Option("--forever", help="Keep all records (the default).")] = False,
     volume: Annotated[str, typer.Option("--volume", help="Name of the volume.")] = placement.DEFAULT_VOLUME,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Limit the age or the total size of a volume's records. Without options, show the limits.
 
     Records beyond one of the limits are deleted as with `trim`: segment by segment, once no reader and no backup needs
@@ -57,12 +58,9 @@ def retain(
 
     Example:  sixfold volume retain --age 7d --size 10GiB
     """
-    try:
-        limits = parse_options(age, size, forever=forever)
-    except errors.UsageError as error:
-        output.fail(error)
-    rule = base_module.run(_retain(ctx, volume, limits))
-    output.show(rule, as_json=as_json, render=lambda: format_rule(rule))
+    limits = parse_options(age, size, forever=forever)
+    rule = await _retain(ctx, volume, limits)
+    return Result(rule, format_rule(rule))
 
 
 def parse_options(age: str | None, size: str | None, *, forever: bool) -> tuple[int, int] | None:
@@ -90,7 +88,7 @@ def _parse_amount(text: str | None, pattern: re.Pattern[str], units: dict[str, i
 
 
 async def _retain(ctx: typer.Context, volume: str, limits: tuple[int, int] | None) -> Rule:
-    async with base_module.process(ctx) as process:
+    async with base.process(ctx) as process:
         bus, registry = process.require_bus(), process.registry
         if limits is not None:
             await set_rule(bus, volume, *limits, clock=process.clock)
@@ -140,32 +138,24 @@ class Trimmed(msgspec.Struct, frozen=True, kw_only=True):
     """Number of existing records that will be deleted."""
 
 
-def trim(
-    ctx: typer.Context,
+@command()
+async def trim(
+    process: Process,
     before: Annotated[str, typer.Option("--before", help="LSN of the first record to keep, or a time with its zone.")],
     volume: Annotated[str, typer.Option("--volume", help="Name of the volume.")] = placement.DEFAULT_VOLUME,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Delete the oldest records of a volume permanently.
 
     The nodes delete them in segments of 64 MiB each, once no reader and no backup needs them.
 
     Example:  sixfold volume trim --before 2026-11-01T00:00:00Z
     """
-    trimmed = base_module.run(_trim(ctx, volume, before))
-    output.show(
-        trimmed,
-        as_json=as_json,
-        render=lambda: (
-            f"records from LSN {trimmed.first_lsn} on are kept, {trimmed.records} older ones will be deleted; to "
-            "see the progress: sixfold volume status"
-        ),
+    trimmed = await trim_log(process.require_bus(), volume, before, registry=process.registry, clock=process.clock)
+    view = (
+        f"records from LSN {trimmed.first_lsn} on are kept, {trimmed.records} older ones will be deleted; to "
+        "see the progress: sixfold volume status"
     )
-
-
-async def _trim(ctx: typer.Context, volume: str, before: str) -> Trimmed:
-    async with base_module.process(ctx) as process:
-        return await trim_log(process.require_bus(), volume, before, registry=process.registry, clock=process.clock)
+    return Result(trimmed, view)
 
 
 async def trim_log(bus: Bus, volume: str, before: str, *, registry: TypeRegistry, clock: clocks.Clock) -> Trimmed:
