@@ -84,6 +84,11 @@ class Entries:
         if entry:
             self._entries[kind][key] = entry
 
+    def is_applied(self, change: Change) -> bool:
+        """Returns whether the entries already are as `change` would leave them."""
+        kind, key, entry = change
+        return bool(self._entries[kind].get(key) == entry)
+
     def index(self, kind: str, key: str, before: Any, after: Any) -> None:
         """A hook that runs before an entry changes. A subclass overrides it to update its own indexes.
 

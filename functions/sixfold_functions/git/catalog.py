@@ -1,46 +1,103 @@
 """The catalog of the git capability: settings of repositories, and the entries of code review.
 
-The entry of a repository has the kind `repository` and is keyed by the repository's id, which a rename does not change.
-Other kinds that belong to a repository refer to it by this id, as their key or in `repositoryId`. A repository without
-an entry has default settings.
-
-==================  =========================================================================
-`description`       text
-`tags`              values by key
-`triggers`          as in CodeCommit's API; `configurationId` changes with them
-`archived`          if true, no ref may change
-`lastModifiedDate`  Unix seconds of the last change of these settings
-==================  =========================================================================
+Entries refer to a repository by its id, which a rename does not change.
 """
 
 from __future__ import annotations
 
+from typing import Any, TypeVar
+
+import msgspec
+
 from sixfold.gateway.aws import account
 from sixfold.process import Process
 from sixfold_events.types.git import GitCatalogChanged
-from sixfold_functions.catalog import Change, Document, Documents, Store
+from sixfold_functions.catalog import Change, Entries, Kind, Store
+from sixfold_functions.git.review.entries import (
+    COMMENTS,
+    COUNTERS,
+    PROTECTIONS,
+    PULL_REQUEST_EVENTS,
+    PULL_REQUESTS,
+    TEMPLATE_ASSOCIATIONS,
+    TEMPLATES,
+    Comment,
+    PullRequest,
+    PullRequestEvent,
+    RuleTemplate,
+)
 from sixfold_functions.git.storage.errors import GitError
 from sixfold_functions.git.storage.repositories import GitRepositories
 
-__all__ = ["REPOSITORY", "STORE", "Catalog", "Change", "Document"]
-
-REPOSITORY = "repository"
+_Owned = TypeVar("_Owned", PullRequest, PullRequestEvent, Comment)
 
 
-class Catalog(Documents):
-    """The current entries of the git catalog: settings of repositories, and the data of code review."""
+class Trigger(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
+    """Sends changes of refs to a topic or a function. CodeCommit's `RepositoryTrigger`."""
 
-    def repository(self, repository_id: str) -> Document:
-        """Returns the settings of a repository; empty if it has the defaults."""
-        return self.all(REPOSITORY).get(repository_id, {})
+    name: str
+    destination_arn: str
+    events: tuple[str, ...]
+    branches: tuple[str, ...] = ()
+    """Empty for all branches and tags."""
+    custom_data: str | None = None
+
+
+class RepositorySettings(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
+    """The settings of a repository that git itself does not store."""
+
+    description: str = ""
+    tags: dict[str, str] = {}
+    triggers: tuple[Trigger, ...] = ()
+    configuration_id: str = ""
+    """Changes with `triggers`."""
+    archived: bool = False
+    """If true, no ref may change."""
+    modified_s: float = 0.0
+    """Unix seconds of the last change of these settings."""
+
+
+class UnreferencedMerges(msgspec.Struct, frozen=True):
+    """The newest merge commits of a repository that no ref points to."""
+
+    commits: tuple[tuple[str, str], ...]
+    """Pairs of a key for the merge's parameters and the id of its commit, newest first."""
+
+
+REPOSITORIES = Kind("repository", RepositorySettings)
+"""By the repository's id. A repository without an entry has the default settings."""
+UNREFERENCED_MERGES = Kind("unreferenced_merges", UnreferencedMerges)
+"""By the repository's id."""
+
+_KEYED_BY_REPOSITORY: tuple[Kind[Any], ...] = (REPOSITORIES, UNREFERENCED_MERGES, PROTECTIONS, TEMPLATE_ASSOCIATIONS)
+
+
+class Catalog(Entries):
+    """The current entries of the git catalog."""
+
+    kinds = (*_KEYED_BY_REPOSITORY, TEMPLATES, PULL_REQUESTS, PULL_REQUEST_EVENTS, COUNTERS, COMMENTS)
+
+    def repository(self, repository_id: str) -> RepositorySettings:
+        """Returns the settings of a repository."""
+        return self[REPOSITORIES].get(repository_id) or RepositorySettings()
+
+    def templates(self, repository_id: str) -> list[RuleTemplate]:
+        """Returns the approval rule templates that are associated with a repository."""
+        association, templates = self[TEMPLATE_ASSOCIATIONS].get(repository_id), self[TEMPLATES]
+        template_ids = association.template_ids if association else ()
+        return [templates[template_id] for template_id in template_ids if template_id in templates]
 
     def deletions(self, repository_id: str) -> list[Change]:
         """Returns the changes that remove all entries of a deleted repository."""
+
+        def delete_owned(kind: Kind[_Owned]) -> list[Change]:
+            return [kind.delete(key) for key, entry in self[kind].items() if entry.repository_id == repository_id]
+
         return [
-            (kind, key, None)
-            for kind, entries in self._entries.items()
-            for key, document in entries.items()
-            if repository_id in (key, document.get("repositoryId"))
+            *(kind.delete(repository_id) for kind in _KEYED_BY_REPOSITORY if repository_id in self[kind]),
+            *delete_owned(PULL_REQUESTS),
+            *delete_owned(PULL_REQUEST_EVENTS),
+            *delete_owned(COMMENTS),
         ]
 
 
@@ -56,7 +113,7 @@ async def read_tag_keys(process: Process, repository: str, *, age_s_max: float =
     """Returns a repository's AWS resource tags as IAM condition keys; empty if the repository does not exist."""
     catalog = await STORE.read(process, age_s_max=age_s_max)
     try:
-        tags = catalog.repository(GitRepositories(process.data_dir).get_id(repository)).get("tags", {})
+        tags = catalog.repository(GitRepositories(process.data_dir).get_id(repository)).tags
     except GitError:
         return {}
     return {f"aws:ResourceTag/{key}": (value,) for key, value in tags.items()}

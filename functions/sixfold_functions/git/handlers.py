@@ -23,15 +23,15 @@ async def fire(push: GitPushed, ctx: Context) -> None:
     except (client.RepositoryNotFoundError, client.RepositoryNameError):
         return
     settings, bus = (await catalog.STORE.read(ctx.process)).repository(repository_id), ctx.process.require_bus()
-    for trigger in settings.get("triggers", ()):
+    for trigger in settings.triggers:
         if triggers.is_fired(trigger, push):
             outcome = await triggers.deliver(
-                bus, trigger, push, cause=ctx.event_id, configuration_id=settings["configurationId"]
+                bus, trigger, push, cause=ctx.event_id, configuration_id=settings.configuration_id
             )
             if not isinstance(outcome, str):
                 ctx.emit(outcome)
             elif outcome:
-                ctx.log.warning(outcome, action="git.trigger", repository=push.repository, trigger=trigger["name"])
+                ctx.log.warning(outcome, action="git.trigger", repository=push.repository, trigger=trigger.name)
 
 
 @function(name="git.pull_requests", on=[GitPushed, GitCatalogChanged], emits=[PullRequestChanged, GitCatalogChanged])

@@ -13,16 +13,14 @@ import datetime
 import json
 import re
 import uuid
-from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from sixfold.bus.base import Bus, NewRecord
 from sixfold.gateway.aws.account import ACCOUNT
 from sixfold_events.types.aws_lambda import FunctionInvocationRequested
 from sixfold_events.types.git import NO_COMMIT, GitPushed
+from sixfold_functions.git.catalog import Trigger
 
-Trigger = Mapping[str, Any]
-"""As in CodeCommit's API."""
 _ARN = re.compile(
     rf"arn:aws[a-z-]*:(?:sns:(?P<topic_region>[a-z0-9-]{{1,32}}):{ACCOUNT}:(?P<topic>[\w-]{{1,200}})"
     rf"|lambda:(?P<function_region>[a-z0-9-]{{1,32}}):{ACCOUNT}:function:(?P<function>[\w.-]{{1,200}})(?::\$LATEST)?)",
@@ -56,9 +54,9 @@ def parse_destination(arn: str) -> Destination | None:
 def is_fired(trigger: Trigger, push: GitPushed) -> bool:
     """Returns whether a ref change fires a trigger. A trigger without branches watches all branches and tags."""
     kind = "create" if push.old == NO_COMMIT else "delete" if push.new == NO_COMMIT else "update"
-    refs = [f"refs/heads/{branch.removeprefix('refs/heads/')}" for branch in trigger.get("branches", ())]
+    refs = [f"refs/heads/{branch.removeprefix('refs/heads/')}" for branch in trigger.branches]
     is_watched = push.ref in refs if refs else push.ref.startswith(("refs/heads/", "refs/tags/"))
-    return is_watched and not {"all", f"{kind}Reference"}.isdisjoint(trigger["events"])
+    return is_watched and not {"all", f"{kind}Reference"}.isdisjoint(trigger.events)
 
 
 async def deliver(
@@ -70,16 +68,16 @@ async def deliver(
     returns the event that invokes it; the caller must publish that event. `cause` is the id of the event or API call
     that caused this delivery.
     """
-    destination = parse_destination(trigger["destinationArn"])
+    destination = parse_destination(trigger.destination_arn)
     assert destination is not None, "PutRepositoryTriggers has checked it"
-    event_id = str(uuid.uuid5(uuid.NAMESPACE_URL, f"{cause}/{trigger['name']}"))
+    event_id = str(uuid.uuid5(uuid.NAMESPACE_URL, f"{cause}/{trigger.name}"))
     pushed_at = datetime.datetime.fromtimestamp(push.pushed_at_ms / 1000, datetime.UTC)
     marks = {"created": True} if push.old == NO_COMMIT else {"deleted": True} if push.new == NO_COMMIT else {}
     reference = {"commit": push.old if push.new == NO_COMMIT else push.new, "ref": push.ref, **marks}
     record = {
         "awsRegion": destination.region,
         "codecommit": {"references": [reference]},
-        **({"customData": trigger["customData"]} if trigger.get("customData") else {}),
+        **({"customData": trigger.custom_data} if trigger.custom_data else {}),
         "eventId": event_id,
         "eventName": name,
         "eventPartNumber": 1,
@@ -88,7 +86,7 @@ async def deliver(
         "eventTime": pushed_at.isoformat(timespec="milliseconds").replace("+00:00", "+0000"),
         "eventTotalParts": 1,
         "eventTriggerConfigId": configuration_id,
-        "eventTriggerName": trigger["name"],
+        "eventTriggerName": trigger.name,
         "eventVersion": "1.0",
         "userIdentityARN": _to_arn(push.pusher),
     }

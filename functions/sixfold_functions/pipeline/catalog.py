@@ -1,21 +1,132 @@
-"""The catalog of pipelines: JSON documents in the topic `pipeline.catalog`, with times in Unix seconds.
-
-| kind | key | members |
-|---|---|---|
-| pipeline | name | `declaration` (`PipelineDeclaration`), `inFile`, `created`, `updated`, `defined` (see `model.Pipeline`) |
-| connection | local repository | `remote`: the repository's full name at its host, for example `team/web`; see `connections/` |
-
-Only the function `pipeline.advance` writes pipelines. `api/` describes the other kinds.
-"""
+"""The catalog of pipelines: the entries of the topic `pipeline.catalog`, with times in Unix seconds."""
 
 from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Literal
 
 import msgspec
 
 from sixfold.gateway.aws import account
 from sixfold_events.types.pipeline import PipelineCatalogChanged
-from sixfold_functions.catalog import Document, Documents, Store
+from sixfold_functions.catalog import Entries, Kind, Store
 from sixfold_functions.pipeline.model import Declaration
+
+Document = dict[str, Any]
+"""A part of a request or a response of CodePipeline's API."""
+Provider = Literal["github", "bitbucket"]
+
+
+class PipelineEntry(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
+    """The current version of a pipeline."""
+
+    declaration: Document
+    """CodePipeline's `PipelineDeclaration`, as GetPipeline returns it. `Catalog.declarations` has it parsed."""
+    in_file: bool
+    """Whether it comes from a `pipeline.yaml`."""
+    created_s: float
+    updated_s: float
+    defined: int
+    """As in `model.Pipeline`."""
+
+
+class PipelineVersion(msgspec.Struct, frozen=True):
+    """An earlier version of a pipeline."""
+
+    declaration: Document
+
+
+class ResourceTags(msgspec.Struct, frozen=True):
+    """The tags of a pipeline, a custom action type or a webhook."""
+
+    tags: dict[str, str]
+
+
+class ArtifactCounts(msgspec.Struct, frozen=True, rename="camel"):
+    """How many artifacts an action may have. CodePipeline's `ArtifactDetails`."""
+
+    minimum_count: int
+    maximum_count: int
+
+
+class ConfigurationProperty(msgspec.Struct, frozen=True, kw_only=True):
+    """A setting of the actions of one type. CodePipeline's `ActionConfigurationProperty`."""
+
+    name: str
+    required: bool
+    key: bool
+    secret: bool
+    queryable: bool | None = None
+    description: str | None = None
+    type: str | None = None
+
+
+class ActionType(msgspec.Struct, frozen=True, kw_only=True):
+    """A type of action or rule. CodePipeline's `ActionType`."""
+
+    id: dict[str, str]
+    """`owner`, `category`, `provider` and `version`, as in requests."""
+    inputs: ArtifactCounts = msgspec.field(name="inputArtifactDetails")
+    outputs: ArtifactCounts = msgspec.field(name="outputArtifactDetails")
+    properties: tuple[ConfigurationProperty, ...] = msgspec.field(name="actionConfigurationProperties")
+    settings: dict[str, str] | None = None
+    """Links that AWS's console shows. Sixfold only returns them."""
+
+
+class WebhookFilter(msgspec.Struct, frozen=True, rename="camel"):
+    """A condition on the body of a webhook's request. CodePipeline's `WebhookFilterRule`."""
+
+    json_path: str
+    match_equals: str | None = None
+
+
+class WebhookDefinition(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
+    """Which requests a webhook accepts, and which pipeline it starts. CodePipeline's `WebhookDefinition`."""
+
+    name: str
+    target_pipeline: str
+    target_action: str
+    filters: tuple[WebhookFilter, ...]
+    authentication: str
+    authentication_configuration: dict[str, str]
+
+
+class Webhook(msgspec.Struct, frozen=True, kw_only=True):
+    """A webhook. The secret in its definition is masked."""
+
+    id: str
+    """The random part of its URL."""
+    definition: WebhookDefinition
+
+
+class Connection(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
+    """The link between a repository at GitHub or Bitbucket and its local mirror. It is stored by the mirror's name."""
+
+    repository: str
+    """Name of the local mirror."""
+    repository_id: str
+    """Id of the mirror, so that a new repository with the same name does not count as connected."""
+    provider: Provider
+    remote: str
+    """Full name at the provider, for example `team/web`."""
+    url: str
+    api_url: str
+    forks: bool
+    """Whether pull requests from forks start pipelines."""
+
+
+PIPELINES = Kind("pipeline", PipelineEntry)
+"""By name. Only the function `pipeline.advance` writes them."""
+VERSIONS = Kind("version", PipelineVersion)
+"""By `<pipeline>/<version>`."""
+TAGS = Kind("tags", ResourceTags)
+"""By the last part of the resource's ARN: a pipeline's name, `actiontype:KEY` or `webhook:NAME`."""
+ACTION_TYPES = Kind("actiontype", ActionType)
+"""By `Custom/<category>/<provider>/<version>`."""
+WEBHOOKS = Kind("webhook", Webhook)
+"""By name."""
+CONNECTIONS = Kind("connection", Connection)
+"""By the name of the local mirror."""
 
 
 def to_arn(name: str) -> str:
@@ -26,19 +137,31 @@ def to_arn(name: str) -> str:
     return f"arn:aws:codepipeline:{account.REGION}:{account.ACCOUNT}:{name}"
 
 
-class Catalog(Documents):
-    """The current documents in the topic `pipeline.catalog`, with the parsed declaration of each pipeline."""
+class Catalog(Entries):
+    """The current entries of the topic `pipeline.catalog`, with the parsed declaration of each pipeline."""
+
+    kinds = (PIPELINES, VERSIONS, TAGS, ACTION_TYPES, WEBHOOKS, CONNECTIONS)
 
     def __init__(self) -> None:
         super().__init__()
         self.declarations: dict[str, Declaration] = {}
         """By the pipeline's name."""
 
-    def index(self, kind: str, key: str, before: Document | None, after: Document | None) -> None:
-        if kind == "pipeline" and after:
-            self.declarations[key] = msgspec.convert(after["declaration"], Declaration)
-        elif kind == "pipeline":
-            self.declarations.pop(key, None)
+    def index(self, kind: str, key: str, before: object, after: object) -> None:
+        if isinstance(after, PipelineEntry):
+            self.declarations[key] = msgspec.convert(after.declaration, Declaration)
+        elif isinstance(before, PipelineEntry):
+            del self.declarations[key]
+
+    def tags(self, resource: str) -> Mapping[str, str]:
+        """Returns the tags of `resource`, which is a key of `TAGS`."""
+        entry = self[TAGS].get(resource)
+        return entry.tags if entry else {}
+
+    def is_from_api(self, name: str) -> bool:
+        """Returns whether the pipeline `name` exists and was created with the API, not from a `pipeline.yaml`."""
+        entry = self[PIPELINES].get(name)
+        return entry is not None and not entry.in_file
 
 
 STORE = Store(PipelineCatalogChanged, Catalog)

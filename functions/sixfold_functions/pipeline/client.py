@@ -181,7 +181,8 @@ async def send(
     while process.clock.monotonic() < deadline_s:  # the reply is in another topic, so it may come first
         current_history = await history(process)
         state = current_history.pipeline(request.pipeline)
-        defined = (await catalog.read(process)).all("pipeline").get(request.pipeline, {}).get("defined", 0)
+        entry = (await catalog.read(process))[catalog.PIPELINES].get(request.pipeline)
+        defined = entry.defined if entry else 0
         if state.sequence >= reply.sequence and defined == state.defined:
             return current_history
         await process.clock.sleep(_POLL_INTERVAL_S)

@@ -36,7 +36,7 @@ _DETAIL_CHARS_MAX = 300
 async def _is_allowed(view: View, action: str, pipeline: str, *parts: str) -> bool:
     if view.is_operator:
         return True
-    tags = (await catalog.read(view.process)).all("tags").get(pipeline, {}).get("tags", {})
+    tags = (await catalog.read(view.process)).tags(pipeline)
     action = action if ":" in action else f"codepipeline:{action}"
     return await view.is_allowed(action, catalog.to_arn("/".join((pipeline, *parts))), tags)
 

@@ -74,7 +74,7 @@ class _LogEndpoint:
     async def _authorize(self, request: Request, name: str) -> None:
         call = iam.ApiCall.from_route(request, "codepipeline", "GetBuildLog", name=name)
         api = iam.ApiCall(self._process, call, self._recorder)
-        tags = (await catalog.read(self._process)).all("tags").get(name, {}).get("tags", ())
+        tags = (await catalog.read(self._process)).tags(name)
         try:
             await api.authorize(catalog.to_arn(name), action=READ_LOG, tags=tags)
         except AwsError as rejection:

@@ -109,19 +109,18 @@ class PipelineRows:
             self._table.delete(key)
 
     def _define(self, machine: PipelineStateMachine, request: requests.Request) -> None:
-        declaration, pipeline, document = machine.declaration, machine.pipeline, None
+        declaration, pipeline = machine.declaration, machine.pipeline
         self._put(f"{self._name}#", msgspec.json.encode(declaration).decode() if declaration else "")
-        if declaration is not None:
-            # The API's declaration has fields that `Declaration` lacks, and GetPipeline returns them.
-            api_declaration = json.loads(request.declaration) if isinstance(request, PipelineDefined) else None
-            document = {
-                "declaration": {
-                    **(api_declaration or msgspec.to_builtins(declaration)),
-                    "version": declaration.version,
-                },
-                "inFile": pipeline.in_file,
-                "created": pipeline.created_at_ms / 1000,
-                "updated": machine.now_ms / 1000,
-                "defined": pipeline.defined,
-            }
-        self._ctx.emit(catalog.STORE.to_event(("pipeline", self._name, document)))
+        if declaration is None:
+            self._ctx.emit(catalog.STORE.to_event(catalog.PIPELINES.delete(self._name)))
+            return
+        # The API's declaration has fields that `Declaration` lacks, and GetPipeline returns them.
+        api_declaration = json.loads(request.declaration) if isinstance(request, PipelineDefined) else None
+        entry = catalog.PipelineEntry(
+            declaration={**(api_declaration or msgspec.to_builtins(declaration)), "version": declaration.version},
+            in_file=pipeline.in_file,
+            created_s=pipeline.created_at_ms / 1000,
+            updated_s=machine.now_ms / 1000,
+            defined=pipeline.defined,
+        )
+        self._ctx.emit(catalog.STORE.to_event(catalog.PIPELINES.put(self._name, entry)))

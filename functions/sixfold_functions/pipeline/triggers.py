@@ -158,13 +158,10 @@ def resolve_source(
     if action.provider == "CodeCommit":
         return configuration.get("RepositoryName", ""), branch
     remote = configuration.get("FullRepositoryId") or f"{configuration.get('Owner')}/{configuration.get('Repo')}"
-    for name, connection in pipeline_catalog.all("connection").items():
+    for name, connection in pipeline_catalog[catalog.CONNECTIONS].items():
         with contextlib.suppress(git.RepositoryNotFoundError):
             # A new repository may have the name of a deleted mirror.
-            if (
-                connection["remote"].lower() == remote.lower()
-                and repositories.get_id(name) == connection["repositoryId"]
-            ):
+            if connection.remote.lower() == remote.lower() and repositories.get_id(name) == connection.repository_id:
                 return name, branch
     return "", branch
 
@@ -174,7 +171,7 @@ def _find_watchers(
 ) -> Iterator[tuple[str, Action, GitConfiguration, str]]:
     """Yields name, source action, filters and trigger type of each API-created pipeline that watches a repository."""
     for name, declaration in list(pipeline_catalog.declarations.items()):
-        if pipeline_catalog.all("pipeline").get(name, {}).get("inFile", True):
+        if not pipeline_catalog.is_from_api(name):
             continue
         declared = {
             trigger.git_configuration.source_action_name: trigger.git_configuration for trigger in declaration.triggers
@@ -324,7 +321,7 @@ async def start(
         revisions=dict(revisions or {}),
     )
     pipeline_catalog = await catalog.read(process)
-    if not pipeline_catalog.all("pipeline").get(name, {}).get("inFile", True):
+    if pipeline_catalog.is_from_api(name):
         sources = [action.name for action in pipeline_catalog.declarations[name].stages[0].actions]
         return msgspec.structs.replace(request, revisions={sources[0]: ref, **request.revisions}) if ref else request
     repositories = await process.resources.get(git.open_repositories)

@@ -153,7 +153,11 @@ def test_settings_follow_a_rename_and_go_with_the_repository(cloud: Cloud) -> No
     metadata = api.get_repository(repositoryName=name)["repositoryMetadata"]
     assert (metadata["repositoryDescription"], metadata["defaultBranch"]) == ("Two", "main")
     process = cloud.system.process
-    cloud.loop.call(catalog.STORE.write, process, (catalog.REPOSITORY, metadata["repositoryId"], {"archived": True}))
+    cloud.loop.call(
+        catalog.STORE.write,
+        process,
+        catalog.REPOSITORIES.put(metadata["repositoryId"], catalog.RepositorySettings(archived=True)),
+    )
     assert "archived" in rejection(cloud.commit, repository=name, branch="main", files={"b": "b"})[1]
     assert "archived" in rejection(cloud.api.update_default_branch, repositoryName=name, defaultBranchName="main")[1]
     assert cloud.api.delete_repository(repositoryName=name)["repositoryId"] == metadata["repositoryId"]

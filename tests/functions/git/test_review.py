@@ -32,7 +32,7 @@ from sixfold_events.types.git import CommitStatusPosted, GitPushed, PullRequestC
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.git import catalog, client
 from sixfold_functions.git.api.pull_requests import save
-from sixfold_functions.git.review import pull_requests, statuses
+from sixfold_functions.git.review import entries, statuses
 
 PAGE = Page(ROOT / "docs" / "services" / "pull-requests.md")
 POLICIES = [block.text for block in PAGE.blocks if block.kind == "json"]
@@ -385,7 +385,7 @@ def test_a_merge_that_dies_before_or_after_it_moves_the_branch_happens_once(
     """A squash, because nothing in the history says that it was this pull request."""
 
     async def die(*arguments: Any, **kwargs: Any) -> None:
-        if not (isinstance(arguments[1], pull_requests.PullRequest) and arguments[1].is_open):
+        if not (isinstance(arguments[1], entries.PullRequest) and arguments[1].is_open):
             raise client.GitCommandError("killed")
         await save(*arguments, **kwargs)
 
@@ -464,7 +464,7 @@ def test_statuses_and_events_are_bounded(cloud: Cloud, pull: Pull) -> None:
         fields = {"repository": "r", "state": "success", "description": "", "url": "", "creator": ""}
         store.apply(CommitStatusPosted(**fields, commit=commit, context=context, at_ms=1))
     assert [len(store.for_commit("r", commit)) for commit in "abc"] == [1, 0, 1]
-    with mock.patch.object(pull_requests, "EVENTS_MAX", 2):
+    with mock.patch.object(entries, "EVENTS_MAX", 2):
         for status in ("OVERRIDE", "REVOKE"):
             cloud.api.override_pull_request_approval_rules(**pull.revision(), overrideStatus=status)
         events = cloud.api.describe_pull_request_events(pullRequestId=pull.id)["pullRequestEvents"]
@@ -472,8 +472,8 @@ def test_statuses_and_events_are_bounded(cloud: Cloud, pull: Pull) -> None:
         "OVERRIDE",
         "REVOKE",
     ]
-    stored = cloud.loop.call(catalog.STORE.read, cloud.system.process).all(pull_requests.EVENT_KIND)
-    assert sum(event["pullRequestId"] == pull.id for event in list(stored.values())) == 2
+    stored = cloud.loop.call(catalog.STORE.read, cloud.system.process)[entries.PULL_REQUEST_EVENTS]
+    assert sum(event.pull_request_id == pull.id for event in list(stored.values())) == 2
 
 
 def test_commands_explain_their_rejections(

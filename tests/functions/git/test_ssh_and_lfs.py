@@ -34,10 +34,11 @@ from tests.support.waiting import eventually
 from sixfold.bus.base import BusUnavailableError
 from sixfold.files import system_file
 from sixfold_events.types.git import NO_COMMIT, GitPushed
+from sixfold_functions.catalog import Kind
 from sixfold_functions.git import catalog, settings
 from sixfold_functions.git.capability import capability
 from sixfold_functions.git.client import GitRepositories, LfsObjectError
-from sixfold_functions.git.review import protection
+from sixfold_functions.git.review.entries import PROTECTIONS, Protection, RepositoryProtections
 from sixfold_functions.git.transport import ssh_access
 
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.needs("git-lfs", "ssh")]
@@ -102,8 +103,8 @@ class Team:
         await self.repositories.create(name)
         return name, await self.ann.git.create_working_copy(name, self.url(way, name))
 
-    async def store(self, kind: str, name: str, document: dict[str, Any]) -> None:
-        await catalog.STORE.write(self.system.process, (kind, self.repositories.get_id(name), document))
+    async def store(self, kind: Kind[Any], name: str, entry: object) -> None:
+        await catalog.STORE.write(self.system.process, kind.put(self.repositories.get_id(name), entry))
 
     async def read_pushes(self, name: str) -> list[GitPushed]:
         return [event for event in await self.system.events(GitPushed) if event.repository == name]
@@ -160,7 +161,7 @@ async def test_a_push_is_an_event_with_its_pusher_and_options_and_can_be_cloned(
 async def test_a_rejected_push_says_why_and_changes_nothing(team: Team, way: str) -> None:
     git, (name, directory) = team.ann.git, await team.create_repository(way)
     await git("push", "origin", "main", "main:topic", "main:stable", "main:refs/tags/v1", cwd=directory)
-    await team.store(protection.KIND, name, {"protections": [{"pattern": "refs/heads/stable"}]})
+    await team.store(PROTECTIONS, name, RepositoryProtections((Protection(pattern="refs/heads/stable"),)))
     before = team.repositories.refs(name)
     await git.commit(directory, "large", random.Random(2).randbytes(3 << 20))
     other = (await git("commit-tree", "HEAD~^{tree}", "-m", "Another history", cwd=directory)).strip()
@@ -189,7 +190,7 @@ async def test_a_rejected_push_says_why_and_changes_nothing(team: Team, way: str
 @both_ways
 async def test_policies_decide_before_anything_is_revealed(team: Team, way: str) -> None:
     name, _ = await team.create_repository(way)
-    await team.store(catalog.REPOSITORY, name, {"tags": {"secret": "yes"}})
+    await team.store(catalog.REPOSITORIES, name, catalog.RepositorySettings(tags={"secret": "yes"}))
     for other, reason in ((name, "not allowed"), ("missing", "not allowed"), ("team-missing", "does not exist")):
         with pytest.raises(GitFailedError, match=reason):
             await team.ann.git("ls-remote", team.url(way, other))

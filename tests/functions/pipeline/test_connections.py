@@ -180,8 +180,10 @@ async def test_a_new_repository_with_the_name_of_a_deleted_mirror_starts_no_pipe
     await site.connect()
     kind, configuration = {"category": "Source", "provider": "GitHub"}, {"FullRepositoryId": REMOTE, "Branch": "main"}
     stages = [{"name": "source", "actions": [{"name": "source", "actionTypeId": kind, "configuration": configuration}]}]
-    pipeline = {"declaration": {"name": "shop", "stages": stages}, "inFile": False}
-    await catalog.write(site.harness.process, ("pipeline", "shop", pipeline))
+    pipeline = catalog.PipelineEntry(
+        declaration={"name": "shop", "stages": stages}, in_file=False, created_s=0, updated_s=0, defined=1
+    )
+    await catalog.write(site.harness.process, catalog.PIPELINES.put("shop", pipeline))
     [pushed] = await site.harness.emitted(GitPushed)
     pushed = msgspec.structs.replace(pushed, options=[])
     assert len(await triggers.match_triggers(site.harness.process, pushed, "1")) == 1

@@ -10,15 +10,29 @@ import uuid
 from collections.abc import Mapping
 
 import msgspec
+from msgspec.structs import replace
 
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.aws.operation import Access, Operation, Result
-from sixfold_functions.git.api.pull_requests import get_actor, load_current, parse_page_size, require_open, save
+from sixfold_functions.catalog import Change
+from sixfold_functions.git.api.pull_requests import (
+    format_rule,
+    get_actor,
+    load_current,
+    parse_page_size,
+    require_open,
+    save,
+)
 from sixfold_functions.git.api.request import ECHO_CHARS_MAX, CodeCommitRequest, Repository
-from sixfold_functions.git.catalog import Change, Document
 from sixfold_functions.git.review import approval_rules, pull_requests
-from sixfold_functions.git.review.approval_rules import ASSOCIATION, TEMPLATE
-from sixfold_functions.git.review.pull_requests import PullRequest
+from sixfold_functions.git.review.entries import (
+    TEMPLATE_ASSOCIATIONS,
+    TEMPLATES,
+    ApprovalRule,
+    PullRequest,
+    RuleTemplate,
+    TemplateAssociation,
+)
 
 APPROVALS_MAX = 200
 RULES_MAX = 30
@@ -30,12 +44,13 @@ BATCH_MAX = 100
 _TEMPLATE_NAME = re.compile(r"[\w.-]{1,100}", re.ASCII)
 
 
-def _parse_content(request: CodeCommitRequest, member: str, subject: str, before: Document | None = None) -> str:
+def _parse_content(request: CodeCommitRequest, member: str, subject: str, previous: str = "") -> str:
     """Validates and returns the text of an approval rule. `member` names the request parameter that has the text.
 
-    `before` is the rule or template that the text replaces.
+    `previous` is the text that it replaces.
     """
-    if before and request.parameters.get("existingRuleContentSha256") not in (None, before["ruleContentSha256"]):
+    expected_hash = request.parameters.get("existingRuleContentSha256")
+    if previous and expected_hash not in (None, approval_rules.sha256(previous)):
         raise AwsError("InvalidRuleContentSha256Exception", "The content has changed since you read it; read it again")
     code, label = f"Invalid{subject.title().replace(' ', '')}ContentException", f"The JSON in the {subject}"
     if not (length := len(request.parameters[member])):
@@ -136,12 +151,12 @@ async def _evaluate(request: CodeCommitRequest) -> Result:
 # Rules of one pull request.
 
 
-async def _load_rule(request: CodeCommitRequest) -> tuple[PullRequest, Document | None]:
+async def _load_rule(request: CodeCommitRequest) -> tuple[PullRequest, ApprovalRule | None]:
     """Returns the open pull request and the approval rule that `request` names. The rule is None if it is missing."""
     _, pull = await load_current(request)
     require_open(pull)
     name = request.parameters["approvalRuleName"]
-    return pull, next((rule for rule in pull.rules if rule["approvalRuleName"] == name), None)
+    return pull, next((rule for rule in pull.rules if rule.name == name), None)
 
 
 async def _create_rule(request: CodeCommitRequest) -> Result:
@@ -155,10 +170,11 @@ async def _create_rule(request: CodeCommitRequest) -> Result:
     if len(pull.rules) >= RULES_MAX:
         raise AwsError("NumberOfRulesExceededException", f"A pull request can have {RULES_MAX} approval rules")
     content = _parse_content(request, "approvalRuleContent", "approval rule")
-    rule = {"approvalRuleId": str(uuid.uuid4()), "approvalRuleName": request.parameters["approvalRuleName"]}
-    stored_rule = pull.put_rule(rule, content, get_actor(request), request.now_s)
+    name = request.parameters["approvalRuleName"]
+    rule = ApprovalRule(id=str(uuid.uuid4()), name=name, content=content, created_s=request.now_s)
+    stored_rule = pull.put_rule(rule, get_actor(request), request.now_s)
     await save(request, pull)
-    return {"approvalRule": stored_rule}
+    return {"approvalRule": format_rule(stored_rule)}
 
 
 async def _update_rule(request: CodeCommitRequest) -> Result:
@@ -171,10 +187,10 @@ async def _update_rule(request: CodeCommitRequest) -> Result:
             "been applied.",
         )
     _require_not_from_template(rule, "Modify", "modified on")
-    content = _parse_content(request, "newRuleContent", "approval rule", rule)
-    stored_rule = pull.put_rule(rule, content, get_actor(request), request.now_s)
+    content = _parse_content(request, "newRuleContent", "approval rule", rule.content)
+    stored_rule = pull.put_rule(replace(rule, content=content), get_actor(request), request.now_s)
     await save(request, pull)
-    return {"approvalRule": stored_rule}
+    return {"approvalRule": format_rule(stored_rule)}
 
 
 async def _delete_rule(request: CodeCommitRequest) -> Result:
@@ -184,11 +200,11 @@ async def _delete_rule(request: CodeCommitRequest) -> Result:
     _require_not_from_template(rule, "Delete", "deleted from")
     pull.delete_rule(rule, get_actor(request), request.now_s)
     await save(request, pull)
-    return {"approvalRuleId": rule["approvalRuleId"]}
+    return {"approvalRuleId": rule.id}
 
 
-def _require_not_from_template(rule: Document, verb: str, participle: str) -> None:
-    if "originApprovalRuleTemplate" in rule:
+def _require_not_from_template(rule: ApprovalRule, verb: str, participle: str) -> None:
+    if rule.origin is not None:
         raise AwsError(
             f"Cannot{verb}ApprovalRuleFromTemplateException",
             f"The approval rule cannot be {participle} the pull request because it was created by an approval rule template "
@@ -199,7 +215,7 @@ def _require_not_from_template(rule: Document, verb: str, participle: str) -> No
 # Templates. In policies, their resource is `*`, as at AWS.
 
 
-def _find_template(request: CodeCommitRequest, member: str = "approvalRuleTemplateName") -> Document | None:
+def _find_template(request: CodeCommitRequest, member: str = "approvalRuleTemplateName") -> RuleTemplate | None:
     name = request.parameters[member]
     if not _TEMPLATE_NAME.fullmatch(name):
         raise AwsError(
@@ -209,16 +225,12 @@ def _find_template(request: CodeCommitRequest, member: str = "approvalRuleTempla
             "length. For more information, see the Limits topic in the AWS CodeCommit User Guide.",
         )
     return next(
-        (
-            template
-            for template in request.catalog.all(TEMPLATE).values()
-            if template["approvalRuleTemplateName"] == name
-        ),
+        (template for template in request.catalog[TEMPLATES].values() if template.name == name),
         None,
     )
 
 
-def _require_template(request: CodeCommitRequest, member: str = "approvalRuleTemplateName") -> Document:
+def _require_template(request: CodeCommitRequest, member: str = "approvalRuleTemplateName") -> RuleTemplate:
     template = _find_template(request, member)
     if template is None:
         raise AwsError(
@@ -229,62 +241,63 @@ def _require_template(request: CodeCommitRequest, member: str = "approvalRuleTem
     return template
 
 
-def _parse_unused_name(request: CodeCommitRequest, member: str) -> Document:
+def _parse_unused_name(request: CodeCommitRequest, member: str) -> str:
     if _find_template(request, member) is not None:
         raise AwsError(
             "ApprovalRuleTemplateNameAlreadyExistsException",
             "The approval rule template cannot be created because a template with that name already exists in your AWS "
             "account.",
         )
-    return {"approvalRuleTemplateName": request.parameters[member]}
+    return str(request.parameters[member])
 
 
-def _parse_template_content(request: CodeCommitRequest, member: str, before: Document | None = None) -> Document:
-    content = _parse_content(request, member, "approval rule template", before)
-    return {"approvalRuleTemplateContent": content, "ruleContentSha256": approval_rules.sha256(content)}
+def _get_description(request: CodeCommitRequest) -> str | None:
+    return request.parameters.get("approvalRuleTemplateDescription") or None
 
 
-def _parse_description(request: CodeCommitRequest) -> Document:
-    return {"approvalRuleTemplateDescription": request.parameters.get("approvalRuleTemplateDescription") or None}
-
-
-async def _store_template(request: CodeCommitRequest, template: Document) -> Result:
-    stored_template = template | {"lastModifiedDate": request.now_s, "lastModifiedUser": get_actor(request).arn}
-    await request.commit((TEMPLATE, stored_template["approvalRuleTemplateId"], stored_template))
-    return {"approvalRuleTemplate": stored_template}
+async def _store_template(request: CodeCommitRequest, template: RuleTemplate) -> Result:
+    template = replace(template, modified_s=request.now_s, modified_by=get_actor(request).arn)
+    await request.commit(TEMPLATES.put(template.id, template))
+    return {"approvalRuleTemplate": format_rule(template)}
 
 
 async def _create_template(request: CodeCommitRequest) -> Result:
     await request.authorize("*")
-    template = _parse_unused_name(request, "approvalRuleTemplateName") | _parse_template_content(
-        request, "approvalRuleTemplateContent"
+    template = RuleTemplate(
+        id=str(uuid.uuid4()),
+        name=_parse_unused_name(request, "approvalRuleTemplateName"),
+        content=_parse_content(request, "approvalRuleTemplateContent", "approval rule template"),
+        description=_get_description(request),
+        created_s=request.now_s,
     )
-    if len(request.catalog.all(TEMPLATE)) >= TEMPLATES_MAX:
+    if len(request.catalog[TEMPLATES]) >= TEMPLATES_MAX:
         raise AwsError("NumberOfRuleTemplatesExceededException", f"There are {TEMPLATES_MAX} templates; delete some")
-    identity = {"approvalRuleTemplateId": str(uuid.uuid4()), "creationDate": request.now_s}
-    return await _store_template(request, template | _parse_description(request) | identity)
+    return await _store_template(request, template)
 
 
 async def _get_template(request: CodeCommitRequest) -> Result:
     await request.authorize("*")
-    return {"approvalRuleTemplate": _require_template(request)}
+    return {"approvalRuleTemplate": format_rule(_require_template(request))}
 
 
 async def _update_template_content(request: CodeCommitRequest) -> Result:
     await request.authorize("*")
     template = _require_template(request)
-    return await _store_template(request, template | _parse_template_content(request, "newRuleContent", template))
+    content = _parse_content(request, "newRuleContent", "approval rule template", template.content)
+    return await _store_template(request, replace(template, content=content))
 
 
 async def _update_template_description(request: CodeCommitRequest) -> Result:
     await request.authorize("*")
-    return await _store_template(request, _require_template(request) | _parse_description(request))
+    template = _require_template(request)
+    return await _store_template(request, replace(template, description=_get_description(request)))
 
 
 async def _rename_template(request: CodeCommitRequest) -> Result:
     await request.authorize("*")
     template = _require_template(request, "oldApprovalRuleTemplateName")
-    return await _store_template(request, template | _parse_unused_name(request, "newApprovalRuleTemplateName"))
+    name = _parse_unused_name(request, "newApprovalRuleTemplateName")
+    return await _store_template(request, replace(template, name=name))
 
 
 async def _delete_template(request: CodeCommitRequest) -> Result:
@@ -299,8 +312,8 @@ async def _delete_template(request: CodeCommitRequest) -> Result:
             "cannot delete a template if it is associated with a repository. Disassociate the template from all "
             "repositories in your AWS account, and then try again.",
         )
-    await request.commit((TEMPLATE, template["approvalRuleTemplateId"], None))
-    return {"approvalRuleTemplateId": template["approvalRuleTemplateId"]}
+    await request.commit(TEMPLATES.delete(template.id))
+    return {"approvalRuleTemplateId": template.id}
 
 
 def _paginate_names(request: CodeCommitRequest, member: str, names: list[str]) -> Result:
@@ -315,18 +328,16 @@ def _paginate_names(request: CodeCommitRequest, member: str, names: list[str]) -
 
 async def _list_templates(request: CodeCommitRequest) -> Result:
     await request.authorize("*")
-    names = [template["approvalRuleTemplateName"] for template in request.catalog.all(TEMPLATE).values()]
+    names = [template.name for template in request.catalog[TEMPLATES].values()]
     return _paginate_names(request, "approvalRuleTemplateNames", names)
 
 
 # Templates and repositories.
 
 
-def _find_associated_repositories(request: CodeCommitRequest, template: Document) -> list[str]:
-    entries = request.catalog.all(ASSOCIATION).values()
-    associations = (
-        association for association in entries if template["approvalRuleTemplateId"] in association["templateIds"]
-    )
+def _find_associated_repositories(request: CodeCommitRequest, template: RuleTemplate) -> list[str]:
+    entries = request.catalog[TEMPLATE_ASSOCIATIONS].values()
+    associations = (association for association in entries if template.id in association.template_ids)
     return [
         name
         for association in associations
@@ -342,26 +353,28 @@ async def _list_repositories(request: CodeCommitRequest) -> Result:
 
 
 async def _list_associated(request: CodeCommitRequest) -> Result:
-    templates = approval_rules.get_templates(request.catalog, (await request.require_repository()).id)
-    return _paginate_names(
-        request, "approvalRuleTemplateNames", [template["approvalRuleTemplateName"] for template in templates]
-    )
+    templates = request.catalog.templates((await request.require_repository()).id)
+    return _paginate_names(request, "approvalRuleTemplateNames", [template.name for template in templates])
 
 
-def _build_association_change(request: CodeCommitRequest, repository: Repository, template: Document) -> Change:
+def _build_association_change(request: CodeCommitRequest, repository: Repository, template: RuleTemplate) -> Change:
     """Returns the catalog change that associates an approval rule template with a repository, or disassociates it."""
-    ids = {
-        template["approvalRuleTemplateId"] for template in approval_rules.get_templates(request.catalog, repository.id)
-    }
-    template_ids = {template["approvalRuleTemplateId"]}
-    ids = ids - template_ids if "Disassociate" in request.call.operation else ids | template_ids
+    ids = {associated.id for associated in request.catalog.templates(repository.id)}
+    if "Disassociate" in request.call.operation:
+        ids.discard(template.id)
+    else:
+        ids.add(template.id)
     if len(ids) > ASSOCIATIONS_MAX:
         raise AwsError(
             "MaximumRuleTemplatesAssociatedWithRepositoryException",
             f"Repository {repository.name} has {ASSOCIATIONS_MAX} templates, which is the limit; disassociate one",
         )
-    entry = {"repositoryId": repository.id, "repository": repository.name, "templateIds": sorted(ids)}
-    return ASSOCIATION, repository.id, entry if ids else None
+    if not ids:
+        return TEMPLATE_ASSOCIATIONS.delete(repository.id)
+    association = TemplateAssociation(
+        repository_id=repository.id, repository=repository.name, template_ids=tuple(sorted(ids))
+    )
+    return TEMPLATE_ASSOCIATIONS.put(repository.id, association)
 
 
 async def _associate(request: CodeCommitRequest) -> Result:

@@ -10,6 +10,9 @@ import collections
 import uuid
 from collections.abc import Mapping
 
+import msgspec
+from msgspec.structs import replace
+
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.git.api.pull_requests import (
@@ -22,13 +25,17 @@ from sixfold_functions.git.api.pull_requests import (
     require_writable,
     save,
 )
-from sixfold_functions.git.api.request import ECHO_CHARS_MAX, CodeCommitRequest, Repository, parse_object_id, parse_path
-from sixfold_functions.git.catalog import Document
+from sixfold_functions.git.api.request import (
+    ECHO_CHARS_MAX,
+    CodeCommitRequest,
+    Repository,
+    parse_object_id,
+    parse_path,
+)
 from sixfold_functions.git.object_database import DIRECTORY, Commit, ObjectDatabase
 from sixfold_functions.git.review import pull_requests
+from sixfold_functions.git.review.entries import COMMENTS, PULL_REQUESTS, Comment, Location, Reaction, Thread
 
-KIND = "comment"
-"""Kind of the catalog entries. The key is the comment's id, `<id of its thread>:<own id>`."""
 CONTENT_CHARS_MAX = 10_240
 COMMENTS_MAX = 1000
 """Maximum number of comments on one pull request, or on one commit outside of pull requests."""
@@ -61,32 +68,36 @@ def _parse_content(request: CodeCommitRequest) -> str:
     return content
 
 
-def _format_comment(request: CodeCommitRequest, comment: Document) -> Result:
-    reactions, caller = comment["reactions"], get_actor(request).arn
-    return comment | {
+def _format_comment(request: CodeCommitRequest, comment: Comment) -> Result:
+    reactions, caller = comment.reactions, get_actor(request).arn
+    return {
+        **msgspec.to_builtins(comment),
         "callerReactions": [_EMOJIS[code] for code, arn in reactions if arn == caller],
         "reactionCounts": collections.Counter(_EMOJIS[code] for code, _ in reactions),
     }
 
 
-def _find_comments(request: CodeCommitRequest, repository: Repository, subject: str) -> list[Document]:
+def _format_thread(repository: Repository, thread: Thread) -> Result:
+    return {**msgspec.to_builtins(thread), "repositoryName": repository.name}
+
+
+def _find_comments(request: CodeCommitRequest, repository: Repository, subject: str) -> list[Comment]:
     """Returns the comments on `subject`, oldest first. `subject` is the id of a pull request or of a commit."""
-    comments = request.catalog.all(KIND).values()
+    comments = request.catalog[COMMENTS].values()
     matches = (
-        comment for comment in comments if comment["subject"] == subject and comment["repositoryId"] == repository.id
+        comment for comment in comments if comment.thread.subject == subject and comment.repository_id == repository.id
     )
-    return sorted(matches, key=lambda comment: comment["position"])
+    return sorted(matches, key=lambda comment: comment.position)
 
 
 # Posting.
 
 
 async def _add(
-    request: CodeCommitRequest, repository: Repository, thread: Document, reply_to: str | None = None
-) -> Document:
+    request: CodeCommitRequest, repository: Repository, thread: Thread, parent: Comment | None = None
+) -> Comment:
     """Stores the request's comment in `thread` and returns the comment. A retried request does not store it twice."""
-    subject = thread["pullRequestId"] or thread["afterCommitId"]
-    others, content = _find_comments(request, repository, subject), _parse_content(request)
+    others, content = _find_comments(request, repository, thread.subject), _parse_content(request)
     duplicate, attempt = find_idempotent_match(request, others)
     if duplicate is not None:
         return duplicate
@@ -95,29 +106,26 @@ async def _add(
         raise AwsError(
             "CommentContentSizeLimitExceededException", f"There are {COMMENTS_MAX} comments, which is the limit"
         )
-    comment = {
-        "commentId": f"{reply_to.partition(':')[0] if reply_to else uuid.uuid4()}:{uuid.uuid4()}",
-        "content": content,
-        "inReplyTo": reply_to,
-        "creationDate": request.now_s,
-        "lastModifiedDate": request.now_s,
-        "authorArn": get_actor(request).arn,
-        "deleted": False,
-        "clientRequestToken": request.parameters.get("clientRequestToken"),
-        "attempt": attempt,
-        "repositoryId": repository.id,
-        "repository": repository.name,
-        "subject": subject,
-        "position": len(others),
-        "thread": thread,
-        "reactions": [],
-    }
-    await pull_requests.pin_commits(
-        request.repositories, repository.name, *(thread[member] for member in _COMMIT_MEMBERS)
+    comment = Comment(
+        id=f"{parent.thread_id if parent else uuid.uuid4()}:{uuid.uuid4()}",
+        content=content,
+        in_reply_to=parent.id if parent else None,
+        created_s=request.now_s,
+        modified_s=request.now_s,
+        author_arn=get_actor(request).arn,
+        client_request_token=request.parameters.get("clientRequestToken"),
+        attempt=attempt,
+        repository_id=repository.id,
+        repository=repository.name,
+        position=len(others),
+        thread=thread,
     )
-    change = (KIND, comment["commentId"], comment)
-    if entry := request.catalog.all(pull_requests.KIND).get(subject):
-        await save(request, pull_requests.load(entry, repository.name), change)  # updates its last activity
+    await pull_requests.pin_commits(
+        request.repositories, repository.name, thread.before_commit_id, thread.after_commit_id
+    )
+    change = COMMENTS.put(comment.id, comment)
+    if pull := request.catalog[PULL_REQUESTS].get(thread.subject):
+        await save(request, pull.copy(repository.name), change)  # updates its last activity
     else:
         await request.commit(change)
     return comment
@@ -135,7 +143,7 @@ def _load_commits(request: CodeCommitRequest, objects: ObjectDatabase) -> list[C
     return commits
 
 
-def _build_thread(request: CodeCommitRequest, objects: ObjectDatabase) -> Document:
+def _build_thread(request: CodeCommitRequest, objects: ObjectDatabase) -> Thread:
     before, after = _load_commits(request, objects)
     assert after is not None
     if before == after:
@@ -144,11 +152,11 @@ def _build_thread(request: CodeCommitRequest, objects: ObjectDatabase) -> Docume
             "The before commit ID and the after commit ID are the same, which is not valid. The before commit ID and "
             "the after commit ID must be different commit IDs.",
         )
-    thread = {
-        "pullRequestId": request.parameters.get("pullRequestId"),
-        "beforeCommitId": before and before.oid,
-        "afterCommitId": after.oid,
-    }
+    thread = Thread(
+        pull_request_id=request.parameters.get("pullRequestId"),
+        before_commit_id=before.oid if before else None,
+        after_commit_id=after.oid,
+    )
     if not (location := request.parameters.get("location")):
         return thread
     path = parse_path(location.get("filePath", ""))
@@ -158,7 +166,8 @@ def _build_thread(request: CodeCommitRequest, objects: ObjectDatabase) -> Docume
     old, new = (entry.oid if entry and entry.mode != DIRECTORY else None for entry in entries)
     if not (old or new):
         raise AwsError("PathDoesNotExistException", f"Neither commit has the file {path[:ECHO_CHARS_MAX]}")
-    return thread | {"location": {**location, "filePath": path}, "beforeBlobId": old, "afterBlobId": new}
+    file_location = msgspec.convert({**location, "filePath": path}, Location)
+    return replace(thread, location=file_location, before_blob_id=old, after_blob_id=new)
 
 
 async def _load_repository(request: CodeCommitRequest) -> Repository:
@@ -173,12 +182,12 @@ async def _post(request: CodeCommitRequest) -> Result:
     repository = await _load_repository(request)
     thread = await request.with_objects(repository, lambda objects: _build_thread(request, objects))
     comment = await _add(request, repository, thread)
-    return {**thread, "repositoryName": repository.name, "comment": _format_comment(request, comment)}
+    return {**_format_thread(repository, thread), "comment": _format_comment(request, comment)}
 
 
 async def _reply(request: CodeCommitRequest) -> Result:
     repository, parent = await _find(request, "inReplyTo")
-    return {"comment": _format_comment(request, await _add(request, repository, parent["thread"], parent["commentId"]))}
+    return {"comment": _format_comment(request, await _add(request, repository, parent.thread, parent))}
 
 
 # Reading and changing.
@@ -186,30 +195,32 @@ async def _reply(request: CodeCommitRequest) -> Result:
 
 async def _list(request: CodeCommitRequest) -> Result:
     repository, parameters = await _load_repository(request), request.parameters
-    commits = await request.with_objects(repository, lambda objects: _load_commits(request, objects))
-    commit_ids = {member: commit.oid for member, commit in zip(_COMMIT_MEMBERS, commits, strict=True) if commit}
-    threads: dict[str, tuple[str, Document]] = {}
-    for comment in _find_comments(request, repository, parameters.get("pullRequestId") or commit_ids["afterCommitId"]):
-        if commit_ids.items() <= comment["thread"].items():
-            new_thread = (
-                f"{comment['position']:06}",
-                {**comment["thread"], "repositoryName": repository.name, "comments": []},
-            )
-            threads.setdefault(comment["commentId"].partition(":")[0], new_thread)[1]["comments"].append(
-                _format_comment(request, comment)
-            )
+    before, after = await request.with_objects(repository, lambda objects: _load_commits(request, objects))
+    subject = parameters.get("pullRequestId") or (after.oid if after else "")
+    comments_by_thread: dict[str, list[Comment]] = collections.defaultdict(list)
+    for comment in _find_comments(request, repository, subject):
+        matches_before = before is None or before.oid == comment.thread.before_commit_id
+        matches_after = after is None or after.oid == comment.thread.after_commit_id
+        if matches_before and matches_after:
+            comments_by_thread[comment.thread_id].append(comment)
+
+    def format_thread(comments: list[Comment]) -> Result:
+        formatted_comments = [_format_comment(request, comment) for comment in comments]
+        return {**_format_thread(repository, comments[0].thread), "comments": formatted_comments}
+
+    threads = ((f"{comments[0].position:06}", format_thread(comments)) for comments in comments_by_thread.values())
     member = "commentsForPullRequestData" if "pullRequestId" in parameters else "commentsForComparedCommitData"
-    return request.page(member, threads.values(), size=parse_page_size(request, 100, 500))
+    return request.page(member, threads, size=parse_page_size(request, 100, 500))
 
 
-async def _find(request: CodeCommitRequest, member: str = "commentId") -> tuple[Repository, Document]:
+async def _find(request: CodeCommitRequest, member: str = "commentId") -> tuple[Repository, Comment]:
     """Returns the repository and the comment whose id is in the request parameter `member`.
 
     Checks the caller's permission. Raises AwsError.
     """
     if not (comment_id := request.parameters[member]):
         raise AwsError("CommentIdRequiredException", f"{member} is empty; expected the id of a comment")
-    comment = request.catalog.all(KIND).get(comment_id)
+    comment = request.catalog[COMMENTS].get(comment_id)
     repository = await authorize_owner(request, comment, f"comment {comment_id}")
     if comment is None or repository is None:
         raise AwsError(
@@ -218,9 +229,9 @@ async def _find(request: CodeCommitRequest, member: str = "commentId") -> tuple[
     return repository, comment
 
 
-async def _find_undeleted(request: CodeCommitRequest, preface: str = "") -> Document:
+async def _find_undeleted(request: CodeCommitRequest, preface: str = "") -> Comment:
     _, comment = await _find(request)
-    if comment["deleted"]:
+    if comment.deleted:
         raise AwsError(
             "CommentDeletedException",
             f"{preface}The specified comment has already been marked as deleted.  Verify that you specified a valid "
@@ -229,8 +240,8 @@ async def _find_undeleted(request: CodeCommitRequest, preface: str = "") -> Docu
     return comment
 
 
-async def _store(request: CodeCommitRequest, comment: Document) -> Result:
-    await request.commit((KIND, comment["commentId"], comment))
+async def _store(request: CodeCommitRequest, comment: Comment) -> Result:
+    await request.commit(COMMENTS.put(comment.id, comment))
     return {"comment": _format_comment(request, comment)}
 
 
@@ -240,19 +251,19 @@ async def _get(request: CodeCommitRequest) -> Result:
 
 async def _update(request: CodeCommitRequest) -> Result:
     comment = await _find_undeleted(request, "You cannot delete this comment.  ")  # AWS says "delete" here too
-    if comment["authorArn"] != get_actor(request).arn:
+    if comment.author_arn != get_actor(request).arn:
         raise AwsError(
             "CommentNotCreatedByCallerException", "Only its author can change a comment; reply to it instead"
         )
-    return await _store(request, comment | {"content": _parse_content(request), "lastModifiedDate": request.now_s})
+    return await _store(request, replace(comment, content=_parse_content(request), modified_s=request.now_s))
 
 
 async def _delete(request: CodeCommitRequest) -> Result:
     comment = await _find_undeleted(request, "You cannot delete this comment.  ")
-    return await _store(request, comment | {"content": "", "deleted": True, "lastModifiedDate": request.now_s})
+    return await _store(request, replace(comment, content="", deleted=True, modified_s=request.now_s))
 
 
-# Reactions. A comment stores each one as a pair: the emoji's short code and the user's ARN.
+# Reactions.
 
 
 def _format_reaction(code: str) -> dict[str, str]:
@@ -262,7 +273,7 @@ def _format_reaction(code: str) -> dict[str, str]:
 async def _put_reaction(request: CodeCommitRequest) -> Result:
     comment, caller, value = await _find_undeleted(request), get_actor(request).arn, request.parameters["reactionValue"]
     if value.strip(": ").lower() in ("", "none"):
-        reactions = [reaction for reaction in comment["reactions"] if reaction[1] != caller]
+        reactions = [reaction for reaction in comment.reactions if reaction.user_arn != caller]
     else:
         code = next(
             (
@@ -274,17 +285,18 @@ async def _put_reaction(request: CodeCommitRequest) -> Result:
         )
         if code is None:
             raise AwsError("InvalidReactionValueException", f"Unrecognized Reaction Value: {value[:ECHO_CHARS_MAX]}")
-        reactions = [*(reaction for reaction in comment["reactions"] if reaction != [code, caller]), [code, caller]]
+        new_reaction = Reaction(code, caller)
+        reactions = [*(reaction for reaction in comment.reactions if reaction != new_reaction), new_reaction]
     if len(reactions) > REACTIONS_MAX:
         raise AwsError("ReactionLimitExceededException", f"A comment can have {REACTIONS_MAX} reactions")
-    await _store(request, comment | {"reactions": reactions})
+    await _store(request, replace(comment, reactions=tuple(reactions)))
     return {}
 
 
 async def _get_reactions(request: CodeCommitRequest) -> Result:
     comment, user_arn = await _find_undeleted(request), parse_arn_filter(request, "reactionUserArn")
     users = collections.defaultdict(list)
-    for code, arn in comment["reactions"]:
+    for code, arn in comment.reactions:
         if user_arn in (None, arn):
             users[code].append(arn)
     reactions = ((code, {"reaction": _format_reaction(code), "reactionUsers": arns}) for code, arns in users.items())

@@ -28,8 +28,6 @@ from sixfold_functions.git.object_database import ObjectDatabase, TreeEntry
 from sixfold_functions.git.storage.object_reader import OID
 
 FAST_FORWARD, SQUASH, THREE_WAY = "FAST_FORWARD_MERGE", "SQUASH_MERGE", "THREE_WAY_MERGE"
-UNREFERENCED = "unreferenced_merges"
-"""Kind of the catalog entries with the newest unreferenced merge commits. The key is the repository's id."""
 UNREFERENCED_MAX = 20
 HUNKS_MAX, CONFLICT_FILES_MAX = 10, 100
 """Maximum number in one response."""
@@ -220,25 +218,28 @@ def _build_cache_key(request: CodeCommitRequest, destination: str, source: str) 
     return " ".join((destination, source, *_parse_merge_settings(request)))
 
 
+def _list_unreferenced(git_catalog: catalog.Catalog, repository: Repository) -> tuple[tuple[str, str], ...]:
+    entry = git_catalog[catalog.UNREFERENCED_MERGES].get(repository.id)
+    return entry.commits if entry else ()
+
+
 async def _create_unreferenced(request: CodeCommitRequest) -> Result:
     repository, option = await request.require_repository(), request.parameters["mergeOption"]
     if option == FAST_FORWARD:
         raise AwsError("InvalidMergeOptionException", f"{option} makes no commit; expected {SQUASH} or {THREE_WAY}")
-    if repository.settings.get("archived"):
+    if repository.settings.archived:
         raise AwsError("AccessDeniedException", f"Repository {repository.name} is archived, so it takes no commits")
     merged = await create_merge_commit(request, repository, option, *_get_specifiers(request), _format_message(request))
     async with catalog.STORE.lock(request.process) as current_catalog:
-        older = current_catalog.all(UNREFERENCED).get(repository.id, {}).get("merges", [])
-        newest = [[_build_cache_key(request, merged.destination, merged.source), merged.commit], *older][
-            :UNREFERENCED_MAX
-        ]
-        await request.commit((UNREFERENCED, repository.id, {"repositoryId": repository.id, "merges": newest}))
+        new_commit = (_build_cache_key(request, merged.destination, merged.source), merged.commit)
+        newest = (new_commit, *_list_unreferenced(current_catalog, repository))[:UNREFERENCED_MAX]
+        await request.commit(catalog.UNREFERENCED_MERGES.put(repository.id, catalog.UnreferencedMerges(newest)))
     return {"commitId": merged.commit, "treeId": merged.tree}
 
 
 async def _get_commit(request: CodeCommitRequest) -> Result:
     repository = await request.require_repository()
-    merge_commits = dict(reversed(request.catalog.all(UNREFERENCED).get(repository.id, {}).get("merges", [])))
+    merge_commits = dict(reversed(_list_unreferenced(request.catalog, repository)))
 
     def find_merge_commit(objects: ObjectDatabase) -> Result:
         destination, source = (resolve_commit(objects, specifier).oid for specifier in _get_specifiers(request))

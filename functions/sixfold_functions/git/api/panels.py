@@ -28,6 +28,7 @@ from sixfold.dashboard.panel import Panel, View
 from sixfold.gateway.problems import Problem
 from sixfold_functions.git import access, catalog, client, object_database
 from sixfold_functions.git.review import pull_requests, routes
+from sixfold_functions.git.review.entries import PULL_REQUESTS, PullRequest
 from sixfold_functions.iam import client as iam
 
 PULLS_MAX = 100
@@ -43,9 +44,7 @@ async def _get_tags(view: View, name: str) -> dict[str, str]:
         repository_id = client.open_repositories(view.process).get_id(name)
     except client.GitError:
         return {}
-    return dict(
-        (await catalog.STORE.read(view.process, age_s_max=iam.FRESH_S)).repository(repository_id).get("tags", {})
-    )
+    return dict((await catalog.STORE.read(view.process, age_s_max=iam.FRESH_S)).repository(repository_id).tags)
 
 
 async def _is_allowed(view: View, operation: str, name: str, ref: str = "") -> bool:
@@ -184,27 +183,27 @@ async def _render_commit(view: View, name: str, revision: str, trail: list[Link]
 # Pull requests.
 
 
-async def _load_pulls(view: View, repository: str = "") -> list[pull_requests.PullRequest]:
+async def _load_pulls(view: View, repository: str = "") -> list[PullRequest]:
     """Returns the pull requests that the caller may list and read: first open, then closed ones, each newest first."""
-    entries = (await catalog.STORE.read(view.process)).all(pull_requests.KIND).values()
+    entries = (await catalog.STORE.read(view.process))[PULL_REQUESTS].values()
     repositories, names, visible_pulls = client.open_repositories(view.process), dict[str, str](), []
-    for entry in sorted(entries, key=lambda entry: (entry["closedBy"] is not None, -int(entry["id"]))):
-        if entry["repositoryId"] not in names:
+    for entry in sorted(entries, key=lambda entry: (not entry.is_open, -int(entry.id))):
+        if entry.repository_id not in names:
             name = pull_requests.get_current_name(repositories, entry)
             is_selected = bool(name) and repository in ("", name)
             allowed = [
                 is_selected and await _is_allowed(view, operation, name)
                 for operation in ("ListPullRequests", "GetPullRequest")
             ]
-            names[entry["repositoryId"]] = name if all(allowed) else ""
-        if name := names[entry["repositoryId"]]:
-            visible_pulls.append(pull_requests.load(entry, name))
+            names[entry.repository_id] = name if all(allowed) else ""
+        if name := names[entry.repository_id]:
+            visible_pulls.append(entry.copy(name))
         if len(visible_pulls) == PULLS_MAX:
             break
     return visible_pulls
 
 
-def _link_pull(pull: pull_requests.PullRequest) -> Link:
+def _link_pull(pull: PullRequest) -> Link:
     return link(f"#{pull.id} {pull.title}", "pull-requests", id=pull.id)
 
 
@@ -212,7 +211,7 @@ def _format_branches(source: str, destination: str) -> Code:
     return Code(f"{source.removeprefix(_HEADS)} → {destination.removeprefix(_HEADS)}")
 
 
-def _render_pulls_table(pulls: Sequence[pull_requests.PullRequest]) -> Table:
+def _render_pulls_table(pulls: Sequence[PullRequest]) -> Table:
     rows = [
         (
             _link_pull(pull),

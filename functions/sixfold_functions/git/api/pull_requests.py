@@ -7,9 +7,13 @@ import json
 import re
 import uuid
 from collections.abc import Iterable, Mapping
+from typing import TypeVar
+
+import msgspec
 
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.aws.operation import Access, Operation, Result
+from sixfold_functions.catalog import Change
 from sixfold_functions.git import access, merge
 from sixfold_functions.git.api import merges
 from sixfold_functions.git.api.request import (
@@ -21,14 +25,26 @@ from sixfold_functions.git.api.request import (
     parse_branch_ref,
     parse_object_id,
 )
-from sixfold_functions.git.catalog import Catalog, Change, Document
+from sixfold_functions.git.catalog import Catalog
 from sixfold_functions.git.review import approval_rules, protection, pull_requests
-from sixfold_functions.git.review.pull_requests import Actor, PullRequest, PullRequestMerge
+from sixfold_functions.git.review.entries import (
+    COUNTERS,
+    PULL_REQUESTS,
+    Actor,
+    ApprovalRule,
+    Comment,
+    Counter,
+    PullRequest,
+    PullRequestMerge,
+    RuleOrigin,
+    RuleTemplate,
+)
 from sixfold_functions.iam import client as iam
+
+E = TypeVar("E", PullRequest, Comment)
 
 OPEN_MAX = 1000
 """Maximum number of open pull requests in a repository, as at AWS."""
-_COUNTER = "counter"
 _NUMBER = re.compile(r"[0-9]{1,18}")
 _NOT_SATISFIED = "PullRequestApprovalRulesNotSatisfiedException"
 
@@ -44,7 +60,7 @@ def get_actor(request: CodeCommitRequest) -> Actor:
 
 
 async def authorize_owner(
-    request: CodeCommitRequest, entry: Document | None, label: str, *, ref: str = ""
+    request: CodeCommitRequest, entry: PullRequest | Comment | None, label: str, *, ref: str = ""
 ) -> Repository | None:
     """Checks the caller's permission for the repository of a pull request or comment, and returns that repository.
 
@@ -75,8 +91,8 @@ async def load_current(request: CodeCommitRequest, *, is_merge: bool = False) ->
             f"The following pull request ID is {problem}: {number[:ECHO_CHARS_MAX]}. To view a list of valid pull "
             "request IDs for this repository, use ListPullRequests.",
         )
-    entry = request.catalog.all(pull_requests.KIND).get(number)
-    ref = entry["destinationRef"] if entry and is_merge else ""
+    entry = request.catalog[PULL_REQUESTS].get(number)
+    ref = entry.destination_ref if entry and is_merge else ""
     repository = await authorize_owner(request, entry, f"pull request {number}", ref=ref)
     if entry is None or repository is None:
         raise AwsError(
@@ -90,7 +106,7 @@ async def load_current(request: CodeCommitRequest, *, is_merge: bool = False) ->
             "RepositoryNotAssociatedWithPullRequestException",
             f"Pull request {number} is in repository {repository.name}, not in {requested_name}",
         )
-    pull = pull_requests.load(entry, repository.name)
+    pull = entry.copy(repository.name)
     await pull_requests.follow(request.repositories, pull, request.now_s)
     return repository, pull
 
@@ -106,7 +122,7 @@ def require_open(pull: PullRequest, verb: str = "updated") -> None:
 
 def require_writable(repository: Repository) -> None:
     """Raises AwsError if a repository is archived."""
-    if repository.settings.get("archived"):
+    if repository.settings.archived:
         raise AwsError(
             "AccessDeniedException", f"Repository {repository.name} is archived; see sixfold git archive --help"
         )
@@ -119,7 +135,7 @@ async def save(request: CodeCommitRequest, pull: PullRequest, *changes: Change, 
     await request.commit(*changes, *pull.take_changes(), **audit_details)
 
 
-def find_idempotent_match(request: CodeCommitRequest, entries: Iterable[Document]) -> tuple[Document | None, str]:
+def find_idempotent_match(request: CodeCommitRequest, entries: Iterable[E]) -> tuple[E | None, str]:
     """Detects whether `request` repeats an earlier API call, by its parameter `clientRequestToken`.
 
     Returns a pair: the item of `entries` that the earlier call created (or None), and a hash of this call. If the
@@ -136,13 +152,18 @@ def find_idempotent_match(request: CodeCommitRequest, entries: Iterable[Document
         hashlib.sha256(json.dumps(part, sort_keys=True).encode()).hexdigest()[:32]
         for part in ([get_actor(request).arn, token], request.parameters)
     )
-    duplicate = next((entry for entry in entries if entry["attempt"].startswith(caller)), None)
-    if duplicate is not None and duplicate["attempt"] != caller + content:
+    duplicate = next((entry for entry in entries if entry.attempt.startswith(caller)), None)
+    if duplicate is not None and duplicate.attempt != caller + content:
         raise AwsError(
             "IdempotencyParameterMismatchException",
             "This clientRequestToken was used with other parameters; use a new one",
         )
     return duplicate, caller + content
+
+
+def format_rule(rule: ApprovalRule | RuleTemplate) -> Result:
+    """Returns an approval rule or a template as responses contain it."""
+    return {**msgspec.to_builtins(rule), "ruleContentSha256": approval_rules.sha256(rule.content)}
 
 
 def _format_pull(pull: PullRequest) -> Result:
@@ -167,7 +188,7 @@ def _format_pull(pull: PullRequest) -> Result:
             "pullRequestTargets": [target],
             "clientRequestToken": pull.token or None,
             "revisionId": pull.revision_id,
-            "approvalRules": pull.rules,
+            "approvalRules": [format_rule(rule) for rule in pull.rules],
         }
     }
 
@@ -184,10 +205,10 @@ async def _create(request: CodeCommitRequest) -> Result:
         code = "MultipleRepositoriesInPullRequestException" if has_several_repositories else "InvalidTargetsException"
         raise AwsError(code, f"There are {len(targets)} targets; a pull request has one")
     [target] = targets
-    duplicate, attempt = find_idempotent_match(request, request.catalog.all(pull_requests.KIND).values())
+    duplicate, attempt = find_idempotent_match(request, request.catalog[PULL_REQUESTS].values())
     repository = await request.require_repository(target["repositoryName"])
-    if duplicate is not None and duplicate["repositoryId"] == repository.id:
-        return _format_pull(pull_requests.load(duplicate, repository.name))
+    if duplicate is not None and duplicate.repository_id == repository.id:
+        return _format_pull(duplicate.copy(repository.name))
     require_writable(repository)
     default = request.repositories.default_branch(repository.name)
     source_ref, source = _resolve_branch(repository, target["sourceReference"])
@@ -199,12 +220,9 @@ async def _create(request: CodeCommitRequest) -> Result:
             "are identical. Make sure that your source branch and destination branch have unique names and that the "
             "tips of the branches are different.",
         )
-    if (
-        sum(entry["closedBy"] is None for entry in pull_requests.iter_for_repository(request.catalog, repository.id))
-        >= OPEN_MAX
-    ):
+    if sum(entry.is_open for entry in pull_requests.iter_for_repository(request.catalog, repository.id)) >= OPEN_MAX:
         raise AwsError("MaximumOpenPullRequestsExceededException", f"{OPEN_MAX} pull requests are open; close some")
-    number = request.catalog.all(_COUNTER).get(pull_requests.KIND, {}).get("last", 0) + 1
+    number = request.catalog[COUNTERS].get(PULL_REQUESTS.name, Counter(0)).last + 1
     pull = PullRequest(
         id=str(number),
         repository_id=repository.id,
@@ -229,7 +247,7 @@ async def _create(request: CodeCommitRequest) -> Result:
         "CREATED", "pullRequestCreated", pull.author, request.now_s, repositoryName=repository.name, **commits
     )
     _apply_templates(request.catalog, pull)
-    await save(request, pull, (_COUNTER, pull_requests.KIND, {"last": number}), pullRequestId=pull.id)
+    await save(request, pull, COUNTERS.put(PULL_REQUESTS.name, Counter(number)), pullRequestId=pull.id)
     # Read the refs again: `git.pull_requests` may have handled a push before this pull request was stored.
     await pull_requests.follow(request.repositories, pull, request.now_s)
     if pull.new_events:
@@ -264,12 +282,16 @@ def _resolve_branch(repository: Repository, name: str) -> tuple[str, str]:
 def _apply_templates(catalog: Catalog, pull: PullRequest) -> None:
     """Adds approval rules to a pull request: one for each repository template that covers its destination branch."""
     service = Actor("", "codecommit.amazonaws.com")
-    for template in approval_rules.get_templates(catalog, pull.repository_id):
-        content = template["approvalRuleTemplateContent"]
-        if approval_rules.applies(content, pull.destination_ref):
-            origin = {member: template[member] for member in ("approvalRuleTemplateId", "approvalRuleTemplateName")}
-            rule = {"approvalRuleName": template["approvalRuleTemplateName"], "originApprovalRuleTemplate": origin}
-            pull.put_rule(rule | {"approvalRuleId": str(uuid.uuid4())}, content, service, pull.created_s)
+    for template in catalog.templates(pull.repository_id):
+        if approval_rules.applies(template.content, pull.destination_ref):
+            rule = ApprovalRule(
+                id=str(uuid.uuid4()),
+                name=template.name,
+                content=template.content,
+                origin=RuleOrigin(template.id, template.name),
+                created_s=pull.created_s,
+            )
+            pull.put_rule(rule, service, pull.created_s)
 
 
 async def _get(request: CodeCommitRequest) -> Result:
@@ -297,9 +319,9 @@ async def _list(request: CodeCommitRequest) -> Result:
     repository, author = await request.require_repository(), parse_arn_filter(request, "authorArn")
     status = request.parameters.get("pullRequestStatus")
     newest_first = (
-        (f"{10**18 - int(entry['id']):019}", entry["id"])
+        (f"{10**18 - int(entry.id):019}", entry.id)
         for entry in pull_requests.iter_for_repository(request.catalog, repository.id)
-        if author in (None, entry["author"]["arn"]) and status in (None, "CLOSED" if entry["closedBy"] else "OPEN")
+        if author in (None, entry.author.arn) and status in (None, "OPEN" if entry.is_open else "CLOSED")
     )
     return request.page("pullRequestIds", newest_first, size=parse_page_size(request))
 
@@ -308,9 +330,9 @@ async def _describe_events(request: CodeCommitRequest) -> Result:
     _, pull = await load_current(request)
     actor, kind = parse_arn_filter(request, "actorArn"), request.parameters.get("pullRequestEventType")
     events = (
-        (f"{event['number']:012}", event)
+        (f"{event.number:012}", msgspec.to_builtins(event) | event.metadata)
         for event in pull_requests.list_events(request.catalog, pull)
-        if actor in (None, event["actorArn"]) and kind in (None, event["pullRequestEventType"])
+        if actor in (None, event.actor_arn) and kind in (None, event.type)
     )
     return request.page("pullRequestEvents", events, size=parse_page_size(request, 100, 100))
 

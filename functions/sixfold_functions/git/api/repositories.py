@@ -7,6 +7,9 @@ import contextlib
 import re
 from collections.abc import Mapping, Sequence
 
+import msgspec
+from msgspec.structs import replace
+
 from sixfold.aws_lambda import LambdaFunction
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.account import ACCOUNT, REGION
@@ -15,9 +18,15 @@ from sixfold.publisher import Publisher
 from sixfold_events.types.git import GitPushed
 from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.git import access, catalog, client, triggers
-from sixfold_functions.git.api.request import HEADS, SOURCE, CodeCommitRequest, Repository, parse_branch_ref
+from sixfold_functions.git.api.request import (
+    HEADS,
+    SOURCE,
+    CodeCommitRequest,
+    Repository,
+    parse_branch_ref,
+)
+from sixfold_functions.git.catalog import RepositorySettings, Trigger
 from sixfold_functions.git.transport import ssh_access
-from sixfold_functions.git.triggers import Trigger
 
 REPOSITORIES_MAX = 5000
 """Maximum number of repositories that the API creates; AWS's quota."""
@@ -28,7 +37,7 @@ _ARN = re.compile(r"arn:aws[a-z-]*:codecommit:[a-z0-9-]+:(\d{12}):([\w.-]{1,100}
 
 def _read_dates(repository: Repository) -> tuple[float, float]:
     """Returns when a repository was created, and when its settings or refs last changed."""
-    changed_s = [repository.settings.get("lastModifiedDate", 0.0)]
+    changed_s = [repository.settings.modified_s]
     created_s = 0.0
     with contextlib.suppress(FileNotFoundError):
         created_s = (repository.path / "sixfold" / "id").stat().st_mtime
@@ -46,7 +55,7 @@ def _format_metadata(request: CodeCommitRequest, repository: Repository) -> Resu
         "accountId": account.ACCOUNT,
         "repositoryId": repository.id,
         "repositoryName": name,
-        "repositoryDescription": repository.settings.get("description") or None,
+        "repositoryDescription": repository.settings.description or None,
         "defaultBranch": request.repositories.default_branch(name) if repository.tip("HEAD") else None,
         "creationDate": created_s,
         "lastModifiedDate": changed_s,
@@ -83,10 +92,12 @@ async def _create(request: CodeCommitRequest) -> Result:
         path = await request.repositories.create(name)
     except client.RepositoryExistsError:
         raise _name_exists_error(name) from None
-    repository = Repository(name, request.repositories.get_id(name), path, {})
+    repository = Repository(name, request.repositories.get_id(name), path, RepositorySettings())
     description = request.parameters.get("repositoryDescription", "")
     if tags or description:
-        repository = await request.change_settings(repository, tags=tags, description=description)
+        repository = await request.change_settings(
+            repository, RepositorySettings(tags=dict(tags), description=description)
+        )
     return {"repositoryMetadata": _format_metadata(request, repository)}
 
 
@@ -133,9 +144,9 @@ async def _list(request: CodeCommitRequest) -> Result:
 
 
 async def _update_description(request: CodeCommitRequest) -> Result:
-    await request.change_settings(
-        await request.require_repository(), description=request.parameters.get("repositoryDescription", "")
-    )
+    repository = await request.require_repository()
+    description = request.parameters.get("repositoryDescription", "")
+    await request.change_settings(repository, replace(repository.settings, description=description))
     return {}
 
 
@@ -147,7 +158,7 @@ async def _set_key(request: CodeCommitRequest) -> Result:
 async def _rename(request: CodeCommitRequest) -> Result:
     repository, name = await request.require_repository(request.parameters["oldName"]), request.parameters["newName"]
     # Policies name repositories, so a new name changes who may use this one.
-    await request.authorize(access.arn(name), tags=repository.settings.get("tags", {}))
+    await request.authorize(access.arn(name), tags=repository.settings.tags)
     if name == repository.name:
         return {}
     if request.find(name):
@@ -193,20 +204,20 @@ async def _resolve_resource_arn(request: CodeCommitRequest) -> Repository:
 
 async def _tag(request: CodeCommitRequest) -> Result:
     repository = await _resolve_resource_arn(request)
-    tags = _validate_tags({**repository.settings.get("tags", {}), **request.parameters["tags"]})
-    await request.change_settings(repository, tags=tags)
+    tags = _validate_tags({**repository.settings.tags, **request.parameters["tags"]})
+    await request.change_settings(repository, replace(repository.settings, tags=dict(tags)))
     return {}
 
 
 async def _untag(request: CodeCommitRequest) -> Result:
     repository, removed = await _resolve_resource_arn(request), set(request.parameters["tagKeys"])
-    tags = {key: value for key, value in repository.settings.get("tags", {}).items() if key not in removed}
-    await request.change_settings(repository, tags=tags)
+    tags = {key: value for key, value in repository.settings.tags.items() if key not in removed}
+    await request.change_settings(repository, replace(repository.settings, tags=dict(tags)))
     return {}
 
 
 async def _list_tags(request: CodeCommitRequest) -> Result:
-    return {"tags": (await _resolve_resource_arn(request)).settings.get("tags", {})}
+    return {"tags": (await _resolve_resource_arn(request)).settings.tags}
 
 
 # Triggers. The caller needs the permission to use each destination.
@@ -217,31 +228,29 @@ _TRIGGER_NAME = re.compile(r"[^\x00-\x1f\x7f]{1,100}")
 _INVALID_DESTINATION = "InvalidRepositoryTriggerDestinationArnException"
 
 
-async def _validate_triggers(request: CodeCommitRequest) -> Sequence[Trigger]:
+async def _validate_triggers(request: CodeCommitRequest) -> tuple[Trigger, ...]:
     """Returns the triggers of a call. Raises AwsError for an invalid one, or one that the caller may not use."""
-    requested_triggers = request.parameters["triggers"]
+    requested_triggers = msgspec.convert(request.parameters["triggers"], tuple[Trigger, ...])
     if len(requested_triggers) > TRIGGERS_MAX:
         raise AwsError("MaximumRepositoryTriggersExceededException", f"The limit is {TRIGGERS_MAX} triggers")
-    names = [trigger["name"] for trigger in requested_triggers]
+    names = [trigger.name for trigger in requested_triggers]
     if len(set(names)) < len(names) or not all(map(_TRIGGER_NAME.fullmatch, names)):
         raise AwsError("InvalidRepositoryTriggerNameException", "Expected different names of 1 to 100 characters")
     for trigger in requested_triggers:
-        if not trigger["events"]:
+        if not trigger.events:
             raise AwsError("RepositoryTriggerEventsListRequiredException", "events is empty; expected for example all")
-        if len(trigger["events"]) > len(set(trigger["events"])) or (
-            "all" in trigger["events"] and len(trigger["events"]) > 1
-        ):
+        if len(trigger.events) > len(set(trigger.events)) or ("all" in trigger.events and len(trigger.events) > 1):
             raise AwsError("InvalidRepositoryTriggerEventsException", "Expected either all, or different other events")
-        if len(trigger.get("customData", "")) > CUSTOM_DATA_CHARS_MAX:
+        if len(trigger.custom_data or "") > CUSTOM_DATA_CHARS_MAX:
             raise AwsError(
                 "InvalidRepositoryTriggerCustomDataException", f"The limit is {CUSTOM_DATA_CHARS_MAX} characters"
             )
-        if len(trigger.get("branches", ())) > BRANCHES_MAX:
+        if len(trigger.branches) > BRANCHES_MAX:
             raise AwsError("MaximumBranchesExceededException", f"The limit is {BRANCHES_MAX} branches for a trigger")
-        for branch in trigger.get("branches", ()):
+        for branch in trigger.branches:
             parse_branch_ref(branch, "InvalidRepositoryTriggerBranchNameException")
-        await _authorize_destination(request, trigger["destinationArn"])
-    return [{"branches": [], **trigger} for trigger in requested_triggers]
+        await _authorize_destination(request, trigger.destination_arn)
+    return requested_triggers
 
 
 async def _authorize_destination(request: CodeCommitRequest, arn: str) -> None:
@@ -267,20 +276,25 @@ async def _authorize_destination(request: CodeCommitRequest, arn: str) -> None:
 
 def _format_destinations(requested_triggers: Sequence[Trigger]) -> dict[str, str]:
     """Returns the triggers' destination ARNs for the audit trail, without their custom data, which may be secret."""
-    return {f"destinationArn.{index}": trigger["destinationArn"] for index, trigger in enumerate(requested_triggers, 1)}
+    return {f"destinationArn.{index}": trigger.destination_arn for index, trigger in enumerate(requested_triggers, 1)}
 
 
 async def _put_triggers(request: CodeCommitRequest) -> Result:
     repository, configuration_id = await request.require_repository(), request.call.request_id
     requested_triggers = await _validate_triggers(request)
     await request.record(details=_format_destinations(requested_triggers))
-    await request.change_settings(repository, triggers=requested_triggers, configurationId=configuration_id)
+    settings = replace(repository.settings, triggers=requested_triggers, configuration_id=configuration_id)
+    await request.change_settings(repository, settings)
     return {"configurationId": configuration_id}
 
 
 async def _get_triggers(request: CodeCommitRequest) -> Result:
     repository = await request.require_repository()
-    return {"configurationId": repository.id, "triggers": [], **repository.settings}
+    settings = repository.settings
+    return {
+        "configurationId": settings.configuration_id or repository.id,
+        "triggers": msgspec.to_builtins(settings.triggers),
+    }
 
 
 async def _test_triggers(request: CodeCommitRequest) -> Result:
@@ -288,7 +302,7 @@ async def _test_triggers(request: CodeCommitRequest) -> Result:
     await request.record(details=_format_destinations(requested_triggers))
     bus, call, failures = request.process.require_bus(), request.call, {}
     for trigger in requested_triggers:
-        branch = next(iter(trigger["branches"]), request.repositories.default_branch(repository.name))
+        branch = next(iter(trigger.branches), request.repositories.default_branch(repository.name))
         push = GitPushed(
             repository=repository.name,
             ref=HEADS + branch.removeprefix(HEADS),
@@ -303,9 +317,9 @@ async def _test_triggers(request: CodeCommitRequest) -> Result:
         if not isinstance(outcome, str):
             await Publisher(bus, source=SOURCE, clock=request.process.clock).publish(outcome)
         elif outcome:
-            failures[trigger["name"]] = outcome
+            failures[trigger.name] = outcome
     return {
-        "successfulExecutions": [trigger["name"] for trigger in requested_triggers if trigger["name"] not in failures],
+        "successfulExecutions": [trigger.name for trigger in requested_triggers if trigger.name not in failures],
         "failedExecutions": [{"trigger": name, "failureMessage": reason} for name, reason in failures.items()],
     }
 

@@ -10,6 +10,8 @@ from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
+import msgspec
+
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call
@@ -17,7 +19,7 @@ from sixfold.process import Process
 from sixfold_events.types.git import NO_COMMIT
 from sixfold_functions.aws.operation import ApiContext, ApiRequest, Result
 from sixfold_functions.git import access, catalog, client, object_database, refs
-from sixfold_functions.git.catalog import Catalog, Document
+from sixfold_functions.git.catalog import Catalog, RepositorySettings
 from sixfold_functions.git.object_database import Commit, ObjectDatabase
 from sixfold_functions.git.review import protection
 from sixfold_functions.git.storage.object_reader import OID
@@ -46,8 +48,7 @@ class Repository(NamedTuple):
     name: str
     id: str
     path: Path
-    settings: Document
-    """Its entry in the catalog; empty if it has the defaults."""
+    settings: RepositorySettings
 
     def tip(self, ref: str) -> str:
         """Returns the object id of a ref such as `refs/heads/main`; empty if there is none. Reads from disk."""
@@ -94,7 +95,7 @@ class CodeCommitRequest(ApiRequest[Catalog]):
         Returns the repository, or None if it does not exist.
         """
         repository = self.find(name)
-        tags = repository.settings.get("tags", {}) if repository else {}
+        tags = repository.settings.tags if repository else {}
         await self.authorize(
             access.arn(name), action=action, tags=tags, context={access.REFERENCES: (ref,)} if ref else {}
         )
@@ -137,11 +138,11 @@ class CodeCommitRequest(ApiRequest[Catalog]):
 
     # Changes. The audit record is written first, so every change has one.
 
-    async def change_settings(self, repository: Repository, **settings: object) -> Repository:
-        """Records the call in the audit trail, then changes a repository's settings. Returns the updated repository."""
-        document = {**repository.settings, **settings, "lastModifiedDate": self.now_s}
-        await self.commit((catalog.REPOSITORY, repository.id, document))
-        return repository._replace(settings=document)
+    async def change_settings(self, repository: Repository, settings: RepositorySettings) -> Repository:
+        """Records the call in the audit trail, then replaces a repository's settings. Returns the updated repository."""
+        settings = msgspec.structs.replace(settings, modified_s=self.now_s)
+        await self.commit(catalog.REPOSITORIES.put(repository.id, settings))
+        return repository._replace(settings=settings)
 
     async def check_move(self, repository: Repository, ref: str, change: protection.RefChange) -> None:
         """Raises RejectedError if `ref` may not be changed in this way, for example because it is protected.

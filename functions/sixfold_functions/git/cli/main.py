@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 from typing import Annotated, Any
 
+import msgspec
 import typer
 from rich.table import Table
 
@@ -343,12 +344,10 @@ async def _set_archived(ctx: typer.Context, name: str, *, archived: bool) -> Non
     repositories = _open_repositories(ctx)
     repository_id = repositories.get_id(name)
     async with base.process(ctx, [GitCatalogChanged]) as process, catalog.STORE.lock(process) as git_catalog:
-        settings = {
-            **git_catalog.repository(repository_id),
-            "archived": archived,
-            "lastModifiedDate": process.clock.now(),
-        }
-        await catalog.STORE.write(process, (catalog.REPOSITORY, repository_id, settings))
+        settings = msgspec.structs.replace(
+            git_catalog.repository(repository_id), archived=archived, modified_s=process.clock.now()
+        )
+        await catalog.STORE.write(process, catalog.REPOSITORIES.put(repository_id, settings))
     if archived:
         async with repositories.lock_for_writing(name, exclusive=True):
             pass  # getting the lock waits for pushes that are still running
@@ -372,7 +371,7 @@ def default_branch(
         if branch is not None:
             repository_id = repositories.get_id(name)
             async with base.process(ctx, [GitCatalogChanged]) as process:
-                if (await catalog.STORE.read(process)).repository(repository_id).get("archived"):
+                if (await catalog.STORE.read(process)).repository(repository_id).archived:
                     raise errors.UsageError(f"repository '{name}' is archived; first run: sixfold git unarchive {name}")
             await repositories.set_default_branch(name, branch)
         return repositories.default_branch(name)

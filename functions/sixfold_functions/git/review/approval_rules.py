@@ -13,11 +13,6 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from sixfold_functions.catalog import Document, Documents
-
-TEMPLATE, ASSOCIATION = "rule-template", "rule-templates-of"
-"""Kinds of catalog entries: a template (key: its id), and a repository's template ids (key: the repository's id)."""
-
 _Text = Annotated[str, msgspec.Meta(min_length=1)]
 _BY_NAME = "CodeCommitApprovers:"
 
@@ -50,12 +45,6 @@ def normalize(content: str) -> str:
 def sha256(content: str) -> str:
     """Returns the hash of a rule's content. A client sends it to say which version it wants to replace."""
     return hashlib.sha256(content.encode()).hexdigest()
-
-
-def get_templates(catalog: Documents, repository_id: str) -> list[Document]:
-    """Returns the approval rule templates that are associated with a repository."""
-    ids = catalog.all(ASSOCIATION).get(repository_id, {}).get("templateIds", ())
-    return [catalog.all(TEMPLATE)[template_id] for template_id in ids if template_id in catalog.all(TEMPLATE)]
 
 
 def applies(content: str, destination_ref: str) -> bool:

@@ -8,46 +8,29 @@ protection by accident, but can remove it.
 from __future__ import annotations
 
 import fnmatch
-from typing import Annotated, Literal
-
-import msgspec
+from typing import Literal
 
 from sixfold.credentials import Principal
 from sixfold.process import Process
-from sixfold_functions.catalog import Documents
 from sixfold_functions.git import access, catalog, client, reflog
+from sixfold_functions.git.review.entries import PROTECTIONS, Protection
 
 RefChange = Literal["create", "update", "delete", "force", "merge"]
 """How a ref changes. `merge` is only for a pull request that meets its requirements, not for a merge of branches."""
 
-KIND = "protection"
-"""Kind of the catalog entries, one for each repository with protections. The key is the repository's id."""
 BYPASS, PROTECT = "sixfold:GitBypassProtection", "sixfold:GitProtect"
 HIDDEN_REFS = reflog.SERVER_REFS
 """Prefix of the refs that keep commits of pull requests and comments from `git gc`. No client may change them."""
 PROTECTIONS_MAX = 50
 
-CheckContext = Annotated[str, msgspec.Meta(pattern=r"\A[^\x00-\x1f\x7f]{1,255}\Z")]
-"""Name of a check."""
 
-
-class Protection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Protects the refs that match a pattern, and says what a pull request into them requires."""
-
-    pattern: Annotated[str, msgspec.Meta(pattern=r"\Arefs/(heads|tags)/[^\x00-\x20\x7f~^:?\[\\]{1,256}\Z")]
-    """Full name of a ref, in which `*` stands for any characters, including `/`."""
-    approvals: Annotated[int, msgspec.Meta(ge=0, le=50)] = 0
-    checks: Annotated[tuple[CheckContext, ...], msgspec.Meta(max_length=20)] = ()
-    up_to_date: bool = False
-    """Whether the source must contain the newest commit of the destination."""
-
-
-def list_for_repository(git_catalog: Documents, repository_id: str) -> list[Protection]:
+def list_for_repository(git_catalog: catalog.Catalog, repository_id: str) -> list[Protection]:
     """Returns the protections of a repository, sorted by pattern."""
-    return msgspec.convert(git_catalog.all(KIND).get(repository_id, {}).get("protections", []), list[Protection])
+    entry = git_catalog[PROTECTIONS].get(repository_id)
+    return list(entry.protections) if entry else []
 
 
-def find_for_ref(git_catalog: Documents, repository_id: str, ref: str) -> Protection | None:
+def find_for_ref(git_catalog: catalog.Catalog, repository_id: str, ref: str) -> Protection | None:
     """Returns the combined requirements of all protections that match `ref`; None if it is not protected."""
     matching = [
         protection

@@ -1,198 +1,41 @@
-"""Pull requests: their state, how they follow their branches, and what a merge still needs.
+"""Pull requests: how they follow their branches, and what a merge still needs.
 
-Pull requests are stored in the catalog (`git/catalog.py`), which may lag behind the branches. The branches are the
+Pull requests are stored in the catalog (see `entries.py`), which may lag behind the branches. The branches are the
 source of truth, so every reader calls `follow` before it uses a pull request.
 """
 
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import os
 from collections.abc import Iterator, Mapping
-from typing import Any, Literal
+from typing import Literal
 
 import msgspec
 
 from sixfold.gateway.aws import account
 from sixfold.process import Process
 from sixfold_events.types.git import CommitStatusPosted
-from sixfold_functions.catalog import Change, Document, Documents
 from sixfold_functions.git import client, merge, object_database, reflog
-from sixfold_functions.git.review import approval_rules, protection, statuses
+from sixfold_functions.git.catalog import Catalog
+from sixfold_functions.git.review import entries, protection, statuses
+from sixfold_functions.git.review.entries import (
+    PULL_REQUEST_EVENTS,
+    PULL_REQUESTS,
+    Actor,
+    Comment,
+    Protection,
+    PullRequest,
+    PullRequestEvent,
+    PullRequestMerge,
+    TemplateAssociation,
+)
 from sixfold_functions.git.storage import packing
 
-KIND, EVENT_KIND = "pull-request", "pull-request-event"
-"""Kinds of the catalog entries. Their keys are `<id>` and `<id>/<number>`."""
-EVENTS_MAX = 1000
-"""Maximum number of events that are kept for one pull request. A new one replaces the oldest."""
 _REFLOG_TAIL_BYTES = 4096
 
 
-class Actor(msgspec.Struct, frozen=True):
-    """The user or role that acts on a pull request."""
-
-    principal: str
-    """As in `GitPushed.pusher`, for example `user:ann`; empty if unknown."""
-    arn: str = ""
-
-    @property
-    def person(self) -> str:
-        """The name of the person behind this actor, used to count the approvals that a protected branch requires.
-
-        All sessions of a role count as one person, because callers choose session names freely. For the same reason,
-        all federated users count as one person.
-        """
-        kind, _, name = self.principal.partition(":")
-        # Git removes these characters from the end of a name in the reflog.
-        return f"{kind}:{name.partition('/')[0].rstrip('.,')}" if kind in ("user", "role") else kind
-
-
-class PullRequestMerge(msgspec.Struct, frozen=True):
-    """A merge of a pull request."""
-
-    commit: str
-    option: str | None
-    """As in CodeCommit's `mergeOption`; None if a user merged in a clone and pushed."""
-    by: Actor
-
-
-class PullRequest(msgspec.Struct, kw_only=True, rename="camel", dict=True):
-    """A pull request, as an in-memory copy of its stored entry in the catalog.
-
-    Its methods change only this copy, and add events to the pull request's history. The method `take_changes` returns the
-    catalog entries that the caller must store.
-    """
-
-    id: str
-    repository_id: str
-    repository: str
-    """Name of the repository. A stored entry may still have the name from before a rename."""
-    title: str
-    description: str = ""
-    author: Actor
-    token: str
-    """The client's token for retries of the call that created it."""
-    attempt: str
-    """Identifies the call that created it: a hash of the caller and the token, then a hash of the parameters."""
-    source_ref: str
-    destination_ref: str
-    source_commit: str
-    destination_commit: str
-    merge_base: str
-    pusher: Actor
-    """Who moved the source to `source_commit`."""
-    created_s: float
-    active_s: float = 0.0
-    closed_by: Actor | None = None
-    rules: list[Document] = []
-    """Approval rules, as in CodeCommit's API."""
-    approvers: list[Actor] = []
-    """Who approves the current revision."""
-    overrider: Actor | None = None
-    merging: PullRequestMerge | None = None
-    """Stored before a merge moves the destination, so that `follow` can finish the merge after a crash."""
-    merged: PullRequestMerge | None = None
-    events_count: int = 0
-
-    def __post_init__(self) -> None:
-        self.new_events: list[Document] = []
-
-    @property
-    def is_open(self) -> bool:
-        """Whether the pull request is neither closed nor merged."""
-        return self.closed_by is None
-
-    @property
-    def revision_id(self) -> str:
-        """Id of the version that reviewers approve. It changes when the source branch gets another commit."""
-        return hashlib.sha256(f"{self.repository_id}/{self.id}/{self.source_commit}".encode()).hexdigest()
-
-    @property
-    def merge_metadata(self) -> Document:
-        """Whether, how and by whom the pull request was merged, as `mergeMetadata` of CodeCommit's API."""
-        if self.merged is None:
-            return {"isMerged": False}
-        commit, option, by = msgspec.structs.astuple(self.merged)
-        return {"isMerged": True, "mergedBy": by.arn or None, "mergeCommitId": commit, "mergeOption": option}
-
-    def add_event(self, kind: str, member: str, actor: Actor, now_s: float, **metadata: Any) -> None:
-        """Adds an event to the history of the pull request, in the format of CodeCommit's API.
-
-        The event's type is `PULL_REQUEST_<kind>`. `metadata` is stored in the event's field `<member>EventMetadata`.
-        """
-        self.events_count += 1
-        self.active_s = now_s
-        self.new_events.append(
-            {
-                "repositoryId": self.repository_id,
-                "number": self.events_count,
-                "pullRequestId": self.id,
-                "eventDate": now_s,
-                "pullRequestEventType": f"PULL_REQUEST_{kind}",
-                "actorArn": actor.arn or None,
-                f"{member}EventMetadata": metadata,
-            }
-        )
-
-    def close(self, actor: Actor, now_s: float) -> None:
-        """Closes the pull request without a merge."""
-        self.closed_by, self.merging = actor, None
-        self.add_event("STATUS_CHANGED", "pullRequestStatusChanged", actor, now_s, pullRequestStatus="CLOSED")
-
-    def close_as_merged(self, merged: PullRequestMerge, now_s: float) -> None:
-        """Closes the pull request as merged. The destination branch must already contain the merge."""
-        self.closed_by, self.merging, self.merged = merged.by, None, merged
-        self.add_event(
-            *("MERGE_STATE_CHANGED", "pullRequestMergedStateChanged", merged.by, now_s),
-            repositoryName=self.repository,
-            destinationReference=self.destination_ref,
-            mergeMetadata=self.merge_metadata,
-        )
-
-    def put_rule(self, rule: Document, content: str, actor: Actor, now_s: float) -> Document:
-        """Adds an approval rule with `content`, or changes the content of an existing one. Returns the stored rule."""
-        stored_rule = {"creationDate": now_s, **rule, "lastModifiedDate": now_s, "lastModifiedUser": actor.arn}
-        stored_rule |= {"approvalRuleContent": content, "ruleContentSha256": approval_rules.sha256(content)}
-        self._add_rule_event("UPDATED" if rule in self.rules else "CREATED", stored_rule, actor, now_s)
-        self.rules = [*(other_rule for other_rule in self.rules if other_rule != rule), stored_rule]
-        return stored_rule
-
-    def delete_rule(self, rule: Document, actor: Actor, now_s: float) -> None:
-        """Removes an approval rule."""
-        self._add_rule_event("DELETED", rule, actor, now_s)
-        self.rules = [other_rule for other_rule in self.rules if other_rule != rule]
-
-    def _add_rule_event(self, change: str, rule: Document, actor: Actor, now_s: float) -> None:
-        metadata = {member: rule[member] for member in ("approvalRuleId", "approvalRuleName", "approvalRuleContent")}
-        self.add_event(f"APPROVAL_RULE_{change}", "approvalRule", actor, now_s, **metadata)
-
-    def take_changes(self) -> list[Change]:
-        """Returns the entries to store for this pull request: one for each of its new events, and one for itself.
-
-        Also empties the list of new events (the field `new_events`).
-        """
-        events, self.new_events = self.new_events, []
-        return [
-            *((EVENT_KIND, f"{self.id}/{event['number'] % EVENTS_MAX}", event) for event in events),
-            (KIND, self.id, msgspec.to_builtins(self)),
-        ]
-
-    def evaluate_rules(self) -> dict[str, bool]:
-        """Returns for each approval rule, by name, whether the approvals satisfy it."""
-        arns = [approver.arn for approver in self.approvers]
-        return {
-            rule["approvalRuleName"]: approval_rules.is_satisfied(rule["approvalRuleContent"], arns)
-            for rule in self.rules
-        }
-
-
-def load(document: Document, repository: str = "") -> PullRequest:
-    """Converts a stored document to a `PullRequest`. `repository`, if given, replaces the stored repository name."""
-    return msgspec.convert({**document, "repository": repository or document["repository"]}, PullRequest)
-
-
-def get_current_name(repositories: client.GitRepositories, entry: Document) -> str:
+def get_current_name(repositories: client.GitRepositories, entry: PullRequest | Comment | TemplateAssociation) -> str:
     """Returns the current name of the repository that the catalog `entry` refers to.
 
     Returns an empty string if the repository was deleted.
@@ -200,27 +43,25 @@ def get_current_name(repositories: client.GitRepositories, entry: Document) -> s
 
     def has_matching_id(name: str) -> bool:
         try:
-            return bool(repositories.get_id(name) == entry["repositoryId"])
+            return repositories.get_id(name) == entry.repository_id
         except client.GitError:
             return False
 
-    return (
-        str(entry["repository"])
-        if has_matching_id(entry["repository"])
-        else next(filter(has_matching_id, repositories.names()), "")
-    )
+    if has_matching_id(entry.repository):
+        return entry.repository
+    return next(filter(has_matching_id, repositories.names()), "")
 
 
-def iter_for_repository(catalog: Documents, repository_id: str) -> Iterator[Document]:
-    """Yields the stored documents of all pull requests of a repository."""
-    return (entry for entry in catalog.all(KIND).values() if entry["repositoryId"] == repository_id)
+def iter_for_repository(catalog: Catalog, repository_id: str) -> Iterator[PullRequest]:
+    """Yields the stored pull requests of a repository."""
+    return (pull for pull in catalog[PULL_REQUESTS].values() if pull.repository_id == repository_id)
 
 
-def list_events(catalog: Documents, pull: PullRequest) -> list[Document]:
+def list_events(catalog: Catalog, pull: PullRequest) -> list[PullRequestEvent]:
     """Returns the events of a pull request, oldest first."""
     stored_count = pull.events_count - len(pull.new_events)
-    numbers = range(max(1, stored_count - EVENTS_MAX + 1), stored_count + 1)
-    events = (catalog.all(EVENT_KIND).get(f"{pull.id}/{number % EVENTS_MAX}") for number in numbers)
+    numbers = range(max(1, stored_count - entries.EVENTS_MAX + 1), stored_count + 1)
+    events = (catalog[PULL_REQUEST_EVENTS].get(pull.event_key(number)) for number in numbers)
     return [*filter(None, events), *pull.new_events]
 
 
@@ -346,7 +187,7 @@ class Requirement(msgspec.Struct, frozen=True):
         return self.required and self.state != "success"
 
 
-async def evaluate_requirements(process: Process, catalog: Documents, pull: PullRequest) -> list[Requirement]:
+async def evaluate_requirements(process: Process, catalog: Catalog, pull: PullRequest) -> list[Requirement]:
     """Returns the conditions for the merge of a pull request, with the current statuses of its source commit."""
     branch_protection = protection.find_for_ref(catalog, pull.repository_id, pull.destination_ref)
     return _build_requirements(
@@ -356,7 +197,7 @@ async def evaluate_requirements(process: Process, catalog: Documents, pull: Pull
 
 def _build_requirements(
     pull: PullRequest,
-    branch_protection: protection.Protection | None,
+    branch_protection: Protection | None,
     commit_statuses: Mapping[str, CommitStatusPosted],
 ) -> list[Requirement]:
     requirements = [

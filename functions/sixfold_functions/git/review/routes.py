@@ -24,7 +24,15 @@ from sixfold.publisher import Publisher
 from sixfold_events.types.git import CommitStatusPosted
 from sixfold_functions.git import access, catalog, client
 from sixfold_functions.git.review import protection, pull_requests, statuses
-from sixfold_functions.git.review.protection import PROTECT, Protection
+from sixfold_functions.git.review.entries import (
+    PROTECTIONS,
+    PULL_REQUESTS,
+    CheckContext,
+    Protection,
+    PullRequest,
+    RepositoryProtections,
+)
+from sixfold_functions.git.review.protection import PROTECT
 from sixfold_functions.git.storage.object_reader import OID
 from sixfold_functions.iam import client as iam
 
@@ -40,7 +48,7 @@ class NewStatus(msgspec.Struct, frozen=True):
     """Body of `POST /git/<name>/statuses/<commit>`."""
 
     state: Literal["pending", "success", "failure", "error"]
-    context: protection.CheckContext = "default"
+    context: CheckContext = "default"
     description: Annotated[str, msgspec.Meta(max_length=140)] | None = None
     target_url: Annotated[str, msgspec.Meta(pattern=r"\A(https?://[!-~]{1,1000})?\Z")] | None = None
 
@@ -63,10 +71,10 @@ class _ReviewCall:
         The permission is checked first, so that a caller without it cannot find out whether the repository exists.
         """
         try:
-            tags = (await catalog.STORE.read(self.process)).repository(self.repositories.get_id(self.name)).get("tags")
+            tags = (await catalog.STORE.read(self.process)).repository(self.repositories.get_id(self.name)).tags
         except client.GitError:
-            tags = None
-        await self.api.authorize(access.arn(self.name), action=action, tags=tags or {}, context=context)
+            tags = {}
+        await self.api.authorize(access.arn(self.name), action=action, tags=tags, context=context)
         return self.repositories.get_id(self.name)
 
     async def read_body(self, shape: type[T], example: str) -> T:
@@ -83,14 +91,14 @@ class _ReviewCall:
         """Returns the id of the commit that the request's URL names."""
         return await asyncio.to_thread(self.repositories.resolve, self.name, self.request.path_params["revision"])
 
-    async def load_pull_request(self, action: str) -> tuple[catalog.Catalog, pull_requests.PullRequest]:
+    async def load_pull_request(self, action: str) -> tuple[catalog.Catalog, PullRequest]:
         """Checks a permission, and returns the current state of the pull request that the request's URL names."""
         repository_id, number = await self.authorize(action), self.request.path_params["number"]
         git_catalog = await catalog.STORE.read(self.process)
-        document = git_catalog.all(pull_requests.KIND).get(number)
-        if document is None or document["repositoryId"] != repository_id:
+        entry = git_catalog[PULL_REQUESTS].get(number)
+        if entry is None or entry.repository_id != repository_id:
             raise Problem(404, f"repository '{self.name}' has no pull request {number[:20]!r}; see `sixfold pr list`")
-        pull = pull_requests.load(document, self.name)
+        pull = entry.copy(self.name)
         await pull_requests.follow(self.repositories, pull, self.api.now_s)
         return git_catalog, pull
 
@@ -199,10 +207,10 @@ async def _replace_protection(call: _ReviewCall, pattern: str, new_protection: P
             raise Problem(404, f"there is no protection with the pattern {pattern[:300]!r}; see `{listing}`")
         if len(by_pattern) > protection.PROTECTIONS_MAX:
             raise Problem(422, f"a repository can have {protection.PROTECTIONS_MAX} protections; join some with `*`")
-        protections = msgspec.to_builtins([by_pattern[key] for key in sorted(by_pattern)])
-        document = {"repositoryId": repository_id, "protections": protections} if protections else None
+        entry = RepositoryProtections(tuple(by_pattern[key] for key in sorted(by_pattern)))
+        change = PROTECTIONS.put(repository_id, entry) if by_pattern else PROTECTIONS.delete(repository_id)
         await call.api.record(details={"pattern": pattern, "protection": msgspec.json.encode(new_protection).decode()})
-        await catalog.STORE.write(call.process, (protection.KIND, repository_id, document))
+        await catalog.STORE.write(call.process, change)
 
 
 # Pull requests.

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import json
+import msgspec
 
 from sixfold.process import Process
 from sixfold_events.types.git import GitCatalogChanged, GitPushed, PullRequestChanged
 from sixfold_functions.git import catalog, client
 from sixfold_functions.git.review import pull_requests
-from sixfold_functions.git.review.pull_requests import PullRequest
+from sixfold_functions.git.review.entries import PULL_REQUESTS, PullRequest
 
 
 async def follow_push(process: Process, push: GitPushed) -> None:
@@ -17,17 +17,17 @@ async def follow_push(process: Process, push: GitPushed) -> None:
 
     async def follow_pull(git_catalog: catalog.Catalog, number: str) -> PullRequest | None:
         """Updates a pull request from its branches. Returns the pull request if this caused a new event, else None."""
-        if (document := git_catalog.all(pull_requests.KIND).get(number)) is None:
+        if (entry := git_catalog[PULL_REQUESTS].get(number)) is None:
             return None
-        pull = pull_requests.load(document, push.repository)
+        pull = entry.copy(push.repository)
         await pull_requests.follow(repositories, pull, round(process.clock.now(), 3))
         return pull if pull.new_events else None
 
     git_catalog = await catalog.STORE.read(process)
     pull_ids = [
-        entry["id"]
+        entry.id
         for entry in pull_requests.iter_for_repository(git_catalog, repositories.get_id(push.repository))
-        if entry["closedBy"] is None and push.ref in (entry["sourceRef"], entry["destinationRef"])
+        if entry.is_open and push.ref in (entry.source_ref, entry.destination_ref)
     ]
     for number in pull_ids:
         if await follow_pull(git_catalog, number):  # check without the lock first, because most are unchanged
@@ -39,10 +39,10 @@ async def follow_push(process: Process, push: GitPushed) -> None:
 
 def derive_events(event: GitCatalogChanged) -> list[PullRequestChanged]:
     """Returns an event if the catalog change opens, updates or closes a pull request."""
-    if not (event.entry.startswith(f"{pull_requests.KIND}/") and event.document):
+    if not (event.entry.startswith(f"{PULL_REQUESTS.name}/") and event.document):
         return []
-    pull = pull_requests.load(json.loads(event.document))
-    before = pull_requests.load(json.loads(event.previous)) if event.previous else None
+    pull = msgspec.json.decode(event.document, type=PullRequest)
+    before = msgspec.json.decode(event.previous, type=PullRequest) if event.previous else None
     if before is None:
         change, actor = "OPEN", pull.author
     elif before.is_open and pull.closed_by is not None:

@@ -86,7 +86,7 @@ class Mirror:
         the same arguments to complete the update.
         """
         process, repositories, name = self._process, self._repositories, self._name
-        if (await catalog.STORE.read(process)).repository(repositories.get_id(name)).get("archived"):
+        if (await catalog.STORE.read(process)).repository(repositories.get_id(name)).archived:
             return
         event_publisher = PushEventPublisher(repositories, process.require_bus(), process.clock)
         async with (

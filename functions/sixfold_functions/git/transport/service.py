@@ -190,9 +190,7 @@ class GitService:
         """
         await self._permissions.require(principal, access.PUSH if writes else access.PULL, name)
         path = self.repositories.path(name)
-        if writes and (await catalog.STORE.read(self._process)).repository(self.repositories.get_id(name)).get(
-            "archived"
-        ):
+        if writes and (await catalog.STORE.read(self._process)).repository(self.repositories.get_id(name)).archived:
             raise access.ForbiddenError(
                 f"repository '{name}' is archived and read-only; an operator can run: sixfold git unarchive {name}"
             )

@@ -7,13 +7,21 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+import msgspec
+
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.aws.operation import Access, Operation, Result
-from sixfold_functions.catalog import Document
 from sixfold_functions.pipeline.api import tags
 from sixfold_functions.pipeline.api.request import CodePipelineRequest, check_limit
 from sixfold_functions.pipeline.build import buildspec
-from sixfold_functions.pipeline.catalog import Catalog
+from sixfold_functions.pipeline.catalog import (
+    ACTION_TYPES,
+    TAGS,
+    ActionType,
+    ArtifactCounts,
+    Catalog,
+    ConfigurationProperty,
+)
 
 CUSTOM_TYPES_MAX = 1000
 _ID = ("owner", "category", "provider", "version")
@@ -47,24 +55,25 @@ _BUILT_IN_TABLE = (
     ("AWS/Rule/LambdaInvoke", (0, 5), (0, 0), "FunctionName! UserParameters"),
     ("AWS/Rule/VariableCheck", (0, 0), (0, 0), "Variable! Value! Operator!"),
 )
-BUILT_IN_TYPES: Mapping[str, Document] = {
-    f"{key}/1": {
-        "id": dict(zip(_ID, f"{key}/1".split("/"), strict=True)),
-        "inputArtifactDetails": {"minimumCount": inputs[0], "maximumCount": inputs[1]},
-        "outputArtifactDetails": {"minimumCount": outputs[0], "maximumCount": outputs[1]},
-        "actionConfigurationProperties": [
-            {
-                "name": property_name.rstrip("!"),
-                "required": "!" in property_name,
-                "key": "!" in property_name,
-                "secret": property_name == "OAuthToken",
-            }
-            for property_name in properties.split()
-        ],
-    }
+
+
+def _parse_property(text: str) -> ConfigurationProperty:
+    is_required = text.endswith("!")
+    return ConfigurationProperty(
+        name=text.rstrip("!"), required=is_required, key=is_required, secret=text == "OAuthToken"
+    )
+
+
+BUILT_IN_TYPES: Mapping[str, ActionType] = {
+    f"{key}/1": ActionType(
+        id=dict(zip(_ID, f"{key}/1".split("/"), strict=True)),
+        inputs=ArtifactCounts(*inputs),
+        outputs=ArtifactCounts(*outputs),
+        properties=tuple(map(_parse_property, properties.split())),
+    )
     for key, inputs, outputs, properties in _BUILT_IN_TABLE
 }
-"""The built-in types of actions and rules, each as CodePipeline's `ActionType`. The key is from `to_key`."""
+"""The built-in types of actions and rules. The key is from `to_key`."""
 
 
 def to_key(type_id: Mapping[str, str]) -> str:
@@ -72,9 +81,9 @@ def to_key(type_id: Mapping[str, str]) -> str:
     return "/".join(type_id[member] for member in _ID)
 
 
-def find(catalog: Catalog, type_id: Mapping[str, str]) -> Document | None:
+def find(catalog: Catalog, type_id: Mapping[str, str]) -> ActionType | None:
     """Returns the definition of the action type or rule type `type_id`, built-in or custom; None if it is unknown."""
-    return BUILT_IN_TYPES.get(to_key(type_id)) or catalog.all("actiontype").get(to_key(type_id))
+    return BUILT_IN_TYPES.get(to_key(type_id)) or catalog[ACTION_TYPES].get(to_key(type_id))
 
 
 def format_type_id(type_id: Mapping[str, str]) -> str:
@@ -84,45 +93,44 @@ def format_type_id(type_id: Mapping[str, str]) -> str:
     return f"{kind} ({', '.join(parts)})"
 
 
-def _check(properties: list[Document], details: Mapping[str, Document]) -> None:
-    for name, counts in details.items():
-        if counts["minimumCount"] > counts["maximumCount"]:
+def _check(action_type: ActionType) -> None:
+    for name, counts in (("inputArtifactDetails", action_type.inputs), ("outputArtifactDetails", action_type.outputs)):
+        if counts.minimum_count > counts.maximum_count:
             raise AwsError("ValidationException", f"In {name}, minimumCount is more than maximumCount")
-    if len({config_property["name"] for config_property in properties}) < len(properties):
+    properties = action_type.properties
+    if len({setting.name for setting in properties}) < len(properties):
         raise AwsError("ValidationException", "A configuration property is declared more than once")
-    queryable = [config_property for config_property in properties if config_property.get("queryable")]
-    if len(queryable) > 1 or any(
-        config_property["secret"] or not config_property["required"] for config_property in queryable
-    ):
+    queryable = [setting for setting in properties if setting.queryable]
+    if len(queryable) > 1 or any(setting.secret or not setting.required for setting in queryable):
         raise AwsError("ValidationException", "At most one property can be queryable; it must be required, not secret")
 
 
 async def _create(request: CodePipelineRequest) -> Result:
     parameters = request.parameters
     type_id = {member: parameters.get(member, "Custom") for member in _ID}
-    key, properties = to_key(type_id), parameters.get("configurationProperties", [])
+    key = to_key(type_id)
     await request.authorize_resource(f"actiontype:{key}")
     label = "custom action type with category=[{category}], provider=[{provider}] and version=[{version}]"
     tags_change = await tags.plan_for_creation(request, f"actiontype:{key}", label.format(**type_id))
-    details = {member: parameters[member] for member in ("inputArtifactDetails", "outputArtifactDetails")}
-    _check(properties, details)
-    if key in request.catalog.all("actiontype"):
+    action_type = ActionType(
+        id=type_id,
+        inputs=msgspec.convert(parameters["inputArtifactDetails"], ArtifactCounts),
+        outputs=msgspec.convert(parameters["outputArtifactDetails"], ArtifactCounts),
+        properties=msgspec.convert(parameters.get("configurationProperties", ()), tuple[ConfigurationProperty, ...]),
+        settings=parameters.get("settings"),
+    )
+    _check(action_type)
+    if key in request.catalog[ACTION_TYPES]:
         raise AwsError("ValidationException", f"{format_type_id(type_id)} already exists; choose another version")
-    check_limit(request.catalog.all("actiontype"), CUSTOM_TYPES_MAX, "custom action types")
-    action_type = {
-        "id": type_id,
-        "settings": parameters.get("settings"),
-        "actionConfigurationProperties": properties,
-        **details,
-    }
-    await request.commit(tags_change, ("actiontype", key, action_type))
-    return {"actionType": action_type, "tags": parameters.get("tags")}
+    check_limit(request.catalog[ACTION_TYPES], CUSTOM_TYPES_MAX, "custom action types")
+    await request.commit(tags_change, ACTION_TYPES.put(key, action_type))
+    return {"actionType": msgspec.to_builtins(action_type), "tags": parameters.get("tags")}
 
 
 async def _delete(request: CodePipelineRequest) -> Result:
     key = to_key({**request.parameters, "owner": "Custom"})
     await request.authorize_resource(f"actiontype:{key}")
-    await request.commit(("actiontype", key, None), ("tags", f"actiontype:{key}", None))
+    await request.commit(ACTION_TYPES.delete(key), TAGS.delete(f"actiontype:{key}"))
     return {}
 
 
@@ -130,16 +138,20 @@ async def _list(request: CodePipelineRequest) -> Result:
     await request.authorize("*")
     owner = request.parameters.get("actionOwnerFilter")
     action_types = (
-        (key, action_type)
-        for key, action_type in {**BUILT_IN_TYPES, **request.catalog.all("actiontype")}.items()
-        if action_type["id"]["category"] != "Rule" and owner in (None, action_type["id"]["owner"])
+        (key, msgspec.to_builtins(action_type))
+        for key, action_type in {**BUILT_IN_TYPES, **request.catalog[ACTION_TYPES]}.items()
+        if action_type.id["category"] != "Rule" and owner in (None, action_type.id["owner"])
     )
     return request.page("actionTypes", action_types)
 
 
 async def _list_rule_types(request: CodePipelineRequest) -> Result:
     await request.authorize("*")
-    rules = [action_type for action_type in BUILT_IN_TYPES.values() if action_type["id"]["category"] == "Rule"]
+    rules = [
+        msgspec.to_builtins(action_type)
+        for action_type in BUILT_IN_TYPES.values()
+        if action_type.id["category"] == "Rule"
+    ]
     return {
         "ruleTypes": [{**rule, "ruleConfigurationProperties": rule["actionConfigurationProperties"]} for rule in rules]
     }

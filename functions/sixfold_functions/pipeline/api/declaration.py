@@ -12,11 +12,10 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.catalog import Document
 from sixfold_functions.pipeline import model
 from sixfold_functions.pipeline.api import action_types
 from sixfold_functions.pipeline.api.secret_files import MASK
-from sixfold_functions.pipeline.catalog import Catalog
+from sixfold_functions.pipeline.catalog import ActionType, Catalog, Document
 from sixfold_functions.pipeline.work import REFERENCE
 
 STAGES_MIN, STAGES_MAX, ACTIONS_MAX = 2, 50, 100
@@ -56,12 +55,9 @@ def extract_secrets(pipeline: Document, catalog: Catalog, stored: Mapping[str, s
     secrets = {}
     for stage in pipeline["stages"]:
         for action in stage["actions"]:
-            configuration, kind = action["configuration"], action_types.find(catalog, action["actionTypeId"]) or {}
-            hidden = {
-                config_property["name"]
-                for config_property in kind["actionConfigurationProperties"]
-                if config_property["secret"]
-            }
+            configuration, kind = action["configuration"], action_types.find(catalog, action["actionTypeId"])
+            assert kind is not None, "`check` rejects an unknown type"
+            hidden = {setting.name for setting in kind.properties if setting.secret}
             for key in hidden & configuration.keys():
                 name, value = (
                     secret_name(stage["name"], action["name"], action["actionTypeId"], key),
@@ -249,20 +245,17 @@ class _Scope:
                 yield f"uses the variable '{name[:128]}', which the pipeline does not declare"
 
 
-def _check_artifact_counts(step: Document, kind: Document) -> Iterator[str]:
-    for side in ("input", "output"):
-        count, details = len(step.get(f"{side}Artifacts", ())), kind[f"{side}ArtifactDetails"]
-        if count > details["maximumCount"]:
-            yield f"declares {count} {side} artifacts which is more than the maximum count ({details['maximumCount']})"
-        if count < details["minimumCount"]:
-            yield f"declares {count} {side} artifacts which is less than the minimum count ({details['minimumCount']})"
+def _check_artifact_counts(step: Document, kind: ActionType) -> Iterator[str]:
+    for side, limits in (("input", kind.inputs), ("output", kind.outputs)):
+        count = len(step.get(f"{side}Artifacts", ()))
+        if count > limits.maximum_count:
+            yield f"declares {count} {side} artifacts which is more than the maximum count ({limits.maximum_count})"
+        if count < limits.minimum_count:
+            yield f"declares {count} {side} artifacts which is less than the minimum count ({limits.minimum_count})"
 
 
-def _check_settings(step: Document, kind: Document, provider: str) -> Iterator[str]:
-    properties = {
-        config_property["name"]: config_property["required"]
-        for config_property in kind["actionConfigurationProperties"]
-    }
+def _check_settings(step: Document, kind: ActionType, provider: str) -> Iterator[str]:
+    properties = {setting.name: setting.required for setting in kind.properties}
     for key in step["configuration"]:
         if key not in properties:
             yield f"contains unknown configuration '{key}'; expected {', '.join(properties) or 'none'}"

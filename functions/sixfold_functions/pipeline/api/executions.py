@@ -17,6 +17,7 @@ from sixfold_functions.git import client as git
 from sixfold_functions.iam import client as iam
 from sixfold_functions.pipeline import client, model, triggers
 from sixfold_functions.pipeline.api.request import CodePipelineRequest
+from sixfold_functions.pipeline.catalog import PIPELINES
 from sixfold_functions.pipeline.model import Action, Declaration, Stage
 
 _COMMIT = re.compile(r"[0-9a-f]{7,64}")
@@ -28,7 +29,7 @@ def _derive_execution_id(request: CodePipelineRequest, pipeline: str, *parts: st
 
     A pipeline that is deleted and created again gets different ids.
     """
-    return model.derive_id(pipeline, request.catalog.all("pipeline")[pipeline]["created"], *parts)
+    return model.derive_id(pipeline, request.catalog[PIPELINES][pipeline].created_s, *parts)
 
 
 async def _build_trigger(

@@ -19,10 +19,10 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold_events.types.pipeline import ActionReported, Artifact
 from sixfold_functions.aws.operation import Access, Operation, Result
-from sixfold_functions.catalog import Document
 from sixfold_functions.pipeline import catalog, client, model, permission, work
 from sixfold_functions.pipeline.api import action_types, artifact_store, declaration, secret_files
 from sixfold_functions.pipeline.api.request import CodePipelineRequest
+from sixfold_functions.pipeline.catalog import Document
 from sixfold_functions.pipeline.model import Execution, Run
 
 REDELIVERY_S = 30.0
@@ -92,17 +92,13 @@ async def _poll(request: CodePipelineRequest) -> Result:
     )
     key = action_types.to_key(type_id)
     await request.authorize_resource(f"actiontype:{key}")
-    kind = request.catalog.all("actiontype").get(key)
+    kind = request.catalog[catalog.ACTION_TYPES].get(key)
     if kind is None:
         problem = (
             f"{action_types.format_type_id(type_id)} is not a custom action type; create it with CreateCustomActionType"
         )
         raise AwsError("ActionTypeNotFoundException", problem)
-    queryable = [
-        config_property["name"]
-        for config_property in kind["actionConfigurationProperties"]
-        if config_property.get("queryable")
-    ]
+    queryable = [setting.name for setting in kind.properties if setting.queryable]
     if list(query) != queryable:
         raise AwsError("ValidationException", f"Expected a queryParam with the keys {queryable}, found {list(query)}")
     history, delivered = await client.history(process), await process.resources.get(_open_deliveries)

@@ -11,11 +11,12 @@ from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.pipeline import PipelineDefined, PipelineTriggered
 from sixfold_functions.aws.operation import Access, Operation, Result
-from sixfold_functions.catalog import Change, Document
+from sixfold_functions.catalog import Change
 from sixfold_functions.iam import client as iam
 from sixfold_functions.pipeline import client
 from sixfold_functions.pipeline.api import declaration, secret_files, tags
 from sixfold_functions.pipeline.api.request import CodePipelineRequest, check_limit
+from sixfold_functions.pipeline.catalog import PIPELINES, TAGS, VERSIONS, Document, PipelineVersion
 
 PIPELINES_MAX = 1000
 VERSIONS_MAX = 10
@@ -71,11 +72,11 @@ async def _define(request: CodePipelineRequest, change: str, pipeline: Document,
     is_running = bool((await client.history(request.process)).pipeline(name).active)  # its jobs may need old secrets
     await secret_files.write(request.process, name, {**stored, **secrets} if is_running else secrets)
     await request.send(PipelineDefined(pipeline=name, change=change, declaration=json.dumps(pipeline)))
-    return dict(request.catalog.all("pipeline")[name]["declaration"])
+    return dict(request.catalog[PIPELINES][name].declaration)
 
 
 def _plan_version_deletions(request: CodePipelineRequest, name: str) -> list[Change]:
-    return [("version", key, None) for key in request.catalog.all("version") if key.startswith(f"{name}/")]
+    return [VERSIONS.delete(key) for key in request.catalog[VERSIONS] if key.startswith(f"{name}/")]
 
 
 async def _create(request: CodePipelineRequest) -> Result:
@@ -104,11 +105,11 @@ async def _create(request: CodePipelineRequest) -> Result:
 async def _update(request: CodePipelineRequest) -> Result:
     name = request.audit_details["name"] = request.parameters["pipeline"]["name"]
     version = (await request.require_pipeline(name)).version
-    entry = request.catalog.all("pipeline")[name]
-    if entry["inFile"]:
+    entry = request.catalog[PIPELINES][name]
+    if entry.in_file:
         raise AwsError("InvalidStructureException", f"Pipeline '{name}' comes from pipeline.yaml; push a change of it")
-    retained_version = ("version", f"{name}/{version}", {"declaration": entry["declaration"]})
-    expired_version = ("version", f"{name}/{version + 1 - VERSIONS_MAX}", None)
+    retained_version = VERSIONS.put(f"{name}/{version}", PipelineVersion(entry.declaration))
+    expired_version = VERSIONS.delete(f"{name}/{version + 1 - VERSIONS_MAX}")
     return {"pipeline": await _define(request, "update", await _validate(request), retained_version, expired_version)}
 
 
@@ -117,7 +118,7 @@ async def _delete(request: CodePipelineRequest) -> Result:
     await request.authorize_resource(name)
     if name in request.catalog.declarations:
         await request.send(PipelineDefined(pipeline=name, change="delete"))
-    await request.commit(("tags", name, None), *_plan_version_deletions(request, name))
+    await request.commit(TAGS.delete(name), *_plan_version_deletions(request, name))
     await secret_files.write(request.process, name, {})
     return {}
 
@@ -125,15 +126,16 @@ async def _delete(request: CodePipelineRequest) -> Result:
 async def _get(request: CodePipelineRequest) -> Result:
     name = request.parameters["name"]
     current = (await request.require_pipeline(name)).version
-    entry, version = request.catalog.all("pipeline")[name], request.parameters.get("version", current)
-    version_entry = entry if version == current else request.catalog.all("version").get(f"{name}/{version}")
+    entry, version = request.catalog[PIPELINES][name], request.parameters.get("version", current)
+    version_entry = entry if version == current else request.catalog[VERSIONS].get(f"{name}/{version}")
     if version_entry is None:
         raise AwsError(
             "PipelineVersionNotFoundException",
             f"Pipeline '{name}' is at version {current} and keeps {VERSIONS_MAX} versions; {version} is not among them",
         )
-    pipeline = _drop_empty_fields(version_entry["declaration"]) if entry["inFile"] else version_entry["declaration"]
-    return {"pipeline": pipeline, "metadata": {**entry, "pipelineArn": request.arn(name)}}
+    pipeline = _drop_empty_fields(version_entry.declaration) if entry.in_file else version_entry.declaration
+    metadata = {"pipelineArn": request.arn(name), "created": entry.created_s, "updated": entry.updated_s}
+    return {"pipeline": pipeline, "metadata": metadata}
 
 
 def _drop_empty_fields(value: object) -> object:
@@ -145,7 +147,10 @@ def _drop_empty_fields(value: object) -> object:
 
 async def _list(request: CodePipelineRequest) -> Result:
     await request.authorize("*")
-    summaries = ((name, {**entry, **entry["declaration"]}) for name, entry in request.catalog.all("pipeline").items())
+    summaries = (
+        (name, {**entry.declaration, "created": entry.created_s, "updated": entry.updated_s})
+        for name, entry in request.catalog[PIPELINES].items()
+    )
     return request.page("pipelines", summaries, size=request.parameters.get("maxResults", PIPELINES_MAX))
 
 

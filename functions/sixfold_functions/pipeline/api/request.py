@@ -1,14 +1,5 @@
 """The context of one API call: its caller, the catalog, permission checks, and requests to the pipeline functions.
 
-The API adds these kinds to the catalog:
-
-| kind | key | members |
-|---|---|---|
-| version | `<pipeline>/<version>` | `declaration`: an earlier one |
-| actiontype | `Custom/<category>/<provider>/<version>` | those of `ActionType` |
-| webhook | name | `definition` (`WebhookDefinition` without its secret), `id` (the random part of its URL) |
-| tags | the last part of the resource's ARN | `tags`: values by key |
-
 Source of actions and ARNs: AWS Service Authorization Reference, "AWS CodePipeline".
 """
 
@@ -64,17 +55,14 @@ class CodePipelineRequest(ApiRequest[catalog.Catalog]):
         """
         return f"arn:aws:codepipeline:{self.region}:{account.ACCOUNT}:{resource}"
 
-    def get_tags(self, resource: str) -> Mapping[str, str]:
-        """Returns the tags of `resource`, which is either a pipeline's name, `actiontype:KEY` or `webhook:NAME`."""
-        tags: Mapping[str, str] = self.catalog.all("tags").get(resource, {}).get("tags", {})
-        return tags
-
     async def authorize_resource(self, resource: str, *parts: str, action: str = "") -> None:
         """Checks that the caller may perform the IAM action `action` on `resource`, such as a pipeline.
 
         `parts` narrow the resource to one stage of the pipeline, or to one action in a stage.
         """
-        await self.authorize(catalog.to_arn("/".join((resource, *parts))), action=action, tags=self.get_tags(resource))
+        await self.authorize(
+            catalog.to_arn("/".join((resource, *parts))), action=action, tags=self.catalog.tags(resource)
+        )
 
     async def require_pipeline(self, name: str, *parts: str) -> Declaration:
         """Checks the caller's permission for the pipeline `name`, and returns the pipeline.
@@ -89,8 +77,8 @@ class CodePipelineRequest(ApiRequest[catalog.Catalog]):
         return self.catalog.declarations[name]
 
     async def commit(self, *changes: Change, **details: str) -> None:
-        """Records the call in the audit trail, then stores those of `changes` that change a document."""
-        effective_changes = [(kind, key, new) for kind, key, new in changes if new != self.catalog.all(kind).get(key)]
+        """Records the call in the audit trail, then stores those of `changes` that change an entry."""
+        effective_changes = [change for change in changes if not self.catalog.is_applied(change)]
         await super().commit(*effective_changes, **details)
 
     async def send(

@@ -9,11 +9,11 @@ import msgspec
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.pipeline import Artifact
 from sixfold_functions.aws.operation import Access, Operation, Result
-from sixfold_functions.catalog import Document
 from sixfold_functions.deploy import client as deploy
 from sixfold_functions.pipeline import client, model, work
 from sixfold_functions.pipeline.api import artifact_store
 from sixfold_functions.pipeline.api.request import CodePipelineRequest
+from sixfold_functions.pipeline.catalog import PIPELINES, Document
 from sixfold_functions.pipeline.model import Execution, Phase, Run, Stage
 
 PAGE_SIZE = 100
@@ -48,7 +48,7 @@ def _require_execution(history: client.History, pipeline: str, execution_id: str
 
 async def _get_state(request: CodePipelineRequest) -> Result:
     declaration = await request.require_pipeline(request.parameters["name"])
-    name, entry = declaration.name, request.catalog.all("pipeline")[declaration.name]
+    name, entry = declaration.name, request.catalog[PIPELINES][declaration.name]
     history = await client.history(request.process)
     pipeline = history.pipeline(name)
     executions = {
@@ -77,7 +77,13 @@ async def _get_state(request: CodePipelineRequest) -> Result:
                 **_format_stage_state(stage, executions.get(pipeline.latest.get(stage.name, ""))),
             }
         )
-    return {**entry, "pipelineName": name, "pipelineVersion": declaration.version, "stageStates": stages}
+    return {
+        "created": entry.created_s,
+        "updated": entry.updated_s,
+        "pipelineName": name,
+        "pipelineVersion": declaration.version,
+        "stageStates": stages,
+    }
 
 
 def _get_execution_type(execution: Execution) -> str:

@@ -3,15 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any
 
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.aws.operation import Access, Operation, Result
-from sixfold_functions.catalog import Change
+from sixfold_functions.catalog import Change, Kind
 from sixfold_functions.pipeline import catalog
 from sixfold_functions.pipeline.api.request import NO_PIPELINE, CodePipelineRequest
 
 TAGS_MAX = 50
+_KINDS: Mapping[str, Kind[Any]] = {
+    "": catalog.PIPELINES,
+    "actiontype": catalog.ACTION_TYPES,
+    "webhook": catalog.WEBHOOKS,
+}
+"""The kinds of entries that can have tags, by their prefix in an ARN."""
 
 
 def format_tags(tags: Mapping[str, str]) -> list[dict[str, str]]:
@@ -42,7 +49,7 @@ def _plan_change(request: CodePipelineRequest, resource: str, label: str, existi
     tags = {**existing_tags, **added}
     if len(tags) > TAGS_MAX:
         raise AwsError("TooManyTagsException", f"Tag limit exceeded for {label}.")
-    return "tags", resource, {"tags": tags} if tags else None
+    return catalog.TAGS.put(resource, catalog.ResourceTags(tags)) if tags else catalog.TAGS.delete(resource)
 
 
 async def _require_resource(request: CodePipelineRequest) -> str:
@@ -53,11 +60,11 @@ async def _require_resource(request: CodePipelineRequest) -> str:
     arn = request.parameters["resourceArn"]
     owner, resource = arn.split(":", 5)[4:]
     kind, _, key = resource.rpartition(":")
-    if owner != account.ACCOUNT or kind not in ("", "actiontype", "webhook"):
+    if owner != account.ACCOUNT or kind not in _KINDS:
         example = catalog.to_arn("NAME")
         raise AwsError("InvalidArnException", f"Expected a pipeline, action type or webhook, such as {example}")
     await request.authorize_resource(resource)
-    if key not in request.catalog.all(kind or "pipeline"):
+    if key not in request.catalog[_KINDS[kind]]:
         text = "There is no {kind} {name} in account {account}." if kind else NO_PIPELINE
         raise AwsError("ResourceNotFoundException", text.format(kind=kind, name=key[:200], account=account.ACCOUNT))
     return str(resource)
@@ -65,13 +72,13 @@ async def _require_resource(request: CodePipelineRequest) -> str:
 
 async def _change(request: CodePipelineRequest) -> Result:
     resource, removed = await _require_resource(request), set(request.parameters.get("tagKeys", ()))
-    existing_tags = {key: value for key, value in request.get_tags(resource).items() if key not in removed}
+    existing_tags = {key: value for key, value in request.catalog.tags(resource).items() if key not in removed}
     await request.commit(_plan_change(request, resource, resource, existing_tags))
     return {}
 
 
 async def _list(request: CodePipelineRequest) -> Result:
-    tags = format_tags(request.get_tags(await _require_resource(request)))
+    tags = format_tags(request.catalog.tags(await _require_resource(request)))
     return request.page(
         "tags", ((tag["key"], tag) for tag in tags), size=request.parameters.get("maxResults", TAGS_MAX)
     )

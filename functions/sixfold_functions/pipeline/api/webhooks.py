@@ -15,6 +15,7 @@ import secrets
 import uuid
 from collections.abc import Mapping, Sequence
 
+import msgspec
 from starlette import requests
 from starlette.responses import JSONResponse, Response
 
@@ -24,11 +25,11 @@ from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import BODY_TIMEOUT_S
 from sixfold.process import Process
 from sixfold_functions.aws.operation import Access, Operation, Result
-from sixfold_functions.catalog import Document
 from sixfold_functions.git import client as git
 from sixfold_functions.pipeline import catalog, client, model, triggers
 from sixfold_functions.pipeline.api import secret_files, tags
 from sixfold_functions.pipeline.api.request import CodePipelineRequest, check_limit
+from sixfold_functions.pipeline.catalog import PIPELINES, TAGS, WEBHOOKS, Webhook, WebhookDefinition, WebhookFilter
 
 WEBHOOKS_MAX = 300
 BODY_BYTES_MAX = 1 << 20
@@ -44,25 +45,25 @@ _SIGNATURES = {"sha256": "x-hub-signature-256", "sha1": "x-hub-signature"}
 # Operations.
 
 
-def _format_webhook(request: CodePipelineRequest, entry: Document, history: client.History) -> Document:
-    definition = entry["definition"]
-    resource = f"webhook:{definition['name']}"
+def _format_webhook(request: CodePipelineRequest, entry: Webhook, history: client.History) -> Result:
+    definition = entry.definition
+    resource = f"webhook:{definition.name}"
     start_times_s = (execution.started_at_ms / 1000 for execution in history.search(f'"actor":"{resource}"'))
     return {
-        "definition": definition,
-        "url": request.gateway_url + _PATH.format(id=entry["id"]),
+        "definition": msgspec.to_builtins(definition),
+        "url": request.gateway_url + _PATH.format(id=entry.id),
         "arn": request.arn(resource),
-        "tags": tags.format_tags(request.get_tags(resource)),
+        "tags": tags.format_tags(request.catalog.tags(resource)),
         "lastTriggered": max(start_times_s, default=None),
     }
 
 
-def _check(definition: Document) -> None:
-    for rule in definition["filters"]:
-        if not _JSON_PATH.fullmatch(rule["jsonPath"]):
-            problem = f"Request contains invalid filter pattern: {rule['jsonPath']}"
+def _check(definition: WebhookDefinition) -> None:
+    for rule in definition.filters:
+        if not _JSON_PATH.fullmatch(rule.json_path):
+            problem = f"Request contains invalid filter pattern: {rule.json_path}"
             raise AwsError("InvalidWebhookFilterPatternException", problem)
-    kind, settings = definition["authentication"], definition["authenticationConfiguration"]
+    kind, settings = definition.authentication, definition.authentication_configuration
     try:
         if list(settings) != _REQUIRED_SETTINGS[kind]:
             raise ValueError(f"expected {_REQUIRED_SETTINGS[kind]}, found {list(settings)}")
@@ -74,19 +75,19 @@ def _check(definition: Document) -> None:
 
 
 async def _put(request: CodePipelineRequest) -> Result:
-    definition = dict(request.parameters["webhook"])
-    name, resource = definition["name"], f"webhook:{definition['name']}"
-    request.audit_details.update(name=name, targetPipeline=definition["targetPipeline"])
+    definition = msgspec.convert(request.parameters["webhook"], WebhookDefinition)
+    name, resource = definition.name, f"webhook:{definition.name}"
+    request.audit_details.update(name=name, targetPipeline=definition.target_pipeline)
     await request.authorize_resource(resource)
-    await request.authorize_resource(definition["targetPipeline"])  # the webhook lets its owner start it
-    previous = request.catalog.all("webhook").get(name)
+    await request.authorize_resource(definition.target_pipeline)  # the webhook lets its owner start it
+    previous = request.catalog[WEBHOOKS].get(name)
     tags_change = await tags.plan_for_creation(
-        request, resource, f"webhook {name}", request.get_tags(resource) if previous else {}
+        request, resource, f"webhook {name}", request.catalog.tags(resource) if previous else {}
     )
     _check(definition)
     if previous is None:
-        check_limit(request.catalog.all("webhook"), WEBHOOKS_MAX, "webhooks")
-    secret = definition["authenticationConfiguration"].get(_SECRET)
+        check_limit(request.catalog[WEBHOOKS], WEBHOOKS_MAX, "webhooks")
+    secret = definition.authentication_configuration.get(_SECRET)
     if secret == secret_files.MASK and not (previous and secret_files.read(request.process, resource)):
         problem = f"The webhook has no stored {_SECRET} that {secret} could stand for; give one"
         raise AwsError("InvalidWebhookAuthenticationParametersException", problem)
@@ -94,23 +95,23 @@ async def _put(request: CodePipelineRequest) -> Result:
     if secret != secret_files.MASK:
         await secret_files.write(request.process, resource, {_SECRET: secret} if secret else {})
     if secret:
-        definition["authenticationConfiguration"] = {_SECRET: secret_files.MASK}
-    entry = {"definition": definition, "id": previous["id"] if previous else secrets.token_hex(16)}
-    await request.commit(tags_change, ("webhook", name, entry))
+        definition = msgspec.structs.replace(definition, authentication_configuration={_SECRET: secret_files.MASK})
+    entry = Webhook(id=previous.id if previous else secrets.token_hex(16), definition=definition)
+    await request.commit(tags_change, WEBHOOKS.put(name, entry))
     return {"webhook": _format_webhook(request, entry, await client.history(request.process))}
 
 
 async def _list(request: CodePipelineRequest) -> Result:
     await request.authorize("*")
     size, history = request.parameters.get("MaxResults", 100), await client.history(request.process)
-    page = request.page("webhooks", request.catalog.all("webhook").items(), size=size, cursor="NextToken")
+    page = request.page("webhooks", request.catalog[WEBHOOKS].items(), size=size, cursor="NextToken")
     return {**page, "webhooks": [_format_webhook(request, webhook, history) for webhook in page["webhooks"]]}
 
 
 async def _delete(request: CodePipelineRequest) -> Result:
     name = request.parameters["name"]
     await request.authorize_resource(f"webhook:{name}")
-    await request.commit(("webhook", name, None), ("tags", f"webhook:{name}", None))
+    await request.commit(WEBHOOKS.delete(name), TAGS.delete(f"webhook:{name}"))
     await secret_files.write(request.process, f"webhook:{name}", {})
     return {}
 
@@ -118,9 +119,9 @@ async def _delete(request: CodePipelineRequest) -> Result:
 async def _deregister(request: CodePipelineRequest) -> Result:
     name = request.parameters.get("webhookName", "")
     await request.authorize_resource(f"webhook:{name}")
-    if name not in request.catalog.all("webhook"):
+    if name not in request.catalog[WEBHOOKS]:
         raise AwsError("WebhookNotFoundException")
-    if (kind := request.catalog.all("webhook")[name]["definition"]["authentication"]) != "GITHUB_HMAC":
+    if (kind := request.catalog[WEBHOOKS][name].definition.authentication) != "GITHUB_HMAC":
         problem = f"Webhook {name} must be configured with GITHUB_HMAC authentication type. Type is {kind}."
         raise AwsError("ValidationException", problem)
     return {}
@@ -160,14 +161,14 @@ async def _receive(process: Process, request: requests.Request) -> Response:
     entry = next(
         (
             webhook
-            for webhook in pipeline_catalog.all("webhook").values()
-            if hmac.compare_digest(webhook["id"].encode(), webhook_id)
+            for webhook in pipeline_catalog[WEBHOOKS].values()
+            if hmac.compare_digest(webhook.id.encode(), webhook_id)
         ),
         None,
     )
     if entry is None:
         raise Problem(404, "there is no webhook with this URL; ListWebhooks shows the URLs")
-    definition = entry["definition"]
+    definition = entry.definition
     try:
         body = await asyncio.wait_for(request.body(), BODY_TIMEOUT_S)
     except (TimeoutError, requests.ClientDisconnect):
@@ -177,19 +178,19 @@ async def _receive(process: Process, request: requests.Request) -> Response:
         payload = json.loads(body)
     except (ValueError, RecursionError):
         raise Problem(400, "expected a body in JSON; set the webhook's content type to application/json") from None
-    name, target = definition["targetPipeline"], definition["targetAction"]
+    name, target = definition.target_pipeline, definition.target_action
     stages = pipeline_catalog.declarations[name].stages[:1] if name in pipeline_catalog.declarations else []
     action = next((action for stage in stages for action in stage.actions if action.name == target), None)
     if action is None:
         raise Problem(
             409, f"there is no pipeline {name} with a source action {target}; create it, or change the webhook"
         )
-    for rule in definition["filters"]:
+    for rule in definition.filters:
         if not _matches(rule, payload, action.configuration):
-            return JSONResponse({"ignored": f"the filter for {rule['jsonPath']} does not match"})
+            return JSONResponse({"ignored": f"the filter for {rule.json_path} does not match"})
     # A pipeline that is created again must not get the ids, and so the stored build results, of the deleted one.
-    execution = model.derive_id(entry["id"], name, pipeline_catalog.all("pipeline")[name]["created"], delivery)
-    actor = f"webhook:{definition['name']}"
+    execution = model.derive_id(entry.id, name, pipeline_catalog[PIPELINES][name].created_s, delivery)
+    actor = f"webhook:{definition.name}"
     try:
         trigger = await triggers.start(
             process, name, execution=execution, actor=actor, trigger="Webhook", detail=catalog.to_arn(actor)
@@ -202,14 +203,16 @@ async def _receive(process: Process, request: requests.Request) -> Response:
     return JSONResponse({"pipelineExecutionId": execution})
 
 
-def _authenticate_delivery(process: Process, definition: Document, request: requests.Request, body: bytes) -> str:
+def _authenticate_delivery(
+    process: Process, definition: WebhookDefinition, request: requests.Request, body: bytes
+) -> str:
     """Authenticates the sender of a webhook request, and returns an id for this delivery.
 
     A repeated delivery gets the same id if it is signed or has GitHub's delivery header. Raises Problem (HTTP 403) if
     the authentication fails.
     """
-    if definition["authentication"] == "GITHUB_HMAC":
-        secret = secret_files.read(process, f"webhook:{definition['name']}").get(_SECRET, "").encode()
+    if definition.authentication == "GITHUB_HMAC":
+        secret = secret_files.read(process, f"webhook:{definition.name}").get(_SECRET, "").encode()
         algorithm = "sha256" if _SIGNATURES["sha256"] in request.headers else "sha1"
         expected = f"{algorithm}={hmac.digest(secret, body, algorithm).hex()}"
         if not (
@@ -217,8 +220,8 @@ def _authenticate_delivery(process: Process, definition: Document, request: requ
         ):
             raise Problem(403, f"expected the header X-Hub-Signature-256, made with the webhook's {_SECRET}")
         return hashlib.sha256(body).hexdigest()  # the signature covers no header
-    if definition["authentication"] == "IP":
-        allowed = ipaddress.ip_network(definition["authenticationConfiguration"][_RANGE], strict=False)
+    if definition.authentication == "IP":
+        allowed = ipaddress.ip_network(definition.authentication_configuration[_RANGE], strict=False)
         if not _is_in_network(request.client.host if request.client else "", allowed):
             raise Problem(403, f"the sender's address is not in the webhook's {_RANGE}")
     return request.headers.get("x-github-delivery") or str(uuid.uuid4())
@@ -232,17 +235,17 @@ def _is_in_network(sender: str, allowed: ipaddress.IPv4Network | ipaddress.IPv6N
     return (getattr(address, "ipv4_mapped", None) or address) in allowed
 
 
-def _matches(rule: Document, payload: object, configuration: Mapping[str, str]) -> bool:
+def _matches(rule: WebhookFilter, payload: object, configuration: Mapping[str, str]) -> bool:
     """Returns whether a webhook's `payload` matches the filter `rule`.
 
     The rule's JSONPath must select a value that equals the rule's `matchEquals`, or any value if that is not set.
     """
     values = [payload]
-    for step in _STEP.finditer(rule["jsonPath"]):
+    for step in _STEP.finditer(rule.json_path):
         values = [child for parent in values for child in _select(parent, step)]
-    if "matchEquals" not in rule:
+    if rule.match_equals is None:
         return bool(values)
-    expected = re.sub(r"\{(\w+)\}", lambda match: configuration.get(match[1], match[0]), rule["matchEquals"])
+    expected = re.sub(r"\{(\w+)\}", lambda match: configuration.get(match[1], match[0]), rule.match_equals)
     return any(expected == (value if isinstance(value, str) else json.dumps(value)) for value in values)
 
 

@@ -19,7 +19,7 @@ from sixfold.process import Process
 from sixfold.waits import Wait
 
 if TYPE_CHECKING:
-    from sixfold_functions.pipeline.connections.connection import Connection
+    from sixfold_functions.pipeline.catalog import Connection
 
 app = typer.Typer()
 _TOKEN_BYTES_MAX = 8192

@@ -9,7 +9,6 @@ import ipaddress
 import re
 import secrets
 from pathlib import Path
-from typing import Literal
 from urllib.parse import urlsplit
 
 import msgspec
@@ -20,31 +19,14 @@ from sixfold.files import private_files
 from sixfold.process import Process
 from sixfold_functions.git import client as git
 from sixfold_functions.pipeline import catalog
+from sixfold_functions.pipeline.catalog import CONNECTIONS, Connection, Provider
 
-KIND = "connection"
-Provider = Literal["github", "bitbucket"]
 URLS = {"github": "https://github.com", "bitbucket": "https://bitbucket.org"}
 _API_URLS = {"https://github.com": "https://api.github.com", "https://bitbucket.org": "https://api.bitbucket.org/2.0"}
 _GIT_USERS = {"github": "x-access-token", "bitbucket": "x-token-auth"}
 """The user name that goes with an access token in git's requests."""
 _REMOTE = re.compile(r"\w[\w.-]{0,99}/(?!\.\.?\Z)[\w.-]{1,100}", re.ASCII)
 _TOKEN = re.compile(r"[!-~]{1,4096}")
-
-
-class Connection(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
-    """The link between a repository at GitHub or Bitbucket and its local mirror. It is stored by the mirror's name."""
-
-    repository: str
-    """Name of the local mirror."""
-    repository_id: str
-    """Id of the mirror, so that a new repository with the same name does not count as connected."""
-    provider: Provider
-    remote: str
-    """Full name at the provider, for example `team/web`."""
-    url: str
-    api_url: str
-    forks: bool
-    """Whether pull requests from forks start pipelines."""
 
 
 class Secrets(msgspec.Struct, frozen=True, kw_only=True):
@@ -83,16 +65,15 @@ def to_remote(connection: Connection, token: str) -> git.Remote:
 
 async def list_all(process: Process) -> list[Connection]:
     """Returns all connections, sorted by the names of their mirrors."""
-    entries = (await catalog.read(process)).all(KIND)
-    return [msgspec.convert(entries[name], Connection) for name in sorted(entries)]
+    entries = (await catalog.read(process))[CONNECTIONS]
+    return [entries[name] for name in sorted(entries)]
 
 
 async def find(process: Process, repository: str) -> Connection | None:
     """Returns the connection of a local repository; None if it has none, or if its mirror was deleted or renamed."""
-    entry = (await catalog.read(process)).all(KIND).get(repository)
-    if entry is None:
+    connection = (await catalog.read(process))[CONNECTIONS].get(repository)
+    if connection is None:
         return None
-    connection = msgspec.convert(entry, Connection)
     try:
         return connection if git.open_repositories(process).get_id(repository) == connection.repository_id else None
     except git.RepositoryNotFoundError:
@@ -133,10 +114,10 @@ async def connect(
         new_secrets = Secrets(token=token, webhook_secret=previous_secret or secrets.token_hex(32))
         private_files.make_directory(file.parent)
         private_files.replace(file, msgspec.json.encode(new_secrets), wipe=True)
-        replaced_id = pipeline_catalog.all(KIND).get(name, {}).get("repositoryId", connection.repository_id)
+        replaced_id = pipeline_catalog[CONNECTIONS].get(name, connection).repository_id
         if replaced_id != connection.repository_id:
             _secrets_path(process.data_dir, replaced_id).unlink(missing_ok=True)
-        await catalog.write(process, (KIND, name, msgspec.to_builtins(connection)))
+        await catalog.write(process, CONNECTIONS.put(name, connection))
     mirror = git.Mirror(process, name, to_remote(connection, token))
     await mirror.update(None, actor=f"{provider}:{remote.partition('/')[0]}", options=["ci.skip"])
     return connection, new_secrets
@@ -166,11 +147,11 @@ async def _check_free(process: Process, requested: Connection, previous: Connect
 async def disconnect(process: Process, repository: str) -> Connection:
     """Deletes a connection and its secrets. The mirror stays as an ordinary repository. Raises UsageError."""
     async with catalog.lock(process) as pipeline_catalog:
-        if repository not in pipeline_catalog.all(KIND):
+        if repository not in pipeline_catalog[CONNECTIONS]:
             raise UsageError(f"there is no connection {repository!r}; `sixfold pipeline connections` lists all")
-        connection = msgspec.convert(pipeline_catalog.all(KIND)[repository], Connection)
+        connection = pipeline_catalog[CONNECTIONS][repository]
         _secrets_path(process.data_dir, connection.repository_id).unlink(missing_ok=True)
-        await catalog.write(process, (KIND, repository, None))
+        await catalog.write(process, CONNECTIONS.delete(repository))
     return connection
 
 

@@ -12,7 +12,7 @@ from sixfold import Context, clock
 from sixfold_events.types.git import PullRequestChanged
 from sixfold_events.types.pipeline import RemoteChanged, RemotePullRequest
 from sixfold_functions.git import client as git
-from sixfold_functions.pipeline.connections import connection
+from sixfold_functions.pipeline.catalog import Connection
 
 DIGESTS_MAX = 20
 
@@ -47,9 +47,7 @@ def classify_change(last_state: PullRequestState | None, reported: RemotePullReq
     return "" if last_state.commit.startswith(reported.source_commit) else "UPDATED"
 
 
-async def update_pull_request(
-    changed: RemoteChanged, link: connection.Connection, local_mirror: git.Mirror, ctx: Context
-) -> None:
+async def update_pull_request(changed: RemoteChanged, link: Connection, local_mirror: git.Mirror, ctx: Context) -> None:
     """Fetches the commits of the pull request that a webhook has reported, and emits its change."""
     reported = changed.pull_request
     assert reported is not None

@@ -14,7 +14,7 @@ import httpx
 from sixfold.errors import PermanentError, TemporaryError
 from sixfold.process import Process
 from sixfold_events.types.git import CommitStatusPosted
-from sixfold_functions.pipeline.connections.connection import Connection
+from sixfold_functions.pipeline.catalog import Connection
 
 TIMEOUT_S = 20.0
 WAIT_S_MAX = 3600.0

@@ -18,7 +18,7 @@ import msgspec
 
 from sixfold.errors import UsageError
 from sixfold_events.types.pipeline import RemoteChanged, RemotePullRequest
-from sixfold_functions.pipeline.connections.connection import Connection
+from sixfold_functions.pipeline.catalog import Connection
 
 SIGNATURE_HEADERS = {"github": "x-hub-signature-256", "bitbucket": "x-hub-signature"}
 REFS_MAX = 1000

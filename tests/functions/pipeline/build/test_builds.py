@@ -155,7 +155,8 @@ async def test_submodules_need_the_permission_to_pull(machine: Machine) -> None:
     report, _ = await machine.build(command, submodules=True, actor="user:ann", role_arn=ROLE)
     assert "do not allow codecommit:GitPull on arn:aws:codecommit:local:000000000000:lib" in report.summary
     await catalog.STORE.write(
-        machine.harness.process, ("repository", repositories.get_id("lib"), {"tags": {"team": "b"}})
+        machine.harness.process,
+        catalog.REPOSITORIES.put(repositories.get_id("lib"), catalog.RepositorySettings(tags={"team": "b"})),
     )
     await machine.allow("codecommit:GitPull", Condition={"StringNotEquals": {"aws:ResourceTag/team": "b"}})
     report, _ = await machine.build(command, submodules=True, actor="user:ann", role_arn=ROLE)
