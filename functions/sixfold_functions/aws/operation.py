@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
@@ -11,6 +11,7 @@ from sixfold.files import system_file
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call
 from sixfold.process import Process
+from sixfold_functions.aws import paging
 from sixfold_functions.catalog import Change, Documents, Store
 from sixfold_functions.iam import client as iam
 
@@ -19,6 +20,9 @@ if TYPE_CHECKING:
 
 D = TypeVar("D", bound=Documents)
 R = TypeVar("R")
+T = TypeVar("T")
+
+PAGE_SIZE = 100
 
 Result = Mapping[str, Any]
 """The members of a response, with times in Unix seconds. The frame removes those that AWS's model does not have."""
@@ -88,3 +92,25 @@ class ApiRequest(iam.ApiCall, Generic[D]):
         """
         await self.record(details=details)
         await self._store.write(self.process, *changes)
+
+    def page(
+        self,
+        member: str,
+        items: Iterable[tuple[str, T]],
+        *,
+        size: int = PAGE_SIZE,
+        cursor: str = "nextToken",
+        code: str = "InvalidNextTokenException",
+    ) -> Result:
+        """Returns a response with one page of `items` in the list `member`. Each item is (unique sort key, value).
+
+        The parameter named `cursor` selects the page. Raises AwsError with `code` if it is invalid.
+        """
+        page = paging.select_page(
+            items,
+            token=self.parameters.get(cursor),
+            size=size,
+            scope=self.call.operation,
+            invalid_token=AwsError(code, f"The {cursor} is not valid; pass the one of the previous page"),
+        )
+        return {member: page.items, cursor: page.next_token}

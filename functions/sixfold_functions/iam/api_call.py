@@ -9,12 +9,11 @@ others. Rejected calls with a valid credential are always recorded.
 from __future__ import annotations
 
 import asyncio
-import base64
 import contextlib
 import json
 import uuid
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING
 
 import structlog
 
@@ -41,10 +40,8 @@ TEXT_CHARS_MAX = 256
 OPERATOR_SESSION_S = 900
 """Duration of a session of the operator. It is short, because each session is created for a single command."""
 
-T = TypeVar("T")
 Tags = Mapping[str, str] | Iterable[Mapping[str, str]]
 """Tags in one of AWS's forms: a map, or a list with `Key` and `Value` or with `key` and `value`."""
-PAGE_SIZE = 100
 _RESOURCE_CHARS_MAX = 400
 
 
@@ -316,39 +313,6 @@ class ApiCall:
             if self.is_recorded(name)
         }
         await self._recorder.record_call(self.call, self.session, rejection=rejection, parameters=parameters)
-
-    def page(
-        self,
-        member: str,
-        items: Iterable[tuple[str, T]],
-        *,
-        size: int = PAGE_SIZE,
-        cursor: str = "nextToken",
-        code: str = "InvalidNextTokenException",
-    ) -> Mapping[str, Any]:
-        """Returns one page of `items` as a response in which the list has the name `member`.
-
-        Each item is (unique sort key, value). The request parameter named `cursor` selects the page. It contains the
-        last sort key of the previous page, so changes between two requests neither repeat nor hide other items. Raises
-        AwsError with `code` if that parameter is invalid.
-        """
-        prefix, after = f"{self.call.operation}/", None
-        if token := self.parameters.get(cursor):
-            try:
-                text = base64.urlsafe_b64decode(token).decode()
-            except ValueError:
-                text = ""
-            if not text.startswith(prefix):
-                raise AwsError(code, f"The {cursor} is not valid; pass the one of the previous page")
-            after = text.removeprefix(prefix)
-        rest = sorted(
-            (keyed_item for keyed_item in items if after is None or keyed_item[0] > after),
-            key=lambda keyed_item: keyed_item[0],
-        )
-        next_token = (
-            base64.urlsafe_b64encode((prefix + rest[size - 1][0]).encode()).decode() if len(rest) > size else None
-        )
-        return {member: [value for _, value in rest[:size]], cursor: next_token}
 
 
 def _as_map(tags: Tags) -> Mapping[str, str]:

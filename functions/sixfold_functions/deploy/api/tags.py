@@ -9,12 +9,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.aws.operation import Access, Operation, Result
+from sixfold_functions.aws.tags import ErrorTemplate, TagRules
 from sixfold_functions.deploy.api.request import ECHO_CHARS_MAX, Request, check_limit
 from sixfold_functions.deploy.catalog import Document
 
 Tags = Sequence[Mapping[str, str]]
 
-TAGS_MAX = 50
 KEY_CHARS_MAX, VALUE_CHARS_MAX = 128, 256
 FILTERS_MAX, FILTER_LISTS_MAX = 10, 3
 _INVALID = "InvalidTagsToAddException"
@@ -22,24 +22,39 @@ _ARN = re.compile(r"arn:aws[a-z-]*:([^:]+):[^:]*:([^:]*):(.+)")
 _TAGGABLE = re.compile(r"application:([^:/]+)|deploymentgroup:([^:/]+)/([^:/]+)")
 
 
+def _build_rules(code: str) -> TagRules:
+    return TagRules(
+        reserved_key=ErrorTemplate(code, "The tag key {key} has the reserved prefix aws:"),
+        duplicate_key=ErrorTemplate(code, "Duplicate Tag key: {key}"),
+        too_many=ErrorTemplate(_INVALID, "There would be {count} tags; the limit is {limit}"),
+    )
+
+
 def merge_tags(before: Tags, added: Tags, code: str = _INVALID) -> list[dict[str, str]]:
     """Merges the tags `added` into `before`. Raises AwsError with `code` for an invalid or repeated tag."""
-    new_tags: dict[str, str] = {}
-    for tag in added:
-        key, value = tag.get("Key", ""), tag.get("Value", "")
+    merged = _to_dict(before) | _parse_tags(added, code)
+    return _to_list(merged)
+
+
+def _to_dict(tags: Tags) -> dict[str, str]:
+    return {tag["Key"]: tag.get("Value", "") for tag in tags}
+
+
+def _to_list(tags: Mapping[str, str]) -> list[dict[str, str]]:
+    return [{"Key": key, "Value": value} for key, value in tags.items()]
+
+
+def _parse_tags(tags: Tags, code: str) -> dict[str, str]:
+    """Returns a request's tags as a dict. CodeDeploy's model has no constraints for tags, so they are checked here."""
+    pairs = [(tag.get("Key", ""), tag.get("Value", "")) for tag in tags]
+    for key, value in pairs:
         if not (0 < len(key) <= KEY_CHARS_MAX and len(value) <= VALUE_CHARS_MAX and _has_valid_chars(key + value)):
             raise AwsError(
                 code,
                 f"The tag {key[:KEY_CHARS_MAX]!r} is not valid; expected a key of 1 to {KEY_CHARS_MAX} and a value of "
                 f"up to {VALUE_CHARS_MAX} letters, digits, spaces or _ . : / = + - @",
             )
-        if key.lower().startswith("aws:"):
-            raise AwsError(code, f"The tag key {key} has the reserved prefix aws:")
-        if key in new_tags:
-            raise AwsError(code, f"Duplicate Tag key: {key}")
-        new_tags[key] = value
-    merged = {tag["Key"]: tag.get("Value", "") for tag in before} | new_tags
-    return [{"Key": key, "Value": value} for key, value in merged.items()]
+    return _build_rules(code).parse(pairs)
 
 
 def _has_valid_chars(text: str) -> bool:
@@ -67,9 +82,8 @@ async def authorize_new_tags(request: Request, arn: str) -> list[dict[str, str]]
 
 
 def _merge_within_limit(before: Tags, added: Tags) -> list[dict[str, str]]:
-    merged = merge_tags(before, added)
-    check_limit(merged, TAGS_MAX, "tags", _INVALID)
-    return merged
+    merged = _build_rules(_INVALID).merge(_to_dict(before), _parse_tags(added, _INVALID))
+    return _to_list(merged)
 
 
 async def _authorize_resource(request: Request, unsupported: str) -> tuple[str, str, Document | None]:

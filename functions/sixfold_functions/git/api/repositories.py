@@ -17,6 +17,7 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold.publisher import Publisher
 from sixfold_events.types.git import GitPushed
 from sixfold_functions.aws.operation import Access, Operation, Result
+from sixfold_functions.aws.tags import ErrorTemplate, TagRules
 from sixfold_functions.git import access, catalog, client, triggers
 from sixfold_functions.git.api.request import (
     HEADS,
@@ -31,7 +32,10 @@ from sixfold_functions.git.transport import ssh_access
 REPOSITORIES_MAX = 5000
 """Maximum number of repositories that the API creates; AWS's quota."""
 BATCH_MAX = 100
-TAGS_MAX = 50
+_TAG_RULES = TagRules(
+    reserved_key=ErrorTemplate("InvalidSystemTagUsageException", "The prefix aws: is reserved; choose another key"),
+    too_many=ErrorTemplate("TooManyTagsException", "There would be {count} tags; the limit is {limit}"),
+)
 _ARN = re.compile(r"arn:aws[a-z-]*:codecommit:[a-z0-9-]+:(\d{12}):([\w.-]{1,100})", re.ASCII)
 
 
@@ -77,7 +81,7 @@ def _kms_unsupported_error() -> AwsError:
 
 
 async def _create(request: CodeCommitRequest) -> Result:
-    name, tags = request.parameters["repositoryName"], _validate_tags(request.parameters.get("tags", {}))
+    name, tags = request.parameters["repositoryName"], _add_request_tags(request, {})
     await request.authorize(access.arn(name))
     if tags:  # tags can give access, so they need a permission of their own
         await request.authorize(access.arn(name), action="codecommit:TagResource")
@@ -187,12 +191,9 @@ async def _delete(request: CodeCommitRequest) -> Result:
 # Tags.
 
 
-def _validate_tags(tags: Mapping[str, str]) -> Mapping[str, str]:
-    if len(tags) > TAGS_MAX:
-        raise AwsError("TooManyTagsException", f"There would be {len(tags)} tags; the limit is {TAGS_MAX}")
-    if any(key.lower().startswith("aws:") for key in tags):
-        raise AwsError("InvalidSystemTagUsageException", "The prefix aws: is reserved; choose another key")
-    return tags
+def _add_request_tags(request: CodeCommitRequest, existing: Mapping[str, str]) -> dict[str, str]:
+    added = _TAG_RULES.parse(request.parameters.get("tags", {}).items())
+    return _TAG_RULES.merge(existing, added)
 
 
 async def _resolve_resource_arn(request: CodeCommitRequest) -> Repository:
@@ -204,15 +205,15 @@ async def _resolve_resource_arn(request: CodeCommitRequest) -> Repository:
 
 async def _tag(request: CodeCommitRequest) -> Result:
     repository = await _resolve_resource_arn(request)
-    tags = _validate_tags({**repository.settings.tags, **request.parameters["tags"]})
-    await request.change_settings(repository, replace(repository.settings, tags=dict(tags)))
+    tags = _add_request_tags(request, repository.settings.tags)
+    await request.change_settings(repository, replace(repository.settings, tags=tags))
     return {}
 
 
 async def _untag(request: CodeCommitRequest) -> Result:
-    repository, removed = await _resolve_resource_arn(request), set(request.parameters["tagKeys"])
-    tags = {key: value for key, value in repository.settings.tags.items() if key not in removed}
-    await request.change_settings(repository, replace(repository.settings, tags=dict(tags)))
+    repository = await _resolve_resource_arn(request)
+    tags = _TAG_RULES.remove(repository.settings.tags, request.parameters["tagKeys"])
+    await request.change_settings(repository, replace(repository.settings, tags=tags))
     return {}
 
 

@@ -43,7 +43,7 @@ def create(request: OperationRequest) -> OperationResult:
         profile_id=operation.unique_id("AIPA", request.entropy),
         created_at_ms=request.now_ms,
         path=request.get("Path", "/"),
-        tags=operation.merge_tags({}, operation.parse_tags(request)),
+        tags=operation.add_request_tags(request, {}),
     )
     return OperationResult({"InstanceProfile": _format_profile(request, event)}, [event])
 

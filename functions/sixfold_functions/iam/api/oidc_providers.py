@@ -40,7 +40,7 @@ def create(request: OperationRequest) -> OperationResult:
         jwks="",
         registered_at_ms=request.now_ms,
         thumbprints=list(request.get("ThumbprintList", ())),
-        tags=operation.merge_tags({}, operation.parse_tags(request)),
+        tags=operation.add_request_tags(request, {}),
     )
     tags = operation.format_tags(event.tags)
     return OperationResult({"OpenIDConnectProviderArn": issuer_arn(url), "Tags": tags or None}, [_validate(event)])

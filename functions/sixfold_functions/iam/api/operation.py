@@ -7,7 +7,6 @@ that store its changes.
 from __future__ import annotations
 
 import base64
-import binascii
 import datetime
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
@@ -18,13 +17,22 @@ from msgspec.structs import replace
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events import Event
 from sixfold_events.types.iam import InstanceProfileChanged, IssuerRegistered, RoleDefined, UserChanged
+from sixfold_functions.aws import paging
+from sixfold_functions.aws.tags import ErrorTemplate, TagRules
 from sixfold_functions.iam.directory import Directory, Group, InvalidEntryError, Role, User
 from sixfold_functions.iam.sts import sessions
 from sixfold_functions.policy import condition_keys
 
 PAGE_SIZE = 100
 """Default number of entries per page; the same as AWS's."""
-TAGS_MAX = 50
+_TAG_RULES = TagRules(
+    reserved_key=ErrorTemplate("InvalidInput", "Tag keys that begin with aws: are reserved for AWS."),
+    duplicate_key=ErrorTemplate(
+        "InvalidInput", "Duplicate tag keys found. Please note that Tag keys are case insensitive."
+    ),
+    too_many=ErrorTemplate("LimitExceeded", "Cannot exceed quota for TagsPerResource: {limit}"),
+    ignores_case=True,
+)
 T = TypeVar("T")
 Tagged = InstanceProfileChanged | IssuerRegistered | RoleDefined | UserChanged
 
@@ -126,38 +134,20 @@ def is_name_in_use(names: Iterable[str], name: str) -> bool:
     return condition_keys.fold(name) in {condition_keys.fold(existing) for existing in names}
 
 
-def parse_tags(request: OperationRequest) -> dict[str, str]:
-    """Returns the parameter `Tags` as a dict. Raises AwsError for duplicate or reserved names."""
-    pairs = request.get("Tags", ())
-    if len({condition_keys.fold(pair["Key"]) for pair in pairs}) < len(pairs):
-        raise AwsError("InvalidInput", "Duplicate tag keys found. Please note that Tag keys are case insensitive.")
-    if any(pair["Key"].lower().startswith("aws:") for pair in pairs):
-        raise AwsError("InvalidInput", "Tag keys that begin with aws: are reserved for AWS.")
-    return {pair["Key"]: pair["Value"] for pair in pairs}
-
-
-def merge_tags(old: Mapping[str, str], new: Mapping[str, str]) -> dict[str, str]:
-    """Adds or replaces tags. Names are case-insensitive. Raises AwsError if there are too many."""
-    names = {condition_keys.fold(name) for name in new}
-    tags = {name: value for name, value in old.items() if condition_keys.fold(name) not in names} | dict(new)
-    check_quota(len(tags), TAGS_MAX, "TagsPerResource")
-    return tags
-
-
-def remove_tags(tags: Mapping[str, str], names: Iterable[str]) -> dict[str, str]:
-    """Removes tags by name."""
-    removed = {condition_keys.fold(name) for name in names}
-    return {name: value for name, value in tags.items() if condition_keys.fold(name) not in removed}
+def add_request_tags(request: OperationRequest, existing: Mapping[str, str]) -> dict[str, str]:
+    """Returns `existing` with the tags in the parameter `Tags`. Raises AwsError if they are invalid or too many."""
+    added = _TAG_RULES.parse((pair["Key"], pair["Value"]) for pair in request.get("Tags", ()))
+    return _TAG_RULES.merge(existing, added)
 
 
 def tag(request: OperationRequest, event: Tagged) -> OperationResult:
     """Adds the request's `Tags` to the user, role or other entity that `event` describes."""
-    return OperationResult(changes=[replace(event, tags=merge_tags(event.tags, parse_tags(request)))])
+    return OperationResult(changes=[replace(event, tags=add_request_tags(request, event.tags))])
 
 
 def untag(request: OperationRequest, event: Tagged) -> OperationResult:
     """Removes the request's `TagKeys` from the user, role or other entity that `event` describes."""
-    return OperationResult(changes=[replace(event, tags=remove_tags(event.tags, request.parameters["TagKeys"]))])
+    return OperationResult(changes=[replace(event, tags=_TAG_RULES.remove(event.tags, request.parameters["TagKeys"]))])
 
 
 def list_tags(request: OperationRequest, event: Tagged) -> OperationResult:
@@ -201,25 +191,20 @@ def paginate(
 
     `member` is the name of the list in the response, and `format_item` formats one item. Raises AwsError (ValidationError).
     """
-    after = _decode_marker(request.get("Marker"))
-    names = sorted(name for name in items if after is None or name > after)
-    count = request.get("MaxItems", PAGE_SIZE)
+    page = paging.select_page(
+        items.items(),
+        token=request.get("Marker"),
+        size=request.get("MaxItems", PAGE_SIZE),
+        scope=member,
+        invalid_token=AwsError("ValidationError", "Marker is invalid; expected the Marker of an earlier page"),
+    )
     response: dict[str, Any] = {
-        member: [format_item(items[name]) for name in names[:count]],
-        "IsTruncated": len(names) > count,
+        member: [format_item(item) for item in page.items],
+        "IsTruncated": page.next_token is not None,
     }
-    if len(names) > count:
-        response["Marker"] = base64.urlsafe_b64encode(names[count - 1].encode()).decode()
+    if page.next_token is not None:
+        response["Marker"] = page.next_token
     return response
-
-
-def _decode_marker(marker: str | None) -> str | None:
-    if marker is None:
-        return None
-    try:
-        return base64.urlsafe_b64decode(marker.encode("ascii")).decode()
-    except (binascii.Error, ValueError) as error:
-        raise AwsError("ValidationError", "Marker is invalid; expected the Marker of an earlier page") from error
 
 
 def filter_by_path_prefix(request: OperationRequest, items: Mapping[str, T], path: Callable[[T], str]) -> dict[str, T]:

@@ -188,7 +188,7 @@ def create(request: OperationRequest) -> OperationResult:
         versions={"v1": text},
         path=request.get("Path", "/"),
         description=request.get("Description", ""),
-        tags=operation.merge_tags({}, operation.parse_tags(request)),
+        tags=operation.add_request_tags(request, {}),
     )
     operation.validate_policy(directory.parse_managed_policy, event)
     _check_version(text)
@@ -304,8 +304,8 @@ def list_entities(request: OperationRequest) -> OperationResult:
     names = {f"{kind}/{name}": (kind, name, unique_id) for kind, name, unique_id in (*attached, *bounded)}
     entity_filter = request.get("EntityFilter")
     names = {key: entity for key, entity in names.items() if entity_filter in (None, entity[0])}
-    page = operation.paginate(request, "found", names, lambda entity: entity)
-    entities = page.pop("found")
+    page = operation.paginate(request, "Entities", names, lambda entity: entity)
+    entities = page.pop("Entities")
     for kind in ("User", "Group", "Role"):
         page[f"Policy{kind}s"] = [
             {f"{kind}Name": name, f"{kind}Id": unique_id}

@@ -49,7 +49,7 @@ def create(request: OperationRequest) -> OperationResult:
         role_id=operation.unique_id("AROA", request.entropy),
         path=request.get("Path", "/"),
         description=request.get("Description", ""),
-        tags=operation.merge_tags({}, operation.parse_tags(request)),
+        tags=operation.add_request_tags(request, {}),
         created_at_ms=request.now_ms,
         boundary=boundaries.requested_boundary(request),
     )

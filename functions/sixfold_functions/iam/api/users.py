@@ -47,7 +47,7 @@ def create(request: OperationRequest) -> OperationResult:
         user_id=operation.unique_id("AIDA", request.entropy),
         created_at_ms=request.now_ms,
         path=path,
-        tags=operation.merge_tags({}, operation.parse_tags(request)),
+        tags=operation.add_request_tags(request, {}),
         boundary=boundaries.requested_boundary(request),
     )
     operation.validate_policy(directory.parse_user, event)

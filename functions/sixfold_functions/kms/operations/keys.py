@@ -12,6 +12,8 @@ from msgspec.structs import replace
 
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import AuditRecordAppended, KeyChanged, KeyUsed
+from sixfold_functions.aws import paging
+from sixfold_functions.aws.tags import TAGS_MAX, ErrorTemplate, TagRules
 from sixfold_functions.kms import authorization, condition_keys, key_store, key_types, multi_region
 from sixfold_functions.kms.call import Call, Outcome
 from sixfold_functions.kms.crypto import asymmetric, ciphertext
@@ -119,28 +121,32 @@ def material_id(version: str) -> str:
 def paginate(call: Call, items: Sequence[Any], member: str, *, default: int = 100) -> dict[str, Any]:
     """Returns a response with the page of `items` that the request's `Limit` and `Marker` select.
 
-    The page is in the field named `member`. A marker is the index of the next item. Raises AwsError if it is
-    invalid.
+    The page is in the field named `member`, in the order of `items`. Raises AwsError if the marker is invalid.
     """
-    limit = call.get("Limit") or default
-    text = call.get("Marker") or "0"
-    if not (text.isascii() and text.isdecimal() and len(text) < 10):
-        raise AwsError("InvalidMarkerException", "Could not deserialize marker")
-    start = int(text)
-    response: dict[str, Any] = {member: list(items[start : start + limit]), "Truncated": start + limit < len(items)}
-    if response["Truncated"]:
-        response["NextMarker"] = str(start + limit)
+    page = paging.select_page(
+        ((f"{index:09}", item) for index, item in enumerate(items)),
+        token=call.get("Marker"),
+        size=call.get("Limit") or default,
+        scope=member,
+        invalid_token=AwsError("InvalidMarkerException", "Could not deserialize marker"),
+    )
+    response: dict[str, Any] = {member: page.items, "Truncated": page.next_token is not None}
+    if page.next_token is not None:
+        response["NextMarker"] = page.next_token
     return response
+
+
+_TAG_RULES = TagRules(
+    reserved_key=ErrorTemplate("TagException", "Tags beginning with aws: are reserved"),
+    duplicate_key=ErrorTemplate("TagException", "Duplicate tag keys"),
+    too_many=ErrorTemplate("LimitExceededException", "A key can have at most {limit} tags"),
+)
 
 
 def parse_tags(tag_list: Sequence[Mapping[str, str]]) -> dict[str, str]:
     """Converts AWS's list of tags to a dict. Raises AwsError for reserved or duplicate names, or too many tags."""
-    tags = {tag["TagKey"]: tag["TagValue"] for tag in tag_list}
-    if any(name.lower().startswith("aws:") for name in tags):
-        raise AwsError("TagException", "Tags beginning with aws: are reserved")
-    if len(tags) < len(tag_list):
-        raise AwsError("TagException", "Duplicate tag keys")
-    if len(tags) > TAGS_MAX:
+    tags = _TAG_RULES.parse((tag["TagKey"], tag["TagValue"]) for tag in tag_list)
+    if len(tags) > TAGS_MAX:  # KMS has another error for too many tags in one request than for too many on a key
         raise AwsError("TagException", "Too many tags")
     return tags
 
@@ -156,9 +162,6 @@ def check_description(text: str) -> str:
 
 
 DESCRIPTION_CHARS_MAX = 8192
-
-
-TAGS_MAX = 50
 
 
 def create_key(call: Call) -> Outcome:
@@ -326,17 +329,14 @@ def update_description(call: Call) -> Outcome:
 def tag_resource(call: Call) -> Outcome:
     """Handles TagResource."""
     key = authorization.get_usable_key(call)
-    tags = {**key.tags, **parse_tags(call.get("Tags", ()))}
-    if len(tags) > TAGS_MAX:
-        raise AwsError("LimitExceededException", f"A key can have at most {TAGS_MAX} tags")
+    tags = _TAG_RULES.merge(key.tags, parse_tags(call.get("Tags", ())))
     return Outcome({}, key_store.key_arn(key), (replace(key, tags=tags),))
 
 
 def untag_resource(call: Call) -> Outcome:
     """Handles UntagResource. Tags that do not exist are ignored."""
     key = authorization.get_usable_key(call)
-    removed = set(call.get("TagKeys", ()))
-    remaining = {name: value for name, value in key.tags.items() if name not in removed}
+    remaining = _TAG_RULES.remove(key.tags, call.get("TagKeys", ()))
     return Outcome({}, key_store.key_arn(key), (replace(key, tags=remaining),))
 
 

@@ -8,11 +8,16 @@ from typing import Any
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.aws.operation import Access, Operation, Result
+from sixfold_functions.aws.tags import TAGS_MAX, ErrorTemplate, TagRules
 from sixfold_functions.catalog import Change, Kind
 from sixfold_functions.pipeline import catalog
 from sixfold_functions.pipeline.api.request import NO_PIPELINE, CodePipelineRequest
 
-TAGS_MAX = 50
+_RULES = TagRules(
+    reserved_key=ErrorTemplate("InvalidTagsException", "The tag key {key} has the reserved prefix aws:"),
+    duplicate_key=ErrorTemplate("InvalidTagsException", "The tag key {key} is used more than once"),
+    too_many=ErrorTemplate("TooManyTagsException", "Tag limit exceeded for {resource}."),
+)
 _KINDS: Mapping[str, Kind[Any]] = {
     "": catalog.PIPELINES,
     "actiontype": catalog.ACTION_TYPES,
@@ -39,16 +44,8 @@ async def plan_for_creation(
 
 
 def _plan_change(request: CodePipelineRequest, resource: str, label: str, existing_tags: Mapping[str, str]) -> Change:
-    added: dict[str, str] = {}
-    for tag in request.parameters.get("tags", ()):
-        if tag["key"].lower().startswith("aws:"):
-            raise AwsError("InvalidTagsException", f"The tag key {tag['key']} has the reserved prefix aws:")
-        if tag["key"] in added:
-            raise AwsError("InvalidTagsException", f"The tag key {tag['key']} is used more than once")
-        added[tag["key"]] = tag["value"]
-    tags = {**existing_tags, **added}
-    if len(tags) > TAGS_MAX:
-        raise AwsError("TooManyTagsException", f"Tag limit exceeded for {label}.")
+    added = _RULES.parse((tag["key"], tag["value"]) for tag in request.parameters.get("tags", ()))
+    tags = _RULES.merge(existing_tags, added, resource=label)
     return catalog.TAGS.put(resource, catalog.ResourceTags(tags)) if tags else catalog.TAGS.delete(resource)
 
 
@@ -71,8 +68,8 @@ async def _require_resource(request: CodePipelineRequest) -> str:
 
 
 async def _change(request: CodePipelineRequest) -> Result:
-    resource, removed = await _require_resource(request), set(request.parameters.get("tagKeys", ()))
-    existing_tags = {key: value for key, value in request.catalog.tags(resource).items() if key not in removed}
+    resource = await _require_resource(request)
+    existing_tags = _RULES.remove(request.catalog.tags(resource), request.parameters.get("tagKeys", ()))
     await request.commit(_plan_change(request, resource, resource, existing_tags))
     return {}
 
