@@ -43,7 +43,6 @@ Url = Annotated[str, typer.Argument(help="A directory, or a URL such as s3://buc
 PassphraseFile = Annotated[
     Path | None, typer.Option("--passphrase-file", help="File (mode 0600) with the root key's passphrase.")
 ]
-ShareFiles = Annotated[list[Path] | None, typer.Option("--share-file", help="File (mode 0600) with a share.")]
 PinFile = Annotated[Path | None, typer.Option("--pin-file", help="File (mode 0600) with the token's PIN.")]
 
 
@@ -224,14 +223,13 @@ async def verify(
     ctx: typer.Context,
     url: Annotated[str | None, typer.Argument(help="By default the backup of this system.", metavar="[URL]")] = None,
     passphrase_file: PassphraseFile = None,
-    share_file: ShareFiles = None,
     pin_file: PinFile = None,
 ) -> Result:
     """Read, decrypt and check everything that a restore needs. Exits with 1 if something is damaged.
 
     Example:  sixfold backup verify
     """
-    secrets = _Secrets(base.settings(ctx).data_dir, passphrase_file, share_file or [], pin_file)
+    secrets = _Secrets(base.settings(ctx).data_dir, passphrase_file, pin_file)
     report = await _verify(url, secrets)
     lines = [f"{report.url}: checked {report.points:,} restore points and {len(report.volumes)} volumes."]
     lines += [f"It can be restored from {first} to {last}." for first, last in report.restorable]
@@ -266,14 +264,13 @@ async def restore(
         bool, typer.Option("--keep-topics", help="The system's Kafka cluster still exists: restore only the files.")
     ] = False,
     passphrase_file: PassphraseFile = None,
-    share_file: ShareFiles = None,
     pin_file: PinFile = None,
 ) -> Result:
     """Bring a system back from its backup, into an empty data directory and bus. It then takes the backup over.
 
     Example:  sixfold restore s3://backups/sixfold --to 2026-11-25T12:00:03Z
     """
-    secrets = _Secrets(base.settings(ctx).data_dir, passphrase_file, share_file or [], pin_file)
+    secrets = _Secrets(base.settings(ctx).data_dir, passphrase_file, pin_file)
     restored = await _restore(ctx, url, to, secrets, keeps_topics=keep_topics)
     lines = [f"The system is back as of {restored.at}. Start it as before, with `sixfold up`."]
     lines += [f"warning: {warning}" for warning in restored.warnings]
@@ -319,24 +316,22 @@ def _open(url: str, secrets: _Secrets) -> Backup:
 
 @dataclasses.dataclass(frozen=True)
 class _Secrets:
-    """Gets the passphrase, key shares or PIN that unlock the root key of a backup.
+    """Gets the passphrase or PIN that unlock the root key of a backup.
 
     They come from command-line options, the environment, a system that is already unlocked, or a prompt.
     """
 
     data_dir: Path
     passphrase_file: Path | None
-    share_files: list[Path]
     pin_file: Path | None
 
     def get_secret(self, seal: Seal) -> UnsealSecret:
         from sixfold_functions.root_key import root_key
         from sixfold_functions.root_key.seals.seal import UnsealSecret
 
-        if self.passphrase_file or self.share_files or self.pin_file:
+        if self.passphrase_file or self.pin_file:
             return UnsealSecret(
                 passphrase=root_key.read_passphrase(self.passphrase_file) if self.passphrase_file else "",
-                shares=tuple(root_key.read_line(path, "share") for path in self.share_files),
                 pin=root_key.read_line(self.pin_file, "PIN") if self.pin_file else "",
             )
         secret = root_key.unseal_secret(self.data_dir, include_stored=root_key.file_path(self.data_dir).exists())
@@ -344,12 +339,8 @@ class _Secrets:
             return secret
         if not sys.stdin.isatty():
             raise errors.UsageError(
-                f"the backup has a seal of the kind {seal.kind}; give its secret with --passphrase-file, --share-file "
-                "or --pin-file"
+                f"the backup has a seal of the kind {seal.kind}; give its secret with --passphrase-file or --pin-file"
             )
-        count = seal.status().needed or 1
         with Wait(""):
-            typed_secrets = tuple(
-                str(typer.prompt(f"Secret of the seal ({seal.kind})", hide_input=True)) for _ in range(count)
-            )
-        return UnsealSecret(passphrase=typed_secrets[0], shares=typed_secrets, pin=typed_secrets[0])
+            typed_secret = str(typer.prompt(f"Secret of the seal ({seal.kind})", hide_input=True))
+        return UnsealSecret(passphrase=typed_secret, pin=typed_secret)

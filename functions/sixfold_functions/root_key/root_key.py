@@ -53,10 +53,6 @@ class RootKeyStatus(msgspec.Struct, frozen=True, kw_only=True):
     sealed: bool = False
     """Whether it must be unsealed with `sixfold kms unseal`. Always false in a result of `read_status`, which does not check
     it."""
-    shares_entered: int = 0
-    """Number of shares that were entered."""
-    needed: int = 0
-    """Number of shares that are needed; 0 for other seals."""
     epoch: int = 0
     epoch_since_ms: int = 0
     shredded_ms: int = 0
@@ -78,10 +74,7 @@ def read_status(data_dir: Path) -> RootKeyStatus:
         document = load(data_dir)
     except RootKeyError as error:
         return RootKeyStatus(path=str(path), exists=True, problem=str(error))
-    seal = document.seal.status()
-    return RootKeyStatus(
-        path=str(path), exists=True, seal=seal.kind, needed=seal.needed, **msgspec.structs.asdict(document.clear)
-    )
+    return RootKeyStatus(path=str(path), exists=True, seal=document.seal.kind, **msgspec.structs.asdict(document.clear))
 
 
 def get_status(data_dir: Path) -> RootKeyStatus:
@@ -92,8 +85,7 @@ def get_status(data_dir: Path) -> RootKeyStatus:
     try:
         open_root(data_dir)
     except SealedError:
-        share_count = len(unseal_secrets.read_secret(data_dir, unseal_secrets.SHARES).split())
-        return msgspec.structs.replace(status, sealed=True, shares_entered=share_count)
+        return msgspec.structs.replace(status, sealed=True)
     except RootKeyError as error:
         return msgspec.structs.replace(status, problem=str(error))
     return status
@@ -147,7 +139,7 @@ def ensure(data_dir: Path) -> None:
 def open_root(data_dir: Path, *, passphrase: str | None = None, secret: UnsealSecret | None = None) -> KeySet:
     """Reads the root key file and returns its decrypted secrets.
 
-    The file is unlocked with `passphrase`, or with `secret`, which can also hold key shares or a PIN. If neither is
+    The file is unlocked with `passphrase`, or with `secret`, which can also hold a PIN. If neither is
     given, the unlocking secret comes from the environment or from `sixfold kms unseal`. Raises SealedError if that
     secret is missing, and RootKeyError for all other problems.
     """

@@ -23,30 +23,24 @@ MEMORY_FILE_SYSTEMS = frozenset({"tmpfs", "ramfs"})
 SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 (a 0700 directory of the user's in it)
 """The preferred place. `$XDG_RUNTIME_DIR` differs between a login and a service of the same user."""
 
-SHARES = ".shares"
-"""Suffix of the file with the shares that were entered while more are needed."""
-
 
 def marker_path(data_dir: Path) -> Path:
     """Returns the path of the file that marks the system as sealed, which means that nothing may open the root key."""
     return data_dir / "kms" / "sealed"
 
 
-def secret_path(data_dir: Path, name: str = "") -> Path:
-    """Returns the path of the file in which the secret that unlocks the root key is kept for other processes.
-
-    `name` is a suffix of the file name, for storing a second secret.
-    """
-    return _paths(data_dir, name)[0]
+def secret_path(data_dir: Path) -> Path:
+    """Returns the path of the file in which the secret that unlocks the root key is kept for other processes."""
+    return _paths(data_dir)[0]
 
 
-def _paths(data_dir: Path, name: str) -> list[Path]:
+def _paths(data_dir: Path) -> list[Path]:
     """Returns the places of the secret. The first is written; the second is read too."""
     bases = [Path(runtime)] if (runtime := os.environ.get("XDG_RUNTIME_DIR")) else []
     if not bases or _can_use_shared_memory():
         bases.insert(0, SHARED_MEMORY)
     directory = hashlib.sha256(os.fsencode(data_dir.resolve())).hexdigest()[:24]
-    return [base / f"sixfold-{os.geteuid()}" / f"kms-{directory}{name}" for base in bases]
+    return [base / f"sixfold-{os.geteuid()}" / f"kms-{directory}" for base in bases]
 
 
 def _can_use_shared_memory() -> bool:
@@ -57,14 +51,14 @@ def _can_use_shared_memory() -> bool:
     return os.access(SHARED_MEMORY, os.W_OK) and _file_system(SHARED_MEMORY) in MEMORY_FILE_SYSTEMS
 
 
-def put(data_dir: Path, secret: bytes, name: str = "") -> None:
+def put(data_dir: Path, secret: bytes) -> None:
     """Stores the secret that unlocks the root key in a file in memory (tmpfs), where other processes can read it.
 
     `secret` is the secret. Raises RootKeyError if the file's directory is on a disk.
     """
     make_directory(data_dir)
     with root_key_errors():
-        private_files.replace(secret_path(data_dir, name), secret, wipe=True)
+        private_files.replace(secret_path(data_dir), secret, wipe=True)
 
 
 def make_directory(data_dir: Path) -> None:
@@ -83,12 +77,12 @@ def make_directory(data_dir: Path) -> None:
     _check_directory(path.parent)
 
 
-def read_secret(data_dir: Path, name: str = "") -> bytes:
+def read_secret(data_dir: Path) -> bytes:
     """Returns the secret that `sixfold kms unseal` has stored in memory, or empty bytes.
 
     Raises RootKeyError if other users could have read or written the file.
     """
-    path = next(filter(os.path.exists, _paths(data_dir, name)), None)
+    path = next(filter(os.path.exists, _paths(data_dir)), None)
     if path is None:
         return b""
     try:
@@ -100,9 +94,9 @@ def read_secret(data_dir: Path, name: str = "") -> bytes:
         raise RootKeyError(f"cannot read {path}: {error.strerror}; run `sixfold kms unseal` again") from error
 
 
-def drop(data_dir: Path, name: str = "") -> None:
+def drop(data_dir: Path) -> None:
     """Overwrites and deletes the secret that `sixfold kms unseal` has stored in memory."""
-    for path in filter(os.path.exists, _paths(data_dir, name)):
+    for path in filter(os.path.exists, _paths(data_dir)):
         with root_key_errors():
             private_files.replace(path, b"", wipe=True)
         path.unlink(missing_ok=True)

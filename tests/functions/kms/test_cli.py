@@ -138,26 +138,21 @@ def test_a_root_key_is_sealed_by_a_passphrase_from_a_file(sixfold: Sixfold, tmp_
 
 
 @pytest.mark.usefixtures("cheap_passphrases")
-def test_three_people_open_a_root_key_with_shares_one_after_the_other(sixfold: Sixfold, tmp_path: Path) -> None:
-    """`seal` closes again, and a rotation to a passphrase makes the old shares worthless."""
-    directory, data_dir = tmp_path / "shares", sixfold.data_dir
-    shares = "--seal", "shares", "--needed", "2", "--total", "3", "--shares-dir", str(directory)
-    assert sixfold.json("kms", "init", *shares)["seal"] == "shares"
-    files = sorted(directory.iterdir())
-    assert [path.stat().st_mode & 0o777 for path in files] == [0o600] * 3
-    progress = sixfold.json("kms", "unseal", "--share-file", str(files[2]))
-    assert progress == {"sealed": True, "given": 1, "needed": 2}
-    status = sixfold.json("kms", "status")["root"]
-    assert (status["seal"], status["sealed"], status["shares_entered"], status["needed"]) == ("shares", True, 1, 2)
+def test_a_root_key_is_unsealed_sealed_and_rotated(sixfold: Sixfold, tmp_path: Path) -> None:
+    """After a rotation, the old passphrase no longer opens the root key."""
+    data_dir = sixfold.data_dir
+    old_passphrase = write_secret(tmp_path, "old", PASSPHRASE + "!")
+    assert sixfold.json("kms", "init", "--passphrase-file", old_passphrase)["seal"] == "passphrase"
+    assert sixfold.json("kms", "status")["root"]["sealed"]
     with pytest.raises(root_key.SealedError):
         root_key.open_root(data_dir)
-    assert not sixfold.json("kms", "unseal", "--share-file", str(files[0]))["sealed"]
+    assert sixfold.json("kms", "unseal", "--passphrase-file", old_passphrase) == {"sealed": False}
     before = root_key.open_root(data_dir)
     sixfold.json("kms", "seal")
     with pytest.raises(root_key.SealedError, match="an operator sealed"):
         root_key.open_root(data_dir)
     assert not unseal_secrets.secret_path(data_dir).exists()
-    sixfold.json("kms", "unseal", *(word for path in files[:2] for word in ("--share-file", str(path))))
+    sixfold.json("kms", "unseal", "--passphrase-file", old_passphrase)
 
     passphrase = write_secret(tmp_path, "passphrase", PASSPHRASE)
     rotation = sixfold.json("kms", "rotate-root", "--seal", "passphrase", "--passphrase-file", passphrase)
@@ -165,18 +160,16 @@ def test_three_people_open_a_root_key_with_shares_one_after_the_other(sixfold: S
     after = root_key.open_root(data_dir)
     assert (after.id, after.master, after.epochs[1]) == (before.id, before.master, before.epochs[1])
     sixfold.json("kms", "seal")
-    wrong = write_secret(tmp_path, "wrong", PASSPHRASE + "!")
-    assert "wrong passphrase" in sixfold.run_failing("kms", "unseal", "--passphrase-file", wrong, code=1)
+    assert "wrong passphrase" in sixfold.run_failing("kms", "unseal", "--passphrase-file", old_passphrase, code=1)
     assert sixfold.json("kms", "unseal", "--passphrase-file", passphrase)["sealed"] is False
     unseal_secrets.drop(data_dir)
 
 
-def test_rotation_keeps_unspecified_settings(sixfold: Sixfold, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rotation_to_a_credential_needs_a_new_key(
+    sixfold: Sixfold, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     root_key.create(sixfold.data_dir)
-    rotate = "kms", "rotate-root", "--shares-dir", str(tmp_path / "shares")
-    for options, numbers in ((["--seal", "shares", "--needed", "4"], "4 5"), (["--total", "6"], "4 6"), ([], "4 6")):
-        sixfold.json(*rotate, *options)
-        assert "{needed} {total}".format_map(root_key.load(sixfold.data_dir).seal.parameters()) == numbers
+    rotate = "kms", "rotate-root"
     monkeypatch.setenv(root_key.CREDENTIALS, str(tmp_path))
     for name in "ab":
         write_secret(tmp_path, name, name * 31)
@@ -191,7 +184,7 @@ def test_rotation_changes_nothing_if_its_secret_cannot_be_stored(
 ) -> None:
     before = root_key.create(sixfold.data_dir).read_bytes()
     monkeypatch.setattr(unseal_secrets, "MEMORY_FILE_SYSTEMS", frozenset())
-    assert "memory file system" in sixfold.run("kms", "rotate-root", "--seal", "shares").stderr
+    assert "memory file system" in sixfold.run("kms", "rotate-root", "--seal", "passphrase").stderr
     assert root_key.file_path(sixfold.data_dir).read_bytes() == before
 
 

@@ -1,9 +1,7 @@
-"""How the root key is sealed: passphrase, shares, tokens."""
+"""How the root key is sealed: key files, passphrases, credentials, tokens."""
 
 from __future__ import annotations
 
-import itertools
-import random
 import subprocess
 import sys
 from collections.abc import Callable
@@ -19,7 +17,7 @@ from tests.support.waiting import eventually
 
 from sixfold.clock import SystemClock
 from sixfold_functions.root_key import root_key, seals, vault
-from sixfold_functions.root_key.seals import pkcs11_process, shamir
+from sixfold_functions.root_key.seals import pkcs11_process
 from sixfold_functions.root_key.seals.key_file import NAME, CredentialSeal, KeyFileSeal
 from sixfold_functions.root_key.seals.passphrase import Cost, PassphraseSeal
 from sixfold_functions.root_key.seals.pkcs11 import TokenSeal
@@ -56,16 +54,6 @@ def _passphrase(tmp_path: Path) -> SealCase:
     )
 
 
-def _shares(tmp_path: Path) -> SealCase:
-    seal = shamir.SharesSeal.new(2, 3)
-    lines = seal.new_shares()
-    read = shamir.read(lines[2])
-    forged = shamir.format_share(read._replace(data=bytes(32)))
-    return SealCase(
-        seal, UnsealSecret(shares=lines[:2]), UnsealSecret(shares=(lines[0], forged)), UnsealSecret(shares=lines[:1])
-    )
-
-
 def _credential(tmp_path: Path) -> SealCase:
     wrong = tmp_path / "wrong"
     wrong.mkdir()
@@ -85,7 +73,6 @@ def _token(tmp_path: Path) -> SealCase:
 KINDS: dict[str, Callable[[Path], SealCase]] = {
     "key-file": _key_file,
     "passphrase": _passphrase,
-    "shares": _shares,
     "systemd-credential": _credential,
     "pkcs11": _token,
 }
@@ -189,29 +176,12 @@ def test_a_rotation_makes_another_key_and_leaves_the_old_seal_as_it_was(case: Se
     assert rotated.kind == case.seal.kind
     assert rotated.parameters() != case.seal.parameters()
     again = seals.load_seal(rotated.kind, rotated.parameters())
-    again.open(UnsealSecret(shares=lines) if (lines := rotated.new_shares()) else case.secret)
+    again.open(case.secret)
     assert again.unwrap(rotated.wrap(b"new", AAD), AAD) == b"new"
     assert case.seal.unwrap(wrapped, AAD) == CONTENT
     for seal, foreign in ((rotated, wrapped), (case.seal, rotated.wrap(CONTENT, AAD))):
         with pytest.raises(RootKeyError):
             seal.unwrap(foreign, AAD)
-
-
-def test_shares_may_come_one_after_another_and_say_where_they_belong() -> None:
-    original, other = shamir.SharesSeal.new(3, 5), shamir.SharesSeal.new(3, 5)
-    lines, reloaded = original.new_shares(), shamir.SharesSeal.from_parameters(original.parameters())
-    for line, entered in ((lines[4], 1), (lines[4], 1), (lines[0].upper() + "\n", 2)):
-        with pytest.raises(SealedError, match=f"{entered} of 3"):
-            reloaded.open(UnsealSecret(shares=(line,)))
-        assert (reloaded.status().shares_entered, reloaded.status().needed) == (entered, 3)
-    with pytest.raises(RootKeyError, match="expected set"):
-        reloaded.open(UnsealSecret(shares=other.new_shares()[:1]))
-    for at in range(len(lines[1])):
-        letter = "2" if lines[1][at] != "2" else "3"
-        with pytest.raises(RootKeyError, match="this is not a valid share"):
-            shamir.read(lines[1][:at] + letter + lines[1][at + 1 :])
-    reloaded.open(UnsealSecret(shares=(lines[1],)))
-    assert reloaded.shared_secret() == original.shared_secret()
 
 
 def test_the_root_key_cannot_be_read_out_of_the_token(softhsm: Path) -> None:
@@ -274,31 +244,8 @@ def test_crashing_module_does_not_kill_the_caller(tmp_path: Path, monkeypatch: p
     )
 
 
-RNG = random.Random(4)
-
-
-def test_every_subset_of_enough_shares_gives_the_secret_and_no_smaller_one_does() -> None:
-    for needed, total in ((n, t) for t in range(2, 6) for n in range(2, t + 1)):
-        secret = RNG.randbytes(5)
-        shares = shamir.split(secret, needed, total, RNG.randbytes)
-        assert list(shares) == list(range(1, total + 1))
-        for size in range(1, total + 1):
-            for subset in itertools.combinations(shares, size):
-                combined = shamir.combine({number: shares[number] for number in subset})
-                assert (combined == secret) == (size >= needed), (needed, total, subset)
-
-
-def test_fewer_shares_than_are_needed_say_nothing_about_a_byte() -> None:
-    """Over all polynomials of a threshold of two one share takes each value once, whatever the secret is."""
-    for secret in (0, 1, 0x80, 0xFF):
-        share_values = {shamir.split(bytes([secret]), 2, 3, bytes([slope]).__mul__)[3] for slope in range(256)}
-        assert len(share_values) == 256
-
-
-def test_numbers_and_shares_that_cannot_be_are_rejected() -> None:
-    for needed, total in ((1, 3), (4, 3), (2, 256), (0, 0)):
-        with pytest.raises(shamir.SharesError, match="expected 2 <= needed"):
-            shamir.split(b"secret", needed, total, RNG.randbytes)
-    for shares in ({}, {0: b"a"}, {1: b"a", 2: b"bc"}, {256: b"a"}):
-        with pytest.raises(shamir.SharesError):
-            shamir.combine(shares)
+def test_a_root_key_with_the_removed_seal_says_how_to_change_it(tmp_path: Path) -> None:
+    path = root_key.create(tmp_path)
+    path.write_text(path.read_text().replace('"key-file"', '"shares"'))
+    with pytest.raises(RootKeyError, match=r"no longer supported; .* rotate-root --seal passphrase"):
+        root_key.open_root(tmp_path)

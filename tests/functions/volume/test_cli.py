@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import re
 import shutil
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,10 @@ import pytest
 from tests.functions.volume.simulated_nodes import MARK
 from tests.runtime.cli.commands import Sixfold, eventually, running
 
+from sixfold.bus import open_bus
+from sixfold.catalog import load_catalog
+from sixfold.process import Process
+from sixfold_functions.volume.client import Snapshots
 from sixfold_functions.volume.protocol import placement
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
@@ -175,24 +180,46 @@ def _backups_are_restored(sixfold: Sixfold, tmp_path: Path) -> None:
 
 def _snapshots_are_stored_and_a_lost_volume_comes_back(sixfold: Sixfold, tmp_path: Path) -> None:
     """A restore begins at the snapshot, under another name and on another machine under its own."""
-    state, downloaded = tmp_path / "state", tmp_path / "got"
-    state.write_bytes(b"the state")
-    sixfold.run_ok("volume", "snapshot", "put", "3", str(state), "--label", "[first]")
-    assert "[first]" in sixfold.run_ok("volume", "snapshot", "list")
-    assert "cannot read" in sixfold.run_failing("volume", "snapshot", "put", "1", str(downloaded), code=2)
-    assert "already exists" in " ".join(
-        sixfold.run_failing("volume", "snapshot", "get", "3", str(state), code=2).split()
-    )
+
+    async def save(snapshots: Snapshots) -> None:
+        async def chunks() -> AsyncIterator[bytes]:
+            yield b"the state"
+
+        await snapshots.save(3, chunks(), label="first")
+        assert [snapshot.label for snapshot in await snapshots.all()] == ["first"]
+
+    async def read(snapshots: Snapshots) -> None:
+        snapshot = await snapshots.get(3)
+        assert [part async for part in snapshots.read(snapshot)] == [b"the state"]
+
+    async def delete(snapshots: Snapshots) -> None:
+        await snapshots.delete(3)
+        assert await snapshots.all() == []
+
+    _use_snapshots(sixfold, "default", save)
     assert "and 1 snapshot are valid" in " ".join(sixfold.run_ok("volume", "verify").split())
     created = sixfold.json("volume", "restore", "third", "--to-lsn", "3")
     assert (created["first_lsn"], created["last_lsn"]) == (2, 3)
-    sixfold.run_ok("volume", "snapshot", "get", "3", str(downloaded), "--volume", "third")
-    assert downloaded.read_bytes() == b"the state"
+    _use_snapshots(sixfold, "third", read)
     shutil.copytree(tmp_path / "data" / "backups", tmp_path / "store")
     other = Sixfold(tmp_path / "other")
     assert "volume default is back" in other.run_ok("volume", "restore", "default", "--from", str(tmp_path / "store"))
-    other.run_ok("volume", "snapshot", "delete", "3")
-    assert other.json("volume", "snapshot", "list") == []
+    _use_snapshots(other, "default", delete)
+
+
+def _use_snapshots(sixfold: Sixfold, volume: str, use: Callable[[Snapshots], Awaitable[None]]) -> None:
+    """Calls `use` with the Python API for the snapshots of `volume`, on the system of `sixfold`."""
+
+    async def run() -> None:
+        registry = load_catalog().registry
+        async with open_bus("embedded:", data_dir=sixfold.data_dir) as bus:
+            process = Process(name="owner", data_dir=sixfold.data_dir, registry=registry, bus=bus)
+            try:
+                await use(Snapshots(process, volume))
+            finally:
+                await process.resources.close()
+
+    asyncio.run(run())
 
 
 def _damage_to_a_backup_is_named(sixfold: Sixfold, tmp_path: Path) -> None:

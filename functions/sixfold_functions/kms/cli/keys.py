@@ -70,8 +70,6 @@ async def status(process: Process) -> Result:
     if not root_status.exists:
         return Result(data, f"there is no root key yet; the first start creates {root_status.path}")
     state = Markup("[yellow]sealed[/yellow]" if root_status.sealed else "open")
-    if root_status.needed and root_status.sealed:
-        state = styled("{} ({} of {} shares entered)", state, root_status.shares_entered, root_status.needed)
     since = f", since {_format_time(root_status.epoch_since_ms)}" if root_status.epoch_since_ms else ""
     lines: list[View] = [
         styled("root key: {}, seal: {}, {}", root_status.path, root_status.seal, state),

@@ -1,8 +1,6 @@
 """The commands for the root key: `sixfold kms init`, `unseal`, `seal` and `rotate-root`.
 
-Secrets are read from files with mode 0600 or from prompts, never from the command line. The root key can be protected
-by Shamir shares: parts of a secret that are given to several people. New shares are saved or shown first. Only after
-that is the root key file changed to require them.
+Secrets are read from files with mode 0600 or from prompts, never from the command line.
 """
 
 from __future__ import annotations
@@ -23,11 +21,10 @@ from sixfold_functions.root_key import file_format, root_key, unseal_secrets, va
 from sixfold_functions.root_key.seals.key_file import NAME, CredentialSeal, KeyFileSeal
 from sixfold_functions.root_key.seals.passphrase import PassphraseSeal
 from sixfold_functions.root_key.seals.pkcs11 import TokenSeal
-from sixfold_functions.root_key.seals.seal import Seal, SealedError, UnsealSecret
-from sixfold_functions.root_key.seals.shamir import SharesSeal
+from sixfold_functions.root_key.seals.seal import Seal, UnsealSecret
 
-KINDS = (PassphraseSeal.kind, SharesSeal.kind, CredentialSeal.kind, TokenSeal.kind, KeyFileSeal.kind)
-INTERACTIVE_KINDS = frozenset({PassphraseSeal.kind, SharesSeal.kind, TokenSeal.kind})
+KINDS = (PassphraseSeal.kind, CredentialSeal.kind, TokenSeal.kind, KeyFileSeal.kind)
+INTERACTIVE_KINDS = frozenset({PassphraseSeal.kind, TokenSeal.kind})
 """Seals that need a secret from a person. After `unseal`, the secret is kept in memory for the other processes."""
 
 KindOption = Annotated[str, typer.Option("--seal", help=f"Protection of the root key: {', '.join(KINDS)}.")]
@@ -38,14 +35,6 @@ PassphraseOption = Annotated[
 PinOption = Annotated[
     Path | None, typer.Option("--pin-file", help="File (mode 0600) with the token's PIN. Default: prompt.")
 ]
-ShareOption = Annotated[
-    list[Path] | None, typer.Option("--share-file", help="File (mode 0600) with a share. Default: prompt.")
-]
-SharesDirOption = Annotated[
-    Path | None,
-    typer.Option("--shares-dir", help="Directory for the new shares (files with mode 0600). Default: print them."),
-]
-NEEDED, TOTAL = 3, 5
 ModuleOption = Annotated[str, typer.Option("--module", help="Path of the token's PKCS#11 library.")]
 TokenOption = Annotated[str, typer.Option("--token", help="Label of the token.")]
 CredentialOption = Annotated[str, typer.Option("--credential", help="Name of the systemd credential.")]
@@ -56,9 +45,6 @@ def init(
     kind: KindOption = PassphraseSeal.kind,
     passphrase_file: PassphraseOption = None,
     key_file: Annotated[bool, typer.Option("--key-file", help="The same as --seal key-file.")] = False,
-    needed: Annotated[int, typer.Option(help="Number of shares that are needed to unseal.")] = NEEDED,
-    total: Annotated[int, typer.Option(help="Number of shares to create.")] = TOTAL,
-    shares_dir: SharesDirOption = None,
     module: ModuleOption = "",
     token: TokenOption = "",
     pin_file: PinOption = None,
@@ -69,7 +55,7 @@ def init(
 
     Without this command, the first start creates an unsealed key file.
 
-    Example:  sixfold kms init --seal shares --needed 3 --total 5 --shares-dir shares
+    Example:  sixfold kms init --seal passphrase
     """
     kind = KeyFileSeal.kind if key_file else kind
 
@@ -77,8 +63,7 @@ def init(
         data_dir = base.settings(ctx).data_dir
         with root_key.lock_file(data_dir):
             root_key.reject_existing(data_dir)
-            seal = _create_seal(kind, passphrase_file, (needed, total), (module, token, pin_file), credential)
-            _distribute_shares(seal, shares_dir, as_json=as_json)
+            seal = _create_seal(kind, passphrase_file, (module, token, pin_file), credential)
             return root_key.create(data_dir, seal=seal)
 
     path = base.run(run())
@@ -95,19 +80,16 @@ def init(
 def unseal(
     ctx: typer.Context,
     passphrase_file: PassphraseOption = None,
-    share_file: ShareOption = None,
     pin_file: PinOption = None,
     as_json: output.JsonOption = False,
 ) -> None:
     """Unseal the root key for the processes on this machine, until a reboot or `sixfold kms seal`.
 
-    Shares can be entered one at a time.
-
-    Example:  sixfold kms unseal --share-file share-2.txt
+    Example:  sixfold kms unseal --passphrase-file passphrase.txt
     """
     data_dir = base.settings(ctx).data_dir
 
-    async def run() -> tuple[bool, int, int]:
+    async def run() -> None:
         document = root_key.load(data_dir)
         kind = document.seal.kind
         secret = root_key.unseal_secret(data_dir, include_stored=False)
@@ -115,30 +97,15 @@ def unseal(
             secret = UnsealSecret(passphrase=_read_secret(passphrase_file, "Passphrase", "passphrase"))
         elif kind == TokenSeal.kind and (pin_file or not secret.pin):
             secret = UnsealSecret(pin=_read_secret(pin_file, "PIN", "PIN"))
-        elif kind == SharesSeal.kind:
-            secret = UnsealSecret(shares=_read_shares(data_dir, share_file))
-        try:
-            # A systemd credential is only available to processes that systemd has started.
-            if kind != CredentialSeal.kind or secret.credentials is not None:
-                document.decrypt(secret)
-        except SealedError:
-            if kind != SharesSeal.kind:
-                raise
-            unseal_secrets.put(data_dir, "\n".join(dict.fromkeys(secret.shares)).encode(), unseal_secrets.SHARES)
-            seal_status = document.seal.status()
-            return False, seal_status.shares_entered, seal_status.needed
+        # A systemd credential is only available to processes that systemd has started.
+        if kind != CredentialSeal.kind or secret.credentials is not None:
+            document.decrypt(secret)
         if kind in INTERACTIVE_KINDS:
             unseal_secrets.put(data_dir, document.seal.shared_secret())
-        unseal_secrets.drop(data_dir, unseal_secrets.SHARES)
         unseal_secrets.marker_path(data_dir).unlink(missing_ok=True)
-        return True, 0, document.seal.status().needed
 
-    is_unsealed, entered, needed = base.run(run())
-    output.show(
-        {"sealed": not is_unsealed, "given": entered, "needed": needed},
-        as_json=as_json,
-        render=lambda: "The system is unsealed." if is_unsealed else f"{entered} of {needed} shares entered.",
-    )
+    base.run(run())
+    output.show({"sealed": False}, as_json=as_json, render=lambda: "The system is unsealed.")
 
 
 def seal(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
@@ -156,7 +123,6 @@ def seal(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
         private_files.make_directory(marker.parent)
         private_files.write_new(marker, b"")
         unseal_secrets.drop(data_dir)
-        unseal_secrets.drop(data_dir, unseal_secrets.SHARES)
         with Wait("waiting until all processes have deleted their keys"):
             await clocks.SystemClock().sleep(vault.POLL_INTERVAL_S)
 
@@ -170,11 +136,6 @@ def rotate_root(
     ctx: typer.Context,
     kind: Annotated[str, typer.Option("--seal", help="New kind of seal. Default: keep the current kind.")] = "",
     passphrase_file: PassphraseOption = None,
-    needed: Annotated[
-        int | None, typer.Option(help=f"Number of shares that are needed to unseal. Default: as now, or {NEEDED}.")
-    ] = None,
-    total: Annotated[int | None, typer.Option(help=f"Number of shares to create. Default: as now, or {TOTAL}.")] = None,
-    shares_dir: SharesDirOption = None,
     module: ModuleOption = "",
     token: TokenOption = "",
     pin_file: PinOption = None,
@@ -186,7 +147,7 @@ def rotate_root(
     The root key file is replaced atomically. If the command fails, either the old or the new key is valid, and you can
     repeat it. Key material is re-encrypted in the background and stays readable; `sixfold kms status` shows the epoch.
 
-    Example:  sixfold kms rotate-root --seal shares --shares-dir shares
+    Example:  sixfold kms rotate-root --seal passphrase
     """
 
     async def run() -> file_format.PlaintextHeader:
@@ -199,28 +160,22 @@ def rotate_root(
             if new_kind in INTERACTIVE_KINDS:
                 unseal_secrets.make_directory(data_dir)  # a failure after the file is replaced would seal the system
             old_parameters = old.parameters() if new_kind == old.kind else {}
-            options = {"module": module, "token": token, "name": credential, "needed": needed, "total": total}
-            parameters = {
-                **old_parameters,
-                **{name: str(value) for name, value in options.items() if value not in ("", None)},
-            }
+            options = {"module": module, "token": token, "name": credential}
+            parameters = {**old_parameters, **{name: value for name, value in options.items() if value}}
             if new_kind == old.kind and new_kind != PassphraseSeal.kind and parameters == old_parameters:
                 new_seal = old.rotate(root_key.unseal_secret(data_dir))
             else:
-                share_counts = int(parameters.get("needed", NEEDED)), int(parameters.get("total", TOTAL))
                 token_options = parameters.get("module", ""), parameters.get("token", ""), pin_file
-                new_seal = _create_seal(
-                    new_kind, passphrase_file, share_counts, token_options, parameters.get("name", NAME)
-                )
+                new_seal = _create_seal(new_kind, passphrase_file, token_options, parameters.get("name", NAME))
             if isinstance(old, CredentialSeal) and new_seal.shared_secret() == old.shared_secret():
                 raise errors.UsageError("that credential has the current root key; a rotation needs a new key")
-            _distribute_shares(new_seal, shares_dir, as_json=as_json)
             now_ms = clocks.now_ms(clocks.SystemClock())
             new_root, clear = epochs.rotate_root(data_dir, root, document.clear, now_ms, os.urandom)
             root_key.reseal(data_dir, new_root, clear, new_seal)
-            unseal_secrets.put(
-                data_dir, new_seal.shared_secret()
-            ) if new_seal.kind in INTERACTIVE_KINDS else unseal_secrets.drop(data_dir)
+            if new_seal.kind in INTERACTIVE_KINDS:
+                unseal_secrets.put(data_dir, new_seal.shared_secret())
+            else:
+                unseal_secrets.drop(data_dir)
             if isinstance(old, TokenSeal):
                 old.destroy_key()
             return clear
@@ -240,7 +195,6 @@ def rotate_root(
 def _create_seal(
     kind: str,
     passphrase_file: Path | None,
-    share_counts: tuple[int, int],
     token: tuple[str, str, Path | None],
     credential: str,
 ) -> Seal:
@@ -253,8 +207,6 @@ def _create_seal(
             new_seal: Seal = KeyFileSeal.new()
         case PassphraseSeal.kind:
             new_seal = PassphraseSeal.new(_read_secret(passphrase_file, "New passphrase", "passphrase", confirm=True))
-        case SharesSeal.kind:
-            new_seal = SharesSeal.new(*share_counts)
         case CredentialSeal.kind:
             new_seal = CredentialSeal(credential)
         case TokenSeal.kind:
@@ -278,35 +230,3 @@ def _read_secret(path: Path | None, prompt: str, description: str, *, confirm: b
         return root_key.read_line(path, description)
     with Wait(""):
         return str(typer.prompt(prompt, hide_input=True, confirmation_prompt=confirm))
-
-
-def _read_shares(data_dir: Path, files: list[Path] | None) -> tuple[str, ...]:
-    """Returns the Shamir shares of the root key that were entered earlier, and the new ones in `files`.
-
-    Without files, prompts for one new share.
-    """
-    earlier_shares = unseal_secrets.read_secret(data_dir, unseal_secrets.SHARES).decode().split()
-    new_shares = [root_key.read_line(path, "share") for path in files or ()]
-    with Wait(""):
-        return (*earlier_shares, *(new_shares or [str(typer.prompt("Share", hide_input=True))]))
-
-
-def _distribute_shares(seal: Seal, directory: Path | None, *, as_json: bool) -> None:
-    """Writes the Shamir shares of a new root key to `directory`, or prints them. Raises RootKeyError or UsageError.
-
-    Call this before the root key file is written, so that the file never depends on shares that were never saved.
-    """
-    lines = seal.new_shares()
-    if not lines:
-        return
-    if directory is None and as_json:
-        raise errors.UsageError("--json needs --shares-dir, so that shares do not get into logs")
-    if directory is not None:
-        private_files.make_directory(directory)
-    for number, line in enumerate(lines, 1):
-        if directory is None:
-            typer.echo(line)
-        else:
-            private_files.replace(directory / f"share-{seal.parameters()['set']}-{number}.txt", line.encode() + b"\n")
-    where = "shown above" if directory is None else f"in {directory}"
-    typer.echo(f"{len(lines)} shares are {where}. Give each to a different person. They are not shown again.", err=True)

@@ -8,14 +8,12 @@ from sixfold_functions.root_key.seals.key_file import CredentialSeal, KeyFileSea
 from sixfold_functions.root_key.seals.passphrase import PassphraseSeal
 from sixfold_functions.root_key.seals.pkcs11 import TokenSeal
 from sixfold_functions.root_key.seals.seal import RootKeyError, Seal
-from sixfold_functions.root_key.seals.shamir import SharesSeal
 
 # Functions that create a closed seal from its parameters, by the kind's name in the root key file.
 
 SEAL_LOADERS: Mapping[str, Callable[[Mapping[str, str]], Seal]] = {
     KeyFileSeal.kind: KeyFileSeal.from_parameters,
     PassphraseSeal.kind: PassphraseSeal.from_parameters,
-    SharesSeal.kind: SharesSeal.from_parameters,
     CredentialSeal.kind: CredentialSeal.from_parameters,
     TokenSeal.kind: TokenSeal.from_parameters,
 }
@@ -26,6 +24,11 @@ def load_seal(kind: str, parameters: Mapping[str, str]) -> Seal:
 
     `parameters` are its parameters from the root key file. Raises RootKeyError.
     """
+    if kind == "shares":
+        raise RootKeyError(
+            "its seal is 'shares', which is no longer supported; with the version that created the file, change the seal: "
+            "sixfold kms rotate-root --seal passphrase"
+        )
     if kind not in SEAL_LOADERS:
         raise RootKeyError(
             f"its seal is {kind[:40]!r}, expected one of {', '.join(SEAL_LOADERS)}; it was written by a newer version"

@@ -2,7 +2,7 @@
 
 A new seal object is closed. All kinds of seals fulfil these rules, which are tested by one suite:
 
-- `open` uses the secret that this kind needs from an `UnsealSecret`. It has no effect if the seal is open. It raises SealedError if the secret is missing or incomplete. A wrong secret gives RootKeyError, in `open` or at the latest in `unwrap`.
+- `open` uses the secret that this kind needs from an `UnsealSecret`. It has no effect if the seal is open. It raises SealedError if the secret is missing. A wrong secret gives RootKeyError, in `open` or at the latest in `unwrap`.
 - `wrap` returns different bytes each time. `unwrap` needs the same additional data. It raises RootKeyError both for a wrong key and for modified bytes. If the seal is closed, both raise SealedError without blocking.
 - `rotate` creates an open seal of the same kind with a new root key. The old seal keeps working until the root key file is replaced, so a crash in between leaves an unused key but never loses one.
 - `parameters` returns the parameters that must be stored in the root key file. Only those of a key file contain the key.
@@ -59,7 +59,6 @@ class UnsealSecret:
     """The secrets that can unlock the root key. Each kind of seal reads only the field that it needs."""
 
     passphrase: str = ""
-    shares: tuple[str, ...] = ()
     pin: str = ""
     credentials: Path | None = None
     """Directory with the credentials from systemd."""
@@ -75,10 +74,6 @@ class SealStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     kind: str
     sealed: bool
-    shares_entered: int = 0
-    """Number of shares that were entered."""
-    needed: int = 0
-    """Number of shares that are needed."""
     waits_for: str = ""
 
 
@@ -121,13 +116,6 @@ class Seal(ABC):
     @abstractmethod
     def status(self) -> SealStatus:
         """Returns the status of this seal, the mechanism that protects the root key."""
-
-    def new_shares(self) -> tuple[str, ...]:
-        """Returns the Shamir shares of a new root key; empty for other kinds of seals.
-
-        Give the shares to their holders before anything is encrypted with the new root key.
-        """
-        return ()
 
     def destroy_key(self) -> None:  # noqa: B027 (most kinds store no key elsewhere)
         """Deletes a root key that is no longer used, if it is stored outside of this process."""
@@ -176,9 +164,6 @@ class KeySeal(Seal):
     def status(self) -> SealStatus:
         """Returns how the root key is protected, whether it is sealed (locked), and which secret unlocks it."""
         return SealStatus(kind=self.kind, sealed=self._key is None, waits_for=self.waits_for)
-
-
-# Encoding of bytes and numbers in a seal's parameters, which are strings.
 
 
 def b64encode(data: bytes) -> str:

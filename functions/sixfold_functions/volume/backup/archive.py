@@ -411,7 +411,7 @@ class Archive:
             if lsn < self.start_lsn:
                 raise BackupError(
                     f"{self.url}: the backup of volume {self.volume} has records from LSN {self.start_lsn + 1} on, "
-                    f"but LSN {lsn + 1} is needed; start at a snapshot: sixfold volume snapshot list"
+                    f"but LSN {lsn + 1} is needed; start at a snapshot (`Snapshots.all` lists them)"
                 )
             needed_objects = [backup_object for backup_object in self.chain.objects if backup_object.last_lsn > lsn]
             needed_objects = [

@@ -62,7 +62,7 @@ class Pruner:
         for name, problem in catalog.damaged.items():
             raise ObjectDamagedError(
                 f"{self._archive.url}: object {self._archive.volume}/{name}: {problem}. No log is deleted until you "
-                f"delete it: sixfold volume snapshot delete {snapshots.parse_manifest_lsn(name)} --volume {self._archive.volume}"
+                f"delete it with `Snapshots.delete({snapshots.parse_manifest_lsn(name)})`"
             )
         return catalog.snapshots
 
@@ -162,8 +162,7 @@ def find_snapshot(archive: Archive, usable: list[Snapshot], lsn: int) -> Snapsho
         if snapshot.lsn == lsn:
             return snapshot
     raise SnapshotError(
-        f"{archive.url} has no snapshot of volume {archive.volume} at LSN {lsn}; list them with: sixfold volume snapshot "
-        f"list --volume {archive.volume}"
+        f"{archive.url} has no snapshot of volume {archive.volume} at LSN {lsn}; `Snapshots.all` lists them"
     )
 
 

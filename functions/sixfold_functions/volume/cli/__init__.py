@@ -19,7 +19,7 @@ from sixfold.supervisor import control
 from sixfold.waits import Wait
 from sixfold_functions.volume import client, discovery
 from sixfold_functions.volume.cli import backups as backup_commands
-from sixfold_functions.volume.cli import keys, nodes, records, retention, snapshots, status
+from sixfold_functions.volume.cli import keys, nodes, records, retention, status
 from sixfold_functions.volume.cli import records as record_commands
 from sixfold_functions.volume.cli.restore import clone, delete, restore, serve
 from sixfold_functions.volume.protocol import placement
@@ -31,7 +31,6 @@ app = typer.Typer(
     epilog="Example:  sixfold volume append --data hello",
 )
 keys.add_to(app)
-app.add_typer(snapshots.app, name="snapshot")
 
 app.command()(nodes.scrub)
 app.command()(retention.trim)
