@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import AsyncIterator, Iterable, Sequence
-from typing import NamedTuple
 
 import structlog
 from starlette.applications import Starlette
@@ -24,31 +23,15 @@ from sixfold.function import AnyFunction
 from sixfold.gateway import dashboard_routes, events_api, monitoring_api, problems
 from sixfold.gateway.auth import Authentication, Guard, HostNames, SignatureAuthenticator
 from sixfold.gateway.aws import endpoint
-from sixfold.gateway.fast_path import FastPath
 from sixfold.gateway.routes import Gateway, Route
 from sixfold.process import Process
 from sixfold_events.json_format import EventDataError
 
 
-class GatewayHandlers(NamedTuple):
-    """The two request handlers of a gateway: the ASGI app, and a faster one for small signed AWS calls."""
-
-    app: ASGIApp
-    fast_path: FastPath
-    """Answers signed AWS calls without the app's layers; see `server.py`."""
-
-
 def create_app(
     process: Process, capabilities: Iterable[Capability], url: str, *, functions: Iterable[AnyFunction] = ()
 ) -> ASGIApp:
-    """Builds the gateway's ASGI app with the routes of `capabilities`. Clients reach it at `url`."""
-    return build(process, capabilities, url, functions=functions).app
-
-
-def build(
-    process: Process, capabilities: Iterable[Capability], url: str, *, functions: Iterable[AnyFunction] = ()
-) -> GatewayHandlers:
-    """Builds the gateway of `process`, which clients reach at `url`, with the routes of `capabilities`.
+    """Builds the ASGI app of the gateway in `process`, which clients reach at `url`, with the routes of `capabilities`.
 
     `functions` are the user's own. Events can be published to their topics, and their lag is monitored, too.
     """
@@ -76,7 +59,7 @@ def build(
     )
     mounted = mount(routes)
     public = [starlette for route, starlette in zip(routes, mounted, strict=True) if route.public]
-    app = Starlette(
+    return Starlette(
         routes=mounted,
         middleware=[
             Middleware(_ResponseCounter, monitoring=monitoring),
@@ -100,7 +83,6 @@ def build(
         },
         lifespan=_lifespan(gateway),
     )
-    return GatewayHandlers(app, FastPath(aws, signatures, monitoring, names))
 
 
 def mount(routes: Sequence[Route]) -> list[StarletteRoute]:

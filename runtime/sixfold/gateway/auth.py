@@ -132,18 +132,18 @@ class SignatureAuthenticator:
         if not header:  # continues as the same call with its parameters in a form, also if it is rejected
             scope["method"], scope["aws_presigned"] = "POST", True
             scope["headers"] = [(b"content-type", endpoint.FORM.encode()), *scope["headers"]]
-        claim = await self.look_up_key(header, request)
+        claim = await self._look_up_key(header, request)
         body = await self._bodies.read(receive)
-        await self.verify(claim, body)
+        await self._verify(claim, body)
         scope["aws_region"], scope["aws_service"] = claim.signed.region, claim.signed.service
         if not header:
             body = claim.request.query.encode()
         return claim.principal, _replay_body(body, receive)
 
-    async def look_up_key(self, header: str, request: sigv4.Request) -> UnverifiedRequest:
+    async def _look_up_key(self, header: str, request: sigv4.Request) -> UnverifiedRequest:
         """Looks up the access key of a signed request, and does the checks that need no body. Raises Problem.
 
-        The signature itself is not verified yet. To verify it, pass the result to the method `verify`.
+        The signature itself is not verified yet. To verify it, pass the result to the method `_verify`.
         """
         try:
             if header:
@@ -160,7 +160,7 @@ class SignatureAuthenticator:
         except AwsError as aws_error:
             raise Problem(400, aws_error.message, headers={"x-amzn-ErrorType": aws_error.code}) from aws_error
 
-    async def verify(self, claim: UnverifiedRequest, body: bytes) -> None:
+    async def _verify(self, claim: UnverifiedRequest, body: bytes) -> None:
         """Verifies the signature of the request `claim`, which has this `body`. Raises Problem if it is wrong."""
         signed = claim.signed
         try:

@@ -1,4 +1,4 @@
-"""Authentication at the gateway, and the fast path for signed calls."""
+"""Authentication at the gateway."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import re
 import uuid
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, NamedTuple
 from unittest import mock
 
@@ -20,7 +20,8 @@ from tests.runtime.gateway.conftest import RunningGateway
 
 from sixfold import capability, credentials
 from sixfold.catalog import load_catalog
-from sixfold.gateway import auth, dashboard_routes, fast_path
+from sixfold.gateway import auth, dashboard_routes
+from sixfold.gateway.aws.endpoint import AwsEndpoint, AwsRequest
 from sixfold.gateway.events_api import routes as event_routes
 from sixfold.gateway.monitoring_api import MonitoringApi
 from sixfold.gateway.routes import Gateway, Route
@@ -210,19 +211,6 @@ async def test_pages_of_the_gateway_itself_may_use_it(gateway: RunningGateway) -
 RANDOM = b'{"NumberOfBytes": 16}'
 
 
-@pytest.fixture
-def fast_path_bodies(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
-    bodies: list[bytes] = []
-    original = fast_path.FastPath.handle
-
-    async def record_call(self: fast_path.FastPath, call: fast_path.ParsedRequest, ip: str) -> object:
-        bodies.append(call.body)
-        return await original(self, call, ip)
-
-    monkeypatch.setattr(fast_path.FastPath, "handle", record_call)
-    return bodies
-
-
 def sign_call(gateway: RunningGateway, operation: str, body: bytes, *, secret: str = "", **more: str) -> bytes:
     """A call like one of boto3, with unsigned headers in `more`."""
     target = {"X-Amz-Target": f"TrentService.{operation}", "Content-Type": "application/x-amz-json-1.1"}
@@ -277,20 +265,33 @@ async def wait_until_received(gateway: RunningGateway) -> None:
         ("ListKeys", b"{}", "another", 403),
     ],
 )
-async def test_the_fast_path_responds_like_the_application(
-    gateway: RunningGateway, fast_path_bodies: list[bytes], operation: str, body: bytes, secret: str, status: int
+async def test_a_signed_call_gets_a_request_id_and_is_not_cached(
+    gateway: RunningGateway, operation: str, body: bytes, secret: str, status: int
 ) -> None:
-    responses = []
-    for more in ({}, {"X-Forwarded-For": "127.0.0.1"}):
-        code, headers, response_body = await send_request(
-            gateway, sign_call(gateway, operation, body, secret=secret, **more)
-        )
-        request_id = uuid.UUID(headers["x-amzn-requestid"])
-        assert (str(request_id), request_id.version) == (headers["x-amzn-requestid"], 4)
-        responses.append((code, {**headers, "x-amzn-requestid": "", "date": ""}, response_body))
-    assert fast_path_bodies == [body]
-    assert responses[0] == responses[1]
-    assert responses[0][0] == status
+    code, headers, _ = await send_request(gateway, sign_call(gateway, operation, body, secret=secret))
+    request_id = uuid.UUID(headers["x-amzn-requestid"])
+    assert (str(request_id), request_id.version) == (headers["x-amzn-requestid"], 4)
+    assert (code, headers["cache-control"]) == (status, "no-store")
+
+
+@pytest.mark.parametrize(
+    ("part", "replacement"),
+    [
+        (b"Content-Length: 2", b"Content-Length: +2"),
+        (b"Content-Length: 2", b"Content-Length: 2\r\nContent-Length: 2"),
+        (b"Content-Length: 2", b"Content-Length: 2\r\nTransfer-Encoding: chunked"),
+        (b"Host: ", b"Host : "),
+        (b"\r\nHost", b"\r\n Host"),
+        (b"\r\nHost", b"\rHost"),
+        (b"\r\nHost", b"\r\nX-Null: \0\r\nHost"),
+        (b"\r\nHost", b"\r\nNothing\r\nHost"),
+        (b"\r\nHost", b"\r\n: nameless\r\nHost"),
+    ],
+)
+async def test_an_ambiguous_signed_call_is_rejected(gateway: RunningGateway, part: bytes, replacement: bytes) -> None:
+    call = sign_call(gateway, "ListKeys", b"{}").replace(part, replacement, 1)
+    status, _, _ = await send_request(gateway, call)
+    assert status == 400
 
 
 async def test_x_forwarded_for_of_an_untrusted_client_is_ignored(gateway: RunningGateway) -> None:
@@ -302,15 +303,15 @@ async def test_x_forwarded_for_of_an_untrusted_client_is_ignored(gateway: Runnin
 
 
 async def test_responses_to_pipelined_calls_are_in_order(
-    gateway: RunningGateway, fast_path_bodies: list[bytes], monkeypatch: pytest.MonkeyPatch
+    gateway: RunningGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    release, original = asyncio.Event(), fast_path.FastPath.handle
+    release, original = asyncio.Event(), AwsEndpoint.dispatch
 
-    async def late(self: fast_path.FastPath, call: fast_path.ParsedRequest, ip: str) -> object:
+    async def late(self: AwsEndpoint, request: AwsRequest, read: Callable[[], Awaitable[bytes]]) -> object:
         await release.wait()
-        return await original(self, call, ip)
+        return await original(self, request, read)
 
-    monkeypatch.setattr(fast_path.FastPath, "handle", late)
+    monkeypatch.setattr(AwsEndpoint, "dispatch", late)
     random, last = (
         sign_call(gateway, "GenerateRandom", RANDOM),
         sign_call(gateway, "GenerateRandom", RANDOM, Connection="close"),
@@ -324,19 +325,16 @@ async def test_responses_to_pipelined_calls_are_in_order(
         assert [b"Plaintext" in body for _, _, body in bodies] == [True, False, True]
         assert bodies[2][1]["connection"] == "close"
         assert await connection.reader.read() == b""
-    assert fast_path_bodies == [RANDOM]
 
 
-async def test_a_call_may_arrive_in_parts(gateway: RunningGateway, fast_path_bodies: list[bytes]) -> None:
+async def test_a_call_may_arrive_in_parts(gateway: RunningGateway) -> None:
     call = sign_call(gateway, "GenerateRandom", RANDOM)
     async with connected(gateway) as connection:
         for split_at in (3, 400, len(call) - len(RANDOM), len(call) - 1):
             connection.writer.write(call[:split_at])
             await wait_until_received(gateway)
             assert (await connection.exchange(call[split_at:]))[0] == 200
-        assert fast_path_bodies == []
         assert (await connection.exchange(call))[0] == 200
-    assert fast_path_bodies == [RANDOM]
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Signatures, credentials, and the fast parser of signed calls."""
+"""Signatures and credentials."""
 
 from __future__ import annotations
 
@@ -10,19 +10,16 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-import httptools
 import httpx
 import pytest
 from botocore.auth import SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
-from hypothesis import given
-from hypothesis import strategies as st
 from tests.runtime.gateway.conftest import RunningGateway
 
 from sixfold import credentials, sigv4
 from sixfold.credentials import Principal
-from sixfold.gateway import auth, fast_path
+from sixfold.gateway import auth
 
 NOW = datetime.datetime(2014, 11, 13, 17, 0, 0, tzinfo=datetime.UTC)
 SECRET = "a secret"
@@ -237,112 +234,3 @@ def test_a_token_is_read_from_bearer_and_basic_headers() -> None:
     assert auth.parse_basic_auth("Basic Z2l0OmE6Yg==")[1] == "a:b"
     for header in ("Basic !!!", "Basic /w==", "Digest abc", ""):
         assert auth.parse_basic_auth(header)[1] == ""
-
-
-CALL_BODY = b'{"KeyId": "alias/orders"}'
-LINES = (
-    b"POST / HTTP/1.1",
-    b"Host: 127.0.0.1:6480",
-    b"X-Amz-Target: TrentService.GenerateDataKey",
-    b"User-Agent: Boto3/1.45.6  md/Botocore#1.45.6",
-    b"Authorization: AWS4-HMAC-SHA256 Credential=a/20261222/eu-north-1/kms/aws4_request, Signature=00",
-    b"amz-sdk-invocation-id: 0fe20198-7fac-47db-a5cd-76c64512f666",
-    b"Content-Length: 25",
-)
-CALL = b"\r\n".join(LINES) + b"\r\n\r\n" + CALL_BODY
-
-
-class Parsed:
-    def __init__(self, data: bytes) -> None:
-        self.url = self.body = b""
-        self.headers: list[tuple[str, str]] = []
-        self.messages = 0
-        parser = httptools.HttpRequestParser(self)
-        parser.feed_data(data)
-        self.line = parser.get_method(), self.url, parser.get_http_version(), parser.should_keep_alive()
-
-    def on_url(self, url: bytes) -> None:
-        self.url += url
-
-    def on_header(self, name: bytes, value: bytes) -> None:
-        self.headers.append((name.decode("latin-1").lower(), value.decode("latin-1")))
-
-    def on_body(self, body: bytes) -> None:
-        self.body += body
-
-    def on_message_complete(self) -> None:
-        self.messages += 1
-
-
-def check(data: bytes) -> bool:
-    """Whether the fast parser accepts `data`. Both parsers must then agree."""
-    request = fast_path.parse_request(data)
-    if request is None:
-        return False
-    parsed = Parsed(data)
-    assert parsed.line == (b"POST", b"/", "1.1", True)
-    assert parsed.headers == list(request.headers.items())
-    assert (parsed.body, parsed.messages) == (request.body, 1)
-    return True
-
-
-@pytest.mark.parametrize(
-    ("part", "other"),
-    [
-        (b"POST", b"PUT"),
-        (b"POST / ", b"POST /?Action=ListKeys "),
-        (b"HTTP/1.1", b"HTTP/1.0"),
-        (b"Content-Length: 25", b"Content-Length: 24"),
-        (b"Content-Length: 25", b"Content-Length: 26"),
-        (b"Content-Length: 25", b"Content-Length: +25"),
-        (b"Content-Length: 25", b"Content-Length: 25\r\nContent-Length: 25"),
-        (b"Content-Length: 25", b"Content-Length: 25\r\nTransfer-Encoding: chunked"),
-        (b"Content-Length: 25", b"Content-Length: 25\r\nConnection: close"),
-        (b"Content-Length: 25", b"Content-Length: 25\r\nExpect: 100-continue"),
-        (b"Content-Length: 25", b"Content-Length: 25\r\nX-Forwarded-For: 10.0.0.1"),
-        (b"Host: ", b"Host : "),
-        (b"Host: ", b"Host:"),
-        (b"Host: ", b"Host:  "),
-        (b"\r\nHost", b"\r\n Host"),
-        (b"\r\nHost", b"\nHost"),
-        (b"\r\nHost", b"\rHost"),
-        (b"6480", b"6480 "),
-        (b"6480", b"6480\0"),
-        (b"6480", b"6480\r\nX-Empty: "),
-        (b"6480", b"6480\r\nNothing"),
-        (b"6480", b"6480\r\n: nameless"),
-        (b"6480", b"6480\xe9"),
-        (b"AWS4-HMAC-SHA256", b"Bearer"),
-        (CALL_BODY, CALL_BODY + CALL),
-    ],
-)
-def test_an_unusual_request_is_left_to_the_full_parser(part: bytes, other: bytes) -> None:
-    assert check(CALL)
-    assert not check(CALL.replace(part, other, 1))
-
-
-PIECES = (
-    *LINES,
-    CALL_BODY,
-    b"\r\n",
-    b": ",
-    b"25",
-    b"GET /",
-    b"a-b",
-    *(bytes([byte]) for byte in b"\r\n \t:,\0\x7f\xff0"),
-)
-
-
-@given(
-    st.lists(
-        st.tuples(st.integers(0, len(CALL)), st.integers(0, 30), st.sampled_from(PIECES) | st.binary(max_size=3)),
-        max_size=3,
-    )
-)
-def test_both_parsers_agree_on_every_request(edits: list[tuple[int, int, bytes]]) -> None:
-    data = CALL
-    for position, size, piece in edits:
-        data = data[:position] + piece + data[position + size :]
-    check(data)
-    head, _, body = data.partition(b"\r\n\r\n")
-    check(head.replace(b"Content-Length: 25", b"Content-Length: %d" % len(body)) + b"\r\n\r\n" + body)

@@ -18,6 +18,7 @@ import structlog
 from botocore.auth import SigV4QueryAuth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
+from starlette.responses import Response
 from tests.functions.kms.local_system import read_all
 from tests.runtime.cli.commands import Sixfold
 from tests.runtime.gateway.conftest import LateClock, RunningGateway, running
@@ -27,7 +28,7 @@ from tests.support.waiting import eventually
 
 from sixfold import credentials
 from sixfold.files import system_file
-from sixfold.gateway import auth, server
+from sixfold.gateway import auth, http_protocol, server
 from sixfold.gateway.auth import HostNames
 from sixfold.gateway.aws import endpoint
 
@@ -84,7 +85,7 @@ async def test_a_connection_with_many_pipelined_requests_is_closed_after_the_fir
 
 
 async def test_trailers_have_the_limit_of_headers(gateway: RunningGateway, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server, "_HEAD_BYTES_MAX", 200)
+    monkeypatch.setattr(http_protocol, "_HEAD_BYTES_MAX", 200)
     async with connected(gateway) as connection:
         assert (await connection.exchange(HEALTH + b"Transfer-Encoding: chunked\r\n\r\n0\r\n"))[0] == 200
         connection.writer.write(b"name: " + b"x" * 200 + b"\r\n")
@@ -104,7 +105,7 @@ async def test_the_bodies_of_webhooks_have_a_memory_limit(
 @pytest.fixture
 def connections_max(monkeypatch: pytest.MonkeyPatch) -> int:
     monkeypatch.setattr(server, "CONNECTIONS_MAX", 16)
-    monkeypatch.setattr(server, "UNAUTHENTICATED_CONNECTIONS_MAX", 4)
+    monkeypatch.setattr(http_protocol, "UNAUTHENTICATED_CONNECTIONS_MAX", 4)
     return 16
 
 
@@ -216,7 +217,7 @@ def tls_flags(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
 
     async def record_call(
         self: endpoint.AwsEndpoint, request: endpoint.AwsRequest, read: Callable[[], Awaitable[bytes]]
-    ) -> endpoint.AwsResponse:
+    ) -> Response:
         flags.append(request.is_tls)
         return await original(self, request, read)
 

@@ -183,15 +183,6 @@ class AwsRequest(NamedTuple):
     """Whether the signature came in a presigned URL."""
 
 
-class AwsResponse(NamedTuple):
-    """The HTTP response to an AWS API call, with its body already encoded."""
-
-    status: int
-    media_type: str
-    body: bytes
-    request_id: str
-
-
 class AwsEndpoint:
     """The endpoint `POST /` for AWS clients. It passes each call to the handler of its service and operation."""
 
@@ -219,7 +210,7 @@ class AwsEndpoint:
             aws_request.service in self._services and self._services[aws_request.service].allows_large_bodies
         )
         bytes_max = ROUTE_BODY_BYTES_MAX if allows_large_bodies else BODY_BYTES_MAX
-        return _to_http_response(await self.dispatch(aws_request, lambda: _read_body(request, bytes_max)))
+        return await self.dispatch(aws_request, lambda: _read_body(request, bytes_max))
 
     async def reject_get(self, _request: Request) -> Response:
         """Answers `GET /` with an error in S3's format, because S3 clients send this request to list buckets."""
@@ -227,7 +218,7 @@ class AwsEndpoint:
         error_xml = f"<Code>NotImplemented</Code><Message>this endpoint serves {names}, by POST</Message>"
         return Response(f"<Error>{error_xml}</Error>", 501, media_type="text/xml")
 
-    async def dispatch(self, request: AwsRequest, read: Callable[[], Awaitable[bytes]]) -> AwsResponse:
+    async def dispatch(self, request: AwsRequest, read: Callable[[], Awaitable[bytes]]) -> Response:
         """Executes an AWS API call and returns its encoded result or error.
 
         `read` returns the body of the request, or raises AwsError.
@@ -264,7 +255,7 @@ class AwsEndpoint:
             return _encode_error(
                 codec, AwsError("InternalFailure", "The call failed; see the gateway's log"), model, request_id
             )
-        return AwsResponse(
+        return _build_response(
             200, codec.media_type, codec.serialize_response(operation_model, result, request_id), request_id
         )
 
@@ -316,10 +307,10 @@ def to_rejection_response(scope: Scope, problem: Problem) -> Response | None:
     """Returns `problem` as an error response in AWS's format if the request is `POST /`; otherwise None."""
     if scope["method"] != "POST" or scope["path"] != "/":
         return None
-    return _to_http_response(error_response(Headers(scope=scope), problem))
+    return _encode_problem(Headers(scope=scope), problem)
 
 
-def error_response(headers: Mapping[str, str], problem: Problem) -> AwsResponse:
+def _encode_problem(headers: Mapping[str, str], problem: Problem) -> Response:
     """Encodes `problem` as an AWS error response, in the protocol that the request's `headers` indicate."""
     codec = select_codec(headers)
     code = problem.headers.get("x-amzn-ErrorType") or _CODES.get(problem.status, "InternalFailure")
@@ -351,15 +342,11 @@ async def _read_body(request: Request, bytes_max: int) -> bytes:
     return bytes(body)
 
 
-def _encode_error(codec: Codec, error: AwsError, model: ServiceModel | None, request_id: str) -> AwsResponse:
+def _encode_error(codec: Codec, error: AwsError, model: ServiceModel | None, request_id: str) -> Response:
     status = service.get_status(error, model)
-    return AwsResponse(status, codec.media_type, codec.error(error, model, status, request_id), request_id)
+    return _build_response(status, codec.media_type, codec.error(error, model, status, request_id), request_id)
 
 
-def _to_http_response(response: AwsResponse) -> Response:
-    return Response(
-        response.body,
-        status_code=response.status,
-        headers={"x-amzn-RequestId": response.request_id, "Cache-Control": "no-store"},
-        media_type=response.media_type,
-    )
+def _build_response(status: int, media_type: str, body: bytes, request_id: str) -> Response:
+    headers = {"x-amzn-RequestId": request_id, "Cache-Control": "no-store"}
+    return Response(body, status_code=status, headers=headers, media_type=media_type)
