@@ -65,8 +65,8 @@ def _published(call: Call, per_s: float, lab: Any, side: str, mode: str) -> Work
 
 
 def _data_keys(call: Call, took_s: float, clients: Any) -> Work | None:
-    is_ours = clients._job.access_key != "testing"  # moto's
-    return Work("gdk_*", len(clients._blobs), call.begin_s, call.end_s, call.cpu_s) if is_ours else None
+    is_ours = clients.job.access_key != "testing"  # moto's
+    return Work("gdk_*", len(clients.blobs), call.begin_s, call.end_s, call.cpu_s) if is_ours else None
 
 
 def _wrapped(call: Call, measured: Any, *command: str, **_: Any) -> Work | None:

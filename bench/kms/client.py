@@ -23,7 +23,7 @@ class Clients:
     """Connections that each ask again once they are answered."""
 
     def __init__(self, job: Job) -> None:
-        self._job = job
+        self.job = job
         self._body = json.dumps({"KeyId": job.key, "KeySpec": "AES_256", "EncryptionContext": CONTEXT}).encode()
         self._signer = Signer(
             host=job.host,
@@ -33,14 +33,14 @@ class Clients:
             session_token=job.session_token,
             region=job.region,
         )
-        self._blobs: set[str] = set()
+        self.blobs: set[str] = set()
         self._counting = False
         self.latencies_ms: list[float] = []
 
     @log_work("data_keys")
     async def run(self) -> float:
         """Warm up, then count; how many seconds were counted. Raises ValueError for an invalid response."""
-        job = self._job
+        job = self.job
         tasks = [asyncio.create_task(self._run_client()) for _ in range(job.clients)]
         await asyncio.wait(tasks, timeout=job.warm_s, return_when=asyncio.FIRST_EXCEPTION)
         self._counting, start_s = True, time.perf_counter()
@@ -54,7 +54,7 @@ class Clients:
         return took_s
 
     async def _run_client(self) -> None:
-        host, _, port = self._job.host.partition(":")
+        host, _, port = self.job.host.partition(":")
         while True:
             reader, writer = await asyncio.open_connection(host, int(port))
             try:
@@ -81,9 +81,9 @@ class Clients:
         if not head.split(b"\r\n")[0].endswith(b" 200 OK"):
             raise ValueError(f"expected a data key, found {head[:40]!r} {body[:300]!r}")
         response = json.loads(body)
-        if len(base64.b64decode(response["Plaintext"])) != 32 or response["CiphertextBlob"] in self._blobs:
+        if len(base64.b64decode(response["Plaintext"])) != 32 or response["CiphertextBlob"] in self.blobs:
             raise ValueError(f"expected a new data key of 32 bytes, found {sorted(response)}")
-        self._blobs.add(response["CiphertextBlob"])
+        self.blobs.add(response["CiphertextBlob"])
 
 
 async def main(job: Job) -> None:

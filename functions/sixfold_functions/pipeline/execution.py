@@ -9,7 +9,7 @@ Source: AWS CodePipeline User Guide, "How pipeline executions work" and "How do 
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import TypeVar
 
 import msgspec
@@ -124,11 +124,19 @@ class PipelineStateMachine:
 
     def advance(self) -> None:
         """Advances all active executions as far as possible, and starts the actions and rules that are then due."""
+        steps = {
+            Phase.WAITING: self._wait,
+            Phase.ENTERING: self._enter,
+            Phase.RUNNING: self._run,
+            Phase.VERIFYING: self._verify,
+            Phase.RECOVERING: self._recover,
+            Phase.STOPPING: self._drain,
+        }
         moved = True
         while moved:
             moved = False
             for execution in self.active():
-                if execution.phase in model.ACTIVE and (cause := _STEPS[execution.phase](self, execution)):
+                if execution.phase in model.ACTIVE and (cause := steps[execution.phase](execution)):
                     self.move(execution, cause)
                     moved = True
 
@@ -461,16 +469,6 @@ class PipelineStateMachine:
                 at_ms=self.now_ms,
             )
         )
-
-
-_STEPS: Mapping[Phase, Callable[[PipelineStateMachine, Execution], Cause | None]] = {
-    Phase.WAITING: PipelineStateMachine._wait,
-    Phase.ENTERING: PipelineStateMachine._enter,
-    Phase.RUNNING: PipelineStateMachine._run,
-    Phase.VERIFYING: PipelineStateMachine._verify,
-    Phase.RECOVERING: PipelineStateMachine._recover,
-    Phase.STOPPING: PipelineStateMachine._drain,
-}
 
 
 def discard(execution: Execution, mode: str) -> None:

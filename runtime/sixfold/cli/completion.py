@@ -1,6 +1,8 @@
 """Shell completion: the command that prints a shell's script, and the names that arguments can take.
 
-Typer completes commands and options. This is the only module that uses its private modules for that.
+Typer completes commands and options. Its public API offers completion only together with the options
+`--install-completion` and `--show-completion`, which guess the shell. So this module, and no other, imports two private
+functions of Typer.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import validation
 from sixfold.bus.base import BusRejectedError, BusUnavailableError, TopicConflictError, TopicPartition, TopicSpec
-from sixfold.bus.kafka import auth, connection, raw_protocol, topic_config
+from sixfold.bus.kafka import aiokafka_internals, auth, connection, topic_config, topic_versions
 from sixfold.bus.kafka.settings import CONNECT_ATTEMPT_S, KafkaSettings
 from sixfold.waits import Wait
 
@@ -114,7 +114,7 @@ class TopicAdmin:
                 self._client = client
                 break
         try:
-            await connection.check_advertised(servers, client._client, self._settings.connect_timeout_s)
+            await connection.check_advertised(servers, client, self._settings.connect_timeout_s)
         except BusUnavailableError:
             await self.close()
             raise
@@ -126,7 +126,7 @@ class TopicAdmin:
             await self._stop(client)
 
     async def _stop(self, client: Any) -> None:
-        await connection.stop(client.close(), client._client, STOP_TIMEOUT_S)
+        await connection.stop(client.close(), client, STOP_TIMEOUT_S)
 
     async def call(self, operation: str, request: Callable[[Any], Awaitable[_T]]) -> _T:
         """Sends an idempotent request to Kafka. `operation` is a description of the request for error messages.
@@ -148,12 +148,12 @@ class TopicAdmin:
                 is_transient = isinstance(error, (TimeoutError, OSError)) or error.retriable
                 if not is_transient or self._clock.monotonic() >= deadline:
                     if is_transient and self._client is not None:  # the next call must not choose a broker that is gone
-                        self._client._client.force_metadata_update()
+                        aiokafka_internals.get_network_client(self._client).force_metadata_update()
                     raise connection.to_bus_error(self._bootstrap, operation, error) from error
             await self._clock.sleep(self._settings.retry_backoff_ms / 1000)
             with contextlib.suppress(TimeoutError):  # the next attempt reports it
                 async with asyncio.timeout(self._settings.request_timeout_s):
-                    await self._client._client.force_metadata_update()
+                    await aiokafka_internals.get_network_client(self._client).force_metadata_update()
 
     async def describe(self, names: Sequence[str] | None) -> dict[str, dict[str, Any]]:
         """The cluster's metadata of topics by name; of all topics if `names` is None.
@@ -172,19 +172,21 @@ class TopicAdmin:
     async def fetch_topic_ids(self, names: Iterable[str]) -> dict[str, bytes]:
         """The cluster's topic ids by name. Empty for brokers older than 2.8, which have none."""
         versions = await self.fetch_versions(names)
-        return {name: version.topic_id for name, version in versions.items() if version.topic_id != raw_protocol.NO_ID}
+        return {
+            name: version.topic_id for name, version in versions.items() if version.topic_id != topic_versions.NO_ID
+        }
 
-    async def fetch_versions(self, names: Iterable[str]) -> dict[str, raw_protocol.TopicVersion]:
+    async def fetch_versions(self, names: Iterable[str]) -> dict[str, topic_versions.TopicVersion]:
         """Asks the cluster for the id and partition count of each topic, in one request. Missing topics are omitted."""
-        request = raw_protocol.TopicVersionsRequest(list(names))
+        request = topic_versions.TopicVersionsRequest(list(names))
         try:
-            return raw_protocol.parse_topic_versions(
-                await self.call("describing topics", lambda client: client._send_request(request))
+            return topic_versions.parse_topic_versions(
+                await self.call("describing topics", lambda client: aiokafka_internals.send_request(client, request))
             )
         except NotImplementedError:  # raised by aiokafka if the broker is too old for the request
             descriptions = await self.describe(list(names))
             return {
-                name: raw_protocol.TopicVersion(raw_protocol.NO_ID, len(entry["partitions"]))
+                name: topic_versions.TopicVersion(topic_versions.NO_ID, len(entry["partitions"]))
                 for name, entry in descriptions.items()
             }
 
@@ -333,9 +335,10 @@ class TopicAdmin:
         """
 
         async def query_brokers(client: Any) -> list[Any]:
-            nodes = [broker.nodeId for broker in client._client.cluster.brokers()]
+            nodes = [broker.nodeId for broker in aiokafka_internals.get_network_client(client).cluster.brokers()]
             responses = await asyncio.gather(
-                *(client._send_request(MetadataRequest(list(names)), node) for node in nodes), return_exceptions=True
+                *(aiokafka_internals.send_request(client, MetadataRequest(list(names)), node) for node in nodes),
+                return_exceptions=True,
             )
             successful = [response for response in responses if not isinstance(response, BaseException)]
             if not successful:
@@ -417,7 +420,7 @@ async def fetch_committed_offsets(client: Any, group: str, node: int) -> dict[To
 
     If the coordinator has moved or is still loading, aiokafka's own method wrongly reports a group without offsets.
     """
-    response = await client._send_request(OffsetFetchRequest(group, None), node)
+    response = await aiokafka_internals.send_request(client, OffsetFetchRequest(group, None), node)
     rows = [(topic, *entry) for topic, entries in response.topics for entry in entries]
     for code in filter(None, [response.error_code, *(entry[-1] for entry in rows)]):
         raise kafka.for_code(code)(group)

@@ -16,7 +16,7 @@ from aiokafka.protocol.metadata import MetadataRequest
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.bus.kafka import settings
+from sixfold.bus.kafka import aiokafka_internals, settings
 from sixfold.bus.kafka.connection import probe_broker
 from sixfold.bus.kafka.settings import KafkaSettings
 
@@ -36,18 +36,7 @@ class TokenError(kafka.KafkaConnectionError):  # type: ignore[misc]  # as below
     """No token is available. aiokafka treats this as a failed connection and retries."""
 
 
-class _Authenticator(conn.OAuthAuthenticator):  # type: ignore[misc]  # as below
-    """Fixes aiokafka's authenticator, which ignores a rejection and then reports an empty cluster."""
-
-    async def step(self, payload: bytes | None) -> tuple[bytes, bool] | None:
-        # RFC 7628, 3.2.2: a server that rejects the token sends a reason, otherwise nothing
-        if self._token_sent and payload:
-            raise kafka.SaslAuthenticationFailed("the broker rejected the token")
-        step_result: tuple[bytes, bool] | None = await super().step(payload)
-        return step_result
-
-
-conn.OAuthAuthenticator = _Authenticator  # aiokafka has no option for the authenticator
+aiokafka_internals.raise_on_rejected_tokens()
 
 
 class TokenProvider(abc.AbstractTokenProvider):  # type: ignore[misc]  # aiokafka has no types

@@ -162,7 +162,7 @@ class KafkaBus:
         standby: bool = False,
     ) -> Consumer:
         return consumer.KafkaConsumer(
-            self._build_context(),
+            self.build_context(),
             group=group,
             names=topics,
             start=start,
@@ -179,7 +179,7 @@ class KafkaBus:
         start: Start = EARLIEST,
         group: str | None = None,
     ) -> Consumer:
-        return consumer.KafkaConsumer(self._build_context(), group=group, pinned=partitions, start=start)
+        return consumer.KafkaConsumer(self.build_context(), group=group, pinned=partitions, start=start)
 
     def channel(self, partition: TopicPartition, offset: int | None = None) -> Channel:
         return channel.KafkaChannel(
@@ -192,7 +192,8 @@ class KafkaBus:
             settings=self._settings,
         )
 
-    def _build_context(self) -> transactions.ClientContext:
+    def build_context(self) -> transactions.ClientContext:
+        """Returns the parts of this bus that its consumers, exporters and importers share."""
         return transactions.ClientContext(
             self,
             self._bootstrap,

@@ -13,7 +13,7 @@ from aiokafka import errors as kafka
 from sixfold import clock as clocks
 from sixfold.bus import validation
 from sixfold.bus.base import BusUnavailableError, NewRecord, Record, RecordTooLargeError, TopicPartition
-from sixfold.bus.kafka import admin, connection, offsets, raw_protocol
+from sixfold.bus.kafka import admin, aiokafka_internals, connection, offsets, raw_connection, raw_protocol
 from sixfold.bus.kafka.settings import KafkaSettings
 
 # Connections to the leaders of partitions.
@@ -39,11 +39,11 @@ class LeaderConnections:
         self._admin = admin
         self._settings = settings
         self._on_disconnect = on_disconnect
-        self._connections: dict[int, raw_protocol.RawConnection] = {}
+        self._connections: dict[int, raw_connection.RawConnection] = {}
         self._leaders: dict[TopicPartition, int] = {}
         self._closed = False
 
-    def get_connection(self, partition: TopicPartition) -> raw_protocol.RawConnection | None:
+    def get_connection(self, partition: TopicPartition) -> raw_connection.RawConnection | None:
         """Returns the open connection to the partition's leader, or None. If None, call the method `open`."""
         leader = self._connections.get(self._leaders.get(partition, -1))
         return leader if leader is not None and leader.is_open else None
@@ -55,7 +55,7 @@ class LeaderConnections:
         """
         try:
             async with asyncio.timeout(self._settings.connect_timeout_s):
-                cluster = await self._admin.call("looking for leaders", lambda client: _refresh_cluster(client._client))
+                cluster = await self._admin.call("looking for leaders", _refresh_cluster)
         except (*TRANSIENT_ERRORS, BusUnavailableError) as error:
             return str(error) or type(error).__name__
         leaders = {partition: cluster.leader_for_partition(partition) for partition in partitions}
@@ -75,7 +75,7 @@ class LeaderConnections:
         if leader in self._connections and self._connections[leader].is_open:
             return ""
         try:
-            new_connection = await raw_protocol.open_connection(
+            new_connection = await raw_connection.open_connection(
                 broker.host, broker.port, self._settings, self._on_connection_lost
             )
         except TRANSIENT_ERRORS as error:
@@ -104,8 +104,9 @@ class LeaderConnections:
 
 async def _refresh_cluster(client: Any) -> Any:
     """The current metadata of the cluster."""
-    await client.force_metadata_update()
-    return client.cluster
+    network = aiokafka_internals.get_network_client(client)
+    await network.force_metadata_update()
+    return network.cluster
 
 
 # Reading: one fetch at a time, which the broker answers as soon as there is a record.
@@ -290,7 +291,7 @@ class Outbox:
 
         Returns the partitions that stored it.
         """
-        partitions_by_leader: dict[raw_protocol.RawConnection, list[TopicPartition]] = {}
+        partitions_by_leader: dict[raw_connection.RawConnection, list[TopicPartition]] = {}
         for partition in partitions:
             leader = self._brokers.get_connection(partition)
             assert leader is not None

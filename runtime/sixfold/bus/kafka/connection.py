@@ -18,7 +18,6 @@ from typing import Any, TypeVar
 
 from aiokafka import conn
 from aiokafka import errors as kafka
-from aiokafka.protocol.metadata import MetadataRequest
 
 from sixfold import clock as clocks
 from sixfold import platform
@@ -30,6 +29,7 @@ from sixfold.bus.base import (
     RecordTooLargeError,
     UnknownTopicError,
 )
+from sixfold.bus.kafka import aiokafka_internals
 from sixfold.bus.kafka.settings import KafkaSettings
 
 # Selects the bootstrap brokers that accept a connection at once.
@@ -73,9 +73,10 @@ async def find_reachable_brokers(bootstrap: str, timeout_s: float, dns_timeout_s
 async def check_advertised(servers: str, client: Any, timeout_s: float) -> None:
     """Raises BusUnavailableError if no broker can be reached at the address that it advertises.
 
-    `client` is aiokafka's inner client, connected by the addresses in `servers`.
+    `client` is an aiokafka client, connected by the addresses in `servers`.
     """
-    advertised = [f"{broker.host}:{broker.port}" for broker in client.cluster.brokers()]
+    cluster = aiokafka_internals.get_network_client(client).cluster
+    advertised = [f"{broker.host}:{broker.port}" for broker in cluster.brokers()]
     if not advertised or not set(advertised).isdisjoint(servers.split(",")):
         return
     results = await asyncio.gather(
@@ -275,7 +276,8 @@ async def run_shielded(coroutine: Coroutine[Any, Any, _T]) -> _T:
 
 
 RECONNECT_BACKOFF_S = 0.25
-"""Wait after a failed connection while a client has none to any broker."""
+"""Wait after a failed connection while a client has none to any broker. `retry_backoff_ms` is short to keep
+latency low. With that alone, a few processes would use up the CPU time that a local broker needs to start."""
 
 
 TCP_USER_TIMEOUT_S = 10
@@ -290,57 +292,17 @@ def set_tcp_timeouts(connection: Any) -> None:
     would keep using that broker: it keeps a connection whose request was cancelled, and a write that expects no
     response sees no error. A busy broker is not affected, because its kernel acknowledges the packets. Source: tcp(7).
     """
-    if getattr(connection, "closes_when_silent", False) or connection._writer is None:
+    if getattr(connection, "has_tcp_timeouts", False):
         return
-    connection.closes_when_silent = True
+    connection.has_tcp_timeouts = True
     with contextlib.suppress(OSError, AttributeError):  # it was just closed
-        platform.set_keepalive(
-            connection._writer.get_extra_info("socket"), idle_s=TCP_USER_TIMEOUT_S // 2, timeout_s=TCP_USER_TIMEOUT_S
-        )
+        if (tcp_socket := aiokafka_internals.get_socket(connection)) is not None:
+            platform.set_keepalive(tcp_socket, idle_s=TCP_USER_TIMEOUT_S // 2, timeout_s=TCP_USER_TIMEOUT_S)
 
 
-def _guard_requests(connection: Any) -> None:
-    """Patches an aiokafka connection, so that no request creates a topic by accident or ends the task that sends it.
-
-    aiokafka lets each Metadata request create the topics that it names, which brokers do by default, with their own
-    settings. And it expects OSError from a write to a connection that just broke, but uvloop raises RuntimeError.
-    """
-    if getattr(connection, "is_guarded", False):
-        return
-    send = connection.send
-
-    def guarded_send(request: Any, **options: Any) -> Any:
-        if type(request) is MetadataRequest:
-            request._allow_auto_topic_creation = False
-        try:
-            return send(request, **options)
-        except NotImplementedError:  # a kind of RuntimeError: the broker is too old for the request
-            raise
-        except RuntimeError as error:
-            connection.close(reason=conn.CloseReason.CONNECTION_BROKEN)
-            raise kafka.KafkaConnectionError(f"the connection broke: {error}") from error
-
-    connection.send, connection.is_guarded = guarded_send, True
-
-
-def _watch_connections(network: Any) -> None:
-    """Patches aiokafka's client `network` to guard its connections, and to pause if all brokers are down.
-
-    aiokafka 0.14 has no reconnect backoff. Each request tries again after `retry_backoff_ms`, which is short to keep
-    latency low. Without the pause, a few processes would use up the CPU time that a local broker needs to start.
-    """
-    connect = network._get_conn
-
-    async def connect_or_wait(*arguments: Any, **options: Any) -> Any:
-        connection = await connect(*arguments, **options)
-        if connection is not None:
-            set_tcp_timeouts(connection)
-            _guard_requests(connection)
-        elif not any(candidate.connected() for candidate in network._conns.values()):
-            await asyncio.sleep(RECONNECT_BACKOFF_S)
-        return connection
-
-    network._get_conn = connect_or_wait
+def _prepare_connection(connection: Any) -> None:
+    set_tcp_timeouts(connection)
+    aiokafka_internals.guard_requests(connection)
 
 
 async def start(client: Any, timeout_s: float) -> None:
@@ -356,7 +318,11 @@ async def start(client: Any, timeout_s: float) -> None:
             await asyncio.wait({task}, timeout=CANCEL_WAIT_S)
             raise TimeoutError
         task.result()
-        _watch_connections(getattr(client, "_client", None) or client.client)
+        aiokafka_internals.watch_connections(
+            aiokafka_internals.get_network_client(client),
+            on_connection=_prepare_connection,
+            on_all_down=lambda: asyncio.sleep(RECONNECT_BACKOFF_S),
+        )
     except asyncio.CancelledError:
         await asyncio.wait({task}, timeout=OPEN_GRACE_S)
         raise
@@ -364,19 +330,19 @@ async def start(client: Any, timeout_s: float) -> None:
         _abandon(task)
 
 
-async def stop(stopping: Coroutine[Any, Any, object], network: Any, timeout_s: float) -> bool:
-    """Closes an aiokafka client by running `stopping`, the coroutine of its `stop` or `close` method.
+async def stop(stopping: Coroutine[Any, Any, object], client: Any, timeout_s: float) -> bool:
+    """Closes the aiokafka client `client` by running `stopping`, the coroutine of its `stop` or `close` method.
 
     Returns whether closing succeeded in time and without errors.
 
-    After `timeout_s`, the coroutine is cancelled, and abandoned if it still does not end. `network` is aiokafka's inner
-    client; its connections are closed in any case. If the caller is cancelled, closing finishes first, unless the
-    caller is cancelled a second time.
+    After `timeout_s`, the coroutine is cancelled, and abandoned if it still does not end. The client's connections
+    are closed in any case. If the caller is cancelled, closing finishes first, unless the caller is cancelled a
+    second time.
     """
-    return await run_shielded(_stop(stopping, network, timeout_s))
+    return await run_shielded(_stop(stopping, client, timeout_s))
 
 
-async def _stop(stopping: Coroutine[Any, Any, object], network: Any, timeout_s: float) -> bool:
+async def _stop(stopping: Coroutine[Any, Any, object], client: Any, timeout_s: float) -> bool:
     task = asyncio.create_task(stopping)
     await asyncio.wait({task}, timeout=timeout_s)
     in_time = task.done()
@@ -385,10 +351,7 @@ async def _stop(stopping: Coroutine[Any, Any, object], network: Any, timeout_s: 
     if not in_time:
         _log.warning("a Kafka client did not close within %g s%s", timeout_s, "" if task.done() else "; abandoned")
     if not in_time or task.cancelled() or error is not None:
-        if network._sync_task is not None:
-            network._sync_task.cancel()
-        for connection in list(network._conns.values()):
-            connection.close()
+        aiokafka_internals.abort_network_client(aiokafka_internals.get_network_client(client))
     _abandon(task)
     if error is not None and not isinstance(error, (kafka.KafkaError, TimeoutError)):
         raise error
@@ -420,15 +383,6 @@ def _abandon(task: asyncio.Task[Any]) -> None:
     """Abandons a task: cancels it, and retrieves its exception to prevent a warning."""
     task.cancel()
     task.add_done_callback(lambda finished_task: finished_task.cancelled() or finished_task.exception())
-
-
-def has_lost_its_group(client: Any) -> bool:
-    """Whether the aiokafka consumer `client` has stopped taking part in its consumer group. It never recovers.
-
-    aiokafka's task for group coordination ends at any error that is not a Kafka error.
-    """
-    task = getattr(client._coordinator, "_coordination_task", None)
-    return task is not None and task.done()
 
 
 # Limits the requests of all consumers on one bus.
@@ -465,36 +419,39 @@ class FetchTuner:
     def __init__(self, settings: KafkaSettings) -> None:
         """Creates the tuner. `settings` has the wait time and size of a fetch for a process with few consumers."""
         self._settings = settings
-        self._fetchers: list[Any] = []
+        self._consumers: list[Any] = []
 
-    def add(self, fetcher: Any) -> None:
-        """Registers the aiokafka fetcher of an opened consumer, and adjusts the fetch limits of all consumers."""
-        self._fetchers.append(fetcher)
+    def add(self, consumer: Any) -> None:
+        """Registers a started aiokafka consumer, and adjusts the fetch limits of all consumers."""
+        self._consumers.append(consumer)
         self._apply_limits()
 
-    def remove(self, fetcher: Any) -> None:
-        """Unregisters the aiokafka fetcher of a closed consumer, if known, and adjusts the other consumers' limits."""
-        if fetcher in self._fetchers:
-            self._fetchers.remove(fetcher)
+    def remove(self, consumer: Any) -> None:
+        """Unregisters an aiokafka consumer, if it is registered, and adjusts the other consumers' limits."""
+        if consumer in self._consumers:
+            self._consumers.remove(consumer)
             self._apply_limits()
 
     def until_heartbeat_s(self, now_s: float) -> float:
         """Time until a consumer sends its next heartbeat."""
         interval_s = max(
-            self._settings.heartbeat_s, min(HEARTBEAT_PER_CONSUMER_S * len(self._fetchers), HEARTBEAT_MAX_S)
+            self._settings.heartbeat_s, min(HEARTBEAT_PER_CONSUMER_S * len(self._consumers), HEARTBEAT_MAX_S)
         )
         return clocks.until_tick_s(now_s, interval_s)
 
     def _apply_limits(self) -> None:
-        scaled_wait_ms = min(FETCH_WAIT_PER_CONSUMER_MS * len(self._fetchers), FETCH_WAIT_MAX_MS)
+        scaled_wait_ms = min(FETCH_WAIT_PER_CONSUMER_MS * len(self._consumers), FETCH_WAIT_MAX_MS)
         partition_bytes = (
             self._settings.fetch_partition_bytes
             * FULL_FETCH_CONSUMERS_MAX
-            // max(FULL_FETCH_CONSUMERS_MAX, len(self._fetchers))
+            // max(FULL_FETCH_CONSUMERS_MAX, len(self._consumers))
         )
-        for fetcher in self._fetchers:
-            fetcher._fetch_max_wait_ms = max(self._settings.fetch_wait_ms, scaled_wait_ms)
-            fetcher._prefetch_backoff = max(PREFETCH_BACKOFF_S, scaled_wait_ms / 1000)
-            # At least one batch of our own producer must fit: brokers return a larger one only for the first partition
-            # of a request.
-            fetcher._max_partition_fetch_bytes = max(partition_bytes, self._settings.batch_bytes)
+        for consumer in self._consumers:
+            aiokafka_internals.set_fetch_limits(
+                consumer,
+                wait_ms=max(self._settings.fetch_wait_ms, scaled_wait_ms),
+                prefetch_backoff_s=max(PREFETCH_BACKOFF_S, scaled_wait_ms / 1000),
+                # At least one batch of our own producer must fit: brokers return a larger one only for the first
+                # partition of a request.
+                partition_bytes=max(partition_bytes, self._settings.batch_bytes),
+            )

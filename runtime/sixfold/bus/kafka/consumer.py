@@ -11,7 +11,6 @@ from typing import Any, Self
 from aiokafka import AIOKafkaConsumer
 from aiokafka import errors as kafka
 from aiokafka.coordinator.protocol import ConsumerProtocolMemberAssignment, ConsumerProtocolMemberMetadata
-from aiokafka.protocol.group import LeaveGroupRequest
 
 from sixfold import errors
 from sixfold.bus import validation
@@ -28,7 +27,17 @@ from sixfold.bus.base import (
     SyncRowReader,
     TopicPartition,
 )
-from sixfold.bus.kafka import admin, auth, connection, offsets, raw_protocol, rebalance, record_buffer, transactions
+from sixfold.bus.kafka import (
+    admin,
+    aiokafka_internals,
+    auth,
+    connection,
+    offsets,
+    rebalance,
+    record_buffer,
+    topic_versions,
+    transactions,
+)
 from sixfold.bus.kafka.record_buffer import FetchedBatches
 from sixfold.bus.kafka.state import store
 from sixfold.bus.kafka.state.restore import Standby
@@ -124,7 +133,7 @@ class KafkaConsumer:
         self._revoke_timeout_s = revoke_timeout_s
         self._client: Any = None
         self._last_heartbeat_s = 0.0
-        self._versions: dict[str, raw_protocol.TopicVersion] = {}
+        self._versions: dict[str, topic_versions.TopicVersion] = {}
         """Versions of the group's topics when this consumer last took over partitions."""
         self._starts: dict[TopicPartition, int] = {}
         """By partition: the offset at which this consumer started to read."""
@@ -169,10 +178,10 @@ class KafkaConsumer:
         try:
             with self._translate_errors("joining"):
                 await connection.start(self._client, settings.request_timeout_s)
-                record_buffer.install(self._client)
-                self._context.fetch_tuner.add(self._client._fetcher)
+                aiokafka_internals.defer_decoding(self._client, record_buffer.build_record)
+                self._context.fetch_tuner.add(self._client)
                 if self._names:
-                    self._watch_heartbeats()
+                    aiokafka_internals.wrap_heartbeats(self._client, self._send_heartbeat)
                     self._client.subscribe(self._names, listener=self._membership)
                     self._context.watcher.add(self._names, self._on_topic_versions)
                 else:
@@ -201,7 +210,7 @@ class KafkaConsumer:
             isolation_level="read_committed",
             partition_assignment_strategy=(Assignor(self._membership.pause_assigned),),
             session_timeout_ms=int(settings.session_timeout_s * 1000),
-            heartbeat_interval_ms=1,  # `_watch_heartbeats` delays them to a moment that all consumers share
+            heartbeat_interval_ms=1,  # `_send_heartbeat` delays them to a moment that all consumers share
             rebalance_timeout_ms=int((self._revoke_timeout_s + settings.session_timeout_s) * 1000),
             # the worker's watchdog checks for progress; a slow handler must not remove the member
             max_poll_interval_ms=INT32_MAX,
@@ -225,46 +234,37 @@ class KafkaConsumer:
             await connection.run_shielded(self._close(client))
 
     async def _close(self, client: Any) -> None:
-        self._context.fetch_tuner.remove(client._fetcher)
+        self._context.fetch_tuner.remove(client)
         self._context.watcher.remove(self._on_topic_versions)
         await self._membership.leave()
         if self._standby is not None:
             await self._standby.stop()
-        if not await connection.stop(self._leave(client), client._client, STOP_TIMEOUT_S):
-            _cancel_client_tasks(client)
+        if not await connection.stop(self._leave(client), client, STOP_TIMEOUT_S):
+            aiokafka_internals.abort_consumer(client)
         self._membership.owned = frozenset()
         await self._commit_coordinator.release()
         self._commit_coordinator.tables.close()
 
     async def _leave(self, client: Any) -> None:
-        """Leaves the group and closes the client.
-
-        aiokafka does not leave the group for a static member, so the group would keep its partitions reserved.
-        """
-        coordinator = client._coordinator
+        """Leaves the group, even as a static member, and closes the client."""
         try:
-            if self._member is not None and self._names and coordinator is not None and coordinator.generation > 0:
-                await coordinator._send_req(LeaveGroupRequest(self._group, coordinator.member_id))
+            if self._member is not None and self._names and aiokafka_internals.is_group_member(client):
+                await aiokafka_internals.leave_group(client)
         finally:
             await client.stop()
 
-    def _watch_heartbeats(self) -> None:
-        """Records when the last successful heartbeat was sent.
+    async def _send_heartbeat(self, send: aiokafka_internals.SendHeartbeat) -> bool:
+        """Sends a heartbeat at the next moment that all consumers share, and records that time if it succeeds.
 
         If none succeeds for the session timeout, the group assigns the partitions to other members.
         """
-        coordinator, clock, fetch_tuner = self._client._coordinator, self._context.clock, self._context.fetch_tuner
-        send_heartbeat = coordinator._do_heartbeat
-
-        async def send_and_record_heartbeat() -> bool:
-            await asyncio.sleep(fetch_tuner.until_heartbeat_s(clock.monotonic()))
-            sent_s = clock.monotonic()
-            is_alive: bool = await send_heartbeat()
-            if is_alive:
-                self._last_heartbeat_s = sent_s
-            return is_alive
-
-        coordinator._do_heartbeat = send_and_record_heartbeat
+        clock = self._context.clock
+        await asyncio.sleep(self._context.fetch_tuner.until_heartbeat_s(clock.monotonic()))
+        sent_s = clock.monotonic()
+        is_alive = await send()
+        if is_alive:
+            self._last_heartbeat_s = sent_s
+        return is_alive
 
     def _translate_errors(self, operation: str) -> contextlib.AbstractContextManager[None]:
         return connection.translate_errors(self._context.bootstrap, f"{operation} ({self._group or 'no group'})")
@@ -324,14 +324,14 @@ class KafkaConsumer:
         before = self._versions.get(partition.topic)
         return before is not None and partition.partition >= before.partitions
 
-    def _on_topic_versions(self, versions: Mapping[str, raw_protocol.TopicVersion]) -> None:
+    def _on_topic_versions(self, versions: Mapping[str, topic_versions.TopicVersion]) -> None:
         """Requests a rebalance if topics have changed since this consumer last took over partitions.
 
         `versions` has the current id and partition count of each topic.
         """
         if not self._membership.ready.is_set():
             return
-        network = self._client._client
+        network = aiokafka_internals.get_network_client(self._client)
         counts = {name: len(network.cluster.partitions_for_topic(name) or ()) for name in self._names}
         if any(name in versions and versions[name].partitions != count for name, count in counts.items()):
             network.force_metadata_update()  # the group's leader then makes all members join again
@@ -387,7 +387,7 @@ class KafkaConsumer:
         try:
             if not self.is_ready:  # after a failed join, aiokafka does nothing until its error was taken
                 with self._translate_errors("joining"):
-                    client._coordinator.check_errors()
+                    aiokafka_internals.raise_coordinator_error(client)
             async with asyncio.timeout(wait_s + 0.05):  # aiokafka waits for the end of a rebalance without a timeout
                 await self._membership.ready.wait()
                 self._raise_failure()
@@ -400,7 +400,7 @@ class KafkaConsumer:
             if isinstance(error.__cause__, kafka.OffsetOutOfRangeError):
                 await self._reposition(error.__cause__.args[0])
                 return []
-            if connection.has_lost_its_group(client):
+            if aiokafka_internals.has_coordinator_stopped(client):
                 raise BusError(f"{error}. The client has left its group; open the consumer again") from error
             raise
         owned = self._membership.owned
@@ -443,18 +443,24 @@ class KafkaConsumer:
     def in_transaction(self) -> Mapping[TopicPartition, int]:
         blocked_counts = {}
         for partition in self.assignment():
-            state = self._client._subscription.subscription.assignment.state_value(admin.to_kafka_partition(partition))
-            if state.lso is not None and state.lso <= state.position and state.lso < state.highwater:
-                blocked_counts[partition] = state.highwater - state.lso
+            kafka_partition = admin.to_kafka_partition(partition)
+            stable_offset = self._client.last_stable_offset(kafka_partition)
+            if stable_offset is None:
+                continue
+            high_watermark = self._client.highwater(kafka_partition)
+            position = aiokafka_internals.get_position(self._client, kafka_partition)
+            if stable_offset <= position and stable_offset < high_watermark:
+                blocked_counts[partition] = high_watermark - stable_offset
         return blocked_counts
 
     def position(self, partition: TopicPartition) -> int:
         client = self._require_client()
         if partition not in self._membership.owned:
             raise errors.UsageError(f"{partition.topic}:{partition.partition} is not assigned; see `assignment()`")
-        state = client._subscription.subscription.assignment.state_value(admin.to_kafka_partition(partition))
-        buffered = self._buffer.position(partition)
-        return int(state.position) if buffered is None else buffered
+        buffered_position = self._buffer.position(partition)
+        if buffered_position is not None:
+            return buffered_position
+        return aiokafka_internals.get_position(client, admin.to_kafka_partition(partition))
 
     def _require_client(self) -> Any:
         if self._client is None:
@@ -492,7 +498,7 @@ class KafkaConsumer:
     def _rejoin(self) -> None:
         """Requests a rebalance of the consumer group, so that its partitions are assigned again."""
         if self._names:
-            self._client._coordinator.request_rejoin()
+            aiokafka_internals.request_rejoin(self._client)
 
     @property
     def standby_lag(self) -> int | None:
@@ -559,12 +565,3 @@ class KafkaConsumer:
         self._buffer.resume(partitions)
         for partition in self.assignment().intersection(partitions):
             self._client.resume(admin.to_kafka_partition(partition))
-
-
-def _cancel_client_tasks(client: Any) -> None:
-    """Stops the heartbeats of a Kafka consumer that failed to close, so that its group does not keep waiting for it."""
-    coordinator, fetcher = client._coordinator, client._fetcher
-    for holder, names in ((coordinator, ("_coordination_task", "_heartbeat_task")), (fetcher, ("_fetch_task",))):
-        for task in (getattr(holder, name, None) for name in names):
-            if task is not None:
-                task.cancel()

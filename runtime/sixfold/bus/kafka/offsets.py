@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import copy
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from typing import Any
 
 from aiokafka import AIOKafkaConsumer
 from aiokafka import errors as kafka
-from aiokafka.consumer.fetcher import READ_UNCOMMITTED
 
 from sixfold import errors
 from sixfold.bus.base import Offsets, Start, TopicPartition
-from sixfold.bus.kafka import admin, auth, connection
+from sixfold.bus.kafka import admin, aiokafka_internals, auth, connection
 from sixfold.bus.kafka.settings import KafkaSettings
 
 OffsetLookup = Callable[[Any, Iterable[TopicPartition]], Awaitable[dict[TopicPartition, int]]]
@@ -37,10 +35,8 @@ async def fetch_end_offsets(client: Any, partitions: Iterable[TopicPartition]) -
 
 async def fetch_high_watermarks(client: Any, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, int]:
     """End offsets of all records, including those of open transactions."""
-    uncommitted = copy.copy(client._fetcher)
-    uncommitted._isolation_level = READ_UNCOMMITTED
     kafka_partitions = [admin.to_kafka_partition(partition) for partition in partitions]
-    return _convert_keys(await uncommitted.end_offsets(kafka_partitions, client._request_timeout_ms))
+    return _convert_keys(await aiokafka_internals.fetch_high_watermarks(client, kafka_partitions))
 
 
 async def offsets_for_times(client: Any, partitions: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
@@ -110,14 +106,14 @@ class LogTruncationDetector:
         the partition has one replica, the result is True at once. If it has several, the result is True only after
         these reports have continued for `LOST_AFTER_S` seconds.
         """
-        partition_metadata = client._client.cluster._partitions.get(partition.topic, {}).get(partition.partition)
-        if partition_metadata is not None and len(partition_metadata.replicas) == 1:
+        network = aiokafka_internals.get_network_client(client)
+        if aiokafka_internals.get_replica_count(network, partition.topic, partition.partition) == 1:
             return True
         before, first_s, last_s = self._reported.get(partition, (offset, now_s, now_s))
         if before != offset or now_s - last_s > _REPORT_EXPIRY_S:
             first_s = now_s
         self._reported[partition] = offset, first_s, now_s
-        client._client.force_metadata_update()
+        network.force_metadata_update()
         return now_s - first_s >= LOST_AFTER_S
 
 
@@ -136,7 +132,7 @@ class OffsetReader:
         self._closed = True
         client, self._client = self._client, None
         if client is not None:
-            await connection.stop(client.stop(), client._client, STOP_TIMEOUT_S)
+            await connection.stop(client.stop(), client, STOP_TIMEOUT_S)
 
     async def fetch_ranges(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, Offsets]:
         """Returns the range of readable offsets of each partition. Sends two requests to each broker."""
@@ -169,7 +165,7 @@ class OffsetReader:
                     with connection.translate_errors(self._bootstrap, "reading offsets"):
                         await connection.start(client, self._settings.request_timeout_s)
                 except BaseException:
-                    await connection.stop(client.stop(), client._client, STOP_TIMEOUT_S)
+                    await connection.stop(client.stop(), client, STOP_TIMEOUT_S)
                     raise
                 self._client = client
             return self._client

@@ -7,7 +7,7 @@ import contextlib
 import functools
 import itertools
 import os
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from aiokafka import AIOKafkaProducer
@@ -26,7 +26,7 @@ from sixfold.bus.base import (
     RecordTooLargeError,
     UnknownTopicError,
 )
-from sixfold.bus.kafka import admin, auth, connection, topic_config
+from sixfold.bus.kafka import admin, aiokafka_internals, auth, connection, topic_config
 from sixfold.bus.kafka.settings import KafkaSettings
 from sixfold.bus.kafka.state import changelog
 
@@ -123,8 +123,7 @@ def create_producer(
         retry_backoff_ms=settings.transaction_backoff_ms if transactional_id else settings.retry_backoff_ms,
         **options,
     )
-    # How long a batch waits for a partition without a leader. aiokafka's default is the timeout of one request.
-    producer._message_accumulator._batch_ttl = settings.publish_timeout_s
+    aiokafka_internals.set_leader_timeout(producer, settings.publish_timeout_s)
     return producer
 
 
@@ -137,34 +136,10 @@ async def stop(producer: Any, timeout_s: float = STOP_TIMEOUT_S) -> None:
 
 
 async def _stop(producer: Any, timeout_s: float) -> None:
-    if await connection.stop(producer.stop(), producer.client, timeout_s):
+    if await connection.stop(producer.stop(), producer, timeout_s):
         return
-    # aiokafka waits forever for batches that no broker accepts. Fail them, so that its own tasks end.
-    accumulator = producer._message_accumulator
-    batches = set(_iter_unacked_batches(accumulator))
-    accumulator._pending_batches.update(batches)
-    accumulator.fail_all(kafka.ProducerClosed())
     with contextlib.suppress(Exception):
-        await connection.stop(_drop(producer), producer.client, timeout_s)
-    for batch in batches.union(_iter_unacked_batches(accumulator)):
-        drained = batch._drain_waiter
-        if drained.done() and not drained.cancelled():
-            drained.exception()  # the publishers know the error; prevents a warning of asyncio
-
-
-def _iter_unacked_batches(accumulator: Any) -> Iterator[Any]:
-    """Yields the record batches in an aiokafka producer's `accumulator` that no broker has acknowledged yet."""
-    yield from accumulator._pending_batches
-    for queue in accumulator._batches.values():
-        yield from queue
-
-
-async def _drop(producer: Any) -> None:
-    await producer.client.close()
-    try:
-        await producer._sender.close()
-    finally:
-        await producer.client.close()  # connections that the sender opened meanwhile
+        await connection.stop(aiokafka_internals.abort_producer(producer), producer, timeout_s)
 
 
 BATCHED_RECORDS_MIN = 8
@@ -177,7 +152,7 @@ KEYS_CACHED = 65_536
 
 async def send(producer: Any, record: NewRecord, partition: int, now_ms: int) -> asyncio.Future[Any]:
     """Hands one record to the producer, which batches it with others. The future is done when Kafka has stored it."""
-    _track_topic(producer, record.topic)
+    aiokafka_internals.track_topic(producer, record.topic)
     timestamp_ms = now_ms if record.timestamp_ms is None else record.timestamp_ms
     future: asyncio.Future[Any] = await producer.send(
         record.topic, record.value, record.key, partition, timestamp_ms, list(record.headers)
@@ -212,19 +187,18 @@ async def append(producer: Any, records: Sequence[tuple[NewRecord, int]], now_ms
 async def append_rows(producer: Any, write: changelog.ChangelogWrite, now_ms: int) -> int:
     """Appends the table rows in `write` to one partition of a changelog topic. Returns the offset of the last row."""
     topic, partition = write.log
-    _track_topic(producer, topic)
+    aiokafka_internals.track_topic(producer, topic)
     headers, no_headers, carrier = list(write.headers), list[Header](), write.carrier
     rows, offset = write.rows, -1
     while rows:
         builder = producer.create_batch()
-        # Only the inner `append` of a batch is fast enough for ten thousand rows per second.
-        fill, count = builder._builder.append, 0
+        append_record = aiokafka_internals.get_record_appender(builder)
+        count = 0
         for key, value in rows.items():
-            if fill(count, now_ms, key, value, headers if key is carrier else no_headers) is None:
+            if append_record(count, now_ms, key, value, headers if key is carrier else no_headers) is None:
                 break
             count += 1
-        builder._relative_offset = count
-        builder.close()
+        aiokafka_internals.close_batch(builder, count)
         record_metadata = await (await producer.send_batch(builder, topic, partition=partition))
         offset = record_metadata.offset + count - 1
         rows = dict(itertools.islice(rows.items(), count, None))
@@ -265,33 +239,23 @@ async def _append_batches(
 
     Each item of `records` is (index, record). The position of the stored record is put into `positions[index]`.
     """
-    _track_topic(producer, topic)
+    aiokafka_internals.track_topic(producer, topic)
     start = 0
     while start < len(records):
         builder = producer.create_batch()
-        fill, count = builder._builder.append, 0  # as in `append_rows`
+        append_record = aiokafka_internals.get_record_appender(builder)
+        count = 0
         for _, record in itertools.islice(records, start, None):
             timestamp_ms = now_ms if record.timestamp_ms is None else record.timestamp_ms
-            if fill(count, timestamp_ms, record.key, record.value, list(record.headers)) is None:
+            if append_record(count, timestamp_ms, record.key, record.value, list(record.headers)) is None:
                 break
             count += 1
-        builder._relative_offset = count
-        builder.close()
+        aiokafka_internals.close_batch(builder, count)
         end = start + count
         record_metadata = await (await producer.send_batch(builder, topic, partition=partition))
         for index in range(start, end):
             positions[records[index][0]] = Position(topic, partition, record_metadata.offset + index - start)
         start = end
-
-
-def _track_topic(producer: Any, topic: str) -> None:
-    """Makes the producer refresh the metadata of `topic`.
-
-    aiokafka reads all topics at the start, but refreshes only those that it had to look up. Batches for another topic
-    would never learn of a new leader.
-    """
-    if topic not in producer.client._topics:
-        producer.client.add_topic(topic)
 
 
 def _is_bare(record: NewRecord) -> bool:
@@ -432,12 +396,11 @@ class KafkaProducer:
 
     async def _get_producer(self, batch_bytes: int) -> Any:
         producer = self._producers.get(batch_bytes)
-        if producer is not None and not producer._sender.sender_task.done():
+        if producer is not None and not aiokafka_internals.has_sender_stopped(producer):
             return producer
         async with self._start_lock:
             broken = self._producers.get(batch_bytes)
-            # stopped by an error from which aiokafka does not recover
-            if broken is not None and broken._sender.sender_task.done():
+            if broken is not None and aiokafka_internals.has_sender_stopped(broken):
                 del self._producers[batch_bytes]
                 await stop(broken)
             if batch_bytes not in self._producers:

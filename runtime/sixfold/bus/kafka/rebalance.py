@@ -19,10 +19,10 @@ from aiokafka import errors as kafka
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import BusRejectedError, BusUnavailableError, FencedError, Listener, TopicPartition
-from sixfold.bus.kafka import admin, connection, raw_protocol
+from sixfold.bus.kafka import admin, aiokafka_internals, connection, topic_versions
 
 _log = logging.getLogger(__name__)
-_TopicCallback = Callable[[Mapping[str, raw_protocol.TopicVersion]], None]
+_TopicCallback = Callable[[Mapping[str, topic_versions.TopicVersion]], None]
 
 POLL_INTERVAL_S = 2.0
 """Interval between checks for new partitions. Each is one request per process, as cheap as a fetch or a heartbeat."""
@@ -113,19 +113,10 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
     def watch(self, client: Any) -> None:
         """Sets the aiokafka consumer whose rebalances this object follows."""
         self._client = client
-        abort = client._subscription.abort_waiters
-
-        def on_abort(error: BaseException) -> None:
-            abort(error)
-            self._on_rejected(error)
-
-        client._subscription.abort_waiters = on_abort
+        aiokafka_internals.watch_coordinator_errors(client, self._on_rejected)
 
     def _on_rejected(self, error: BaseException) -> None:
-        """Handles the error with which the Kafka brokers reject this member of the consumer group.
-
-        aiokafka itself would raise the error only during a fetch, and a member without partitions does not fetch.
-        """
+        """Handles the error with which the Kafka brokers reject this member of the consumer group."""
         if isinstance(error, kafka.GroupAuthorizationFailedError) and not self.changed.is_set():
             group = error.args[0] if error.args else "this one"
             self._fail(
@@ -140,9 +131,9 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
 
         Call it right after the assignment, with no `await` in between.
         """
-        for partition in self._client._subscription.assigned_partitions():
+        for partition in self._client.assignment():
             self._client.pause(partition)
-            self._client._subscription.seek(partition, 0)  # any position, so that aiokafka does not search for one
+            self._client.seek(partition, 0)  # any position, so that aiokafka does not search for one
 
     def start_prepare(self, partitions: Iterable[TopicPartition]) -> None:
         """Starts a task that prepares newly assigned partitions for reading."""
@@ -157,7 +148,7 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
                 break
             except FencedError:
                 # A rebalance calls this again. None has begun if a late request of another producer was the cause.
-                self._client._coordinator.request_rejoin()
+                aiokafka_internals.request_rejoin(self._client)
                 return
             except Exception as error:
                 if not isinstance(error, BusUnavailableError):
@@ -237,7 +228,7 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
 
     async def on_partitions_revoked(self, revoked: Any) -> None:
         """Releases all partitions. aiokafka calls this before it joins the group again."""
-        await self.revoke(lost=self._client._coordinator.generation <= 0)
+        await self.revoke(lost=not aiokafka_internals.is_group_member(self._client))
 
     async def on_partitions_assigned(self, assigned: Any) -> None:
         """Starts the takeover of the `assigned` partitions. aiokafka calls this after a rebalance."""

@@ -1,21 +1,10 @@
-"""Buffers fetched batches of a Kafka consumer, and decodes records when they are needed.
-
-aiokafka would first create a `ConsumerRecord` with eleven fields. Creating that and then our record costs more than a
-small handler. The code depends on `consumer/fetcher.py` of aiokafka 0.14: the fetcher stores responses as
-`FetchResult`s in a dictionary until they are read. The `PartitionRecords` of a `FetchResult` decodes batches while it
-is iterated, and calls a method to create each record.
-"""
+"""Buffers fetched batches of a Kafka consumer, and decodes records when they are needed."""
 
 from __future__ import annotations
 
-import functools
 import itertools
-from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Any, NamedTuple
-
-from aiokafka.consumer.fetcher import FetchError, FetchResult
-from aiokafka.errors import CorruptRecordException
 
 from sixfold import clock as clocks
 from sixfold.bus.base import Record, TopicPartition
@@ -33,62 +22,12 @@ class FetchedBatches(NamedTuple):
     """The consumer's partitions when the response was read. The same object until the assignment changes."""
 
 
-class _Batches:
-    """Fetched record batches, with the interface that aiokafka's `PartitionRecords` needs to iterate over them."""
-
-    def __init__(self, batches: Sequence[Any]) -> None:
-        self._batches = deque(batches)
-
-    def has_next(self) -> bool:
-        return bool(self._batches)
-
-    def next_batch(self) -> Any:
-        return self._batches.popleft()
-
-
-class _FetchResults(OrderedDict[Any, Any]):
-    """A replacement for the dictionary in which aiokafka keeps its Fetch responses.
-
-    It changes each stored response, so that a consumer gets the whole response at once, with the records still encoded.
-    """
-
-    def __setitem__(self, partition: Any, result: Any) -> None:
-        if isinstance(result, FetchResult):
-            records, batches = result._partition_records, []
-            try:
-                while records._records.has_next():
-                    batches.append(records._records.next_batch())
-            except CorruptRecordException as error:
-                result = FetchError(error=error, backoff=result._backoff)
-            else:
-                records._consumer_record, records._records = _build_record, _Batches(batches)
-                result.getall = functools.partial(_take_all_undecoded, result, batches[-1].next_offset)
-        super().__setitem__(partition, result)
-
-
-def _take_all_undecoded(result: Any, next_offset: int, records_max: int | None = None) -> list[Any]:
-    """Returns all undecoded records of a fetch response as one list item. Replaces aiokafka's `FetchResult.getall`."""
-    partition = result._topic_partition
-    if not result.check_assignment(partition) or not result.has_more():
-        return []
-    records, result._partition_records = result._partition_records, None
-    result._assignment.state_value(partition).consumed_to(next_offset)
-    return [records]
-
-
-def install(client: Any) -> None:
-    """Changes an aiokafka consumer so that it returns undecoded record batches (`PartitionRecords`), not records.
-
-    The consumer must be started and have no partitions yet.
-    """
-    client._fetcher._records = _FetchResults()
-
-
 _LOG_APPEND_TIME = 1
 """Kafka's flag in a batch's attributes."""
 
 
-def _build_record(partition: Any, raw: Any) -> Record:
+def build_record(partition: Any, raw: Any) -> Record:
+    """Converts a record of a batch that aiokafka has decoded."""
     return Record(
         partition.topic,
         partition.partition,

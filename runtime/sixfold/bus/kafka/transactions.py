@@ -22,7 +22,15 @@ from aiokafka.structs import OffsetAndMetadata
 from sixfold import clock as clocks
 from sixfold.bus import validation
 from sixfold.bus.base import Bus, BusUnavailableError, NewRecord, State, TopicPartition
-from sixfold.bus.kafka import admin, connection, offsets, producer, raw_protocol, rebalance
+from sixfold.bus.kafka import (
+    admin,
+    aiokafka_internals,
+    connection,
+    offsets,
+    producer,
+    rebalance,
+    topic_versions,
+)
 from sixfold.bus.kafka.admin import TopicAdmin, to_kafka_partition
 from sixfold.bus.kafka.producer import STOP_TIMEOUT_S, append, append_rows, create_producer, stop
 from sixfold.bus.kafka.settings import KafkaSettings
@@ -108,8 +116,7 @@ class Transactions:
         await connection.run_shielded(self._abort(producer))
 
     async def _abort(self, producer: Any) -> None:
-        manager = producer._txn_manager
-        if manager.is_in_transaction() and not manager.is_fatal_error():
+        if aiokafka_internals.has_open_transaction(producer):
             try:
                 async with asyncio.timeout(STOP_TIMEOUT_S):
                     await producer.abort_transaction()
@@ -346,7 +353,7 @@ class CommitCoordinator:
         return {log: offset for probed in probe_results for log, offset in probed.items()}
 
     def _source(self, partition: TopicPartition) -> TopicPartition:
-        return changelog.to_source(partition, self._topic_ids.get(partition.topic, raw_protocol.NO_ID))
+        return changelog.to_source(partition, self._topic_ids.get(partition.topic, topic_versions.NO_ID))
 
     def get_metadata(self, partition: TopicPartition) -> str:
         """The text that is stored with the partition's committed offset; empty if there is none."""
@@ -361,8 +368,8 @@ class CommitCoordinator:
     ) -> tuple[dict[TopicPartition, int], list[TopicPartition]]:
         """Returns the committed offsets of `partitions`, and the partitions whose last commit was a transaction."""
         async with asyncio.timeout(self._context.settings.request_timeout_s):
-            fetched = await client._coordinator.fetch_committed_offsets(
-                [to_kafka_partition(partition) for partition in partitions]
+            fetched = await aiokafka_internals.fetch_committed_offsets(
+                client, [to_kafka_partition(partition) for partition in partitions]
             )
         entries = {TopicPartition(p.topic, p.partition): entry for p, entry in fetched.items() if entry.offset >= 0}
         atomic = [p for p, entry in entries.items() if is_atomic(entry.metadata)]

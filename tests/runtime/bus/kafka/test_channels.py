@@ -22,7 +22,7 @@ from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import open_bus
 from sixfold.bus.base import BusRejectedError, BusUnavailableError, FencedError, NewRecord, Record, TopicPartition
-from sixfold.bus.kafka import auth, channel, raw_protocol, settings
+from sixfold.bus.kafka import auth, channel, raw_connection, raw_protocol, settings
 from sixfold.bus.kafka.admin import TopicAdmin, to_kafka_partition
 from sixfold.bus.kafka.bus import KafkaBus
 from sixfold.bus.kafka.channel import KafkaChannel
@@ -94,20 +94,20 @@ async def test_an_error_of_the_coordinator_is_not_mistaken_for_a_group_without_o
 
 
 async def test_a_broker_that_does_not_respond_in_time_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(raw_protocol, "POLL_INTERVAL_S", 0.05)
+    monkeypatch.setattr(raw_connection, "POLL_INTERVAL_S", 0.05)
     accepted: asyncio.Queue[asyncio.StreamWriter] = asyncio.Queue()
     server = await asyncio.start_server(lambda _, writer: accepted.put_nowait(writer), "127.0.0.1", 0)
     _, port_number = server.sockets[0].getsockname()
     kafka_connection = mock.Mock()
     _, kafka_connection._writer = await asyncio.open_connection("127.0.0.1", port_number)
     broker, lost = await accepted.get(), mock.Mock()
-    raw_connection = raw_protocol.RawConnection(kafka_connection, lost)
-    first = raw_connection.request(raw_protocol.FETCH, raw_protocol.FETCH_VERSION, [b"?"], 30.0)
+    connection = raw_connection.RawConnection(kafka_connection, lost)
+    first = connection.request(raw_protocol.FETCH, raw_protocol.FETCH_VERSION, [b"?"], 30.0)
     broker.write(struct.pack(">ii", 7, 1) + b"yes")
     assert await first == b"yes"
     with pytest.raises(ConnectionResetError):
-        await raw_connection.request(raw_protocol.FETCH, raw_protocol.FETCH_VERSION, [b"?"], 0.01)
-    assert (raw_connection.is_open, lost.call_count) == (False, 1)
+        await connection.request(raw_protocol.FETCH, raw_protocol.FETCH_VERSION, [b"?"], 0.01)
+    assert (connection.is_open, lost.call_count) == (False, 1)
     broker.close()
     server.close()
     await server.wait_closed()
@@ -155,7 +155,7 @@ async def test_the_position_stays_at_an_undecodable_record() -> None:
 
 def create_coordinator(directory: Path, reflected: int) -> CommitCoordinator:
     """Its tables' rows reflect the input up to an offset."""
-    context = KafkaBus("127.0.0.1:1", data_dir=directory, clock=clocks.SystemClock())._build_context()
+    context = KafkaBus("127.0.0.1:1", data_dir=directory, clock=clocks.SystemClock()).build_context()
     coordinator = CommitCoordinator(context, "ship", check_owned=lambda partitions: None, rejoin=lambda: None)
     coordinator.tables = mock.Mock(
         list_changelogs=mock.AsyncMock(return_value={}),

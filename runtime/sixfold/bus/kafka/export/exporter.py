@@ -28,7 +28,7 @@ from aiokafka.record.memory_records import MemoryRecords
 from sixfold.bus import changes
 from sixfold.bus.base import BusError, BusUnavailableError, TopicPartition, TopicSpec
 from sixfold.bus.embedded import record_batch
-from sixfold.bus.kafka import admin, connection, offsets, raw_protocol, topic_config
+from sixfold.bus.kafka import admin, aiokafka_internals, connection, offsets, topic_config, topic_versions
 from sixfold.bus.kafka.bus import KafkaBus
 
 SETTINGS_REFRESH_S = 30.0
@@ -72,9 +72,9 @@ class KafkaExporter:
     """
 
     def __init__(self, bus: KafkaBus, without: Sequence[str]) -> None:
-        self._context = bus._build_context()
+        self._context = bus.build_context()
         self._without = re.compile("|".join(without))
-        self._versions: dict[str, raw_protocol.TopicVersion] = {}
+        self._versions: dict[str, topic_versions.TopicVersion] = {}
         self._left_out: list[str] = []
         self._leaders: dict[TopicPartition, int] = {}
         self._replicas: dict[str, int] = {}
@@ -102,9 +102,11 @@ class KafkaExporter:
 
     async def _list_topics(self) -> bool:
         """Reloads the list of topics. Returns whether a topic was created, extended or deleted since the last call."""
-        request = raw_protocol.TopicVersionsRequest(None)
+        request = topic_versions.TopicVersionsRequest(None)
         try:
-            response = await self._context.admin.call("listing topics", lambda client: client._send_request(request))
+            response = await self._context.admin.call(
+                "listing topics", lambda client: aiokafka_internals.send_request(client, request)
+            )
         except NotImplementedError as error:
             raise BusError("a backup needs the ids of topics, which this Kafka lacks; use 2.8 or later") from error
         names = {name: bool(self._without.fullmatch(name)) for _, name, *_ in response.topics if name[:2] != "__"}
@@ -115,7 +117,7 @@ class KafkaExporter:
                 continue
             if code:  # a topic with an error must not count as deleted
                 raise connection.to_bus_error(self._context.bootstrap, f"describing {name}", kafka.for_code(code)())
-            versions[name] = raw_protocol.TopicVersion(topic_id, len(partitions))
+            versions[name] = topic_versions.TopicVersion(topic_id, len(partitions))
             self._leaders.update({TopicPartition(name, index): leader for _, index, leader, *_ in partitions})
             self._replicas[name] = len(partitions[0][4])
         if versions == self._versions:
@@ -260,9 +262,9 @@ class KafkaExporter:
 
         async def send_fetch(client: Any) -> Any:
             try:
-                return (await client._send_request(request, leader)).topics
+                return (await aiokafka_internals.send_request(client, request, leader)).topics
             except (kafka.NodeNotReadyError, kafka.KafkaConnectionError):
-                await client._client.force_metadata_update()
+                await aiokafka_internals.get_network_client(client).force_metadata_update()
                 return []
 
         topic_responses = await self._context.admin.call("reading records", send_fetch)

@@ -29,7 +29,7 @@ from sixfold import errors
 from sixfold.bus import changes
 from sixfold.bus.base import BusError, Cleanup, NewRecord, TopicPartition, TopicSpec
 from sixfold.bus.embedded import record_batch
-from sixfold.bus.kafka import admin, connection, offsets, producer, topic_config
+from sixfold.bus.kafka import admin, aiokafka_internals, connection, offsets, producer, topic_config
 from sixfold.bus.kafka.bus import KafkaBus
 from sixfold.bus.kafka.state import changelog
 from sixfold.bus.kafka.transactions import ClientContext
@@ -96,7 +96,7 @@ class KafkaImporter:
 
     async def _load(self, progress: Callable[[str], None]) -> None:
         async with self._open_bus() as bus:
-            context = bus._build_context()
+            context = bus.build_context()
             progress("the topics on Kafka")
             specs = await self._create_topics(bus, context)
             new_ids = await context.admin.fetch_topic_ids(specs) if specs else {}
@@ -206,7 +206,7 @@ async def _commit(context: ClientContext, group: str, topics: Mapping[str, list[
     request = OffsetCommitRequest(group, -1, "", -1, list(topics.items()))
 
     async def send_commit(client: Any) -> None:
-        response = await client._send_request(request, await client.find_coordinator(group))
+        response = await aiokafka_internals.send_request(client, request, await client.find_coordinator(group))
         for code in (code for _, partitions in response.topics for _, code in partitions if code):
             error = kafka.for_code(code)
             if error in connection.REBALANCE_ERRORS:
@@ -342,11 +342,11 @@ class _PartitionWriter:
 
     async def _send_fillers(self, sender: Any, count_max: int, timestamp_ms: int) -> int:
         builder = sender.create_batch()
-        fill, count = builder._builder.append, 0  # as in `producer.append_rows`
-        while count < count_max and fill(count, timestamp_ms, None, None, []) is not None:
+        append_record = aiokafka_internals.get_record_appender(builder)
+        count = 0
+        while count < count_max and append_record(count, timestamp_ms, None, None, []) is not None:
             count += 1
-        builder._relative_offset = count
-        builder.close()
+        aiokafka_internals.close_batch(builder, count)
         record_metadata = await (
             await sender.send_batch(builder, self._partition.topic, partition=self._partition.partition)
         )
@@ -355,7 +355,7 @@ class _PartitionWriter:
 
     async def _abort(self, sender: Any) -> None:
         # A partition that belongs to the transaction gets a marker even if it has got no record.
-        sender._txn_manager.maybe_add_partition_to_txn(admin.to_kafka_partition(self._partition))
+        aiokafka_internals.add_partition_to_transaction(sender, admin.to_kafka_partition(self._partition))
         await sender.abort_transaction()
         self._fillers = None
         while (end := (await _fetch_ends(self._context, [self._partition]))[self._partition]) <= self._next_offset:

@@ -14,7 +14,7 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold.bus.base import Bus, BusUnavailableError, Consumer, Offsets, Record, TopicPartition
-from sixfold.bus.kafka import admin, offsets
+from sixfold.bus.kafka import admin, aiokafka_internals, offsets
 from sixfold.bus.kafka.settings import KafkaSettings
 from sixfold.bus.kafka.state import changelog, store
 from sixfold.bus.reader import read_to_end
@@ -134,7 +134,8 @@ class Restorer:
                 break
             if self._clock.monotonic() >= deadline_s:
                 raise BusUnavailableError(f"a broker still reports an old end of {behind[0]}; check that it is in sync")
-            (await self._reader.get_client())._client.force_metadata_update()
+            client = await self._reader.get_client()
+            aiokafka_internals.get_network_client(client).force_metadata_update()
             await self._clock.sleep(END_RETRY_DELAY_S)
         return {log: self._plan_range(log, topic_ids.get(log.topic), ranges[log], now_ms) for log in logs}
 

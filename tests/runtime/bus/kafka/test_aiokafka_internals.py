@@ -1,0 +1,81 @@
+"""The installed aiokafka has the private members that Sixfold uses."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import re
+from collections.abc import AsyncIterator
+from unittest import mock
+
+import pytest
+from aiokafka import AIOKafkaClient, AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
+from aiokafka.admin import AIOKafkaAdminClient
+from aiokafka.conn import AIOKafkaConnection, OAuthAuthenticator
+from aiokafka.consumer.fetcher import READ_COMMITTED, FetchResult, PartitionRecords
+from aiokafka.protocol.metadata import MetadataRequest
+from aiokafka.record.memory_records import MemoryRecords
+
+from sixfold.bus.kafka import aiokafka_internals
+
+PRIVATE_NAME = re.compile(r"_[a-z]\w*")
+
+
+def list_private_members() -> set[str]:
+    """Returns the private attributes that the adapter reads or sets, directly or by their name in a string."""
+    nodes = list(ast.walk(ast.parse(inspect.getsource(aiokafka_internals))))
+    attributes = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
+    strings = {node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)}
+    return set(filter(PRIVATE_NAME.fullmatch, attributes | strings))
+
+
+@pytest.fixture
+async def consumer() -> AsyncIterator[AIOKafkaConsumer]:
+    """A started consumer that has no broker."""
+    client = AIOKafkaConsumer(group_id="ship", enable_auto_commit=False)
+    with mock.patch.object(AIOKafkaClient, "bootstrap"):
+        await client.start()
+    yield client
+    await client.stop()
+
+
+@pytest.fixture
+async def producer() -> AsyncIterator[AIOKafkaProducer]:
+    """A producer that was not started."""
+    client = AIOKafkaProducer()
+    yield client
+    await client.stop()
+
+
+async def test_every_private_member_that_the_adapter_uses_exists(
+    consumer: AIOKafkaConsumer, producer: AIOKafkaProducer
+) -> None:
+    """Setting a member that aiokafka has renamed would raise no error and have no effect."""
+    partition = TopicPartition("orders", 0)
+    accumulator = producer._message_accumulator
+    builder = producer.create_batch()
+    batch = accumulator._append_batch(builder, partition)
+    accumulator._batches.clear()  # otherwise `stop` would wait for its delivery
+    records = PartitionRecords(partition, MemoryRecords(b""), [], 0, None, None, True, READ_COMMITTED)
+    result = FetchResult(partition, assignment=None, partition_records=records, backoff=0)
+    members_by_owner = [
+        (AIOKafkaAdminClient(), "_client _send_request"),
+        (producer.client, "_conns _get_conn _sync_task _topics"),
+        (producer.client.cluster, "_partitions"),
+        (AIOKafkaConnection("localhost", 9092), "_read_task _reader _writer"),
+        (OAuthAuthenticator(sasl_oauth_token_provider=None), "_token_sent"),
+        (MetadataRequest([]), "_allow_auto_topic_creation"),
+        (producer, "_message_accumulator _sender _txn_manager"),
+        (accumulator, "_batch_ttl _batches _pending_batches"),
+        (builder, "_builder _relative_offset"),
+        (batch, "_drain_waiter"),
+        (consumer, "_client _coordinator _fetcher _request_timeout_ms _subscription"),
+        (consumer._coordinator, "_coordination_task _do_heartbeat _heartbeat_task _send_req"),
+        (consumer._fetcher, "_fetch_max_wait_ms _max_partition_fetch_bytes _prefetch_backoff"),
+        (consumer._fetcher, "_fetch_task _isolation_level _records"),
+        (result, "_assignment _backoff _partition_records _topic_partition"),
+        (records, "_consumer_record _records"),
+    ]
+    members = [(owner, name) for owner, names in members_by_owner for name in names.split()]
+    assert [f"{type(owner).__name__}.{name}" for owner, name in members if not hasattr(owner, name)] == []
+    assert {name for _, name in members} == list_private_members(), "list each member with its owner above"
