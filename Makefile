@@ -127,7 +127,7 @@ fuzz: $(STAMP) ## Fuzz the parsers of untrusted input (MINUTES=10 of all togethe
 faults: $(STAMP) ## Inject faults into a running volume and check what its clients saw (MINUTES=10 SEED=1 BUS=kafka)
 	$(BIN)/python -m tests.faults --bus $(BUS) --minutes $(MINUTES) --seed $(SEED)
 
-docs: $(TEST_STAMP) ## Write docs/reference from the code
+docs: $(TEST_STAMP) ## Write docs/reference and functions/README.md from the code
 	$(BIN)/python -m docs.reference
 
 site: $(STAMP) ## Build the documentation site into build/site; a broken link fails it

@@ -145,7 +145,7 @@ def test_everything_that_a_capability_names_exists(installed_capability: capabil
             installed_capability.routes,
             installed_capability.commands,
             installed_capability.topics,
-            *(s.run for s in installed_capability.services),
+            *(module for service in capability.load_services(installed_capability) for module in service.preload),
             *installed_capability.panels,
         ),
     ):

@@ -1,6 +1,9 @@
-"""Writes the pages of this directory from the code: `python -m docs.reference`, or `make docs`."""
+"""Writes the pages of this directory and `functions/README.md` from the code: `python -m docs.reference`, or `make docs`."""
 
 from __future__ import annotations
+
+from docs.reference.markdown import HEAD, code_list, table
+from docs.reference.handlers import render_page
 
 import ast
 import inspect
@@ -27,7 +30,6 @@ from sixfold_functions.volume.metrics import METRICS
 DIRECTORY = Path(__file__).parent
 ROOT = DIRECTORY.parents[1]
 SOURCES = ("events", "runtime", "functions")
-HEAD = "<!-- Written by `make docs` from the code. Change the code, not this page. -->"
 VARIABLE = re.compile(r"SIXFOLD_[A-Z0-9_]*[A-Z0-9]")
 SECTIONS = {
     "SIXFOLD_KAFKA_": "Kafka",
@@ -43,19 +45,10 @@ INTERNAL = ("spawn.py", "entrypoint.py", "processes.py")
 """Modules that declare variables for Sixfold's own processes."""
 
 
-def table(head: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
-    """A Markdown table; cells may hold `|` and line ends."""
-    names = list(head)
-    lines = [names, ["---"] * len(names), *([_cell(cell) for cell in row] for row in rows)]
-    return "\n".join(f"| {' | '.join(line)} |".replace("  |", " |") for line in lines)
 
 
-def _cell(text: str) -> str:
-    return " ".join(text.split()).replace("|", r"\|")
 
 
-def _code(names: Iterable[str]) -> str:
-    return ", ".join(f"`{name}`" for name in names)
 
 
 # The command line.
@@ -113,7 +106,7 @@ def _options(parameters: Iterable[Any]) -> str:
 
 def _choices(parameter: Any) -> str:
     choices = getattr(parameter.type, "choices", ())
-    return f" One of {_code(str(getattr(choice, 'value', choice)) for choice in choices)}." if choices else ""
+    return f" One of {code_list(str(getattr(choice, 'value', choice)) for choice in choices)}." if choices else ""
 
 
 def _default(parameter: Any) -> str:
@@ -198,11 +191,11 @@ def functions() -> str:
     """Everything that an installation runs, and its topics."""
     catalog = load_catalog()
     handlers = (
-        (f"`{function.name}`", _code(function.topics), _code(_emitted(function)))
+        (f"`{function.name}`", code_list(function.topics), code_list(_emitted(function)))
         for function in catalog.functions.values()
     )
     services = (
-        (f"`{service.name}`", service.summary, _code(f"--{name}" for name in (*service.options, *service.settings)))
+        (f"`{service.name}`", service.summary, code_list(f"--{name}" for name in (*service.options, *service.settings)))
         for service in (plan.GATEWAY, *catalog.services.values())
     )
     topics = (
@@ -272,6 +265,7 @@ PAGES: dict[str, Callable[[], str]] = {
     "configuration.md": configuration,
     "functions.md": functions,
     "metrics.md": metric_names,
+    "../../functions/README.md": render_page,
 }
 
 if __name__ == "__main__":

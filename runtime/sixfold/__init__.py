@@ -13,6 +13,7 @@ from sixfold_events import EncryptedValue, Event, Field, Tombstone
 if TYPE_CHECKING:
     from sixfold.context import BatchContext, Context
     from sixfold.publisher import Publisher
+    from sixfold.services import Service, service
     from sixfold.state.windows import Hopping, Session, Sliding, Tumbling
 
 __all__ = [
@@ -29,6 +30,7 @@ __all__ = [
     "PermanentError",
     "Publisher",
     "Retry",
+    "Service",
     "Session",
     "SixfoldError",
     "Sliding",
@@ -36,11 +38,13 @@ __all__ = [
     "Tombstone",
     "Tumbling",
     "function",
+    "service",
 ]
 
 _LAZY = {
     "sixfold.context": ("BatchContext", "Context"),
     "sixfold.publisher": ("Publisher",),
+    "sixfold.services": ("Service", "service"),
     "sixfold.state.windows": ("Hopping", "Session", "Sliding", "Tumbling"),
 }
 

@@ -17,6 +17,7 @@ from typing import Any
 
 from sixfold import errors, platform
 from sixfold.function import AnyFunction, Function
+from sixfold.services import Service
 from sixfold_events import Event
 
 GROUP = "sixfold.capabilities"
@@ -24,37 +25,6 @@ GROUP = "sixfold.capabilities"
 
 class CapabilityError(errors.SixfoldError):
     """A capability names something that cannot be imported, or two capabilities conflict."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class Service:
-    """A long-running process that is not a function, for example a storage node."""
-
-    name: str
-    """For example `volume.storage`. `sixfold run volume.storage --node a1` starts a process of it."""
-    run: str
-    """`module:attribute` of `async def run(process: sixfold.process.Process) -> None`. It must return after
-    `process.stopping` was set."""
-    module: str | None = None
-    """A module that the supervisor runs instead of `run`, with `--data-dir` and the options. It is for a service
-    without a bus that needs less memory without an event loop. It must use the `SupervisorChannel` itself."""
-    summary: str = ""
-    options: tuple[str, ...] = ()
-    """Options that identify a process (`node` for `--node`). Their values are part of its name."""
-    settings: tuple[str, ...] = ()
-    """Options that configure a process but do not identify it."""
-    instances: tuple[Mapping[str, str], ...] = ({},)
-    """The processes that `sixfold up` starts, each with its options."""
-    current: str | None = None
-    """`module:attribute` of `async def current(bus: Bus, registry: TypeRegistry) -> Sequence[Mapping[str, str]]`.
-    Replaces `instances` if the processes to start change over time. Called at each `sixfold up`, and when `sixfold
-    start` names a process that the supervisor does not know yet."""
-    settings_file: str | None = None
-    """A path in the data directory. The supervisor starts the service only if this file exists."""
-    bus: bool = True
-    """False for a process without access to the bus, for example a deployment agent."""
-    outside_home: bool = False
-    """Whether it runs only in zones other than the home zone. There it starts before all other processes."""
 
 
 class FormatError(errors.SixfoldError):
@@ -111,8 +81,8 @@ class Capability:
     """Names of the capabilities that must also run, because this one calls their clients."""
     extra: str | None = None
     """The extra of Sixfold that installs its dependencies. Without that extra, `load_catalog` leaves it out."""
-    functions: tuple[str, ...] = ()
-    """Modules that contain its `Function` objects."""
+    handlers: str | None = None
+    """The module that declares its functions and services, with `@function` and `@service`."""
     events: tuple[str, ...] = ()
     """Modules that contain its `Event` classes, in sixfold_events or its own package."""
     topics: str | None = None
@@ -123,7 +93,6 @@ class Capability:
     """`module:attribute` of a typer.Typer, mounted as `sixfold <name> …`."""
     command_groups: Mapping[str, tuple[str, str]] = field(default_factory=dict)
     """Further command groups by name: (`module:attribute` of a typer.Typer, summary)."""
-    services: tuple[Service, ...] = ()
     panels: tuple[str, ...] = ()
     """`module:attribute` of each `sixfold.dashboard.panel.Panel`."""
     field_keys: str | None = None
@@ -191,8 +160,14 @@ def resolve(reference: str) -> Any:
 
 
 def load_functions(capability: Capability) -> tuple[AnyFunction, ...]:
-    """The `Function` objects in the capability's modules, in the order of definition."""
-    return tuple(value for module in capability.functions for value in functions_in(resolve(module)))
+    """Imports the capability's handlers, and returns its functions in the order of definition."""
+    return functions_in(resolve(capability.handlers)) if capability.handlers else ()
+
+
+def load_services(capability: Capability) -> tuple[Service, ...]:
+    """Imports the capability's handlers, and returns its services in the order of definition."""
+    attributes = vars(resolve(capability.handlers)) if capability.handlers else {}
+    return tuple(value for value in attributes.values() if isinstance(value, Service))
 
 
 def functions_in(module: types.ModuleType) -> tuple[AnyFunction, ...]:

@@ -10,10 +10,19 @@ from pathlib import Path
 import sixfold_events
 from sixfold import extras, topics
 from sixfold.bus.base import TopicSpec
-from sixfold.capability import Capability, CapabilityError, Service, discover, load_events, load_functions, resolve
+from sixfold.capability import (
+    Capability,
+    CapabilityError,
+    discover,
+    load_events,
+    load_functions,
+    load_services,
+    resolve,
+)
 from sixfold.errors import UnknownNameError, unknown_name_error
 from sixfold.files.system_file import DeclaredFunction
 from sixfold.function import AnyFunction
+from sixfold.services import Service
 from sixfold_events import Event
 from sixfold_events.event import get_encrypted_fields
 from sixfold_events.type_registry import TypeRegistry
@@ -89,7 +98,20 @@ class Catalog:
 
     @functools.cached_property
     def services(self) -> dict[str, Service]:
-        return {service.name: service for capability in self.capabilities for service in capability.services}
+        """Services by name."""
+        return {service.name: service for capability in self.capabilities for service in load_services(capability)}
+
+    def find_service(self, name: str) -> Service | None:
+        """Returns the service `name`, or None.
+
+        Looks first in the capability that the name starts with, so that a service's process imports no other handlers.
+        """
+        prefix = name.partition(".")[0]
+        for capability in sorted(self.capabilities, key=lambda capability: capability.name != prefix):
+            for service in load_services(capability):
+                if service.name == name:
+                    return service
+        return None
 
     @functools.cached_property
     def events(self) -> dict[str, type[Event]]:
@@ -105,7 +127,7 @@ class Catalog:
         """
         return Catalog(
             (
-                dataclasses.replace(capability, functions=()) if capability.events else capability
+                dataclasses.replace(capability, handlers=None) if capability.events else capability
                 for capability in self.capabilities
             ),
             self.user_functions,

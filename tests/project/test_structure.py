@@ -48,7 +48,7 @@ def test_a_capability_names_those_whose_clients_it_calls() -> None:
     declared = {
         installed_capability.name: set(installed_capability.needs)
         for installed_capability in capability.discover()
-        if installed_capability.functions or installed_capability.routes or installed_capability.services
+        if installed_capability.handlers or installed_capability.routes
     }
     assert {name: needs for name, needs in declared.items() if needs} == called
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from sixfold.capability import Capability, Format, Service
+from sixfold.capability import Capability, Format
 
 capability = Capability(
     name="backup",
     summary="Continuous backup of the whole system",
     needs=("volume",),
     extra="services",
+    handlers="sixfold_functions.backup.handlers",
     routes="sixfold_functions.backup.metrics:routes",
     commands="sixfold_functions.backup.cli:app",
     checks={"backup": "sixfold_functions.backup.checks:problems"},
@@ -23,12 +24,4 @@ capability = Capability(
         ),
     ),
     command_groups={"restore": ("sixfold_functions.backup.cli:restore", "Bring a system back from its backup.")},
-    services=(
-        Service(
-            name="backup",
-            run="sixfold_functions.backup.service:run",
-            summary="Continuous backup of the whole system; runs after `sixfold backup start`",
-            settings_file="backup/settings.json",
-        ),
-    ),
 )

@@ -30,9 +30,10 @@ from sixfold.process import Process
 from sixfold.supervisor import control
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_functions.deploy import catalog, plan, registration, signed_command
-from sixfold_functions.deploy.capability import INSTANCES
 from sixfold_functions.deploy.traffic import balancer
 
+INSTANCES = ("i-1", "i-2", "i-3")
+"""Instances that `sixfold up` starts, in the fleet `production`."""
 CONCURRENCY_MAX = 16
 """Number of instances that are started or ended at the same time."""
 KILL_AFTER_S = 10.0

@@ -17,9 +17,10 @@ import datetime
 
 import msgspec
 
-from sixfold import Context, Retry, function
+from sixfold import Context, Retry, function, service
 from sixfold import clock as clocks
 from sixfold.errors import get_message
+from sixfold.process import Process
 from sixfold_events import Event
 from sixfold_events.types.deploy import (
     AgentCommandIssued,
@@ -55,6 +56,7 @@ from sixfold_functions.deploy import (
 from sixfold_functions.deploy.plan import PlanError
 from sixfold_functions.deploy.traffic import balancer as balancers
 from sixfold_functions.deploy.traffic import reconciler, servers
+from sixfold_functions.deploy.traffic import service as balancer_service
 from sixfold_functions.deploy.traffic.servers import Pool
 
 RETRY = Retry()
@@ -226,3 +228,24 @@ async def traffic(event: TrafficChangeRequested, ctx: Context) -> None:
         pools.put(name, msgspec.msgpack.encode(pool))
     if not is_converged or (balancer.socket and pool.servers):
         ctx.schedule(datetime.timedelta(seconds=next_s), balancers.check_request(name), name=name)
+
+
+@service(
+    name="deploy.agent",
+    options="instance",
+    instances=[{"instance": instance} for instance in fleet.INSTANCES],
+    current=fleet.current,
+    module="sixfold_functions.deploy.agent.supervised",
+    bus=False,
+)
+async def run_agent(process: Process) -> None:
+    """Runs the deployment scripts on one instance. It gets its commands from the gateway, and reports to it."""
+    from sixfold_functions.deploy.agent import service as agent_service
+
+    await agent_service.run(process)
+
+
+@service(name="deploy.balancer", reads="deploy.catalog", options="name", instances=(), current=balancer_service.current)
+async def run_balancer(process: Process) -> None:
+    """Runs the HAProxy of one load balancer."""
+    await balancer_service.run(process)

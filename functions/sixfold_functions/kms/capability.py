@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from sixfold.capability import Capability, Service
+from sixfold.capability import Capability
 
 capability = Capability(
     name="kms",
     summary="Keys, encryption and signatures, as in AWS KMS",
     needs=("iam",),
     extra="services",
-    functions=("sixfold_functions.kms.handlers",),
+    handlers="sixfold_functions.kms.handlers",
     events=("sixfold_events.types.kms",),
     topics="sixfold_functions.kms.topics:topics",
     routes="sixfold_functions.kms.routes:routes",
@@ -20,15 +20,6 @@ capability = Capability(
     field_topics=("kms.requests", "kms.replies"),
     in_every_zone=True,
     home_only=("kms.maintenance",),
-    services=(
-        Service(
-            name="kms.sync",
-            run="sixfold_functions.root_key.sync:run",
-            summary="Copies the root key and the operator's credential from the home zone; runs in the other zones",
-            bus=False,
-            outside_home=True,
-        ),
-    ),
 )
 
 audit = Capability(

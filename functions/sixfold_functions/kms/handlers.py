@@ -1,4 +1,4 @@
-"""The KMS functions: `kms.serve` handles requests; the others maintain keys and the audit trail.
+"""The functions and services of KMS: `kms.serve` handles requests; the others maintain keys and the audit trail.
 
 Everything that follows from a request is committed together: the audit entry, the changed keys and the reply.
 """
@@ -11,8 +11,9 @@ from typing import Any
 
 import msgspec
 
-from sixfold import Batch, BatchContext, Context, TemporaryError, function
+from sixfold import Batch, BatchContext, Context, TemporaryError, function, service
 from sixfold.gateway.aws.errors import AwsError
+from sixfold.process import Process
 from sixfold_events.types.iam import IamCallRecorded, RoleDefined
 from sixfold_events.types.kms import (
     AliasChanged,
@@ -154,3 +155,11 @@ async def checkpoint(events: list[AuditRecordAppended | AuditRecordsAppended], c
     for event_index, key_used in keys.find_last_uses(audit_entries).values():
         ctx[event_index].emit(key_used)
     await trees.sign(grown_trees, ctx)
+
+
+@service(name="kms.sync", bus=False, outside_home=True)
+async def sync_root_key(process: Process) -> None:
+    """Copies the root key and the operator's credential from the home zone. Runs in the other zones."""
+    from sixfold_functions.root_key import sync
+
+    await sync.run(process)

@@ -11,7 +11,8 @@ import functools
 import ipaddress
 import os
 import ssl
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator
+from typing import Any
 
 from cryptography import x509
 from cryptography.exceptions import InvalidTag
@@ -24,6 +25,7 @@ from cryptography.x509.oid import NameOID
 from sixfold import platform
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseDefined
+from sixfold_functions.mysql import topics
 from sixfold_functions.mysql.errors import DatabaseError
 from sixfold_functions.volume import client as volumes
 
@@ -140,3 +142,13 @@ async def unlock(process: Process, database: DatabaseDefined, *, wait: bool = Tr
     if not wait:
         return Keys(await kms.decrypt(database.data_key))
     return Keys(await kms.with_retries(lambda: kms.decrypt(database.data_key)))
+
+
+async def run_with_keys(process: Process, run: Callable[[DatabaseDefined, Keys], Coroutine[Any, Any, None]]) -> None:
+    """Unlocks the keys of the database that `--database` names, then calls `run` with the database and its keys.
+
+    Waits while KMS is unavailable. If the process is stopped meanwhile, `run` is not called.
+    """
+    database = await topics.load_definition(process, process.options.get("database", ""))
+    if database_keys := await volumes.unless_stopped(process, unlock(process, database)):
+        await run(database, database_keys)

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from sixfold.capability import Capability, Format, Service
-from sixfold_functions.volume.protocol import placement
+from sixfold.capability import Capability, Format
 
 capability = Capability(
     name="volume",
     summary="A volume of six copies with a write quorum of four",
     needs=("iam", "kms"),
     extra="services",
-    functions=("sixfold_functions.volume.handlers",),
+    handlers="sixfold_functions.volume.handlers",
     events=("sixfold_events.types.volume",),
     topics="sixfold_functions.volume.topics:DEFAULT_SPECS",
     routes="sixfold_functions.volume.metrics:routes",
@@ -35,27 +34,4 @@ capability = Capability(
     ),
     in_every_zone=True,
     home_only=("volume.storage", "volume.backup"),
-    services=(
-        Service(
-            name="volume.storage",
-            run="sixfold_functions.volume.services:run_storage",
-            summary="Storage node: keeps one of the six copies of a volume",
-            options=("volume", "node"),
-            settings=("kms-key", "kms-role", "kms-token-file", "gateway-url", "scrub-mb-per-s"),
-            instances=tuple({"node": node} for node in placement.NODES),
-            current="sixfold_functions.volume.discovery:current",
-        ),
-        Service(
-            name="volume.writer",
-            run="sixfold_functions.volume.services:run_writer",
-            summary="Writer of a volume: appends what other processes request",
-            options=("volume",),
-        ),
-        Service(
-            name="volume.backup",
-            run="sixfold_functions.volume.services:run_backup",
-            summary="Continuous backup of a volume, to a directory or an object store",
-            options=("volume", "to", "retention-days"),
-        ),
-    ),
 )

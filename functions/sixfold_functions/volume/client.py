@@ -63,7 +63,8 @@ from sixfold_functions.volume.replica.replica import (
     ReplicaLag,
     VolumeReplica,
 )
-from sixfold_functions.volume.services import run_backup, run_storage
+from sixfold_functions.volume.services.backup import run_backup
+from sixfold_functions.volume.services.storage import run_storage
 from sixfold_functions.volume.settings import AppendResult, WriterSettings, backup_urls
 from sixfold_functions.volume.snapshot_client import Backup, Snapshots
 from sixfold_functions.volume.status import VolumeState, build_state, read_point, readable_lsn

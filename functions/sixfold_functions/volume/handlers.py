@@ -1,109 +1,82 @@
-"""Function `volume.tracker`: computes the durable LSN from the nodes' acknowledgements.
+"""The services and the function of a volume: one writer, six storage nodes, the quorum tracker and the backup.
 
-`sixfold volume status` shows the result. Appends do not wait for it, because the writer computes the durable LSN
-itself.
+The topics are those of the default volume. The topics of another volume end in its name.
 """
 
 from __future__ import annotations
 
-from typing import Any
+from sixfold import Context, function, service
+from sixfold.process import Process
+from sixfold_events.types.volume import VolumeMembersAnnounced, VolumeNodeAcknowledged, VolumeStatusChanged
+from sixfold_functions.volume import discovery, tracking
+from sixfold_functions.volume.protocol import placement
 
-import msgspec
+TOPICS = placement.topics(placement.DEFAULT_VOLUME)
 
-from sixfold import Context, function
-from sixfold_events.types.volume import (
-    NodeStatus,
-    VolumeMembersAnnounced,
-    VolumeMembershipChanged,
-    VolumeNodeAcknowledged,
-    VolumeStatusChanged,
+
+@service(
+    name="volume.writer",
+    reads=(
+        TOPICS.append,
+        TOPICS.acks,
+        TOPICS.durable,
+        TOPICS.membership,
+        TOPICS.node_replies,
+        TOPICS.read_points,
+        TOPICS.retention,
+    ),
+    writes=(TOPICS.redo, TOPICS.durable, TOPICS.membership, TOPICS.node_requests, TOPICS.retention),
+    options="volume",
+    preload="sixfold_functions.volume.services.writer",
 )
-from sixfold_functions.volume.protocol.membership import INITIAL, Membership, from_event
-from sixfold_functions.volume.protocol.tracker import QuorumTracker
+async def write(process: Process) -> None:
+    """Sends each append to all six storage nodes, and announces it as durable when four have acknowledged it."""
+    from sixfold_functions.volume.services.writer import run_writer
 
-EMIT_EVERY_MS = 100
-"""Minimum interval of status events. After the last append, the acknowledgements of an idle writer's batch trigger one
-more event, so the last state is published, too."""
+    await run_writer(process)
 
 
-class _AckRow(msgspec.Struct):
-    """A storage node's newest acknowledgement, and when it arrived."""
+@service(
+    name="volume.storage",
+    reads=(TOPICS.redo, TOPICS.node_requests, TOPICS.node_replies, TOPICS.membership),
+    writes=(TOPICS.acks, TOPICS.node_replies, TOPICS.node_requests, TOPICS.membership, TOPICS.read_points),
+    options=("volume", "node"),
+    settings=("kms-key", "kms-role", "kms-token-file", "gateway-url", "scrub-mb-per-s"),
+    instances=[{"node": node} for node in placement.NODES],  # a1, a2, b1, b2, c1, c2: two in each zone
+    current=discovery.current,
+    preload="sixfold_functions.volume.services.storage",
+)
+async def store(process: Process) -> None:
+    """Consumes one node's partition of the redo topic, syncs the records to that node's disk, and acknowledges them."""
+    from sixfold_functions.volume.services.storage import run_storage
 
-    ack: VolumeNodeAcknowledged
-    received_at_ms: int
+    await run_storage(process)
 
 
 @function(
-    on=[VolumeNodeAcknowledged, VolumeMembersAnnounced],
-    emits=[VolumeStatusChanged],
     name="volume.tracker",
-    tables=["volumes"],
+    on=[VolumeNodeAcknowledged, VolumeMembersAnnounced],
+    emits=VolumeStatusChanged,
+    tables="volumes",
 )
 async def track(event: VolumeNodeAcknowledged | VolumeMembersAnnounced, ctx: Context) -> None:
-    """Store the acknowledgements of a volume's storage nodes, and publish which records are durable."""
-    table = ctx.table("volumes")
-    stored = await table.get(event.volume, {})
-    rows = {node: msgspec.convert(row, _AckRow) for node, row in stored.get("nodes", {}).items()}
-    tracker = QuorumTracker(epoch=stored.get("epoch", 0), membership=_load_membership(stored))
-    tracker.restore([row.ack for row in rows.values()], stored.get("durable_lsn", 0))
-    emitted_at_ms = stored.get("emitted_at_ms", 0)
-    if isinstance(event, VolumeMembersAnnounced):
-        membership = from_event(event.membership)
-        if membership.key > tracker.membership.key:
-            tracker.set_membership(membership)
-            stored["membership"] = msgspec.to_builtins(event.membership)
-    else:
-        emitted_at_ms = _on_ack(event, tracker, rows, emitted_at_ms, ctx)
-    table.put(
-        event.volume,
-        {
-            "epoch": tracker.epoch,
-            "durable_lsn": tracker.durable_lsn,
-            "nodes": {node: msgspec.to_builtins(rows[node]) for node in rows if node in tracker.membership.members},
-            "emitted_at_ms": emitted_at_ms,
-            "membership": stored.get("membership"),
-        },
-    )
+    """Counts the quorum for `sixfold volume status`. Appends do not wait for it, because the writer counts, too."""
+    volumes = ctx.table("volumes")
+    row, status = tracking.apply(await volumes.get(event.volume, {}), event, ctx.record.timestamp_ms)
+    volumes.put(event.volume, row)
+    if status is not None:
+        ctx.emit(status)
 
 
-def _load_membership(stored: dict[str, Any]) -> Membership:
-    stored_event = stored.get("membership")
-    return INITIAL if stored_event is None else from_event(msgspec.convert(stored_event, VolumeMembershipChanged))
+@service(
+    name="volume.backup",
+    reads=(TOPICS.node_replies, TOPICS.membership),
+    writes=(TOPICS.node_requests, TOPICS.retention),
+    options=("volume", "to", "retention-days"),
+    preload="sixfold_functions.volume.services.backup",
+)
+async def back_up(process: Process) -> None:
+    """Continuously copies the durable records from the storage nodes to a directory or an object store."""
+    from sixfold_functions.volume.services.backup import run_backup
 
-
-def _on_ack(
-    ack: VolumeNodeAcknowledged, tracker: QuorumTracker, rows: dict[str, _AckRow], emitted_at_ms: int, ctx: Context
-) -> int:
-    """Passes a storage node's acknowledgement to `tracker`, and stores it in `rows` under the node's name.
-
-    Emits the volume's status if enough time has passed since `emitted_at_ms`. Returns when it was last emitted.
-    """
-    if ack.node in tracker.membership.members and ack.epoch > tracker.epoch:
-        tracker.start_epoch(ack.epoch)
-    now_ms = ctx.record.timestamp_ms
-    tracker.on_ack(ack)
-    if tracker.acks.get(ack.node) is ack:
-        rows[ack.node] = _AckRow(ack, now_ms)
-    if now_ms - emitted_at_ms < EMIT_EVERY_MS:
-        return emitted_at_ms
-    ctx.emit(_build_status(ack.volume, tracker, rows))
-    return now_ms
-
-
-def _build_status(volume: str, tracker: QuorumTracker, rows: dict[str, _AckRow]) -> VolumeStatusChanged:
-    return VolumeStatusChanged(
-        volume=volume,
-        epoch=tracker.epoch,
-        durable_lsn=tracker.durable_lsn,
-        nodes=[
-            NodeStatus(
-                node=node,
-                incarnation=row.ack.incarnation,
-                epoch=row.ack.epoch,
-                log_epoch=row.ack.log_epoch,
-                complete_lsn=row.ack.complete_lsn,
-                received_at_ms=row.received_at_ms,
-            )
-            for node, row in sorted(rows.items())
-        ],
-    )
+    await run_backup(process)

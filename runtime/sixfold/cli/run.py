@@ -21,12 +21,12 @@ from typing import Annotated
 import typer
 
 from sixfold import capability, extras, platform
-from sixfold.capability import Service
 from sixfold.catalog import Catalog, load_catalog
 from sixfold.cli import base, output, progress, user_code
 from sixfold.errors import UsageError, unknown_name_error
 from sixfold.function import AnyFunction, Retry
 from sixfold.process import Process as HostProcess
+from sixfold.services import Service
 from sixfold.supervisor import entrypoint, formats, function_processes, plan
 from sixfold.telemetry import logs
 from sixfold.waits import Wait
@@ -285,7 +285,7 @@ def run(
     cli_settings = base.settings(ctx)
     catalog = base.get_catalog(ctx)
     bus_url = cli_settings.bus_url
-    service_names = [] if runs_apps else [name for name in requested_names if name in _get_services(catalog)]
+    service_names = [] if runs_apps else [name for name in requested_names if _find_service(name, catalog)]
     if service_names:
         if len(requested_names) > 1 or every or workers or member_prefix or detach:
             raise _usage_error(f"{service_names[0]} is a service and must run alone; start the others separately")
@@ -351,9 +351,7 @@ def _require_extras(names: Sequence[str], *, run_all: bool) -> None:
         extras.require("gateway", "--all" if run_all else "the gateway")
     for provider in capability.discover():
         for name in names:
-            is_provided = name.startswith(f"{provider.name}.") or any(
-                name == service.name for service in provider.services
-            )
+            is_provided = name.partition(".")[0] == provider.name
             if (
                 is_provided
                 and not extras.is_installed(provider.extra)
@@ -383,7 +381,7 @@ def run_planned(args: Sequence[str]) -> None:
     bus_url = command.bus_url or base.BUS_URL
     cli_settings = base.Settings(command.data_dir, bus_url, command.apps, command.only)
     catalog, run_all = base.load_catalog(cli_settings), command.name == plan.ALL
-    if command.name in _get_services(catalog):
+    if _find_service(command.name, catalog):
         entry_point = _build_service_entrypoint(command.name, command.options, catalog, cli_settings, bus_url)
     else:
         without = command.options.get(plan.WITHOUT, "")
@@ -392,8 +390,8 @@ def run_planned(args: Sequence[str]) -> None:
     base.serve(entrypoint.run_process(entry_point))
 
 
-def _get_services(catalog: Catalog) -> dict[str, Service]:
-    return {**catalog.services, plan.GATEWAY.name: plan.GATEWAY}
+def _find_service(name: str, catalog: Catalog) -> Service | None:
+    return plan.GATEWAY if name == plan.GATEWAY.name else catalog.find_service(name)
 
 
 def split_options(args: Sequence[str]) -> tuple[list[str], dict[str, str]]:
@@ -425,15 +423,14 @@ def _usage_error(message: str) -> UsageError:
 def _build_service_entrypoint(
     name: str, options: Mapping[str, str], catalog: Catalog, cli_settings: base.Settings, bus_url: str
 ) -> entrypoint.Entrypoint:
-    service = _get_services(catalog)[name]
+    service = _find_service(name, catalog)
+    assert service is not None
     accepted_options = (*service.options, *service.settings)
     unknown = [name for name in options if name not in accepted_options]
     if unknown:
         known_options = ", ".join(f"--{name}" for name in accepted_options) or "no options"
         raise _usage_error(f"{service.name} has no option --{unknown[0]}; it takes {known_options}")
-    run_service = capability.resolve(service.run)
-    if service is plan.GATEWAY:
-        run_service = functools.partial(run_service, catalog=catalog)
+    run_service = functools.partial(plan.run_gateway, catalog=catalog) if service is plan.GATEWAY else service.run
     return entrypoint.Entrypoint(
         name=plan.instance_name(service, options),
         data_dir=cli_settings.data_dir,
@@ -477,7 +474,7 @@ def _get_function(name: str, catalog: Catalog) -> AnyFunction:
     raise unknown_name_error(
         "function or service",
         name,
-        [*catalog.functions, *_get_services(catalog)],
+        [*catalog.functions, *catalog.services, plan.GATEWAY.name],
         "`sixfold functions --all` lists functions; name your own by their file or module, or add --app",
     )
 

@@ -160,10 +160,8 @@ def preload(only: Sequence[str], modules: Sequence[str]) -> None:
     for module in (*_MODULES, *modules):
         importlib.import_module(module)
     catalog = load_catalog(only=only)
-    references = [service.run for service in catalog.services.values()]
-    references += [
-        reference for provider in catalog.capabilities for reference in (*provider.functions, *provider.events)
-    ]
+    references = [provider.handlers for provider in catalog.capabilities if provider.handlers]
+    references += [module for provider in catalog.capabilities for module in provider.events]
     references += [provider.topics for provider in catalog.capabilities if provider.topics]
     if spawn.GATEWAY[0] in modules:
         references += [provider.routes for provider in catalog.capabilities if provider.routes]
@@ -173,6 +171,9 @@ def preload(only: Sequence[str], modules: Sequence[str]) -> None:
         except Exception:
             traceback.print_exc()
     try:
+        for service in catalog.services.values():
+            for module in service.preload:
+                importlib.import_module(module)
         prepare_shared_memory(catalog)
     except Exception:
         traceback.print_exc()

@@ -12,20 +12,25 @@ from typing import NamedTuple
 
 import msgspec
 
-from sixfold.capability import Capability, Service
+from sixfold import extras, services
+from sixfold.capability import Capability, load_functions, load_services, resolve
+from sixfold.catalog import Catalog
 from sixfold.errors import UsageError
 from sixfold.function import AnyFunction
+from sixfold.process import Process
+from sixfold.services import Service
 from sixfold.supervisor import spawn
 
 HOST = "127.0.0.1"
 PORT = 6480
 
-GATEWAY = Service(
-    name="gateway",
-    run="sixfold.gateway.server:run",
-    summary="HTTP gateway: APIs, Git, events, health and metrics",
-    options=("host", "port", "number"),
-)
+
+async def run_gateway(process: Process, catalog: Catalog | None = None) -> None:
+    """Serves the HTTP gateway: APIs, Git, events, health and metrics."""
+    await resolve("sixfold.gateway.server:run")(process, catalog=catalog)  # the gateway imports the supervisor
+
+
+GATEWAY = services.service(name="gateway", options=("host", "port", "number"))(run_gateway)
 FUNCTIONS = "functions"
 ALL = "--all"
 WITHOUT = "without"
@@ -66,7 +71,9 @@ def outside_home(settings: Settings, capabilities: Iterable[Capability]) -> Sett
             f"--only {invalid_names[0]}: expected one of {', '.join(every_zone)}; others run only in the home zone"
         )
     needed = [
-        name for name, capability in every_zone.items() if any(service.outside_home for service in capability.services)
+        name
+        for name, capability in every_zone.items()
+        if extras.is_installed(capability.extra) and any(service.outside_home for service in load_services(capability))
     ]
     only = dict.fromkeys((*(settings.only or every_zone), *needed))
     without = dict.fromkeys(
@@ -103,12 +110,12 @@ def plan(
     specs = [
         _build_spec(settings, service, options)
         for capability in capabilities
-        for service in capability.services
+        for service in load_services(capability)
         if not (service.outside_home and settings.home)
         if service.settings_file is None or (settings.data_dir / service.settings_file).exists()
         for options in (current or {}).get(service.name, service.instances)
     ]
-    if settings.apps or any(capability.functions for capability in capabilities):
+    if settings.apps or any(load_functions(capability) for capability in capabilities):
         others = [name for name in settings.without if not any(_matches(spec.name, name) for spec in specs)]
         left_out = (f"--{WITHOUT}", ",".join(others)) if others else ()
         specs.append(ProcessSpec(name=FUNCTIONS, command=(*run_command(settings, ALL), *left_out)))

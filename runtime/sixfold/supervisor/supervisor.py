@@ -16,7 +16,7 @@ from typing import Protocol
 
 import structlog
 
-from sixfold import bus, capability, credentials, errors
+from sixfold import bus, credentials, errors
 from sixfold import clock as clocks
 from sixfold.catalog import Catalog
 from sixfold.files import system_file
@@ -156,10 +156,9 @@ class Supervisor:
     async def plan(self) -> None:
         """Works out which processes the system needs now, and adds the missing ones to its list. Starts none."""
         assert self._bus is not None
-        services = [service for provider in self._catalog.capabilities for service in provider.services]
         current = {
-            service.name: await capability.resolve(service.current)(self._bus, self._catalog.registry)
-            for service in services
+            service.name: await service.current(self._bus, self._catalog.registry)
+            for service in self._catalog.services.values()
             if service.current is not None
         }
         for spec in plan.plan(

@@ -29,7 +29,7 @@ from sixfold_functions.iam.capability import capability as identity
 C = TypeVar("C", bound=deployments.Cloud)
 E = TypeVar("E", bound=Event)
 handler = lambda_function(lambda_handlers.report_arguments, name="handler")
-HANDLERS = Capability(name="handlers", summary="A Lambda handler for triggers", functions=(__name__,))
+HANDLERS = Capability(name="handlers", summary="A Lambda handler for triggers", handlers=__name__)
 
 
 class Cloud(deployments.Cloud):

@@ -19,7 +19,7 @@ from sixfold_functions.pipeline.capability import capability as pipelines
 
 @pytest.fixture(scope="module")
 def cloud(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cloud]:
-    own = Capability(name="own", summary="A user's function", functions=("tests.functions.pipeline.lambda_app",))
+    own = Capability(name="own", summary="A user's function", handlers="tests.functions.pipeline.lambda_app")
     with running_cloud(Cloud, tmp_path_factory.mktemp("cloud") / "data", pipelines, kms, own) as running:
         yield running
 

@@ -21,12 +21,13 @@ from sixfold import clock as clocks
 from sixfold.bus.base import Bus, BusUnavailableError, NewRecord, Position, Record, TopicPartition, TopicSpec
 from sixfold.catalog import load_catalog
 from sixfold.process import Process
-from sixfold_functions.volume import services
 from sixfold_functions.volume.cli import status as drawing
 from sixfold_functions.volume.client import VolumeClient, VolumeWriter, WriterSettings
 from sixfold_functions.volume.disk import OsFile, node_directory
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.protocol.retention import ReadPoints
+from sixfold_functions.volume.services.storage import run_storage
+from sixfold_functions.volume.services.writer import run_writer
 from sixfold_functions.volume.status import VolumeState
 from sixfold_functions.volume.storage.node import StorageNode
 from sixfold_functions.volume.writer import retention
@@ -67,7 +68,7 @@ class InProcessVolume:
         ready = asyncio.Event()
         process = self.process(name, {} if name == "writer" else {"node": name, **self.options})
         process.ready = ready.set
-        run = services.run_writer if name == "writer" else services.run_storage
+        run = run_writer if name == "writer" else run_storage
         task = asyncio.create_task(run(process), name=name)
         waiting = asyncio.create_task(ready.wait())
         await asyncio.wait([task, waiting], return_when=asyncio.FIRST_COMPLETED)
@@ -78,7 +79,7 @@ class InProcessVolume:
 
     async def run_to_end(self, name: str) -> None:
         """Run a node until it ends by itself. Raises what made it."""
-        await services.run_storage(self.process(name, {"node": name}))
+        await run_storage(self.process(name, {"node": name}))
 
     async def stop(self, *names: str) -> None:
         """Stop services as a SIGTERM would."""

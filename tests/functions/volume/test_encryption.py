@@ -40,7 +40,7 @@ from sixfold.clock import SystemClock
 from sixfold.files import system_file
 from sixfold_events.types.volume import VolumeKeysReplied
 from sixfold_functions.kms.client import KmsError, ReplyTimeoutError
-from sixfold_functions.volume import services, topics
+from sixfold_functions.volume import topics
 from sixfold_functions.volume.cli import keys as key_commands
 from sixfold_functions.volume.disk import LogDamagedError
 from sixfold_functions.volume.encryption import file_cipher, key_provider, keyring, kms_session
@@ -48,6 +48,7 @@ from sixfold_functions.volume.encryption import settings as encryption_settings
 from sixfold_functions.volume.encryption.file_cipher import DataKey, FileCipher
 from sixfold_functions.volume.encryption.keyring import KeyMissingError, Keyring, WrongKeyError
 from sixfold_functions.volume.protocol import placement
+from sixfold_functions.volume.services.storage import run_storage
 from sixfold_functions.volume.storage import frames, reencryption, segment_cipher, segment_log, service
 from sixfold_functions.volume.storage.reencryption import DiskFullError, SegmentRewriter
 
@@ -451,7 +452,7 @@ async def test_a_node_waits_for_the_key_service_says_so_and_can_be_stopped(
     del volume.options["gateway-url"]
     stopped = volume.process("a2", {"node": "a2", "kms-key": ALIAS})
     with capture_logs() as logs:
-        starting, running = asyncio.create_task(volume.start("a1")), asyncio.create_task(services.run_storage(stopped))
+        starting, running = asyncio.create_task(volume.start("a1")), asyncio.create_task(run_storage(stopped))
         await eventually(
             lambda: sum("no gateway runs on" in log_entry.get("error", "") for log_entry in logs) > 1, "both say so"
         )

@@ -15,12 +15,12 @@ from tests.support.waiting import eventually
 from sixfold import clock as clocks
 from sixfold import errors, publisher
 from sixfold_events.types.volume import VolumeTrimRequested
-from sixfold_functions.volume import disk, node_client, services
+from sixfold_functions.volume import disk, node_client
 from sixfold_functions.volume.cli import nodes
 from sixfold_functions.volume.disk import OsDisk
 from sixfold_functions.volume.errors import VolumeError
 from sixfold_functions.volume.protocol import placement
-from sixfold_functions.volume.services import QuarantineError
+from sixfold_functions.volume.services.quarantine import QuarantineError
 from sixfold_functions.volume.storage import scrub, segment_log
 
 RECORDS = [f"record {number} ".encode() * 90 for number in range(50)]
@@ -201,7 +201,7 @@ async def test_a_damaged_directory_stays_if_too_few_others_count_or_it_was_damag
     path = newest(volume, "b2")
     rot(path)
     before = path.read_bytes()
-    monkeypatch.setattr(services, "ROUNDS", 1)
+    monkeypatch.setattr("sixfold_functions.volume.services.quarantine.ROUNDS", 1)
     with pytest.raises(QuarantineError, match=r"3 of the other nodes respond and count .* sixfold volume start all"):
         await volume.start("b2")
     await volume.start("c1", "c2")

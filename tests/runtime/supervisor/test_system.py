@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 import signal
+import types
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Annotated, Any
@@ -15,8 +16,8 @@ from structlog import testing
 from tests.support import disks
 from tests.support.waiting import eventually
 
-from sixfold import Context, Event, Field, bus, errors, function
-from sixfold.capability import Capability, Service
+from sixfold import Context, Event, Field, bus, errors, function, service
+from sixfold.capability import Capability
 from sixfold.catalog import SYSTEM, Catalog, load_catalog
 from sixfold.files import system_file
 from sixfold.supervisor import child, control, plan, supervisor
@@ -31,20 +32,19 @@ class Paid(Event, key="order"):
 async def pay(event: Paid, ctx: Context) -> None: ...
 
 
-VOLUME = Capability(
-    name="volume",
-    summary="",
-    functions=("sixfold_functions.volume.handlers",),
-    services=(
-        Service(name="volume.storage", run="m:run", options=("node",), instances=({"node": "a1"}, {"node": "b1"})),
-        Service(name="volume.writer", run="m:run"),
-    ),
+async def idle(process: object) -> None: ...
+
+
+VOLUME_HANDLERS = types.SimpleNamespace(
+    storage=service(name="volume.storage", options="node", instances=[{"node": "a1"}, {"node": "b1"}])(idle),
+    writer=service(name="volume.writer")(idle),
+    function=pay,
 )
-AGENTS = Capability(
-    name="deploy",
-    summary="",
-    services=(Service(name="deploy.agent", run="m:run", options=("name",), instances=({"name": "i-1"},), bus=False),),
+AGENT_HANDLERS = types.SimpleNamespace(
+    agent=service(name="deploy.agent", options="name", instances=[{"name": "i-1"}], bus=False)(idle)
 )
+VOLUME = Capability(name="volume", summary="", handlers=f"{__name__}:VOLUME_HANDLERS")
+AGENTS = Capability(name="deploy", summary="", handlers=f"{__name__}:AGENT_HANDLERS")
 SETTINGS = plan.Settings(data_dir=Path("/data"), bus_url="kafka://k:9092")
 
 

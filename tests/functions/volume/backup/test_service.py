@@ -30,7 +30,6 @@ from sixfold import clock, errors
 from sixfold import clock as clocks
 from sixfold.catalog import load_catalog
 from sixfold.files import object_store
-from sixfold_functions.volume import services
 from sixfold_functions.volume.backup import archive, chain, uploader, verify
 from sixfold_functions.volume.backup import restore as building
 from sixfold_functions.volume.backup.archive import Archive
@@ -39,6 +38,7 @@ from sixfold_functions.volume.cli import nodes
 from sixfold_functions.volume.disk import OsDisk
 from sixfold_functions.volume.encryption.keyring import KeyMissingError
 from sixfold_functions.volume.protocol import placement
+from sixfold_functions.volume.services.backup import run_backup
 from sixfold_functions.volume.storage import ancestor
 from sixfold_functions.volume.storage.node import StorageNode
 from sixfold_functions.volume.writer import retention
@@ -123,7 +123,7 @@ async def test_a_backup_of_another_volume_with_the_same_name_is_left_alone(
 async def test_an_invalid_retention_is_rejected(tmp_path: Path, days: str) -> None:
     async with in_process_cluster.open_volume(tmp_path) as volume:
         with pytest.raises(errors.UsageError, match=f"--retention-days {days}: expected a number of 1 to 35"):
-            await services.run_backup(volume.process("volume.backup", {"retention-days": days}))
+            await run_backup(volume.process("volume.backup", {"retention-days": days}))
 
 
 @pytest.mark.slow

@@ -28,12 +28,13 @@ from tests.support import waiting
 from tests.support.object_store import MemoryStore
 from tests.support.waiting import eventually
 
-from sixfold_functions.volume import client, services, settings
+from sixfold_functions.volume import client, settings
 from sixfold_functions.volume.backup import keys, restore, snapshots, uploader, verify
 from sixfold_functions.volume.backup.chain import BackupBatch
 from sixfold_functions.volume.backup.restore import RestoreError
 from sixfold_functions.volume.encryption.settings import KeySettings
 from sixfold_functions.volume.protocol import placement
+from sixfold_functions.volume.services.backup import run_backup
 from sixfold_functions.volume.storage.ancestor import AncestorMismatchError
 
 
@@ -41,7 +42,7 @@ from sixfold_functions.volume.storage.ancestor import AncestorMismatchError
 async def backup_service(volume: InProcessVolume) -> AsyncIterator[None]:
     """The service as `sixfold up` runs it."""
     process = volume.process("volume.backup", volume.options)
-    task = asyncio.create_task(services.run_backup(process))
+    task = asyncio.create_task(run_backup(process))
     try:
         yield
     finally:

@@ -1,0 +1,14 @@
+"""The service that backs up the whole system."""
+
+from __future__ import annotations
+
+from sixfold import service
+from sixfold.process import Process
+
+
+@service(name="backup", reads="*", settings_file="backup/settings.json")
+async def back_up(process: Process) -> None:
+    """Backs up the whole system continuously. Runs after `sixfold backup start`."""
+    from sixfold_functions.backup import service as backup_service
+
+    await backup_service.run(process)

@@ -1,0 +1,111 @@
+"""The services of MySQL databases. Each database has its own processes, and its own volume for its log."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+
+from sixfold import errors, service
+from sixfold.process import Process
+from sixfold_events.types.mysql import DatabaseDefined
+from sixfold_functions.mysql import instances, topics
+
+VOLUME_TOPICS = "volume.*.mysql*"
+"""The topics of the databases' volumes, such as `volume.redo.mysql-shop`."""
+KMS_SETTINGS = ("kms-role", "kms-token-file", "gateway-url")
+
+
+@service(
+    name="mysql.storage",
+    reads=("mysql.databases", VOLUME_TOPICS),
+    writes=VOLUME_TOPICS,
+    options=("database", "node"),
+    settings="scrub-mb-per-s",
+    instances=(),
+    current=instances.list_nodes,
+    preload="sixfold_functions.volume.client",
+)
+async def run_storage(process: Process) -> None:
+    """Stores one of the six copies of a database's log, as `volume.storage` does."""
+    from sixfold_functions.volume import client as volumes
+
+    database = await topics.load_definition(process, process.options.get("database", ""))
+    process.options = {**process.options, "volume": database.volume}
+    await volumes.run_storage(process)
+
+
+@service(
+    name="mysql.server",
+    reads=("mysql.databases", "mysql.servers.*", VOLUME_TOPICS),
+    writes=("mysql.servers.*", VOLUME_TOPICS),
+    options=("database", "server"),
+    settings=("host", "backup-url", *KMS_SETTINGS),
+    instances=(),
+    current=instances.list_servers,
+)
+async def run_server(process: Process) -> None:
+    """Runs one MariaDB of a database with its binlog server. The primary also writes the database's volume."""
+    from sixfold_functions.mysql import engine, keys, member, protect, server
+
+    async def run(database: DatabaseDefined, database_keys: keys.Keys) -> None:
+        name = process.options.get("server", "")
+        if name not in database.servers:
+            raise errors.UsageError(f"--server {name!r}: expected one of {', '.join(database.servers)}")
+        local_member = member.Member(process, database, database_keys, name, process.options.get("host", "127.0.0.1"))
+        if database.external:
+            await local_member.run(protect.Protector(local_member, database.external).serve)
+        else:
+            await local_member.run(server.Server(local_member, await asyncio.to_thread(engine.find_programs)).serve)
+
+    await keys.run_with_keys(process, run)
+
+
+@service(
+    name="mysql.rows",
+    reads=("mysql.databases", "mysql.servers.*", "mysql.rows.*", VOLUME_TOPICS),
+    writes=("mysql.rows.*", "mysql.rejected-rows", "system.schemas", VOLUME_TOPICS),
+    options="database",
+    settings=KMS_SETTINGS,
+    instances=(),
+    current=instances.list_subscribed,
+)
+async def run_rows(process: Process) -> None:
+    """Publishes the changes of a database's subscribed tables, to the topics that the subscriptions name."""
+    from sixfold_functions.mysql import keys
+    from sixfold_functions.mysql.rows import publisher
+
+    await keys.run_with_keys(process, functools.partial(publisher.run, process))
+
+
+@service(
+    name="mysql.endpoint",
+    reads=("mysql.databases", "mysql.servers.*"),
+    options="database",
+    settings="host",
+    instances=(),
+    current=instances.list_endpoints,
+)
+async def run_endpoint(process: Process) -> None:
+    """Forwards connections to a database's primary, replicas and binlog server."""
+    from sixfold_functions.mysql import endpoint
+    from sixfold_functions.volume import client as volumes
+
+    database = await topics.load_definition(process, process.options.get("database", ""))
+    proxy = endpoint.Endpoint(process, database, process.options.get("host", database.host))
+    await volumes.unless_stopped(process, proxy.run())
+
+
+@service(
+    name="mysql.backup",
+    reads=("mysql.databases", "mysql.backups", VOLUME_TOPICS),
+    writes=("mysql.backups", VOLUME_TOPICS),
+    options="database",
+    settings=KMS_SETTINGS,
+    instances=(),
+    current=instances.list_databases,
+)
+async def run_backup(process: Process) -> None:
+    """Backs up a database's log, checks that it can be restored, and stores snapshots."""
+    from sixfold_functions.mysql.backup import service as backup_service
+
+    await backup_service.run(process)
