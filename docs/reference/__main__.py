@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from docs.reference.markdown import HEAD, code_list, table
-from docs.reference.handlers import render_page
-
 import ast
 import inspect
 import re
@@ -13,6 +10,8 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
+from docs.reference.handlers import render_page
+from docs.reference.markdown import HEAD, code_list, table
 from tests.support import commandline
 
 from sixfold.bus.base import Cleanup, TopicSpec
@@ -43,12 +42,6 @@ SECTIONS = {
 """Headings for variables, by how their names begin."""
 INTERNAL = ("spawn.py", "entrypoint.py", "processes.py")
 """Modules that declare variables for Sixfold's own processes."""
-
-
-
-
-
-
 
 
 # The command line.

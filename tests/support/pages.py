@@ -63,4 +63,12 @@ class Page:
 def pages() -> list[Page]:
     """Every page that a reader of the repository finds."""
     examples = sorted((ROOT / "examples").glob("*/README.md"))
-    return [Page(path) for path in (*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md")), *examples, ROOT / "functions" / "README.md")]
+    return [
+        Page(path)
+        for path in (
+            *sorted(ROOT.glob("*.md")),
+            *sorted((ROOT / "docs").rglob("*.md")),
+            *examples,
+            ROOT / "functions" / "README.md",
+        )
+    ]

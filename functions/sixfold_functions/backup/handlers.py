@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from sixfold import service
-from sixfold.process import Process
+
+if TYPE_CHECKING:  # every command that reads events imports this module
+    from sixfold.process import Process
 
 
 @service(name="backup", reads="*", settings_file="backup/settings.json")
