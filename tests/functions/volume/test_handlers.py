@@ -35,18 +35,22 @@ class TopicRecorder:
     def channel(self, partition: TopicPartition, offset: int | None = None) -> Any:
         self.reads.add(partition.topic)
         channel: Any = self._bus.channel(partition, offset)
-        store = channel.store
+        store, send = channel.store, channel.send
 
         async def record_and_store(records: Sequence[NewRecord], partitions: Sequence[int]) -> None:
             self.writes.update(record.topic for record in records)
             await store(records, partitions)
 
-        channel.store = record_and_store
+        async def record_and_send(record: NewRecord) -> None:
+            self.writes.add(record.topic)
+            await send(record)
+
+        channel.store, channel.send = record_and_store, record_and_send
         return channel
 
 
 async def test_the_services_use_only_the_topics_that_they_declare(volume: InProcessVolume) -> None:
-    await volume.stop("a1")
+    await volume.stop("a1", "b1", "c1")  # so that the append needs the recorded node
     options = {handlers.store.name: {"node": "a1"}}
     services = (handlers.store, handlers.write, handlers.back_up)
     recorders: dict[str, Any] = {service.name: TopicRecorder(volume.bus) for service in services}
