@@ -12,10 +12,9 @@ import typer
 from rich.table import Table
 from rich.text import Text
 
-from sixfold import credentials, errors
+from sixfold import errors
 from sixfold.cli import base, output
-from sixfold.files import system_file
-from sixfold_functions.git import credential_helper
+from sixfold_functions.aws import gateway_client
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -41,7 +40,7 @@ def add(
     async def run() -> dict[str, Any]:
         body = await asyncio.to_thread(_read_public_key, file)
         row = _to_row(
-            (await _IamClient(ctx).call("upload_ssh_public_key", UserName=user, SSHPublicKeyBody=body))["SSHPublicKey"]
+            (await _call_iam(ctx, "upload_ssh_public_key", UserName=user, SSHPublicKeyBody=body))["SSHPublicKey"]
         )
         try:
             return {**row, **await describe_ssh_server(ctx)}
@@ -64,11 +63,11 @@ def list_(ctx: typer.Context, user: UserArgument, as_json: output.JsonOption = F
     """
 
     async def run() -> list[dict[str, Any]]:
-        iam, rows = _IamClient(ctx), []
-        for key in (await iam.call("list_ssh_public_keys", UserName=user))["SSHPublicKeys"]:
+        rows = []
+        for key in (await _call_iam(ctx, "list_ssh_public_keys", UserName=user))["SSHPublicKeys"]:
             key_parameters = {"UserName": user, "SSHPublicKeyId": key["SSHPublicKeyId"]}
             rows.append(
-                _to_row((await iam.call("get_ssh_public_key", **key_parameters, Encoding="SSH"))["SSHPublicKey"])
+                _to_row((await _call_iam(ctx, "get_ssh_public_key", **key_parameters, Encoding="SSH"))["SSHPublicKey"])
             )
         return rows
 
@@ -96,7 +95,7 @@ def remove(
     """
 
     async def run() -> None:
-        await _IamClient(ctx).call("delete_ssh_public_key", UserName=user, SSHPublicKeyId=key)
+        await _call_iam(ctx, "delete_ssh_public_key", UserName=user, SSHPublicKeyId=key)
 
     base.run(run())
     output.show({"user": user, "key_id": key}, as_json=as_json, render=lambda: f"Removed key {key} of user {user}")
@@ -112,39 +111,8 @@ async def describe_ssh_server(ctx: typer.Context) -> dict[str, str]:
     return body
 
 
-class _IamClient:
-    """A client for the IAM API of the running gateway. Creating it raises UsageError if no gateway runs."""
-
-    def __init__(self, ctx: typer.Context) -> None:
-        import botocore.config
-        import botocore.session
-
-        directory = base.settings(ctx).data_dir
-        url = system_file.gateway_url(directory)
-        if url is None:
-            raise errors.UsageError(
-                f"no gateway is running for {directory}; start it with `sixfold up`, or check --data-dir"
-            )
-        self._client = botocore.session.Session().create_client(
-            "iam",
-            endpoint_url=url,
-            region_name=credential_helper.REGION,
-            aws_access_key_id=credential_helper.OPERATOR,
-            aws_secret_access_key=credentials.read_token(directory / credentials.DIRECTORY / credentials.BOOTSTRAP),
-            config=botocore.config.Config(retries={"total_max_attempts": 1}, proxies={}),
-        )
-
-    async def call(self, method: str, **parameters: str) -> Any:
-        from botocore.exceptions import BotoCoreError, ClientError, ParamValidationError
-
-        try:
-            return await asyncio.to_thread(getattr(self._client, method), **parameters)
-        except ClientError as error:
-            raise errors.UsageError(error.response["Error"]["Message"]) from error
-        except ParamValidationError as error:
-            raise errors.UsageError(f"{error}; see `sixfold git ssh-key list USER`") from error
-        except BotoCoreError as error:
-            raise errors.SixfoldError(f"cannot call IAM: {error}; check the gateway with `sixfold status`") from error
+async def _call_iam(ctx: typer.Context, method: str, **parameters: str) -> dict[str, Any]:
+    return await gateway_client.call(base.settings(ctx).data_dir, "iam", method, **parameters)
 
 
 def _read_public_key(file: Path) -> str:

@@ -2,75 +2,23 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any
 
-import botocore.session
 import typer
-from botocore.config import Config
-from botocore.exceptions import BotoCoreError, ClientError
 
-from sixfold import credentials, errors
+from sixfold import errors
 from sixfold.cli import base
 from sixfold.cli.command import Result, command, table
-from sixfold.files import system_file
-from sixfold.gateway.aws import account
-from sixfold.waits import Wait
-
-
-class IamError(errors.SixfoldError):
-    """IAM rejected a call. `code` is AWS's error code."""
-
-    def __init__(self, code: str, message: str) -> None:
-        super().__init__(f"{code}: {message}")
-        self.code = code
+from sixfold_functions.aws import gateway_client
 
 
 async def call_iam(ctx: typer.Context, method: str, **parameters: Any) -> dict[str, Any]:
     """Calls an IAM operation. Returns its result with all pages, and with times as strings. Raises SixfoldError."""
-    arguments = {name: value for name, value in parameters.items() if value is not None}
-    response = await _call(ctx, method, arguments)
+    response = await gateway_client.call(base.settings(ctx).data_dir, "iam", method, **parameters)
     result: dict[str, Any] = json.loads(json.dumps(response, default=lambda timestamp: timestamp.isoformat()))
     return result
-
-
-async def _call(ctx: typer.Context, method: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
-    data_dir = base.settings(ctx).data_dir
-    recorded = system_file.read(data_dir)
-    if recorded is None:
-        raise errors.UsageError(
-            f"no gateway is running for {data_dir}; start it with `sixfold up`, or check --data-dir"
-        )
-    token = credentials.read_token(data_dir / credentials.DIRECTORY / credentials.BOOTSTRAP)
-
-    def send() -> dict[str, Any]:
-        client = botocore.session.Session().create_client(
-            "iam",
-            endpoint_url=recorded.gateway_url,
-            region_name=account.REGION,
-            aws_access_key_id=credentials.BOOTSTRAP.removesuffix(".token"),
-            aws_secret_access_key=token,
-            config=Config(retries={"total_max_attempts": 1}, proxies={}, ignore_configured_endpoint_urls=True),
-        )
-        if client.can_paginate(method):
-            all_pages: dict[str, Any] = client.get_paginator(method).paginate(**arguments).build_full_result()
-            return all_pages
-        response: dict[str, Any] = getattr(client, method)(**arguments)
-        return response
-
-    try:
-        with Wait(f"waiting for the gateway at {recorded.gateway_url}"):
-            response = await asyncio.to_thread(send)
-    except ClientError as error:
-        details = error.response.get("Error", {})
-        raise IamError(details.get("Code", "Unknown"), details.get("Message", "")) from error
-    except BotoCoreError as error:
-        raise errors.SixfoldError(f"cannot call IAM: {error}; check the gateway with `sixfold status`") from error
-    response.pop("ResponseMetadata", None)
-    return response
 
 
 def read_document(path: Path, description: str) -> str:
