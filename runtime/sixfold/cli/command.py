@@ -13,7 +13,7 @@ from __future__ import annotations
 import functools
 import inspect
 import sys
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from inspect import Parameter
 from typing import Any, TypeVar
@@ -120,7 +120,7 @@ def _print_view(view: View) -> None:
         output.print_view(view)
 
 
-CommandFunction = Callable[..., Awaitable[Result] | Result]
+CommandFunction = Callable[..., Coroutine[Any, Any, Result] | Result]
 
 
 class Command:
@@ -150,14 +150,10 @@ class Command:
         return inspect.Signature(list(parameters.values()))
 
     def __call__(self, **arguments: Any) -> None:
-        own_arguments = {name: value for name, value in arguments.items() if name in self._parameters}
-        if "process" in self._parameters:
-            result = base.run(self._call_with_process(arguments["ctx"], own_arguments))
-        else:
-            result = self._function(**own_arguments)
-            if inspect.iscoroutine(result):
-                result = base.run(result)
-        assert isinstance(result, Result)
+        try:
+            result = self._run(arguments)
+        except SixfoldError as error:
+            output.fail(error)
         result.print(as_json=arguments["as_json"])
         if result.error is not None:
             output.print_error(result.error)
@@ -165,10 +161,17 @@ class Command:
         if result.exit_code:
             raise typer.Exit(result.exit_code)
 
-    async def _call_with_process(self, ctx: typer.Context, arguments: Mapping[str, Any]) -> Any:
+    def _run(self, arguments: Mapping[str, Any]) -> Result:
+        own_arguments = {name: value for name, value in arguments.items() if name in self._parameters}
+        if "process" in self._parameters:
+            return base.run(self._call_with_process(arguments["ctx"], own_arguments))
+        outcome = self._function(**own_arguments)
+        return outcome if isinstance(outcome, Result) else base.run(outcome)
+
+    async def _call_with_process(self, ctx: typer.Context, arguments: Mapping[str, Any]) -> Result:
         async with base.process(ctx, self._events) as process:
             call = self._function(process=process, **arguments)
-            assert inspect.isawaitable(call), "a command that takes `process` must be `async`"
+            assert not isinstance(call, Result), "a command that takes `process` must be `async`"
             return await call
 
 

@@ -126,7 +126,7 @@ async def test_a_role_for_a_pipeline_is_that_pipelines_alone(system: System, tmp
     policy = tmp_path / "policy.json"
     policy.write_text(principals.document({"Effect": "Allow", "Action": "CreateDeployment", "Resource": "*"}))
     wrong = await run_command(system, "role", "create", "ship", "--for-pipeline", "web", "--policy", str(policy))
-    assert "expected * or SERVICE:OPERATION" in str(wrong.exception)
+    assert "expected * or SERVICE:OPERATION" in wrong.stderr
     assert await run_json(system, "role", "list") == []
     await run_json(system, "role", "create", "ship", "--for-pipeline", "web")
     directory = await (await system.process.resources.get(open_directory)).current()

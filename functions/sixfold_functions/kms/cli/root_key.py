@@ -13,11 +13,12 @@ import typer
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.cli import base, output
+from sixfold.cli import base
+from sixfold.cli.command import Result, command
 from sixfold.files import private_files
 from sixfold.waits import Wait
 from sixfold_functions.kms import epochs
-from sixfold_functions.root_key import file_format, root_key, unseal_secrets, vault
+from sixfold_functions.root_key import root_key, unseal_secrets, vault
 from sixfold_functions.root_key.seals.key_file import NAME, CredentialSeal, KeyFileSeal
 from sixfold_functions.root_key.seals.passphrase import PassphraseSeal
 from sixfold_functions.root_key.seals.pkcs11 import TokenSeal
@@ -40,7 +41,8 @@ TokenOption = Annotated[str, typer.Option("--token", help="Label of the token.")
 CredentialOption = Annotated[str, typer.Option("--credential", help="Name of the systemd credential.")]
 
 
-def init(
+@command()
+async def init(
     ctx: typer.Context,
     kind: KindOption = PassphraseSeal.kind,
     passphrase_file: PassphraseOption = None,
@@ -49,8 +51,7 @@ def init(
     token: TokenOption = "",
     pin_file: PinOption = None,
     credential: CredentialOption = NAME,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Create the root key and choose how it is sealed.
 
     Without this command, the first start creates an unsealed key file.
@@ -58,57 +59,42 @@ def init(
     Example:  sixfold kms init --seal passphrase
     """
     kind = KeyFileSeal.kind if key_file else kind
-
-    async def run() -> Path:
-        data_dir = base.settings(ctx).data_dir
-        with root_key.lock_file(data_dir):
-            root_key.reject_existing(data_dir)
-            seal = _create_seal(kind, passphrase_file, (module, token, pin_file), credential)
-            return root_key.create(data_dir, seal=seal)
-
-    path = base.run(run())
-    output.show(
-        {"path": str(path), "seal": kind},
-        as_json=as_json,
-        render=lambda: (
-            f"The root key is in {path} (seal: {kind}). Back it up: without it, no data can be decrypted."
-            + (" After each start, unseal the system with `sixfold kms unseal`." if kind in INTERACTIVE_KINDS else "")
-        ),
-    )
+    data_dir = base.settings(ctx).data_dir
+    with root_key.lock_file(data_dir):
+        root_key.reject_existing(data_dir)
+        seal = _create_seal(kind, passphrase_file, (module, token, pin_file), credential)
+        path = root_key.create(data_dir, seal=seal)
+    message = f"The root key is in {path} (seal: {kind}). Back it up: without it, no data can be decrypted."
+    if kind in INTERACTIVE_KINDS:
+        message += " After each start, unseal the system with `sixfold kms unseal`."
+    return Result({"path": str(path), "seal": kind}, message)
 
 
-def unseal(
-    ctx: typer.Context,
-    passphrase_file: PassphraseOption = None,
-    pin_file: PinOption = None,
-    as_json: output.JsonOption = False,
-) -> None:
+@command()
+async def unseal(ctx: typer.Context, passphrase_file: PassphraseOption = None, pin_file: PinOption = None) -> Result:
     """Unseal the root key for the processes on this machine, until a reboot or `sixfold kms seal`.
 
     Example:  sixfold kms unseal --passphrase-file passphrase.txt
     """
     data_dir = base.settings(ctx).data_dir
-
-    async def run() -> None:
-        document = root_key.load(data_dir)
-        kind = document.seal.kind
-        secret = root_key.unseal_secret(data_dir, include_stored=False)
-        if kind == PassphraseSeal.kind and (passphrase_file or not secret.passphrase):
-            secret = UnsealSecret(passphrase=_read_secret(passphrase_file, "Passphrase", "passphrase"))
-        elif kind == TokenSeal.kind and (pin_file or not secret.pin):
-            secret = UnsealSecret(pin=_read_secret(pin_file, "PIN", "PIN"))
-        # A systemd credential is only available to processes that systemd has started.
-        if kind != CredentialSeal.kind or secret.credentials is not None:
-            document.decrypt(secret)
-        if kind in INTERACTIVE_KINDS:
-            unseal_secrets.put(data_dir, document.seal.shared_secret())
-        unseal_secrets.marker_path(data_dir).unlink(missing_ok=True)
-
-    base.run(run())
-    output.show({"sealed": False}, as_json=as_json, render=lambda: "The system is unsealed.")
+    document = root_key.load(data_dir)
+    kind = document.seal.kind
+    secret = root_key.unseal_secret(data_dir, include_stored=False)
+    if kind == PassphraseSeal.kind and (passphrase_file or not secret.passphrase):
+        secret = UnsealSecret(passphrase=_read_secret(passphrase_file, "Passphrase", "passphrase"))
+    elif kind == TokenSeal.kind and (pin_file or not secret.pin):
+        secret = UnsealSecret(pin=_read_secret(pin_file, "PIN", "PIN"))
+    # A systemd credential is only available to processes that systemd has started.
+    if kind != CredentialSeal.kind or secret.credentials is not None:
+        document.decrypt(secret)
+    if kind in INTERACTIVE_KINDS:
+        unseal_secrets.put(data_dir, document.seal.shared_secret())
+    unseal_secrets.marker_path(data_dir).unlink(missing_ok=True)
+    return Result({"sealed": False}, "The system is unsealed.")
 
 
-def seal(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
+@command()
+async def seal(ctx: typer.Context) -> Result:
     """Seal the root key.
 
     Requests that need a key are rejected at once, until `unseal`. Within two seconds, all processes delete their keys
@@ -116,23 +102,18 @@ def seal(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
 
     Example:  sixfold kms seal
     """
-
-    async def run() -> None:
-        data_dir = base.settings(ctx).data_dir
-        marker = unseal_secrets.marker_path(data_dir)
-        private_files.make_directory(marker.parent)
-        private_files.write_new(marker, b"")
-        unseal_secrets.drop(data_dir)
-        with Wait("waiting until all processes have deleted their keys"):
-            await clocks.SystemClock().sleep(vault.POLL_INTERVAL_S)
-
-    base.run(run())
-    output.show(
-        {"sealed": True}, as_json=as_json, render=lambda: "The system is sealed. Unseal it with `sixfold kms unseal`."
-    )
+    data_dir = base.settings(ctx).data_dir
+    marker = unseal_secrets.marker_path(data_dir)
+    private_files.make_directory(marker.parent)
+    private_files.write_new(marker, b"")
+    unseal_secrets.drop(data_dir)
+    with Wait("waiting until all processes have deleted their keys"):
+        await clocks.SystemClock().sleep(vault.POLL_INTERVAL_S)
+    return Result({"sealed": True}, "The system is sealed. Unseal it with `sixfold kms unseal`.")
 
 
-def rotate_root(
+@command()
+async def rotate_root(
     ctx: typer.Context,
     kind: Annotated[str, typer.Option("--seal", help="New kind of seal. Default: keep the current kind.")] = "",
     passphrase_file: PassphraseOption = None,
@@ -140,8 +121,7 @@ def rotate_root(
     token: TokenOption = "",
     pin_file: PinOption = None,
     credential: CredentialOption = "",
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Replace the root key, and its seal if wanted. The system must be unsealed.
 
     The root key file is replaced atomically. If the command fails, either the old or the new key is valid, and you can
@@ -149,47 +129,39 @@ def rotate_root(
 
     Example:  sixfold kms rotate-root --seal passphrase
     """
-
-    async def run() -> file_format.PlaintextHeader:
-        data_dir = base.settings(ctx).data_dir
-        with root_key.lock_file(data_dir):
-            document = root_key.load(data_dir)
-            root = root_key.decrypt_file(data_dir, document, root_key.unseal_secret(data_dir))
-            old = document.seal
-            new_kind = kind or old.kind
-            if new_kind in INTERACTIVE_KINDS:
-                unseal_secrets.make_directory(data_dir)  # a failure after the file is replaced would seal the system
-            old_parameters = old.parameters() if new_kind == old.kind else {}
-            options = {"module": module, "token": token, "name": credential}
-            parameters = {**old_parameters, **{name: value for name, value in options.items() if value}}
-            if new_kind == old.kind and new_kind != PassphraseSeal.kind and parameters == old_parameters:
-                new_seal = old.rotate(root_key.unseal_secret(data_dir))
-            else:
-                token_options = parameters.get("module", ""), parameters.get("token", ""), pin_file
-                new_seal = _create_seal(new_kind, passphrase_file, token_options, parameters.get("name", NAME))
-            if isinstance(old, CredentialSeal) and new_seal.shared_secret() == old.shared_secret():
-                raise errors.UsageError("that credential has the current root key; a rotation needs a new key")
-            now_ms = clocks.now_ms(clocks.SystemClock())
-            new_root, clear = epochs.rotate_root(data_dir, root, document.clear, now_ms, os.urandom)
-            root_key.reseal(data_dir, new_root, clear, new_seal)
-            if new_seal.kind in INTERACTIVE_KINDS:
-                unseal_secrets.put(data_dir, new_seal.shared_secret())
-            else:
-                unseal_secrets.drop(data_dir)
-            if isinstance(old, TokenSeal):
-                old.destroy_key()
-            return clear
-
-    clear = base.run(run())
-    root_status = root_key.read_status(base.settings(ctx).data_dir)
-    output.show(
-        {"seal": root_status.seal, "epoch": clear.epoch, "rotated_ms": clear.rotated_ms},
-        as_json=as_json,
-        render=lambda: (
-            f"The root key was replaced (seal: {root_status.seal}), epoch {clear.epoch}. Back up {root_status.path} again, "
-            "and delete its older backups within a day."
-        ),
+    data_dir = base.settings(ctx).data_dir
+    with root_key.lock_file(data_dir):
+        document = root_key.load(data_dir)
+        root = root_key.decrypt_file(data_dir, document, root_key.unseal_secret(data_dir))
+        old = document.seal
+        new_kind = kind or old.kind
+        if new_kind in INTERACTIVE_KINDS:
+            unseal_secrets.make_directory(data_dir)  # a failure after the file is replaced would seal the system
+        old_parameters = old.parameters() if new_kind == old.kind else {}
+        options = {"module": module, "token": token, "name": credential}
+        parameters = {**old_parameters, **{name: value for name, value in options.items() if value}}
+        if new_kind == old.kind and new_kind != PassphraseSeal.kind and parameters == old_parameters:
+            new_seal = old.rotate(root_key.unseal_secret(data_dir))
+        else:
+            token_options = parameters.get("module", ""), parameters.get("token", ""), pin_file
+            new_seal = _create_seal(new_kind, passphrase_file, token_options, parameters.get("name", NAME))
+        if isinstance(old, CredentialSeal) and new_seal.shared_secret() == old.shared_secret():
+            raise errors.UsageError("that credential has the current root key; a rotation needs a new key")
+        now_ms = clocks.now_ms(clocks.SystemClock())
+        new_root, header = epochs.rotate_root(data_dir, root, document.clear, now_ms, os.urandom)
+        root_key.reseal(data_dir, new_root, header, new_seal)
+        if new_seal.kind in INTERACTIVE_KINDS:
+            unseal_secrets.put(data_dir, new_seal.shared_secret())
+        else:
+            unseal_secrets.drop(data_dir)
+        if isinstance(old, TokenSeal):
+            old.destroy_key()
+    root_status = root_key.read_status(data_dir)
+    message = (
+        f"The root key was replaced (seal: {root_status.seal}), epoch {header.epoch}. Back up {root_status.path} again, "
+        "and delete its older backups within a day."
     )
+    return Result({"seal": root_status.seal, "epoch": header.epoch, "rotated_ms": header.rotated_ms}, message)
 
 
 def _create_seal(
