@@ -28,7 +28,7 @@ LOG = Format(
     name="bus.log", summary="The embedded log", version=2, path="bus", probe="sixfold.supervisor.formats:log_versions"
 )
 RUNTIME = (
-    Format(name="layout", summary="Directories, credentials and other small files", version=1),
+    Format(name="layout", summary="Directories, credentials and other small files", version=2),
     LOG,
     Format(name="tables", summary="Rows of tables, timers and ids of handled events", version=1),
 )
