@@ -87,13 +87,7 @@ def _check_shape(schema: Any, depth: int) -> None:
     if isinstance(schema, str):
         return
     if isinstance(schema, list):
-        for branch in schema:
-            if isinstance(branch, list):
-                raise InvalidSchemaError("a union must not contain a union")
-            _check_shape(branch, depth + 1)
-        kinds = [_branch_name(branch) for branch in schema]
-        if len(set(kinds)) < len(kinds):
-            raise InvalidSchemaError(f"a union must not contain a type twice, found {json.dumps(kinds)}")
+        _check_union(schema, depth)
         return
     if not isinstance(schema, dict) or "type" not in schema:
         raise InvalidSchemaError(f"expected a type name, a union or an object with a type, found {json.dumps(schema)}")
@@ -105,21 +99,7 @@ def _check_shape(schema: Any, depth: int) -> None:
         raise InvalidSchemaError(f"a type {kind} needs a name")
     _check_aliases(schema)
     if kind in ("record", "error"):
-        fields = schema.get("fields")
-        if not isinstance(fields, list) or not all(isinstance(field, dict) and "type" in field for field in fields):
-            raise InvalidSchemaError(f"record {schema['name']}: expected fields, each an object with a name and a type")
-        names = [field.get("name") for field in fields]
-        if len(set(map(str, names))) < len(names) or not all(isinstance(name, str) for name in names):
-            raise InvalidSchemaError(f"record {schema['name']}: field names must exist and be unique")
-        for field in fields:
-            if not _NAME.fullmatch(field["name"]):
-                raise InvalidSchemaError(f"field {field['name']!r}: expected letters, digits and _, not a digit first")
-            _check_aliases(field)
-            _check_shape(field["type"], depth + 1)
-            if isinstance(field.get("default"), bool) and not _allows_bool(field["type"]):
-                raise InvalidSchemaError(
-                    f"field {field['name']}: the default {json.dumps(field['default'])} is no number"
-                )
+        _check_fields(schema, depth)
     elif kind == "fixed" and (not isinstance(schema.get("size"), int) or schema["size"] < 0):
         raise InvalidSchemaError(f"fixed {schema['name']}: expected a size of at least 0 bytes")
     elif kind in ("array", "map"):
@@ -127,6 +107,32 @@ def _check_shape(schema: Any, depth: int) -> None:
         if part not in schema:
             raise InvalidSchemaError(f"a type {kind} needs {part}")
         _check_shape(schema[part], depth + 1)
+
+
+def _check_union(branches: list[Any], depth: int) -> None:
+    for branch in branches:
+        if isinstance(branch, list):
+            raise InvalidSchemaError("a union must not contain a union")
+        _check_shape(branch, depth + 1)
+    names = [_branch_name(branch) for branch in branches]
+    if len(set(names)) < len(names):
+        raise InvalidSchemaError(f"a union must not contain a type twice, found {json.dumps(names)}")
+
+
+def _check_fields(record: Mapping[str, Any], depth: int) -> None:
+    fields = record.get("fields")
+    if not isinstance(fields, list) or not all(isinstance(field, dict) and "type" in field for field in fields):
+        raise InvalidSchemaError(f"record {record['name']}: expected fields, each an object with a name and a type")
+    names = [field.get("name") for field in fields]
+    if len(set(map(str, names))) < len(names) or not all(isinstance(name, str) for name in names):
+        raise InvalidSchemaError(f"record {record['name']}: field names must exist and be unique")
+    for field in fields:
+        if not _NAME.fullmatch(field["name"]):
+            raise InvalidSchemaError(f"field {field['name']!r}: expected letters, digits and _, not a digit first")
+        _check_aliases(field)
+        _check_shape(field["type"], depth + 1)
+        if isinstance(field.get("default"), bool) and not _allows_bool(field["type"]):
+            raise InvalidSchemaError(f"field {field['name']}: the default {json.dumps(field['default'])} is no number")
 
 
 def _check_aliases(definition: Mapping[str, Any]) -> None:

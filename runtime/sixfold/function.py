@@ -14,7 +14,7 @@ import inspect
 import sys
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Generic, Literal, ParamSpec, TypeVar, get_args
+from typing import Any, Generic, Literal, NamedTuple, ParamSpec, TypeVar, get_args
 
 from sixfold import errors, filters, schedule
 from sixfold.bus.base import EARLIEST, LATEST, Start
@@ -400,16 +400,82 @@ def _parse_schedule(every: str | datetime.timedelta | schedule.Schedule | None) 
         raise FunctionDefinitionError(f"every: {error}") from error
 
 
+class _Rule(NamedTuple):
+    """A rule for the options of a function. `message` is a format string, in which `f` is the function."""
+
+    is_broken: Callable[[Function[Any, Any]], bool]
+    message: str
+
+
+_RULES = (
+    _Rule(lambda f: f.concurrency < 1, "concurrency is {f.concurrency}, expected 1 or more"),
+    _Rule(lambda f: f.timeout_s <= 0, "timeout_s is {f.timeout_s:g}, expected more than 0 seconds"),
+    _Rule(lambda f: bool(f.retry.validation_error), "retry: {f.retry.validation_error}"),
+    _Rule(
+        lambda f: f.cpu_bound and (inspect.iscoroutinefunction(f.handler) or bool(f.tables)),
+        "cpu_bound=True needs a sync handler (def, not async def) and no tables, because it runs in another process",
+    ),
+    _Rule(lambda f: f.dedupe_s < 1, "dedupe_s is {f.dedupe_s:g}, expected 1 or more seconds"),
+    _Rule(
+        lambda f: f.delivery == "effectively-once" and f.ordering == "none",
+        'delivery="effectively-once" needs ordering "partition" or "key", so that two deliveries of one event do not '
+        "run at once",
+    ),
+    _Rule(
+        lambda f: f.ordering == "key" and f.retry.mode == "topic",
+        'ordering="key" needs Retry(mode="in_place"), because later events of a key do not wait for one that is '
+        'retried through a topic; or set ordering="none"',
+    ),
+    _Rule(
+        lambda f: bool(f.tables) and f.retry.mode == "topic",
+        'tables need Retry(mode="in_place"), because records from a retry topic arrive out of order',
+    ),
+    _Rule(
+        lambda f: bool(f.tables) and f.ordering != "partition",
+        'tables need ordering="partition", found {f.ordering!r}; a table has one writer per partition',
+    ),
+    _Rule(
+        lambda f: f.standby and not f.tables and f.delivery != "effectively-once",
+        'standby=True needs tables=[…] or delivery="effectively-once"; without stored rows there is nothing to '
+        "replicate",
+    ),
+    _Rule(
+        lambda f: f.batch is not None and not _is_within_limits(f.batch),
+        "{f.batch}: expected size 1 to 10,000, window_s 0 to 300, and bytes_max 1 or more",
+    ),
+    _Rule(
+        lambda f: f.on_failure is not None and f.on_failure in f.topics,
+        "on_failure={f.on_failure!r} is also consumed by the function, so failed records would loop; name another "
+        "topic",
+    ),
+)
+
+
 def check(function: Function[Any, Any]) -> None:
     """Raises FunctionDefinitionError if the declaration contradicts itself."""
-    name, batch = function.name, function.batch
+    _check_types(function)
+    for table in function.tables:
+        if table in (TIMERS_TABLE, SEEN_TABLE, NAMED_TIMERS_TABLE):
+            raise FunctionDefinitionError(f"{function.name}: the table name {table!r} is reserved; choose another")
+    for rule in _RULES:
+        if rule.is_broken(function):
+            raise FunctionDefinitionError(f"{function.name}: {rule.message.format(f=function)}")
+    try:
+        filters.Filter(function.filter)
+    except filters.PatternError as error:
+        raise FunctionDefinitionError(f"{function.name}: filter: {error}") from error
+
+
+def _check_types(function: Function[Any, Any]) -> None:
+    """Raises FunctionDefinitionError if the handler or an option has the wrong type."""
+    name = function.name
     if not accepts_event_and_context(function.handler):
-        actual = _signature(function.handler)
-        raise FunctionDefinitionError(f"{name}: the handler takes {actual}, expected (event, ctx)")
+        signature = _signature(function.handler)
+        raise FunctionDefinitionError(f"{name}: the handler takes {signature}, expected (event, ctx)")
     for option in ("on", "emits", "replies", "reads"):
-        for actual in getattr(function, option):
-            if not (isinstance(actual, type) and issubclass(actual, Event)):
-                raise FunctionDefinitionError(f"{name}: {option}= contains {actual!r}, expected an event class")
+        for cls in getattr(function, option):
+            if not (isinstance(cls, type) and issubclass(cls, Event)):
+                raise FunctionDefinitionError(f"{name}: {option}= contains {cls!r}, expected an event class")
     for option, kind in (("retry", Retry), ("batch", Batch), ("breaker", Breaker)):
         value = getattr(function, option)
         if value is not None and not isinstance(value, kind):
@@ -417,58 +483,10 @@ def check(function: Function[Any, Any]) -> None:
     for option, literal in (("ordering", Ordering), ("delivery", Delivery), ("on_decrypt_error", DecryptErrorPolicy)):
         if (value := getattr(function, option)) not in get_args(literal):
             raise FunctionDefinitionError(f"{name}: {option}={value!r}, expected one of {', '.join(get_args(literal))}")
-    if function.concurrency < 1:
-        raise FunctionDefinitionError(f"{name}: concurrency is {function.concurrency}, expected 1 or more")
-    if function.timeout_s <= 0:
-        raise FunctionDefinitionError(f"{name}: timeout_s is {function.timeout_s:g}, expected more than 0 seconds")
-    if problem := function.retry.validation_error:
-        raise FunctionDefinitionError(f"{name}: retry: {problem}")
-    for reserved in {TIMERS_TABLE, SEEN_TABLE, NAMED_TIMERS_TABLE} & set(function.tables):
-        raise FunctionDefinitionError(f"{name}: the table name {reserved!r} is reserved; choose another")
-    if function.cpu_bound and (inspect.iscoroutinefunction(function.handler) or function.tables):
-        raise FunctionDefinitionError(
-            f"{name}: cpu_bound=True needs a sync handler (def, not async def) and no tables, because it runs "
-            "in another process"
-        )
-    if function.dedupe_s < 1:
-        raise FunctionDefinitionError(f"{name}: dedupe_s is {function.dedupe_s:g}, expected 1 or more seconds")
-    if function.delivery == "effectively-once" and function.ordering == "none":
-        raise FunctionDefinitionError(
-            f'{name}: delivery="effectively-once" needs ordering "partition" or "key", so that two deliveries '
-            "of one event do not run at once"
-        )
-    if function.ordering == "key" and function.retry.mode == "topic":
-        raise FunctionDefinitionError(
-            f'{name}: ordering="key" needs Retry(mode="in_place"), because later events of a key do not wait for one that '
-            'is retried through a topic; or set ordering="none"'
-        )
-    if function.tables and function.retry.mode == "topic":
-        raise FunctionDefinitionError(
-            f'{name}: tables need Retry(mode="in_place"), because records from a retry topic arrive out of order'
-        )
-    if function.tables and function.ordering != "partition":
-        raise FunctionDefinitionError(
-            f'{name}: tables need ordering="partition", found {function.ordering!r}; a table has one writer '
-            "per partition"
-        )
-    if function.standby and not (function.tables or function.delivery == "effectively-once"):
-        raise FunctionDefinitionError(
-            f'{name}: standby=True needs tables=[…] or delivery="effectively-once"; without stored rows there '
-            "is nothing to replicate"
-        )
-    if batch is not None and not (1 <= batch.size <= 10_000 and 0 <= batch.window_s <= 300 and batch.bytes_max >= 1):
-        raise FunctionDefinitionError(
-            f"{name}: {batch}: expected size 1 to 10,000, window_s 0 to 300, and bytes_max 1 or more"
-        )
-    if function.on_failure is not None and function.on_failure in function.topics:
-        raise FunctionDefinitionError(
-            f"{name}: on_failure={function.on_failure!r} is also consumed by the function, so failed records "
-            "would loop; name another topic"
-        )
-    try:
-        filters.Filter(function.filter)
-    except filters.PatternError as error:
-        raise FunctionDefinitionError(f"{name}: filter: {error}") from error
+
+
+def _is_within_limits(batch: Batch) -> bool:
+    return 1 <= batch.size <= 10_000 and 0 <= batch.window_s <= 300 and batch.bytes_max >= 1
 
 
 AnyFunction = Function[Any, Any]

@@ -10,7 +10,7 @@ import functools
 import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import NamedTuple, Protocol, TypeVar
 from urllib.parse import urlsplit
 
 from sixfold.gateway.aws import account
@@ -178,6 +178,29 @@ def aws_policy_event(aws_policy: aws_policies.AwsPolicy) -> PolicyChanged:
     )
 
 
+class _EntityEvent(Protocol):
+    """An event that creates, replaces or deletes an entity."""
+
+    @property
+    def deleted(self) -> bool: ...
+
+
+E = TypeVar("E", bound=_EntityEvent)
+T = TypeVar("T")
+
+
+def _replace(entities: dict[str, T], key: str, event: E, parse: Callable[[E], T]) -> None:
+    """Replaces or deletes the entity `key`. The old version is removed even if `parse` raises an error."""
+    entities.pop(key, None)
+    if not event.deleted:
+        entities[key] = parse(event)
+
+
+def _store(events: dict[str, E], key: str, event: E) -> None:
+    """As `_replace`, for an entity that is stored as its event."""
+    _replace(events, key, event, lambda event: event)
+
+
 @dataclass
 class Directory:
     """The current IAM users, groups, roles, policies, access keys and token issuers, held in memory."""
@@ -203,44 +226,29 @@ class Directory:
 
         If the event is invalid, removes the old version of its entity and raises InvalidEntryError.
         """
-        self.changes += not isinstance(event, AccessKeyUsed)
-        if isinstance(event, IssuerRegistered):
-            self.issuers.pop(event.url, None)
-            self.registrations.pop(event.url, None)
-            if not event.deleted:
-                self.issuers[event.url] = parse_issuer(event)
-                self.registrations[event.url] = event
-        elif isinstance(event, RoleDefined):
-            self.roles.pop(event.name, None)
-            if not event.deleted:
-                self.roles[event.name] = parse_role(event)
-        elif isinstance(event, UserChanged):
-            self.users.pop(event.name, None)
-            if not event.deleted:
-                self.users[event.name] = parse_user(event)
-        elif isinstance(event, GroupChanged):
-            self.groups.pop(event.name, None)
-            if not event.deleted:
-                self.groups[event.name] = parse_group(event)
-        elif isinstance(event, AccessKeyChanged):
-            self.keys.pop(event.access_key_id, None)
-            if not event.deleted:
-                self.keys[event.access_key_id] = event
-        elif isinstance(event, AccessKeyUsed):
+        if isinstance(event, AccessKeyUsed):
             self.used[event.access_key_id] = event
-        elif isinstance(event, PolicyChanged):
-            self.managed.pop(policy_arn(event.name, event.path), None)
-            if not event.deleted:
-                managed = parse_managed_policy(event)
-                self.managed[managed.arn] = managed
-        elif isinstance(event, InstanceProfileChanged):
-            self.profiles.pop(event.name, None)
-            if not event.deleted:
-                self.profiles[event.name] = event
-        elif isinstance(event, InstanceProfileAssociated):
-            self.instances.pop(event.instance, None)
-            if not event.deleted:
-                self.instances[event.instance] = event
+            return
+        self.changes += 1
+        match event:
+            case IssuerRegistered():
+                self.registrations.pop(event.url, None)  # an invalid issuer must not stay registered
+                _replace(self.issuers, event.url, event, parse_issuer)
+                _store(self.registrations, event.url, event)
+            case RoleDefined():
+                _replace(self.roles, event.name, event, parse_role)
+            case UserChanged():
+                _replace(self.users, event.name, event, parse_user)
+            case GroupChanged():
+                _replace(self.groups, event.name, event, parse_group)
+            case PolicyChanged():
+                _replace(self.managed, policy_arn(event.name, event.path), event, parse_managed_policy)
+            case AccessKeyChanged():
+                _store(self.keys, event.access_key_id, event)
+            case InstanceProfileChanged():
+                _store(self.profiles, event.name, event)
+            case InstanceProfileAssociated():
+                _store(self.instances, event.instance, event)
 
     def managed_policy(self, arn: str) -> ManagedPolicy | None:
         """Returns a managed policy of the account or of AWS, or None."""

@@ -16,7 +16,7 @@ import sys
 from asyncio.subprocess import Process
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import typer
 
@@ -213,20 +213,20 @@ def run(
             show_default="those of --app",
         ),
     ] = None,
-    every: Annotated[bool, typer.Option("--all", help="All functions of all capabilities and of --app.")] = False,
+    run_all: Annotated[bool, typer.Option("--all", help="All functions of all capabilities and of --app.")] = False,
     handler: Annotated[
         str | None,
         typer.Option("--lambda", help="An AWS Lambda handler(event, context), unchanged: path/to/app.py:handler."),
     ] = None,
-    topic: Annotated[
+    topics: Annotated[
         list[str] | None, typer.Option("--topic", help="Topic that --lambda consumes. Repeatable.")
     ] = None,
     batch_size: Annotated[int, typer.Option("--batch-size", help="Maximum records per call of --lambda.")] = 100,
-    batch_window: Annotated[
+    batch_window_s: Annotated[
         float, typer.Option("--batch-window-s", help="Maximum seconds until a batch of --lambda is complete.")
     ] = 0.5,
-    attempts: Annotated[int, typer.Option("--attempts-max", help="Maximum attempts per batch.")] = 10,
-    timeout: Annotated[float, typer.Option("--timeout", help="Timeout of a call of --lambda in seconds.")] = 60.0,
+    attempts_max: Annotated[int, typer.Option("--attempts-max", help="Maximum attempts per batch.")] = 10,
+    timeout_s: Annotated[float, typer.Option("--timeout", help="Timeout of a call of --lambda in seconds.")] = 60.0,
     name: Annotated[
         str | None, typer.Option("--name", help="Name and consumer group of --lambda.", show_default="FILE.HANDLER")
     ] = None,
@@ -267,82 +267,159 @@ def run(
     if reloader := os.environ.pop(entrypoint.RELOADER_VARIABLE, None):
         platform.end_with_parent(int(reloader), signal.SIGTERM)
     requested_names, options = split_options(names or [])
-    _require_extras(requested_names, run_all=every)
+    _require_extras(requested_names, run_all=run_all)
     if detach and (reload or handler):
         raise _usage_error("--detach cannot be combined with --reload or --lambda")
     if handler and (workers or member_prefix):
         raise _usage_error(
             "--lambda runs one process; omit --workers and --member-prefix, and start the command several times"
         )
-    runs_apps = not (requested_names or every or handler)
-    if runs_apps:
-        requested_names = list(base.settings(ctx).apps)
-    detached = _detach(base.settings(ctx).data_dir) if detach else None  # before the user's code may start threads
-    if reload:
-        roots = find_watch_roots([*requested_names, *([handler] if handler else [])])
-        args = [arg for arg in sys.argv[1:] if arg != "--reload"]
-        raise typer.Exit(base.serve(run_reloading([sys.executable, "-m", "sixfold", *args], roots)))
     cli_settings = base.settings(ctx)
+    runs_apps = not (requested_names or run_all or handler)
+    if runs_apps:
+        requested_names = list(cli_settings.apps)
+    if reload:
+        raise typer.Exit(_run_with_reload([*requested_names, handler] if handler else requested_names))
+
+    on_ready = _detach(cli_settings.data_dir) if detach else None  # before the user's code may start threads
+    processes = _ProcessOptions(workers, member_prefix, on_ready)
     catalog = base.get_catalog(ctx)
-    bus_url = cli_settings.bus_url
     service_names = [] if runs_apps else [name for name in requested_names if _find_service(name, catalog)]
     if service_names:
-        if len(requested_names) > 1 or every or workers or member_prefix or detach:
+        if len(requested_names) > 1 or run_all or processes.needs_supervisor:
             raise _usage_error(f"{service_names[0]} is a service and must run alone; start the others separately")
-        service = _build_service_entrypoint(service_names[0], options, catalog, cli_settings, bus_url)
-        _claim_data_dir(cli_settings.data_dir, bus_url)
-        base.serve(entrypoint.run_process(service))
+        _run_service(service_names[0], options, catalog, cli_settings)
         return
-    without = options.pop(plan.WITHOUT, "") if every else ""
-    if options:
-        raise _usage_error(f"unknown option --{next(iter(options))}; only services have their own options")
-    references = [
-        name
-        for name in requested_names
-        if runs_apps or user_code.is_reference(name) or user_code.is_module(name, catalog)
-    ]
-    functions: tuple[AnyFunction, ...] = ()
-    if requested_names or every or handler is None:
-        functions = _select_functions(requested_names, catalog, run_all=every, without=without, references=references)
-    if handler is not None:
-        if not topic:
-            raise _usage_error("--lambda needs --topic, the topic to consume")
-        from sixfold.aws_lambda import handler as lambda_handler
 
-        handler_function = lambda_handler.lambda_function(
-            user_code.resolve_handler(handler),
-            topics=topic,
+    without = _parse_function_options(options, run_all=run_all)
+    references = requested_names if runs_apps else _find_references(requested_names, catalog)
+    functions: tuple[AnyFunction, ...] = ()
+    if requested_names or run_all or handler is None:
+        functions = _select_functions(requested_names, catalog, run_all=run_all, without=without, references=references)
+    if handler is not None:
+        lambda_function = _build_lambda_function(
+            handler,
+            topics=topics,
             name=name,
-            batch=dataclasses.replace(lambda_handler.BATCH, size=batch_size, window_s=batch_window),
-            retry=Retry(attempts_max=attempts),
-            timeout_s=timeout,
+            batch_size=batch_size,
+            batch_window_s=batch_window_s,
+            attempts_max=attempts_max,
+            timeout_s=timeout_s,
             report_failures=report_failures,
         )
-        functions = (*functions, handler_function)
-    _claim_data_dir(cli_settings.data_dir, bus_url)
-    supervised = entrypoint.VARIABLE in os.environ
-    separate_functions = plan.consuming_functions(function for function in functions if not _is_installed(function))
-    if not supervised and handler is None and (separate_functions or workers or member_prefix or detach):
-        apps = tuple(dict.fromkeys([*cli_settings.apps, *references]))
-        settings = plan.Settings(data_dir=cli_settings.data_dir, bus_url=bus_url, apps=apps, only=cli_settings.only)
-        commands = {plan.FUNCTIONS: plan.run_command(settings, "--all")} if every else {}
-        names = separate_functions if every else plan.consuming_functions(functions)
-        commands |= {name: plan.run_command(settings, name) for name in names}
-        code = base.serve(
-            function_processes.run_processes(
-                commands,
-                data_dir=cli_settings.data_dir,
-                bus_url=bus_url,
-                workers=workers,
-                member_prefix=member_prefix,
-                detached=detached,
-            )
-        )
-        raise typer.Exit(code)
-    base.serve(entrypoint.run_process(_build_worker_entrypoint(functions, cli_settings, bus_url, run_all=every)))
+        functions = (*functions, lambda_function)
+    _claim_data_dir(cli_settings.data_dir, cli_settings.bus_url)
+    if handler is None and _needs_child_processes(functions, processes):
+        raise typer.Exit(_run_child_processes(functions, references, cli_settings, processes, run_all=run_all))
+    worker = _build_worker_entrypoint(functions, cli_settings, run_all=run_all)
+    base.serve(entrypoint.run_process(worker))
 
 
 run.passes_options_on = True  # type: ignore[attr-defined]
+
+
+class _ProcessOptions(NamedTuple):
+    """The options of `run` that say which child processes run the functions."""
+
+    workers: int | None
+    member_prefix: str | None
+    on_ready: Callable[[], None] | None
+    """With `--detach`, lets the command return."""
+
+    @property
+    def needs_supervisor(self) -> bool:
+        return bool(self.workers or self.member_prefix or self.on_ready)
+
+
+def _run_with_reload(names: Sequence[str]) -> int:
+    """Runs this command without `--reload`, and restarts it when the code of `names` changes. Returns the exit code."""
+    roots = find_watch_roots(names)
+    args = [arg for arg in sys.argv[1:] if arg != "--reload"]
+    return base.serve(run_reloading([sys.executable, "-m", "sixfold", *args], roots))
+
+
+def _run_service(name: str, options: Mapping[str, str], catalog: Catalog, cli_settings: base.Settings) -> None:
+    service = _build_service_entrypoint(name, options, catalog, cli_settings)
+    _claim_data_dir(cli_settings.data_dir, cli_settings.bus_url)
+    base.serve(entrypoint.run_process(service))
+
+
+def _parse_function_options(options: Mapping[str, str], *, run_all: bool) -> str:
+    """Returns the functions that `--all` must leave out, separated by commas. Raises UsageError for other options."""
+    for option in options:
+        if not (run_all and option == plan.WITHOUT):
+            raise _usage_error(f"unknown option --{option}; only services have their own options")
+    return options.get(plan.WITHOUT, "")
+
+
+def _find_references(names: Sequence[str], catalog: Catalog) -> list[str]:
+    """Returns the `names` that refer to a file or a module of the user, and not to a function."""
+    return [name for name in names if user_code.is_reference(name) or user_code.is_module(name, catalog)]
+
+
+def _build_lambda_function(
+    handler: str,
+    *,
+    topics: list[str] | None,
+    name: str | None,
+    batch_size: int,
+    batch_window_s: float,
+    attempts_max: int,
+    timeout_s: float,
+    report_failures: bool,
+) -> AnyFunction:
+    """Returns the function that passes the records of `topics` to the handler of `--lambda`."""
+    if not topics:
+        raise _usage_error("--lambda needs --topic, the topic to consume")
+    from sixfold.aws_lambda import handler as lambda_handler
+
+    return lambda_handler.lambda_function(
+        user_code.resolve_handler(handler),
+        topics=topics,
+        name=name,
+        batch=dataclasses.replace(lambda_handler.BATCH, size=batch_size, window_s=batch_window_s),
+        retry=Retry(attempts_max=attempts_max),
+        timeout_s=timeout_s,
+        report_failures=report_failures,
+    )
+
+
+def _needs_child_processes(functions: Sequence[AnyFunction], processes: _ProcessOptions) -> bool:
+    """Returns whether this process must supervise `functions` instead of running them itself."""
+    is_supervised = entrypoint.VARIABLE in os.environ
+    return not is_supervised and (processes.needs_supervisor or bool(_list_user_consumers(functions)))
+
+
+def _list_user_consumers(functions: Sequence[AnyFunction]) -> Sequence[str]:
+    """Returns the names of the user's functions that consume a topic. Each runs in its own process."""
+    return plan.consuming_functions(function for function in functions if not _is_installed(function))
+
+
+def _run_child_processes(
+    functions: Sequence[AnyFunction],
+    references: Sequence[str],
+    cli_settings: base.Settings,
+    processes: _ProcessOptions,
+    *,
+    run_all: bool,
+) -> int:
+    """Runs each function in its own process; with `run_all`, the installed ones share one. Returns the exit code."""
+    data_dir, bus_url = cli_settings.data_dir, cli_settings.bus_url
+    apps = tuple(dict.fromkeys([*cli_settings.apps, *references]))
+    settings = plan.Settings(data_dir=data_dir, bus_url=bus_url, apps=apps, only=cli_settings.only)
+    commands = {plan.FUNCTIONS: plan.run_command(settings, "--all")} if run_all else {}
+    names = _list_user_consumers(functions) if run_all else plan.consuming_functions(functions)
+    commands |= {name: plan.run_command(settings, name) for name in names}
+    return base.serve(
+        function_processes.run_processes(
+            commands,
+            data_dir=data_dir,
+            bus_url=bus_url,
+            workers=processes.workers,
+            member_prefix=processes.member_prefix,
+            detached=processes.on_ready,
+        )
+    )
 
 
 def _require_extras(names: Sequence[str], *, run_all: bool) -> None:
@@ -382,11 +459,11 @@ def run_planned(args: Sequence[str]) -> None:
     cli_settings = base.Settings(command.data_dir, bus_url, command.apps, command.only)
     catalog, run_all = base.load_catalog(cli_settings), command.name == plan.ALL
     if _find_service(command.name, catalog):
-        entry_point = _build_service_entrypoint(command.name, command.options, catalog, cli_settings, bus_url)
+        entry_point = _build_service_entrypoint(command.name, command.options, catalog, cli_settings)
     else:
         without = command.options.get(plan.WITHOUT, "")
         functions = _select_functions([] if run_all else [command.name], catalog, run_all=run_all, without=without)
-        entry_point = _build_worker_entrypoint(functions, cli_settings, bus_url, run_all=run_all)
+        entry_point = _build_worker_entrypoint(functions, cli_settings, run_all=run_all)
     base.serve(entrypoint.run_process(entry_point))
 
 
@@ -421,7 +498,7 @@ def _usage_error(message: str) -> UsageError:
 
 
 def _build_service_entrypoint(
-    name: str, options: Mapping[str, str], catalog: Catalog, cli_settings: base.Settings, bus_url: str
+    name: str, options: Mapping[str, str], catalog: Catalog, cli_settings: base.Settings
 ) -> entrypoint.Entrypoint:
     service = _find_service(name, catalog)
     assert service is not None
@@ -436,7 +513,7 @@ def _build_service_entrypoint(
         data_dir=cli_settings.data_dir,
         registry=catalog.events_only.registry,
         run=run_service,
-        bus_url=bus_url if service.bus else None,
+        bus_url=cli_settings.bus_url if service.bus else None,
         options=options,
         topics=catalog.topics_to_create,
     )
@@ -480,7 +557,7 @@ def _get_function(name: str, catalog: Catalog) -> AnyFunction:
 
 
 def _build_worker_entrypoint(
-    functions: tuple[AnyFunction, ...], cli_settings: base.Settings, bus_url: str, *, run_all: bool
+    functions: tuple[AnyFunction, ...], cli_settings: base.Settings, *, run_all: bool
 ) -> entrypoint.Entrypoint:
     user_catalog = load_catalog(
         [function for function in functions if not _is_installed(function)], only=cli_settings.only
@@ -490,7 +567,7 @@ def _build_worker_entrypoint(
         data_dir=cli_settings.data_dir,
         registry=user_catalog.registry,
         run=functools.partial(_run_worker, functions, user_catalog, run_all=run_all),
-        bus_url=bus_url,
+        bus_url=cli_settings.bus_url,
         is_singleton=False,
         runs_handlers=not run_all and not all(map(_is_installed, functions)),
     )

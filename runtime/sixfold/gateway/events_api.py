@@ -26,6 +26,7 @@ from sixfold.errors import UnknownNameError, unknown_name_error
 from sixfold.gateway.monitoring_api import MonitoringApi
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import Gateway, Route
+from sixfold.process import Process
 from sixfold.schema_registry import RegistryError, SchemaUnavailableError, resolver
 from sixfold_events import DecodeError, Event, cloudevents, json_format
 from sixfold_events.json_format import EventDataError
@@ -44,20 +45,49 @@ _REQUIRED = ("id", "source", "type", "specversion")
 
 def routes(gateway: Gateway, catalog: Catalog, monitoring: MonitoringApi) -> list[Route]:
     """Returns the route `POST /events`, with which HTTP clients publish events."""
-    process = gateway.process
-    clock, event_bus, registry = process.clock, process.require_bus(), process.registry
+    api = EventsApi(gateway.process, catalog, monitoring)
+    return [Route(path="/events", endpoint=api.publish, methods=("POST",))]
 
-    async def check(cloud_event: Mapping[str, Any], index: int | None) -> bus.NewRecord:
+
+class EventsApi:
+    """Checks the CloudEvents of HTTP requests, and publishes them."""
+
+    def __init__(self, process: Process, catalog: Catalog, monitoring: MonitoringApi) -> None:
+        self._process = process
+        self._bus = process.require_bus()
+        self._catalog = catalog
+        self._monitoring = monitoring
+
+    async def publish(self, request: Request) -> Response:
+        """Publishes the events of `request`, and responds with their ids and positions."""
+        records = await self._read_records(request)
+        async with asyncio.timeout(_PUBLISH_WAIT_S):
+            positions = await self._bus.publish(records) if records else []
+        stored_positions = []
+        for record, position in zip(records, positions, strict=True):
+            attributes = cloudevents.parse_attributes(record.headers)
+            self._monitoring.count_published(attributes.type)
+            stored_positions.append({"id": attributes.id, **position._asdict()})
+        return Response(msgspec.json.encode({"positions": stored_positions}), media_type=JSON)
+
+    async def _read_records(self, request: Request) -> list[bus.NewRecord]:
+        """Returns a record for each CloudEvent of `request`, in the mode that its content type selects."""
+        media = request.headers.get("content-type", "").partition(";")[0].strip().lower()
+        body = await request.body()
+        if media == BATCH:
+            return [await self._to_record(cloud_event, index) for index, cloud_event in enumerate(_parse_batch(body))]
+        if media == STRUCTURED:
+            return [await self._to_record(_parse_structured_mode(body))]
+        if media in (JSON, *AVRO, ""):
+            return [await self._to_record(_parse_binary_mode(request, media, body))]
+        raise Problem(415, f"content type {media!r}: expected {JSON}, {AVRO[0]}, {STRUCTURED} or {BATCH}")
+
+    async def _to_record(self, cloud_event: Mapping[str, Any], index: int | None = None) -> bus.NewRecord:
+        """Checks and encodes a CloudEvent. Raises a Problem that names the field, and the event's `index` in a batch."""
         try:
-            attributes = parse_attributes(cloud_event, clock)
-            cls = registry.get_class(attributes.type)
-            if cls is None:
-                raise unknown_name_error(
-                    "event type", attributes.type, registry.classes, "`sixfold event types` lists all"
-                )
-            return await encode(
-                await resolver.decode_with_lookup(process, lambda: decode_data(cloud_event, cls, registry)), attributes
-            )
+            attributes = parse_attributes(cloud_event, self._process.clock)
+            event = await self._decode(cloud_event, attributes.type)
+            return await self._encode(event, attributes)
         except UnknownNameError as error:
             raise _field_error(422, str(error), "type", index) from error
         except publisher.EventTooLargeError as error:
@@ -67,54 +97,31 @@ def routes(gateway: Gateway, catalog: Catalog, monitoring: MonitoringApi) -> lis
         except (DecodeError, SchemaUnavailableError) as error:
             raise _field_error(422, f"not an Avro body in base64: {error}", "data_base64", index) from error
 
-    async def encode(event: Event, attributes: cloudevents.Attributes) -> bus.NewRecord:
+    async def _decode(self, cloud_event: Mapping[str, Any], event_type: str) -> Event:
+        registry = self._process.registry
+        cls = registry.get_class(event_type)
+        if cls is None:
+            raise unknown_name_error("event type", event_type, registry.classes, "`sixfold event types` lists all")
+        return await resolver.decode_with_lookup(self._process, lambda: decode_data(cloud_event, cls, registry))
+
+    async def _encode(self, event: Event, attributes: cloudevents.Attributes) -> bus.NewRecord:
         topic = event.__event__.topic
         try:
-            event = await encryption.encrypt(process, event)
+            event = await encryption.encrypt(self._process, event)
         except encryption.KeyRejectedError as error:
             raise Problem(403, str(error), code=error.code) from error
         try:
-            schema_prefix = await resolver.get_schema_prefix(process, type(event))
+            schema_prefix = await resolver.get_schema_prefix(self._process, type(event))
         except RegistryError as error:
             raise Problem(409, str(error)) from error
         try:
-            return publisher.encode(event, attributes, catalog.topic(topic), schema_prefix)
+            return publisher.encode(event, attributes, self._catalog.topic(topic), schema_prefix)
         except publisher.EventTooLargeError:
             # The existing topic may allow larger records than its declaration.
-            existing_spec = (await event_bus.topics()).get(topic)
+            existing_spec = (await self._bus.topics()).get(topic)
             if existing_spec is None:
                 raise
             return publisher.encode(event, attributes, existing_spec, schema_prefix)
-
-    async def publish(request: Request) -> Response:
-        media = request.headers.get("content-type", "").partition(";")[0].strip().lower()
-        body = await request.body()
-        if media == BATCH:
-            items = _parse_json(body)
-            if not isinstance(items, list) or not all(isinstance(cloud_event, dict) for cloud_event in items):
-                raise Problem(400, f"{BATCH}: expected an array of CloudEvents")
-            if len(items) > EVENTS_MAX:
-                raise Problem(413, f"a batch may have {EVENTS_MAX:,} events, found {len(items):,}")
-            records = [await check(cloud_event, index) for index, cloud_event in enumerate(items)]
-        elif media == STRUCTURED:
-            cloud_event = _parse_json(body)
-            if not isinstance(cloud_event, dict):
-                raise Problem(400, f"{STRUCTURED}: expected one CloudEvent as an object")
-            records = [await check(cloud_event, None)]
-        elif media in (JSON, *AVRO, ""):
-            records = [await check(_parse_binary_mode(request, media, body), None)]
-        else:
-            raise Problem(415, f"content type {media!r}: expected {JSON}, {AVRO[0]}, {STRUCTURED} or {BATCH}")
-        async with asyncio.timeout(_PUBLISH_WAIT_S):
-            positions = await event_bus.publish(records) if records else []
-        stored_positions = []
-        for record, position in zip(records, positions, strict=True):
-            attributes = cloudevents.parse_attributes(record.headers)
-            monitoring.count_published(attributes.type)
-            stored_positions.append({"id": attributes.id, **position._asdict()})
-        return Response(msgspec.json.encode({"positions": stored_positions}), media_type=JSON)
-
-    return [Route(path="/events", endpoint=publish, methods=("POST",))]
 
 
 def parse_attributes(cloud_event: Mapping[str, Any], clock: clocks.Clock) -> cloudevents.Attributes:
@@ -159,6 +166,22 @@ def decode_data(cloud_event: Mapping[str, Any], cls: type[Event], registry: Type
         return json_format.convert(cls, cloud_event["data"])
     except EventDataError as error:
         raise EventDataError(error.reason, field=f"data.{error.field}" if error.field else "data") from error
+
+
+def _parse_batch(body: bytes) -> list[dict[str, Any]]:
+    cloud_events = _parse_json(body)
+    if not isinstance(cloud_events, list) or not all(isinstance(cloud_event, dict) for cloud_event in cloud_events):
+        raise Problem(400, f"{BATCH}: expected an array of CloudEvents")
+    if len(cloud_events) > EVENTS_MAX:
+        raise Problem(413, f"a batch may have {EVENTS_MAX:,} events, found {len(cloud_events):,}")
+    return cloud_events
+
+
+def _parse_structured_mode(body: bytes) -> dict[str, Any]:
+    cloud_event = _parse_json(body)
+    if not isinstance(cloud_event, dict):
+        raise Problem(400, f"{STRUCTURED}: expected one CloudEvent as an object")
+    return cloud_event
 
 
 def _parse_binary_mode(request: Request, media: str, body: bytes) -> dict[str, Any]:

@@ -295,65 +295,85 @@ async def run_process(entrypoint: Entrypoint) -> None:
         member=os.environ.pop(MEMBER_VARIABLE, None),
     )
     loop = asyncio.get_running_loop()
-    replaced: list[str] = []
+    replace_reasons: list[str] = []
     if channel is not None:
-
-        def replace(reason: str) -> None:
-            replaced.append(reason)
-            process.stopping.set()
-
-        process.replace = replace
-
-        def on_supervisor_lost() -> None:
-            with contextlib.suppress(RuntimeError):  # the event loop has already ended
-                loop.call_soon_threadsafe(_on_supervisor_lost, process)
-
-        channel.watch(on_supervisor_lost)
+        _attach_to_supervisor(process, channel, replace_reasons)
     async with contextlib.AsyncExitStack() as stack:
         stack.enter_context(_handle_signals(process))
         if entrypoint.is_singleton or channel is not None:
             await stack.enter_async_context(
                 hold_process_lock(entrypoint.data_dir, name, clock, wait_s=LOCK_WAIT_S if channel else 0.0)
             )
-        mark = stack.enter_context(_ready_marker(entrypoint.data_dir / control.DIRECTORY / f"{name}{READY_SUFFIX}"))
-        if entrypoint.bus_url is not None:
-            if process.member is None and supports_static_membership(entrypoint.bus_url):
-                process.member = stack.enter_context(reserve_member_name(entrypoint.data_dir / control.DIRECTORY, name))
-            bus = open_bus(
-                entrypoint.bus_url, data_dir=entrypoint.data_dir, clock=clock, threaded=entrypoint.runs_handlers
-            )
-            process.bus = await stack.enter_async_context(bus)
-            if channel is None:  # otherwise the supervisor has already created them
-                await process.bus.create_topics(entrypoint.topics(await process.bus.topics()))
+        mark_ready = stack.enter_context(
+            _ready_marker(entrypoint.data_dir / control.DIRECTORY / f"{name}{READY_SUFFIX}")
+        )
+        await _connect_to_bus(process, entrypoint, stack, is_supervised=channel is not None)
         stack.push_async_callback(process.resources.close)
 
         def ready() -> None:
             log.info("ready", action="ready")
-            mark()
+            mark_ready()
             if channel is not None:
                 channel.report_ready(None if entrypoint.runs_handlers else loop)
 
         process.ready = ready
         log.info("starts", action="starts", pid=os.getpid())
         tune_gc()
-        try:
-            await entrypoint.run(process)
-        except Exception as error:
-            unexpected = not isinstance(error, errors.SixfoldError)
-            if unexpected or not to_terminal:  # on a terminal, the command line prints expected errors
-                log.error(
-                    "failed", action="failed", error=f"{type(error).__name__}: {error}", exc_info=unexpected or None
-                )
-            if isinstance(error, errors.DeclarationError) and channel is not None:
-                process.finished = True  # a restart would not fix the code
-            else:
-                raise
+        await _run_main(process, entrypoint, is_supervised=channel is not None, to_terminal=to_terminal)
         log.info("ended", action="ended")
         if process.finished and channel is not None:
             raise SystemExit(FINISHED_CODE)
-    if replaced:
-        log.error("this process ends and will be replaced", action="replaced", reason=replaced[0])
+    if replace_reasons:
+        log.error("this process ends and will be replaced", action="replaced", reason=replace_reasons[0])
         os._exit(REPLACED_CODE)  # a thread that does not return would block Python's normal exit
+
+
+def _attach_to_supervisor(process: Process, channel: SupervisorChannel, replace_reasons: list[str]) -> None:
+    """Stops `process` when its supervisor dies, or when it asks to be replaced. Adds its reason to `replace_reasons`."""
+    loop = asyncio.get_running_loop()
+
+    def replace(reason: str) -> None:
+        replace_reasons.append(reason)
+        process.stopping.set()
+
+    def on_supervisor_lost() -> None:
+        with contextlib.suppress(RuntimeError):  # the event loop has already ended
+            loop.call_soon_threadsafe(_on_supervisor_lost, process)
+
+    process.replace = replace
+    channel.watch(on_supervisor_lost)
+
+
+async def _connect_to_bus(
+    process: Process, entrypoint: Entrypoint, stack: contextlib.AsyncExitStack, *, is_supervised: bool
+) -> None:
+    """Opens the bus of `process`, if it has one, until `stack` is closed."""
+    if entrypoint.bus_url is None:
+        return
+    if process.member is None and supports_static_membership(entrypoint.bus_url):
+        process.member = stack.enter_context(reserve_member_name(process.data_dir / control.DIRECTORY, process.name))
+    bus = open_bus(
+        entrypoint.bus_url, data_dir=process.data_dir, clock=process.clock, threaded=entrypoint.runs_handlers
+    )
+    process.bus = await stack.enter_async_context(bus)
+    if not is_supervised:  # otherwise the supervisor has already created the topics
+        existing_topics = await process.bus.topics()
+        await process.bus.create_topics(entrypoint.topics(existing_topics))
+
+
+async def _run_main(process: Process, entrypoint: Entrypoint, *, is_supervised: bool, to_terminal: bool) -> None:
+    """Runs the main coroutine of the process, and logs its failure."""
+    try:
+        await entrypoint.run(process)
+    except Exception as error:
+        is_unexpected = not isinstance(error, errors.SixfoldError)
+        if is_unexpected or not to_terminal:  # on a terminal, the command line prints expected errors
+            structlog.get_logger().error(
+                "failed", action="failed", error=f"{type(error).__name__}: {error}", exc_info=is_unexpected or None
+            )
+        if not (is_supervised and isinstance(error, errors.DeclarationError)):
+            raise
+        process.finished = True  # a restart would not fix the code
 
 
 def _on_supervisor_lost(process: Process) -> None:

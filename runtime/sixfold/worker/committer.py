@@ -221,81 +221,96 @@ class Committer:
         return self._sending[:count]
 
     async def _commit(self, pending: Sequence[CommitBatch]) -> None:
-        """Commits batches of handler results together, and retries while the bus is unavailable.
-
-        `pending` is the list of batches. If the bus rejects a dead letter, the results of its partition are set aside and
-        tried again later.
-        """
-        waits, fenced = 0, 0
-        log = structlog.get_logger().bind(function=self.function)
+        """Commits batches of results together. Retries as the module's docstring describes."""
+        wait_count, fenced_count = 0, 0
         if self._rejected:
             pending = [batch for batch in pending if not self._queue_behind_rejected(batch)]
         while batches := [batch for batch in pending if batch.owner.owned]:
             try:
-                for batch in batches:
-                    if batch.failures:
-                        await self.failures.store(batch.failures)
-                await self.consumer.commit(
-                    records=[output for batch in batches for output in batch.outputs],
-                    state=_merge_state(batches),
-                    offsets=_merge_offsets(batches),
-                    metadata=_merge_offset_metadata(batches),
-                    atomic=self.atomic,
-                )
+                await self._send(batches)
             except FencedError as error:
-                self.counters.fenced += 1
-                self.commit_count += 1
-                fenced += 1
-                log.info(
-                    "a rebalance revoked a partition before its records were committed",
-                    action="fenced",
-                    reason=str(error),
-                )
-                if fenced > self.settings.fenced_max:
-                    raise
-                assignment = self.consumer.assignment()
-                revoked = [
-                    partition
-                    for batch in batches
-                    for partition in batch.owner.partitions
-                    if partition.tp not in assignment
-                ]
-                for partition in revoked:
-                    partition.accepting = partition.owned = False
-                if any(batch.owner.owned and not assignment.issuperset(batch.offsets) for batch in batches):
-                    raise  # only some partitions of a number were revoked: restart from the committed offsets
-                if not revoked:
-                    await self.clock.sleep(self._backoff_s(fenced))
+                fenced_count += 1
+                await self._on_fenced(batches, error, fenced_count)
             except REJECTION_ERRORS as error:
-                self.commit_count += 1
-                owners = list(dict.fromkeys(batch.owner for batch in batches))
-                if len(owners) > 1:  # commit them separately to find out which was rejected
-                    for owner in owners:
-                        await self._commit([batch for batch in batches if batch.owner is owner])
+                if not await self._on_rejected(batches, error):
                     return
-                if self._set_aside(batches):
-                    continue
-                if not any(batch.failures for batch in batches):
-                    raise
-                self._reject(owners[0], batches, error)
-                return
             except (BusUnavailableError, DiskFullError) as error:
-                waits += 1
-                self.is_bus_unavailable = True
-                if waits == 1:
-                    log.warning(
-                        "bus unavailable or full; commit will be retried", action="commit.waiting", reason=str(error)
-                    )
-                await self.clock.sleep(self._backoff_s(waits))
+                wait_count += 1
+                await self._on_bus_unavailable(error, wait_count)
             else:
-                self.commit_count += 1
-                self.is_bus_unavailable = False
-                if waits:
-                    log.info("bus available again; commit succeeded", action="commit.resumed", attempts=waits + 1)
-                for batch in batches:
-                    batch.owner.tables.mark_committed()
-                    self._on_batch_committed(batch)
+                self._on_accepted(batches, wait_count)
                 return
+
+    async def _send(self, batches: Sequence[CommitBatch]) -> None:
+        for batch in batches:
+            if batch.failures:
+                await self.failures.store(batch.failures)
+        await self.consumer.commit(
+            records=[output for batch in batches for output in batch.outputs],
+            state=_merge_state(batches),
+            offsets=_merge_offsets(batches),
+            metadata=_merge_offset_metadata(batches),
+            atomic=self.atomic,
+        )
+
+    async def _on_fenced(self, batches: Sequence[CommitBatch], error: FencedError, fenced_count: int) -> None:
+        """Gives up the revoked partitions of `batches`. Raises `error` if a retry cannot commit the others."""
+        self.counters.fenced += 1
+        self.commit_count += 1
+        self._log.info(
+            "a rebalance revoked a partition before its records were committed", action="fenced", reason=str(error)
+        )
+        if fenced_count > self.settings.fenced_max:
+            raise error
+        assignment = self.consumer.assignment()
+        partitions = [partition for batch in batches for partition in batch.owner.partitions]
+        revoked = [partition for partition in partitions if partition.tp not in assignment]
+        for partition in revoked:
+            partition.accepting = partition.owned = False
+        if any(batch.owner.owned and not assignment.issuperset(batch.offsets) for batch in batches):
+            raise error  # only some partitions of a number were revoked: restart from the committed offsets
+        if not revoked:
+            await self.clock.sleep(self._backoff_s(fenced_count))
+
+    async def _on_rejected(self, batches: Sequence[CommitBatch], error: Exception) -> bool:
+        """Narrows down what the bus rejected. Returns whether to send `batches` again immediately.
+
+        Raises `error` if the rejected record is not a dead letter or a retry record.
+        """
+        self.commit_count += 1
+        owners = list(dict.fromkeys(batch.owner for batch in batches))
+        if len(owners) > 1:
+            for owner in owners:
+                await self._commit([batch for batch in batches if batch.owner is owner])
+            return False
+        if self._set_aside(batches):
+            return True
+        if not any(batch.failures for batch in batches):
+            raise error
+        self._reject(owners[0], batches, error)
+        return False
+
+    async def _on_bus_unavailable(self, error: Exception, wait_count: int) -> None:
+        self.is_bus_unavailable = True
+        if wait_count == 1:
+            self._log.warning(
+                "bus unavailable or full; commit will be retried", action="commit.waiting", reason=str(error)
+            )
+        await self.clock.sleep(self._backoff_s(wait_count))
+
+    def _on_accepted(self, batches: Sequence[CommitBatch], wait_count: int) -> None:
+        self.commit_count += 1
+        self.is_bus_unavailable = False
+        if wait_count:
+            self._log.info("bus available again; commit succeeded", action="commit.resumed", attempts=wait_count + 1)
+        for batch in batches:
+            batch.owner.tables.mark_committed()
+            self._on_batch_committed(batch)
+
+    @property
+    def _log(self) -> structlog.stdlib.BoundLogger:
+        logger: structlog.stdlib.BoundLogger = structlog.get_logger().bind(function=self.function)
+        return logger
 
     def _queue_behind_rejected(self, batch: CommitBatch) -> bool:
         """Queues the batch `batch` if the bus rejected earlier batches of its partition. Returns True if so."""
@@ -324,10 +339,9 @@ class Committer:
         self._rejected[owner] = list(batches)
         asyncio.get_running_loop().call_later(self._backoff_s(owner.rejections), self._schedule_retry, owner)
         if owner.rejections % LOG_EVERY_REJECTIONS == 1:
-            structlog.get_logger().error(
+            self._log.error(
                 "a partition waits because its dead letters cannot be stored; other partitions continue",
                 action="dead_letter.waiting",
-                function=self.function,
                 partitions=", ".join(
                     f"{partition.tp.topic}:{partition.tp.partition}" for partition in owner.partitions
                 ),
@@ -345,9 +359,7 @@ class Committer:
         """
         if batch.owner.rejections:
             batch.owner.rejections = 0
-            structlog.get_logger().info(
-                "dead letters stored; their partition continues", action="dead_letter.resumed", function=self.function
-            )
+            self._log.info("dead letters stored; their partition continues", action="dead_letter.resumed")
         for callback in batch.on_stored:
             callback()
 
