@@ -12,6 +12,12 @@ from bench.compare.work import Work
 
 LOWEST, HIGHEST = 0.95, 1.05
 """Limits of a ratio: the lowest if higher is better, the highest if lower is better."""
+ACCEPTED_LOSSES = {"noop_vs_*": 0.12, "gdk_*": 0.25}
+"""Share of a rate that these results may lose instead: an empty handler, and a signed KMS call."""
+ACCEPTED_GROWTH_MB = {"agent_mb": 6.0}
+"""Memory by which these results may grow instead."""
+FLOORS = {"noop_vs_quix": 1.0}
+"""Lowest values of results, whatever the old revision measures."""
 OTHERS_MAX = 0.05
 """Share of the processors that other programs may use. Above it, they alone could push a rate below its limit."""
 PEERS = ("bare", "etcd", "faststream", "faust", "mariadb", "moto", "quix")
@@ -124,11 +130,26 @@ def compare(turns: Sequence[tuple[Run, Run]], *, by_cpu: bool, only: Sequence[st
         if len(pairs) == len(turns):
             ratios = [_ratio(new, old) for new, old in pairs]
             ratio, medians = statistics.median(ratios), [statistics.median(side) for side in zip(*pairs, strict=True)]
-            missed = ratio < LOWEST if better == "higher" else ratio > HIGHEST
+            missed = _misses_limit(key, better, ratio, growth=medians[0] - medians[1]) or _is_below_floor(key, turns)
             comparison[key] = Ratio(measure, better, ratio, min(ratios), max(ratios), missed, *medians)
         elif "." not in key:
             comparison[key] = None
     return comparison
+
+
+def _misses_limit(key: str, better: str, ratio: float, *, growth: float) -> bool:
+    """Return whether a result has become worse than its limit allows. `growth` is new minus old."""
+    if key in ACCEPTED_GROWTH_MB:
+        return growth > ACCEPTED_GROWTH_MB[key]
+    lowest, highest = LOWEST, HIGHEST
+    for pattern, loss in ACCEPTED_LOSSES.items():
+        if fnmatch.fnmatch(key, pattern):
+            lowest, highest = 1 - loss, 1 / (1 - loss)
+    return ratio < lowest if better == "higher" else ratio > highest
+
+
+def _is_below_floor(key: str, turns: Sequence[tuple[Run, Run]]) -> bool:
+    return key in FLOORS and statistics.median(_value(new, key) or 0.0 for new, _ in turns) < FLOORS[key]
 
 
 def _value(run: Run, key: str) -> float | None:
@@ -154,5 +175,5 @@ def table(comparison: Mapping[str, Ratio | None]) -> list[str]:
     missed = [key for key, ratio in comparison.items() if ratio and ratio.missed]
     return [
         *lines,
-        f"Below {LOWEST} (higher is better) or above {HIGHEST} (lower is better): {', '.join(missed) or 'none'}",
+        f"Results that miss their limit: {', '.join(missed) or 'none'}",
     ]

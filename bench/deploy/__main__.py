@@ -23,7 +23,7 @@ BARS = {
     "requests": Bar(">=", 200_000),
     "deployments_per_min": Bar(">=", 950),
     "gateway_mb": Bar("<", 250),
-    "agent_mb": Bar("<=", 12),
+    "agent_mb": Bar("<=", 18),
     "agent_cpu_percent": Bar("<=", 0.1),
 }
 

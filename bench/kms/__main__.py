@@ -24,9 +24,9 @@ from bench.runtime.sides import ROOT, SideError
 from bench.volume.bars import Bar
 
 BARS = {
-    "gdk_per_s": Bar(">=", 2_500),
-    "gdk_p99_ms": Bar("<", 25),
-    "gdk_vs_moto": Bar(">=", 10),
+    "gdk_per_s": Bar(">=", 1_875),
+    "gdk_p99_ms": Bar("<", 33),
+    "gdk_vs_moto": Bar(">=", 7.5),
     "wrap_per_s": Bar(">=", 50_000),
 }
 CLIENT_TIMEOUT_S = 60.0

@@ -1,20 +1,24 @@
-"""Sixfold: an event-driven function framework on Kafka."""
+"""Sixfold: an event-driven function framework on Kafka.
+
+Each public name is imported at first use, so that small programs can import a single module such as `sixfold.sigv4`.
+"""
 
 from __future__ import annotations
 
 import importlib
+import sys
+import types
 from typing import TYPE_CHECKING, Any
 
-from sixfold.app import App
-from sixfold.errors import PermanentError, SixfoldError, TemporaryError
-from sixfold.function import Batch, Breaker, Function, Retry, function
-from sixfold_events import EncryptedValue, Event, Field, Tombstone
-
 if TYPE_CHECKING:
+    from sixfold.app import App
     from sixfold.context import BatchContext, Context
+    from sixfold.errors import PermanentError, SixfoldError, TemporaryError
+    from sixfold.function import Batch, Breaker, Function, Retry, function
     from sixfold.publisher import Publisher
     from sixfold.services import Service, service
     from sixfold.state.windows import Hopping, Session, Sliding, Tumbling
+    from sixfold_events import EncryptedValue, Event, Field, Tombstone
 
 __all__ = [
     "App",
@@ -41,17 +45,38 @@ __all__ = [
     "service",
 ]
 
-_LAZY = {
+_EXPORTS = {
+    "sixfold.app": ("App",),
     "sixfold.context": ("BatchContext", "Context"),
+    "sixfold.errors": ("PermanentError", "SixfoldError", "TemporaryError"),
+    "sixfold.function": ("Batch", "Breaker", "Function", "Retry", "function"),
     "sixfold.publisher": ("Publisher",),
     "sixfold.services": ("Service", "service"),
     "sixfold.state.windows": ("Hopping", "Session", "Sliding", "Tumbling"),
+    "sixfold_events": ("EncryptedValue", "Event", "Field", "Tombstone"),
 }
 
 
 def __getattr__(name: str) -> Any:
-    """Imports the names in `_LAZY` at first use, because their modules are slow to import."""
-    for module, names in _LAZY.items():
+    """Imports a public name at first use."""
+    for module, names in _EXPORTS.items():
         if name in names:
-            return getattr(importlib.import_module(module), name)
+            globals()[name] = getattr(importlib.import_module(module), name)
+            return globals()[name]
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})
+
+
+class _Package(types.ModuleType):
+    """The type of this module. Source: Python's data model, "Customizing module attribute access"."""
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        # Python binds each imported submodule here. The module `function` must not replace the decorator `function`.
+        if not (name in __all__ and isinstance(value, types.ModuleType)):
+            super().__setattr__(name, value)
+
+
+sys.modules[__name__].__class__ = _Package

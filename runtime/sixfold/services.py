@@ -41,9 +41,6 @@ class Service:
     start` names a process that the supervisor does not know yet."""
     preload: tuple[str, ...]
     """Modules that `run` imports. The supervisor imports them before it forks, so that the instances share them."""
-    module: str | None
-    """A module that the supervisor runs instead of `run`, with `--data-dir` and the options. It is for a service
-    without a bus that needs less memory without an event loop. It must use the `SupervisorChannel` itself."""
     settings_file: str | None
     """A path in the data directory. The supervisor starts the service only if this file exists."""
     bus: bool
@@ -62,7 +59,6 @@ def service(
     instances: Sequence[Options] = ({},),
     current: Callable[[Bus, TypeRegistry], Awaitable[Sequence[Options]]] | None = None,
     preload: str | Sequence[str] = (),
-    module: str | None = None,
     settings_file: str | None = None,
     bus: bool = True,
     outside_home: bool = False,
@@ -88,7 +84,6 @@ def service(
             instances=tuple(instances),
             current=current,
             preload=_to_names(preload),
-            module=module,
             settings_file=settings_file,
             bus=bus,
             outside_home=outside_home,

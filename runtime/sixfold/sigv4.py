@@ -245,10 +245,17 @@ def signed_headers(
 def _compute_signature(
     signed: AuthorizationHeader, request: Request, signing_input: SigningInput, body_sha256: str, secret: str
 ) -> str:
-    scope = f"{signed.date}/{signed.region}/{signed.service}/aws4_request"
-    digest = hashlib.sha256(canonical_request(signed, request, signing_input.values, body_sha256).encode()).hexdigest()
-    text = f"{ALGORITHM}\n{signing_input.stamp}\n{scope}\n{digest}"
-    key = signing_key(secret, signed.date, signed.region, signed.service)
+    canonical = canonical_request(signed, request, signing_input.values, body_sha256)
+    return sign(canonical, secret, signing_input.stamp, signed.service, signed.region)
+
+
+def sign(canonical: str, secret: str, stamp: str, service: str, region: str) -> str:
+    """Returns the signature of a canonical request in hexadecimal. `stamp` is the signing time; it starts with the date."""
+    date = stamp[:8]
+    scope = f"{date}/{region}/{service}/aws4_request"
+    digest = hashlib.sha256(canonical.encode()).hexdigest()
+    text = f"{ALGORITHM}\n{stamp}\n{scope}\n{digest}"
+    key = signing_key(secret, date, region, service)
     return hmac.digest(key, text.encode(), "sha256").hex()
 
 

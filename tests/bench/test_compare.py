@@ -52,3 +52,19 @@ def test_processor_time_is_that_of_the_noted_operations_without_their_clients() 
     assert comparison["gdk_per_s"] == pytest.approx(("cpu", "lower", 3, 3, 3, True, 1500, 500))
     assert comparison["fsyncs"] == ratios.Ratio("value", "lower", 2, 2, 2, missed=True, new=2, old=1)
     assert comparison["x_ms"] is None
+
+
+@pytest.mark.parametrize(
+    ("key", "old", "accepted", "missed"),
+    [
+        ("noop_vs_bare", 1, 0.89, 0.87),
+        ("gdk_per_s", 100, 76, 74),
+        ("agent_mb", 8, 14, 15),
+        ("noop_vs_quix", 1.1, 1, 0.99),
+    ],
+)
+def test_some_results_have_their_own_limit(key: str, old: float, accepted: float, missed: float) -> None:
+    for new in (accepted, missed):
+        ratio = ratios.compare([(run({key: new}), run({key: old}))], by_cpu=False)[key]
+        assert ratio is not None
+        assert ratio.missed == (new == missed)

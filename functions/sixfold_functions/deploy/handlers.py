@@ -235,7 +235,6 @@ async def traffic(event: TrafficChangeRequested, ctx: Context) -> None:
     options="instance",
     instances=[{"instance": instance} for instance in fleet.INSTANCES],
     current=fleet.current,
-    module="sixfold_functions.deploy.agent.supervised",
     bus=False,
 )
 async def run_agent(process: Process) -> None:

@@ -3,63 +3,45 @@
 The secret key is never sent. A signature is valid for one repository on one host, for 15 minutes, so a fake gateway
 cannot use it elsewhere. The format is AWS CodeCommit's, whose own helper also works.
 
-Git runs this file for each request: `credential_helper.py URL ACCESS_KEY SECRET_FILE`. To start fast, it imports only
-modules that are built into Python.
+Git runs this module for each request, with the arguments `URL ACCESS_KEY SECRET_FILE`, so it must start fast.
 
 Sources: `gitcredentials(7)`, `git-credential(1)`; AWS CLI, `customizations/codecommit.py`.
 """
 
+import os
+import shlex
 import sys
 import time
+from collections.abc import Iterable
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from hashlib import sha256
-else:
-    try:  # Python's own SHA-256; `hashlib` loads OpenSSL, which takes as long as starting Python
-        sha256 = __import__("_sha2" if sys.version_info >= (3, 12) else "_sha256").sha256
-    except ImportError:
-        from hashlib import sha256
+from sixfold import sigv4
 
 LINES_MAX = 100
 OPERATOR = "bootstrap"
 """Access key id of the operator, who can read the data directory."""
 REGION = "local"
 TIMESTAMP_FORMAT = "%Y%m%dT%H%M%S"
-_INNER, _OUTER = (bytes(byte ^ pad for byte in range(256)) for pad in (0x36, 0x5C))
 
 
 def create_password(secret: str, *, host: str, path: str, at_s: float, region: str = REGION) -> str:
     """Creates a password for git over HTTP: a timestamp, and a signature of `host` (without port) and `path`."""
     stamp = time.strftime(TIMESTAMP_FORMAT, time.gmtime(at_s))
-    scope = f"{stamp[:8]}/{region}/codecommit/aws4_request"
-    request = sha256(f"GIT\n{path}\n\nhost:{host}\n\nhost\n".encode()).hexdigest()
-    key = f"AWS4{secret}".encode()
-    for part in (*scope.split("/"), f"AWS4-HMAC-SHA256\n{stamp}\n{scope}\n{request}"):
-        key = _hmac(key, part.encode())
-    return f"{stamp}Z{key.hex()}"
-
-
-def _hmac(key: bytes, message: bytes) -> bytes:
-    """HMAC-SHA256, as in RFC 2104."""
-    block = (sha256(key).digest() if len(key) > 64 else key).ljust(64, b"\0")
-    return sha256(block.translate(_OUTER) + sha256(block.translate(_INNER) + message).digest()).digest()
+    canonical_request = f"GIT\n{path}\n\nhost:{host}\n\nhost\n"
+    signature = sigv4.sign(canonical_request, secret, stamp, "codecommit", region)
+    return f"{stamp}Z{signature}"
 
 
 def build_helper_command(url: str, access_key: str, secret_file: str) -> str:
-    """Returns the shell command that runs this file, for git's setting `credential.<url>.helper`.
+    """Returns the shell command that runs this module, for git's setting `credential.<url>.helper`.
 
     The command works from any directory, and ignores git's `store` and `erase` requests.
     """
-    import os.path  # imported here because they take longer than the rest of a call
-    import shlex
-
-    args = [sys.executable, "-I", "-S", __file__, url, access_key, os.path.abspath(secret_file)]
+    # With -E and -P, files in the repository cannot replace imported modules.
+    args = [sys.executable, "-E", "-P", "-m", __name__, url, access_key, os.path.abspath(secret_file)]
     return f'!f() {{ test "$1" != get || {shlex.join(args)}; }}; f'
 
 
-def respond(url: str, access_key: str, secret_file: str, lines: "Iterable[str]", at_s: float) -> str:
+def respond(url: str, access_key: str, secret_file: str, lines: Iterable[str], at_s: float) -> str:
     """Returns the response to a `get` request of git, or an empty string if the request is not for `url`.
 
     `secret_file` contains the secret key, and optionally a session token on the second line.

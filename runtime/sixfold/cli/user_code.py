@@ -14,7 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from sixfold import capability, errors
+from sixfold import capability, errors, tracebacks
 from sixfold.app import App
 from sixfold.catalog import Catalog
 from sixfold.function import AnyFunction, Function
@@ -226,5 +226,5 @@ def _format_error(error: BaseException) -> str:
     """Formats `error` for a message, with the file and line of the user code that raised it."""
     if isinstance(error, SyntaxError):
         return f"{type(error).__name__}: {error}"  # a syntax error contains its position, and no user code was running
-    location = errors.user_code_location(error)
+    location = tracebacks.user_code_location(error)
     return f"{type(error).__name__}: {error}" + (f" ({location})" if location else "")

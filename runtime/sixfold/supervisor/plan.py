@@ -148,11 +148,7 @@ def _matches(name: str, prefix: str) -> bool:
 
 def _build_spec(settings: Settings, service: Service, options: Mapping[str, str]) -> ProcessSpec:
     args = [word for option, value in options.items() for word in (f"--{option}", value)]
-    program: tuple[str, ...]
-    if service.module:
-        program = (*spawn.PYTHON, service.module, "--data-dir", str(settings.data_dir))
-    else:
-        program = (*_build_run_prefix(settings, bus=service.bus), service.name)
+    program = (*_build_run_prefix(settings, bus=service.bus), service.name)
     return ProcessSpec(
         name=instance_name(service, options),
         command=(*program, *args),

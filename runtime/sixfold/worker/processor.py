@@ -16,7 +16,7 @@ from typing import NamedTuple
 import structlog
 
 from sixfold import clock as clocks
-from sixfold import encryption, errors, request_reply
+from sixfold import encryption, errors, request_reply, tracebacks
 from sixfold.bus import base, validation
 from sixfold.bus.base import ROW_BYTES_MAX, NewRecord, Record
 from sixfold.effects import Effects
@@ -325,7 +325,7 @@ class Processor(abc.ABC):
                     timespec="seconds"
                 ),
                 reason=retry.describe(error),
-                where=errors.user_code_location(error),
+                where=tracebacks.user_code_location(error),
             )
             return None if self._function.uses_retry_topic else decision
         assert isinstance(decision, retry.SendToDeadLetters)
@@ -396,7 +396,7 @@ class Processor(abc.ABC):
         if self._function.replies:
             reply = request_reply.build_failure_reply(original, self._function.name, error, self._process.clock)
             outputs += [reply] if reply is not None else []
-        location = errors.user_code_location(error)
+        location = tracebacks.user_code_location(error)
 
         def on_stored() -> None:
             self._counters.dead_letters += 1

@@ -19,7 +19,7 @@ from typing import Self
 import structlog
 
 from sixfold import clock as clocks
-from sixfold import errors, publisher, topics, zones
+from sixfold import errors, publisher, topics, tracebacks, zones
 from sixfold.bus.base import Bus, BusError, TopicSpec
 from sixfold.function import AnyFunction
 from sixfold.process import REPLACED_CODE, Process, tune_gc
@@ -184,7 +184,7 @@ class LoopMonitor:
                 function=function.name,
                 record=":".join(map(str, (*in_flight[0].partition, in_flight[0].offset))) if in_flight else "",
                 for_s=round(since_s, 1),
-                where=errors.running_user_code(self._loop_thread),
+                where=tracebacks.running_user_code(self._loop_thread),
             )
             if since_s > function.timeout_s + BLOCKED_S:
                 log.error(

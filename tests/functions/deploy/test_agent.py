@@ -13,6 +13,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import threading
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -33,7 +34,7 @@ from sixfold.publisher import Publisher
 from sixfold.supervisor import entrypoint, plan
 from sixfold_events.types.deploy import AgentCommandIssued, DeploymentStepReported, Step
 from sixfold_functions.deploy import model, routes, signed_command
-from sixfold_functions.deploy.agent import agent
+from sixfold_functions.deploy.agent import agent, service
 from sixfold_functions.deploy.agent.gateway_client import UnreachableError
 from sixfold_functions.deploy.agent.state_directory import REVISIONS_MAX
 from sixfold_functions.deploy.capability import capability
@@ -416,13 +417,35 @@ async def test_after_a_failed_poll_the_agent_requests_all_commands_because_a_res
     assert [call.args[0] for call in poll.call_args_list] == [-1, 7, -1]
 
 
-async def test_the_agent_waits_with_a_small_part_of_the_standard_library_alone() -> None:
+async def test_the_agent_waits_with_a_small_part_of_the_standard_library_and_the_signer() -> None:
     code = (
         "import sys; old = {*sys.modules}; import sixfold_functions.deploy.agent.__main__; print(*{*sys.modules} - old)"
     )
     loaded = (await asyncio.to_thread(subprocess.check_output, [sys.executable, "-c", code], text=True)).split()
-    small = sys.stdlib_module_names - {"asyncio", "ssl", "logging", "dataclasses", "sqlite3"}
-    assert {name.partition(".")[0] for name in loaded if not name.startswith("_")} - small == {"sixfold_functions"}
+    small = sys.stdlib_module_names - {"asyncio", "logging", "dataclasses", "sqlite3"}
+    assert {name.partition(".")[0] for name in loaded if not name.startswith("_")} - small == {
+        "sixfold",
+        "sixfold_functions",
+    }
+    assert {name for name in loaded if name.startswith("sixfold.")} == {"sixfold.errors", "sixfold.sigv4"}
+
+
+async def test_a_blocked_agent_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    released = threading.Event()
+
+    def block(self: agent.Agent) -> None:
+        with self._changed:
+            released.wait()
+
+    monkeypatch.setattr(agent.Agent, "run", block)
+    monkeypatch.setattr(service, "HEARTBEAT_INTERVAL_S", 0)
+    monkeypatch.setattr(service, "HEARTBEAT_TIMEOUT_S", 0)
+    process = mock.Mock(data_dir=tmp_path, options={"instance": "i-1"}, stopping=asyncio.Event())
+    try:
+        await service.run(process)
+    finally:
+        released.set()
+    process.replace.assert_called_once()
 
 
 async def test_a_supervised_agent_ends_with_its_supervisor(deployed_system: System) -> None:

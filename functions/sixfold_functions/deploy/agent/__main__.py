@@ -26,8 +26,6 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         prog="python -m sixfold_functions.deploy.agent",
         description=__doc__,
-        # Without a width, argparse imports shutil and three compression libraries to find it.
-        formatter_class=lambda prog: argparse.HelpFormatter(prog, width=100),
     )
     for option, help_text in _OPTIONS.items():
         parser.add_argument(option, required=True, help=help_text)

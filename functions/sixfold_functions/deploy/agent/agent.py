@@ -229,11 +229,17 @@ class Agent:
         """Stops the agent: its method `run` returns. May be called from any thread and from a signal handler."""
         self._ended.put(None)
 
-    def run(self, *, alive: Callable[[], None] = lambda: None, alive_s: float | None = None) -> None:
+    def is_blocked(self, timeout_s: float) -> bool:
+        """Whether one of the agent's threads blocks the others for `timeout_s`, for example in a write to the journal."""
+        if not self._changed.acquire(timeout=timeout_s):
+            return True
+        self._changed.release()
+        return False
+
+    def run(self) -> None:
         """Runs the agent until its method `stop` is called.
 
-        Calls `alive` every `alive_s` seconds, unless the agent is blocked. Raises StartError, and OSError if the
-        journal cannot be written.
+        Raises StartError, and OSError if the journal cannot be written.
         """
         self._check_public_key()
         with self._lock_directory():
@@ -244,13 +250,7 @@ class Agent:
             ]
             for thread in threads:
                 thread.start()
-            while True:
-                try:
-                    error = self._ended.get(timeout=alive_s)
-                    break
-                except queue.Empty:
-                    with self._changed:
-                        alive()
+            error = self._ended.get()
             with self._changed:
                 self._stopping = True
                 self._changed.notify_all()

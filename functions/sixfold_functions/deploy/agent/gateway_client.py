@@ -1,23 +1,20 @@
 """HTTP client for the gateway. Requests are signed with the agent's credential, so its token is never sent.
 
-`messages.py` defines the bodies. To keep the agent small, this module signs requests and speaks HTTP itself:
-`sixfold.sigv4` would import the framework, and `http.client` needs 2.6 MB. It uses HTTP/1.0, where a response is never
-chunked and ends with its connection. Sources: RFC 1945; AWS IAM User Guide, "Create a signed AWS API request".
+`messages.py` defines the bodies.
 """
 
 from __future__ import annotations
 
 import contextlib
 import hashlib
-import hmac
+import http.client
 import json
-import re
-import socket
 import time
 import urllib.parse
 from collections.abc import Iterator, Sequence
 from typing import Any, BinaryIO
 
+from sixfold import sigv4
 from sixfold_functions.deploy.agent.settings import Settings
 
 REGION = "local"
@@ -26,7 +23,7 @@ RESPONSE_TIMEOUT_S = 30.0
 RESPONSE_BYTES_MAX = 1 << 20
 _SERVICE = "sixfold"
 _CHUNK_BYTES = 1 << 18
-_LINE_BYTES_MAX, _HEADERS_MAX = 8192, 100
+_ERROR_BYTES_MAX = 300
 
 
 class GatewayError(Exception):
@@ -104,42 +101,33 @@ class Connection:
             raise UnreachableError(f"the downloaded file has digest {hasher.hexdigest()}; expected {digest}")
 
     @contextlib.contextmanager
-    def _request(self, method: str, target: str, body: bytes = b"", wait_s: float = 0.0) -> Iterator[BinaryIO]:
-        """Sends a signed HTTP request to the gateway. Yields the body of the response if it is successful."""
+    def _request(
+        self, method: str, target: str, body: bytes = b"", wait_s: float = 0.0
+    ) -> Iterator[http.client.HTTPResponse]:
+        """Sends a signed request to the gateway. Yields the response if it is successful."""
         with contextlib.ExitStack() as stack:
             try:
                 url = urllib.parse.urlsplit(self.url())
                 target = url.path.rstrip("/") + target
-                headers = {**self._sign(method, url.netloc, target, body), "Content-Length": len(body)}
-                head = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
-                connection = stack.enter_context(_connect(url, wait_s + RESPONSE_TIMEOUT_S))
-                connection.sendall(f"{method} {target} HTTP/1.0\r\n{head}\r\n".encode() + body)
-                response = stack.enter_context(connection.makefile("rb"))
-                _read_head(response)
-            except (OSError, ValueError) as error:
+                headers = self._sign(method, url.netloc, target, body)
+                connection_type = http.client.HTTPSConnection if url.scheme == "https" else http.client.HTTPConnection
+                connection = connection_type(url.netloc, timeout=wait_s + RESPONSE_TIMEOUT_S)
+                stack.callback(connection.close)
+                connection.request(method, target, body, {**headers, "Connection": "close"})
+                response = stack.enter_context(connection.getresponse())
+            except (OSError, ValueError, http.client.HTTPException) as error:
                 raise UnreachableError(f"the gateway does not respond: {error}") from error
+            _check_status(response)
             yield response
 
     def _sign(self, method: str, host: str, target: str, body: bytes) -> dict[str, str]:
-        """Returns the headers of a request, with its signature.
-
-        `target` is the path with the query string, whose parameters must be sorted.
-        """
-        timestamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
-        scope = (timestamp[:8], REGION, _SERVICE, "aws4_request")
+        """Returns the headers of a request, with its signature. `target` is the path with the query string."""
         path, _, query = target.partition("?")
-        headers = f"host:{host}\nx-amz-date:{timestamp}\n\nhost;x-amz-date"
-        request = "\n".join((method, urllib.parse.quote(path), query, headers, _sha256(body)))
-        key = f"AWS4{_sha256(self._read_token())}".encode()
-        for part in (*scope, "\n".join(("AWS4-HMAC-SHA256", timestamp, "/".join(scope), _sha256(request.encode())))):
-            key = hmac.digest(key, part.encode(), "sha256")
-        credential = "/".join((f"agent-{self._settings.instance}", *scope))
-        return {
-            "Host": host,
-            "X-Amz-Date": timestamp,
-            "Authorization": f"AWS4-HMAC-SHA256 Credential={credential}, SignedHeaders=host;x-amz-date, "
-            f"Signature={key.hex()}",
-        }
+        request = sigv4.Request(method, path, query, [("host", host)])
+        access_key = f"agent-{self._settings.instance}"
+        secret = hashlib.sha256(self._read_token()).hexdigest()
+        now_s = time.time()  # noqa: TID251 (a separate program has no injected clock)
+        return {"Host": host, **sigv4.signed_headers(access_key, secret, request, body, _SERVICE, REGION, now_s)}
 
     def _read_token(self) -> bytes:
         try:
@@ -151,41 +139,22 @@ class Connection:
             ) from error
 
 
-def _sha256(data: bytes) -> str:
-    return hashlib.sha256(data).hexdigest()
-
-
-def _connect(url: urllib.parse.SplitResult, timeout_s: float) -> socket.socket:
-    is_secure = url.scheme == "https"
-    connection = socket.create_connection((url.hostname, url.port or (443 if is_secure else 80)), timeout_s)
-    if not is_secure:
-        return connection
-    import ssl
-
-    return ssl.create_default_context().wrap_socket(connection, server_hostname=url.hostname)
-
-
-def _read(response: BinaryIO, bytes_max: int) -> bytes:
+def _read(response: http.client.HTTPResponse, bytes_max: int) -> bytes:
     try:
         return response.read(bytes_max)
-    except OSError as error:
+    except (OSError, ValueError, http.client.HTTPException) as error:
         raise UnreachableError(f"the gateway's response was interrupted: {error}") from error
 
 
-def _read_head(response: BinaryIO) -> None:
-    """Reads the status line and the headers of an HTTP response. Raises GatewayError unless the status is 2xx."""
-    lines: list[bytes] = []
-    while len(lines) < _HEADERS_MAX and (line := response.readline(_LINE_BYTES_MAX).strip()):
-        lines.append(line.lower())
-    match = re.match(rb"http/1\.[01] ([0-9]{3})", lines[0]) if lines else None
-    if match is None:
-        raise UnreachableError("the gateway does not respond: the connection ended without an HTTP response")
-    status = int(match[1])
+def _check_status(response: http.client.HTTPResponse) -> None:
+    """Raises GatewayError unless the status of `response` is 2xx."""
+    status = response.status
     if 200 <= status < 300:
         return
-    message = f"the gateway responded with {status}: {_read(response, 300).decode(errors='replace')}"
+    reason = _read(response, _ERROR_BYTES_MAX).decode(errors="replace")
+    message = f"the gateway responded with {status}: {reason}"
     # A rejected signature may be temporary: the credential may not be registered yet, or this machine's clock may be
     # wrong.
-    if any(line.startswith(b"x-amzn-errortype:") for line in lines) or status in (401, 408, 429) or status >= 500:
+    if "x-amzn-ErrorType" in response.headers or status in (401, 408, 429) or status >= 500:
         raise UnreachableError(message)
     raise RejectedError(message)

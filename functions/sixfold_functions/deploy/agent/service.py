@@ -10,6 +10,7 @@ import structlog
 from sixfold.errors import UsageError
 from sixfold.files import system_file
 from sixfold.process import Process
+from sixfold.supervisor.entrypoint import HEARTBEAT_INTERVAL_S, HEARTBEAT_TIMEOUT_S
 from sixfold_functions.deploy import registration, signed_command
 from sixfold_functions.deploy.agent.agent import Agent, Log, StartError
 from sixfold_functions.deploy.agent.settings import Settings
@@ -33,7 +34,7 @@ def build_settings(data_dir: Path, instance: str) -> Settings:
     )
 
 
-def create_log(name: str) -> Log:
+def _create_log(name: str) -> Log:
     """Returns a logging function for the agent's threads. It labels each message with the process name `name`."""
 
     def log(level: str, event: str, **fields: object) -> None:
@@ -52,12 +53,18 @@ async def run(process: Process) -> None:
         loop.call_soon_threadsafe(process.ready)
 
     agent = Agent(
-        build_settings(process.data_dir, process.options["instance"]), log=create_log(process.name), ready=on_ready
+        build_settings(process.data_dir, process.options["instance"]), log=_create_log(process.name), ready=on_ready
     )
     stopping = asyncio.create_task(process.stopping.wait())
     stopping.add_done_callback(lambda _: agent.stop())
+    running = asyncio.create_task(asyncio.to_thread(agent.run))
     try:
-        await asyncio.to_thread(agent.run)
+        while not running.done():
+            await asyncio.wait([running], timeout=HEARTBEAT_INTERVAL_S)
+            if process.replace is not None and await asyncio.to_thread(agent.is_blocked, HEARTBEAT_TIMEOUT_S):
+                process.replace(f"the agent has been blocked for {HEARTBEAT_TIMEOUT_S:g} s")
+                return
+        await running
     except StartError as error:
         raise UsageError(str(error)) from error
     finally:
