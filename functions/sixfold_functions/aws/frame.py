@@ -12,7 +12,7 @@ import os
 import pwd
 import uuid
 from collections.abc import AsyncIterator, Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 import msgspec
@@ -43,6 +43,8 @@ class Api(Generic[D, R]):
     """The service's botocore name, for example `codedeploy`."""
     addresses: tuple[Address, ...]
     operations: Mapping[str, Operation[R]]
+    local_operations: Mapping[str, Operation[R]] = field(default_factory=dict)
+    """Operations that AWS's API lacks. Only a command can call them. They have only `local_parameters`."""
     store: Store[D]
     request_type: Callable[[ApiContext[D], Call, D], R]
     source: str
@@ -53,6 +55,13 @@ class Api(Generic[D, R]):
     """Returns a context manager that turns the service's own exceptions into AwsError."""
     allows_large_bodies: bool = False
     """Whether calls contain files."""
+
+    def resolve(self, name: str) -> tuple[Operation[R], OperationModel]:
+        """Returns an operation and its model. The model of a local operation has no parameters and no errors."""
+        service_model = service.load_model(self.name)
+        if name in self.local_operations:
+            return self.local_operations[name], OperationModel({"name": name}, service_model)
+        return self.operations[name], service_model.operation_model(name)
 
 
 class CallRejectedError(errors.UsageError):
@@ -87,37 +96,43 @@ async def call(process: Process, api: Api[D, R], operation: str, /, **parameters
     name of the operating system's user in `localOperator`. Raises CallRejectedError, or SixfoldError if the call
     cannot be recorded or stored.
     """
-    service_model = service.load_model(api.name)
-    model = service_model.operation_model(operation)
+    declaration, model = api.resolve(operation)
+    parameters = {name: value for name, value in parameters.items() if value is not None}
+    local_parameters = {name: parameters.pop(name) for name in declaration.local_parameters if name in parameters}
     context = ApiContext(process, api.store, iam.CallRecorder(process, api.source), None)
+    await context.recorder.create_topic()
     try:
+        aws_parameters = _parse_parameters(model, parameters)
         local_call = Call(
             request_id=str(uuid.uuid4()),
             service=api.name,
             operation=operation,
-            parameters=_parse_parameters(model, parameters),
+            parameters={**aws_parameters, **local_parameters},
             principal=Principal("operator", _get_user_name()),
             source_ip="",
             user_agent="sixfold",
             region=account.REGION,
         )
         if api.validate is None:  # over HTTP, the gateway does this
-            validation.check(model.input_shape, local_call.parameters)
+            validation.check(model.input_shape, aws_parameters)
         return await _handle(api, context, local_call)
     except AwsError as error:
-        if service.get_status(error, service_model) >= 500:
+        if service.get_status(error, model.service_model) >= 500:
             raise errors.SixfoldError(error.message) from error
         raise CallRejectedError(error) from error
 
 
 async def _handle(api: Api[D, R], context: ApiContext[D], api_call: Call) -> Result:
     """Runs one call. Raises AwsError."""
-    operation = api.operations[api_call.operation]
-    model = service.load_model(api.name).operation_model(api_call.operation)
+    operation, model = api.resolve(api_call.operation)
+    is_local = api_call.operation in api.local_operations
     # An unknown caller is rejected before the parameters are checked.
     session = iam.get_caller_session(api_call, int(context.process.clock.now()))
-    if api.validate is not None:
-        api.validate(model, api_call.parameters)
+    if api.validate is not None and not is_local:
+        aws_parameters = {
+            name: value for name, value in api_call.parameters.items() if name not in operation.local_parameters
+        }
+        api.validate(model, aws_parameters)
     async with _open_catalog(context, operation) as catalog:
         request = api.request_type(context, api_call, catalog)
         if context.gateway is None:
@@ -129,7 +144,7 @@ async def _handle(api: Api[D, R], context: ApiContext[D], api_call: Call) -> Res
             if operation.access is not Access.READ or rejection.code == "AccessDeniedException":
                 await request.record(rejection)
             raise
-    return validation.filter_output(model.output_shape, result)
+    return result if is_local else validation.filter_output(model.output_shape, result)
 
 
 @contextlib.asynccontextmanager

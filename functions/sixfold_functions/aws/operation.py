@@ -47,6 +47,8 @@ class Operation(Generic[R]):
     access: Access
     catalog_age_s_max: float = 0.0
     """Maximum age of the cached catalog. Only for a read that clients poll."""
+    local_parameters: tuple[str, ...] = ()
+    """Parameters that AWS's model lacks. Only a command can pass them, and the operation validates them itself."""
 
 
 @dataclass(frozen=True)

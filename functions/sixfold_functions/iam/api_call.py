@@ -26,7 +26,7 @@ from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold_events import Event
 from sixfold_events.types.iam import IamCallRecorded
-from sixfold_functions.iam import authorization
+from sixfold_functions.iam import authorization, topics
 from sixfold_functions.iam.authorization import permits, session_arn
 from sixfold_functions.iam.directory import FRESH_S, Directory, open_directory
 from sixfold_functions.iam.sts import sessions
@@ -70,8 +70,14 @@ class CallRecorder:
     """Publishes records of API calls to the topic `iam.calls`, from which the audit trail is built."""
 
     def __init__(self, process: Process, source: str) -> None:
-        self._publisher = Publisher(process.require_bus(), source=source, clock=process.clock)
+        self._bus = process.require_bus()
+        self._publisher = Publisher(self._bus, source=source, clock=process.clock)
         self._clock = process.clock
+
+    async def create_topic(self) -> None:
+        """Creates the topic if it is missing, for a command that runs before the system's first start."""
+        if topics.CALLS.name not in await self._bus.topics():
+            await self._bus.create_topics([topics.CALLS])
 
     async def record(self, record: IamCallRecorded) -> None:
         """Publishes the record of an API call.

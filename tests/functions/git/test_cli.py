@@ -7,10 +7,13 @@ import subprocess
 from pathlib import Path
 
 import pytest
+import structlog
 from tests.functions.git import test_sizes
+from tests.functions.git.cloud import Cloud
 from tests.runtime.cli.commands import Sixfold
 
 from sixfold import credentials
+from sixfold_events.types.iam import IamCallRecorded
 
 URL = "http://127.0.0.1:6480"
 
@@ -27,12 +30,39 @@ def test_a_repository_is_created_once_and_listed(sixfold: Sixfold) -> None:
     expected = {"name": "web", "clone_url": f"{URL}/git/web"}
     assert sixfold.json("git", "create", "web")["clone_url"] == expected["clone_url"]
     assert "already exists" in sixfold.run_failing("git", "create", "web", code=2)
-    assert "is not a valid repository name" in sixfold.run_failing("git", "create", "../web", code=2)
+    assert "InvalidRepositoryNameException" in sixfold.run_failing("git", "create", "../web", code=2)
     assert sixfold.json("git", "list") == [{**expected, "refs": {}}]
     assert "(empty)" in sixfold.run_ok("git", "list")
     assert sixfold.json("git", "log", "web") == []
     assert sixfold.run_ok("git", "clone-url", "web") == f"{URL}/git/web\n"
     assert sixfold.json("git", "clone-url", "web") == expected
+
+
+def test_each_changing_command_leaves_an_audit_record(cloud: Cloud, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID", raising=False)
+    sixfold, name = Sixfold(cloud.system.data_dir), cloud.create_repository({"README.md": "text"})
+    commit = cloud.commit(name, "topic", {"new.md": "text"}, start=cloud.tip(name))
+    cases = [
+        ("git create draft --branch trunk --fast-forward-only", "CreateRepository", {"defaultBranchName": "trunk"}),
+        ("git rename draft notes", "UpdateRepositoryName", {"newName": "notes"}),
+        ("git archive notes", "ArchiveRepository", {"repositoryName": "notes"}),
+        ("git unarchive notes", "UnarchiveRepository", {"repositoryName": "notes"}),
+        ("git delete notes", "DeleteRepository", {"repositoryName": "notes"}),
+        (f"git protect {name} main", "PutProtection", {"pattern": "refs/heads/main"}),
+        (f"git unprotect {name} main", "DeleteProtection", {"pattern": "refs/heads/main"}),
+        (f"git status {name} {commit} --set success", "PostCommitStatus", {"commitId": commit}),
+        (f"pr create --repo {name} --from topic", "CreatePullRequest", {"pullRequestId": "1"}),
+        (f"pr comment 1 --repo {name} -m why", "PostCommentForPullRequest", {"pullRequestId": "1"}),
+        (f"pr merge 1 --repo {name}", "MergePullRequestByThreeWay", {"pullRequestId": "1"}),
+        (f"git default-branch {name} topic", "UpdateDefaultBranch", {"defaultBranchName": "topic"}),
+    ]
+    for line, action, parameters in cases:
+        count = len(cloud.events(IamCallRecorded))
+        with structlog.testing.capture_logs():  # or the log of the gateway would be in the output
+            sixfold.run_ok(*line.split())
+        records = cloud.events(IamCallRecorded)[count:]
+        assert [(record.action, record.error_code) for record in records] == [(action, "")], line
+        assert parameters.items() <= records[0].parameters.items(), line
 
 
 def test_a_commit_subject_cannot_control_the_terminal(sixfold: Sixfold) -> None:

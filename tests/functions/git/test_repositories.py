@@ -39,7 +39,7 @@ async def test_a_repository_is_renamed_and_deleted_and_its_first_branch_is_the_d
 
     def administer() -> None:
         assert sixfold.run_ok("git", "default-branch", "web") == "master\n"
-        assert "has no branch 'main'" in sixfold.run_failing("git", "default-branch", "web", "main", code=2)
+        assert "branch does not exist" in sixfold.run_failing("git", "default-branch", "web", "main", code=2)
         assert sixfold.json("git", "default-branch", "web", "develop")["default_branch"] == "develop"
         assert "already exists" in sixfold.run_failing("git", "rename", "web", "taken", code=2)
         sixfold.run_ok("git", "rename", "web", "shop")

@@ -69,6 +69,15 @@ def until(check: Callable[[], bool]) -> None:
     asyncio.run(waiting.eventually(lambda: asyncio.to_thread(check), "the command prints it"))
 
 
+def read_audited_actions(sixfold: Sixfold, pipeline: str) -> list[str]:
+    records = [json.loads(line)["data"] for line in sixfold.run_ok("tail", "iam.calls", "--json").splitlines()]
+    return [
+        record["action"]
+        for record in records
+        if record["service"] == "codepipeline" and pipeline in record["parameters"].values()
+    ]
+
+
 def test_a_failed_execution_shows_its_tests_and_logs_and_is_retried(sixfold: Sixfold, tmp_path: Path) -> None:
     commit = push(sixfold, tmp_path, "shop", RELEASE, "-o", "ci.variable=CODE=7")
     followed = sixfold.spawn("pipeline", "logs", "shop", "--commit", commit, "--follow", timeout_s=200)
@@ -87,6 +96,7 @@ def test_a_failed_execution_shows_its_tests_and_logs_and_is_retried(sixfold: Six
     retried: Any = sixfold.run("pipeline", "retry", "shop", "--follow", "--json")
     attempts = [action["attempts"] for action in json.loads(retried.stdout)["stages"][1]["actions"]]
     assert (retried.returncode, attempts) == (1, [1, 1, 2])
+    assert read_audited_actions(sixfold, "shop") == ["RetryStageExecution"]
 
 
 def test_a_log_is_served_live_to_those_whose_policy_allows_it(sixfold: Sixfold, tmp_path: Path) -> None:
@@ -141,6 +151,12 @@ def test_a_release_is_approved_paused_overridden_rolled_back_and_stopped(sixfold
     assert sixfold.json("pipeline", "rollback", "site", "release")["rollback_to"] == first["execution"]
     assert sixfold.json("pipeline", "stop", "site", "--wait")["status"] == "Stopping"
     assert sixfold.json("pipeline", "stop", "site")["status"] == "Stopped"
+    assert read_audited_actions(sixfold, "site") == [
+        *("StartPipelineExecution", "PutApprovalResult"),
+        *("DisableStageTransition", "StartPipelineExecution", "EnableStageTransition"),
+        *("OverrideStageCondition", "PutApprovalResult"),
+        *("RollbackStage", "StopPipelineExecution", "StopPipelineExecution"),
+    ]
 
 
 def test_a_faulty_pipeline_is_shown_with_its_line_and_is_not_run(sixfold: Sixfold, tmp_path: Path) -> None:

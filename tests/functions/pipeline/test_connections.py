@@ -24,11 +24,12 @@ from sixfold.errors import SixfoldError
 from sixfold.gateway.app import create_app
 from sixfold.testing import Harness
 from sixfold_events.types.git import NO_COMMIT, CommitStatusPosted, GitPushed, PullRequestChanged
+from sixfold_events.types.iam import IamCallRecorded
 from sixfold_events.types.pipeline import RemoteChanged
 from sixfold_functions.git import catalog as git_catalog
 from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.pipeline import catalog, handlers, triggers
-from sixfold_functions.pipeline.connections import connection
+from sixfold_functions.pipeline.cli.api import call_api
 
 MIRROR, REPORT = (
     dataclasses.replace(handler, retry=Retry(attempts_max=4, backoff_s=0.01))
@@ -49,9 +50,13 @@ class Site:
         self.secret = ""
 
     async def connect(self, kind: str = "github", remote: str = REMOTE, token: str = TOKEN, **more: Any) -> None:
-        self.kind, options = kind, {"name": "", "url": self.provider.url, "api_url": "", "forks": False, **more}
-        _, secrets = await connection.connect(self.harness.process, self.kind, remote, token, **options)
-        self.secret = secrets.webhook_secret
+        self.kind = kind
+        parameters = {"provider": kind, "remote": remote, "accessToken": token, "url": self.provider.url, **more}
+        response = await call_api(self.harness.process, "PutConnection", **parameters)
+        self.secret = response["webhookSecret"]
+
+    async def disconnect(self, name: str) -> None:
+        await call_api(self.harness.process, "DeleteConnection", name=name)
 
     async def commit(self, text: str, ref: str) -> str:
         commit = await self.git.commit(self.directory, "file", text)
@@ -79,7 +84,7 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
     await git("init", "--bare", "--initial-branch=main", origin)
     await git("push", "origin", "main", cwd=await git.create_working_copy("work", origin))
     (tmp_path / "data").mkdir()
-    topics, events = (catalog.STORE.topic, git_catalog.STORE.topic), (*MIRROR.reads, *REPORT.reads)
+    topics, events = (catalog.STORE.topic, git_catalog.STORE.topic), (*MIRROR.reads, *REPORT.reads, IamCallRecorded)
     harness = Harness(MIRROR, REPORT, data_dir=tmp_path / "data", clock=SystemClock(), events=events, topics=topics)
     with providers.serve_provider(tmp_path) as provider:
         async with harness:
@@ -171,7 +176,7 @@ async def test_only_a_signed_and_valid_webhook_of_the_connected_repository_is_st
     await site.repositories.create("web")
     assert await site.post(event, body) == 401
     await site.connect(kind)
-    await connection.disconnect(site.harness.process, "web")
+    await site.disconnect("web")
     assert await site.post(event, body) == 401
     assert list((site.harness.data_dir / "credentials" / "connections").iterdir()) == []
 
@@ -233,7 +238,7 @@ async def test_statuses_go_back_in_order_through_outages_and_no_topic_has_a_secr
 async def test_a_connection_that_cannot_work_or_would_overwrite_something_is_rejected(site: Site) -> None:
     """No repository is left behind."""
     await site.connect()
-    await connection.disconnect(site.harness.process, "web")
+    await site.disconnect("web")
     await site.connect(name="second")
     cases: list[tuple[dict[str, Any], str]] = [
         ({"remote": "web"}, "expected a repository as OWNER/NAME"),
@@ -242,14 +247,24 @@ async def test_a_connection_that_cannot_work_or_would_overwrite_something_is_rej
         ({"token": "wrong"}, "rejected the token"),
         ({"token": "two\nlines"}, "expected one access token"),
         ({"url": "http://example.org"}, "--url: expected https"),
-        ({"api_url": "https://ada:secret@example.org"}, "--api-url: expected https"),
+        ({"apiUrl": "https://ada:secret@example.org"}, "--api-url: expected https"),
         ({"kind": "bitbucket", "forks": True}, "leave out --forks"),
         ({"name": "third"}, "already connected as 'second'"),
     ]
     for options, text in cases:
         with pytest.raises(SixfoldError, match=text):
             await site.connect(**options)
-    await connection.disconnect(site.harness.process, "second")
+    await site.disconnect("second")
     with pytest.raises(SixfoldError, match="exists and is not empty"):
         await site.connect()
     assert site.repositories.names() == ["second", "web"]
+    records = await site.harness.emitted(IamCallRecorded)
+    accepted = [(record.action, record.parameters["name"]) for record in records if not record.error_code]
+    assert sorted(accepted) == [
+        ("DeleteConnection", "second"),
+        ("DeleteConnection", "web"),
+        ("PutConnection", "second"),
+        ("PutConnection", "web"),
+    ]
+    assert TOKEN not in repr(records)
+    assert "ada:secret" not in repr(records)

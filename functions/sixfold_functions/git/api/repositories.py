@@ -87,13 +87,18 @@ async def _create(request: CodeCommitRequest) -> Result:
         await request.authorize(access.arn(name), action="codecommit:TagResource")
     if "kmsKeyId" in request.parameters:
         raise _kms_unsupported_error()
+    branch_ref = parse_branch_ref(request.parameters.get("defaultBranchName", "main"))
     if request.find(name):
         raise _name_exists_error(name)
     if len(await asyncio.to_thread(request.repositories.names)) >= REPOSITORIES_MAX:
         raise AwsError("RepositoryLimitExceededException", f"The limit is {REPOSITORIES_MAX}; delete a repository")
     await request.record()
     try:
-        path = await request.repositories.create(name)
+        path = await request.repositories.create(
+            name,
+            branch=branch_ref.removeprefix(HEADS),
+            fast_forward_only=request.parameters.get("fastForwardOnly", False),
+        )
     except client.RepositoryExistsError:
         raise _name_exists_error(name) from None
     repository = Repository(name, request.repositories.get_id(name), path, RepositorySettings())
@@ -186,6 +191,21 @@ async def _delete(request: CodeCommitRequest) -> Result:
     await request.repositories.delete(repository.name)
     await catalog.STORE.write(request.process, *request.catalog.deletions(repository.id))
     return {"repositoryId": repository.id}
+
+
+async def _archive(request: CodeCommitRequest) -> Result:
+    async with catalog.STORE.lock(request.process):
+        repository = await request.require_repository()
+        await request.change_settings(repository, replace(repository.settings, archived=True))
+    # Getting this lock waits for the pushes that are still running. Other calls may use the catalog meanwhile.
+    async with request.repositories.lock_for_writing(repository.name, exclusive=True):
+        return {}
+
+
+async def _unarchive(request: CodeCommitRequest) -> Result:
+    repository = await request.require_repository()
+    await request.change_settings(repository, replace(repository.settings, archived=False))
+    return {}
 
 
 # Tags.
@@ -327,7 +347,9 @@ async def _test_triggers(request: CodeCommitRequest) -> Result:
 
 OPERATIONS: Mapping[str, Operation[CodeCommitRequest]] = {
     "BatchGetRepositories": Operation(_batch_get, Access.READ),
-    "CreateRepository": Operation(_create, Access.LOCKED_WRITE),
+    "CreateRepository": Operation(
+        _create, Access.LOCKED_WRITE, local_parameters=("defaultBranchName", "fastForwardOnly")
+    ),
     "DeleteRepository": Operation(_delete, Access.LOCKED_WRITE),
     "GetRepository": Operation(_get, Access.READ),
     "GetRepositoryTriggers": Operation(_get_triggers, Access.READ),
@@ -340,4 +362,8 @@ OPERATIONS: Mapping[str, Operation[CodeCommitRequest]] = {
     "UpdateRepositoryDescription": Operation(_update_description, Access.LOCKED_WRITE),
     "UpdateRepositoryEncryptionKey": Operation(_set_key, Access.LOCKED_WRITE),
     "UpdateRepositoryName": Operation(_rename, Access.LOCKED_WRITE),
+}
+LOCAL_OPERATIONS: Mapping[str, Operation[CodeCommitRequest]] = {
+    "ArchiveRepository": Operation(_archive, Access.WRITE, local_parameters=("repositoryName",)),
+    "UnarchiveRepository": Operation(_unarchive, Access.LOCKED_WRITE, local_parameters=("repositoryName",)),
 }

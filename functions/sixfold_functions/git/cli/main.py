@@ -7,28 +7,28 @@ import os
 import re
 import shlex
 import subprocess
-import sys
 from pathlib import Path
 from typing import Annotated, Any
 
-import msgspec
 import typer
-from rich.table import Table
 
 from sixfold import credentials, errors
-from sixfold.cli import base, output
+from sixfold.cli import base
+from sixfold.cli.command import Result, command, styled, table
 from sixfold.files import private_files, system_file
+from sixfold.process import Process
 from sixfold_events.types.git import GitCatalogChanged
 from sixfold_functions.git import credential_helper, reflog
 from sixfold_functions.git.cli import ssh_keys
 from sixfold_functions.git.review.cli import protections
-from sixfold_functions.git.storage.repositories import GitRepositories
+from sixfold_functions.git.storage.repositories import CommitInfo, GitRepositories
 
 app = typer.Typer(
     no_args_is_help=True, help="Git repositories over HTTP and SSH.", epilog="Example:  sixfold git create web"
 )
 app.add_typer(protections.app)
 app.add_typer(ssh_keys.app, name="ssh-key")
+_EVENTS = (GitCatalogChanged,)
 NameArgument = Annotated[str, typer.Argument(help="Name of the repository.")]
 
 
@@ -36,125 +36,133 @@ def _open_repositories(ctx: typer.Context) -> GitRepositories:
     return GitRepositories(base.settings(ctx).data_dir)
 
 
-def _get_clone_url(ctx: typer.Context, name: str) -> str | None:
-    url = system_file.gateway_url(base.settings(ctx).data_dir)
+def _get_clone_url(data_dir: Path, name: str) -> str | None:
+    url = system_file.gateway_url(data_dir)
     return f"{url}/git/{name}" if url else None
 
 
-@app.command()
-def create(
-    ctx: typer.Context,
+def _describe_missing_gateway(data_dir: Path) -> str:
+    return f"no gateway is running for {data_dir}; start it with `sixfold up`, or check --data-dir"
+
+
+async def _call_api(process: Process, operation: str, **parameters: object) -> None:
+    """Calls an operation of CodeCommit's API as the operator. The API checks the change and audits it."""
+    from sixfold_functions.aws import frame  # slow, and only the commands that change something need it
+    from sixfold_functions.git.api.service import CODECOMMIT
+
+    await frame.call(process, CODECOMMIT, operation, **parameters)
+
+
+@command(app, events=_EVENTS)
+async def create(
+    process: Process,
     name: Annotated[str, typer.Argument(help="Name of the repository: at most 100 letters, digits, '.', '_' or '-'.")],
     branch: Annotated[str, typer.Option(help="Name of the default branch.")] = "main",
     fast_forward_only: Annotated[
         bool, typer.Option("--fast-forward-only", help="Reject pushes that delete a branch or rewrite its history.")
     ] = False,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Create an empty repository.
 
     Example:  sixfold git create web
     """
-    path = base.run(_open_repositories(ctx).create(name, branch=branch, fast_forward_only=fast_forward_only))
-    url = _get_clone_url(ctx, name)
-    advice = (
-        f"to push to it from a working copy, first run: sixfold git setup . --remote {name}"
-        if url
-        else f"no gateway is running for {base.settings(ctx).data_dir}; start it with `sixfold up`, or check --data-dir"
+    await _call_api(
+        process, "CreateRepository", repositoryName=name, defaultBranchName=branch, fastForwardOnly=fast_forward_only
     )
-    output.show(
-        {"name": name, "path": str(path), "clone_url": url},
-        as_json=as_json,
-        render=lambda: f"Created repository [bold]{name}[/bold]; {advice}",
-    )
+    path = GitRepositories(process.data_dir).path(name)
+    url = _get_clone_url(process.data_dir, name)
+    if url:
+        advice = f"to push to it from a working copy, first run: sixfold git setup . --remote {name}"
+    else:
+        advice = _describe_missing_gateway(process.data_dir)
+    view = styled("Created repository [bold]{}[/bold]; {}", name, advice)
+    return Result({"name": name, "path": str(path), "clone_url": url}, view)
 
 
-@app.command("list")
-def list_(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
+@command(app, "list")
+def list_(ctx: typer.Context) -> Result:
     """List the repositories with their branches.
 
     Example:  sixfold git list
     """
-    repositories = _open_repositories(ctx)
+    repositories, data_dir = _open_repositories(ctx), base.settings(ctx).data_dir
     rows: list[dict[str, Any]] = [
-        {"name": name, "clone_url": _get_clone_url(ctx, name), "refs": _filter_public_refs(repositories.refs(name))}
+        {
+            "name": name,
+            "clone_url": _get_clone_url(data_dir, name),
+            "refs": _filter_public_refs(repositories.refs(name)),
+        }
         for name in repositories.names()
     ]
+    view = table(
+        rows,
+        {
+            "repository": "name",
+            "branches": lambda row: _list_short_names(row["refs"], "refs/heads/")[:5] or "(empty)",
+            "tags": lambda row: len(_list_short_names(row["refs"], "refs/tags/")),
+            "clone": lambda row: row["clone_url"] or "(not running)",
+        },
+    )
+    return Result(rows, view)
 
-    def render_table() -> Table:
-        table = Table("repository", "branches", "tags", "clone")
-        for row in rows:
-            heads = [ref.removeprefix("refs/heads/") for ref in row["refs"] if ref.startswith("refs/heads/")]
-            tags = sum(ref.startswith("refs/tags/") for ref in row["refs"])
-            table.add_row(
-                row["name"], ", ".join(heads[:5]) or "(empty)", str(tags), row["clone_url"] or "(not running)"
-            )
-        return table
 
-    output.show(rows, as_json=as_json, render=render_table)
+def _list_short_names(refs: dict[str, str], prefix: str) -> list[str]:
+    return [ref.removeprefix(prefix) for ref in refs if ref.startswith(prefix)]
 
 
 def _filter_public_refs(refs: dict[str, str]) -> dict[str, str]:
     return {ref: oid for ref, oid in refs.items() if not ref.startswith(reflog.SERVER_REFS)}
 
 
-@app.command()
+@command(app)
 def log(
     ctx: typer.Context,
     name: str,
     revision: Annotated[str, typer.Argument(help="A branch, tag or commit.")] = "HEAD",
     limit: Annotated[int, typer.Option("-n", "--limit", min=1, max=10_000)] = 20,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """List the newest commits of a branch, tag or commit.
 
     Example:  sixfold git log web main -n 5
     """
-    try:
-        commits = _open_repositories(ctx).log(name, revision, entries_max=limit)
-    except errors.SixfoldError as error:
-        output.fail(error)
-
-    def render_table() -> Table:
-        table = Table("commit", "when", "author", "subject")
-        for commit in commits:
-            authored_at = datetime.datetime.fromtimestamp(commit.authored_at_ms / 1000, datetime.UTC)
-            cells = map(output.escape_markup, (commit.author, commit.subject))
-            table.add_row(commit.commit[:12], f"{authored_at:%Y-%m-%d %H:%M}", *cells)
-        return table
-
-    output.show(commits, as_json=as_json, render=render_table)
+    commits = _open_repositories(ctx).log(name, revision, entries_max=limit)
+    view = table(
+        commits,
+        {
+            "commit": lambda commit: commit.commit[:12],
+            "when": _format_author_time,
+            "author": "author",
+            "subject": "subject",
+        },
+    )
+    return Result(commits, view)
 
 
-@app.command("clone-url")
-def clone_url(
-    ctx: typer.Context,
-    name: str,
-    ssh: Annotated[bool, typer.Option("--ssh", help="Print the URL for SSH.")] = False,
-    as_json: output.JsonOption = False,
-) -> None:
+def _format_author_time(commit: CommitInfo) -> str:
+    authored_at = datetime.datetime.fromtimestamp(commit.authored_at_ms / 1000, datetime.UTC)
+    return f"{authored_at:%Y-%m-%d %H:%M}"
+
+
+@command(app, "clone-url")
+async def clone_url(
+    ctx: typer.Context, name: str, ssh: Annotated[bool, typer.Option("--ssh", help="Print the URL for SSH.")] = False
+) -> Result:
     """Print the URL for cloning a repository and pushing to it.
 
     Example:  sixfold git clone-url web
     """
-    try:
-        _open_repositories(ctx).path(name)
-    except errors.SixfoldError as error:
-        output.fail(error)
-    url = f"{base.run(ssh_keys.describe_ssh_server(ctx))['url']}/git/{name}" if ssh else _get_clone_url(ctx, name)
+    data_dir = base.settings(ctx).data_dir
+    _open_repositories(ctx).path(name)  # raises an error if it does not exist
+    url = _get_clone_url(data_dir, name)
+    if ssh:
+        server = await ssh_keys.describe_ssh_server(ctx)
+        url = f"{server['url']}/git/{name}"
     if url is None:
-        output.fail(
-            errors.UsageError(
-                "no gateway is running for this data directory; start it with `sixfold up`, or check --data-dir"
-            )
-        )
-    if as_json:
-        output.print_json({"name": name, "clone_url": url})
-    else:
-        sys.stdout.write(url + "\n")
+        raise errors.UsageError(_describe_missing_gateway(data_dir))
+    return Result({"name": name, "clone_url": url}, url)
 
 
-@app.command()
+@command(app)
 def login(
     url: Annotated[str, typer.Argument(help="URL of the gateway, for example http://build-server:6480.")],
     access_key: Annotated[
@@ -163,8 +171,7 @@ def login(
             "--access-key", help="Access key id of an IAM user.", show_default="from the AWS CLI's configuration"
         ),
     ] = None,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Configure git to authenticate to a gateway with an IAM access key.
 
     Prompts for the secret key, or reads both from the AWS CLI's configuration. IAM policies decide what the user can
@@ -178,10 +185,8 @@ def login(
 
         aws_credentials = botocore.session.Session().get_credentials()
         if aws_credentials is None:
-            output.fail(
-                errors.UsageError(
-                    "no access key found; set --access-key, or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
-                )
+            raise errors.UsageError(
+                "no access key found; set --access-key, or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
             )
         access_key, secret = aws_credentials.access_key, f"{aws_credentials.secret_key}\n{aws_credentials.token or ''}"
     else:
@@ -191,13 +196,8 @@ def login(
     private_files.make_directory(directory)
     private_files.replace(path, secret.encode())
     _configure(["--global"], _build_credential_config(url, access_key, path))
-    output.show(
-        {"url": url, "access_key": access_key, "secret_file": str(path)},
-        as_json=as_json,
-        render=lambda: (
-            f"git now authenticates to {url} as {access_key}; to clone a repository: git clone {url}/git/NAME"
-        ),
-    )
+    view = f"git now authenticates to {url} as {access_key}; to clone a repository: git clone {url}/git/NAME"
+    return Result({"url": url, "access_key": access_key, "secret_file": str(path)}, view)
 
 
 def _build_credential_config(url: str, access_key: str, secret_file: Path) -> list[list[str]]:
@@ -215,7 +215,7 @@ def _build_credential_config(url: str, access_key: str, secret_file: Path) -> li
     ]
 
 
-@app.command()
+@command(app)
 def setup(
     ctx: typer.Context,
     directory: Annotated[
@@ -224,8 +224,7 @@ def setup(
     name: Annotated[
         str | None, typer.Option("--remote", help="Also add the remote `sixfold` for this repository.")
     ] = None,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Configure git to authenticate to this machine's gateway as the operator.
 
     Other users run `sixfold git login` instead.
@@ -235,9 +234,7 @@ def setup(
     data_dir = base.settings(ctx).data_dir
     url = system_file.gateway_url(data_dir)
     if url is None:
-        output.fail(
-            errors.UsageError(f"no gateway is running for {data_dir}; start it with `sixfold up`, or check --data-dir")
-        )
+        raise errors.UsageError(_describe_missing_gateway(data_dir))
     changes = _build_credential_config(
         url, credential_helper.OPERATOR, data_dir / credentials.DIRECTORY / credentials.BOOTSTRAP
     )
@@ -247,14 +244,13 @@ def setup(
     if directory is not None:
         _configure(["-C", str(directory)], changes)
     remote = f"{url}/git/{name}" if name is not None else None
-    if as_json:
-        commands = [["git", "config", *change] for change in changes]
-        output.print_json({"directory": str(directory) if directory else None, "remote": remote, "commands": commands})
-    elif directory is None:
-        sys.stdout.writelines(f"git config {shlex.join(change)}\n" for change in changes)
+    commands = [["git", "config", *change] for change in changes]
+    if directory is None:
+        view = "\n".join(map(shlex.join, commands))
     else:
         push = f"; to push to {remote}: git push sixfold HEAD:main" if remote else ""
-        sys.stdout.write(f"git in {directory} now authenticates to {url} as the operator{push}\n")
+        view = f"git in {directory} now authenticates to {url} as the operator{push}"
+    return Result({"directory": str(directory) if directory else None, "remote": remote, "commands": commands}, view)
 
 
 def _configure(scope_args: list[str], changes: list[list[str]]) -> None:
@@ -268,117 +264,73 @@ def _configure(scope_args: list[str], changes: list[list[str]]) -> None:
         completed = subprocess.run(args, capture_output=True, text=True, check=False)
         if completed.returncode:
             hint = "" if scope_args == ["--global"] else "; check that the directory is a working copy"
-            output.fail(errors.UsageError(f"`{shlex.join(args[:4])} …` failed: {completed.stderr.strip()}{hint}"))
+            raise errors.UsageError(f"`{shlex.join(args[:4])} …` failed: {completed.stderr.strip()}{hint}")
 
 
-# Commands that change a repository. They work in the data directory, as the operator.
-
-
-@app.command()
-def rename(
-    ctx: typer.Context,
-    name: NameArgument,
-    new_name: Annotated[str, typer.Argument(help="Its new name.")],
-    as_json: output.JsonOption = False,
-) -> None:
+@command(app, events=_EVENTS)
+async def rename(
+    process: Process, name: NameArgument, new_name: Annotated[str, typer.Argument(help="Its new name.")]
+) -> Result:
     """Rename a repository. Its settings, pull requests and LFS objects stay with it.
 
     Example:  sixfold git rename web shop
     """
-    base.run(_open_repositories(ctx).rename(name, new_name))
-    text = f"Renamed {name} to [bold]{new_name}[/bold]; change the remotes, IAM policies and pipelines that name it"
-    output.show({"name": new_name, "old_name": name}, as_json=as_json, render=lambda: text)
+    await _call_api(process, "UpdateRepositoryName", oldName=name, newName=new_name)
+    template = "Renamed {} to [bold]{}[/bold]; change the remotes, IAM policies and pipelines that name it"
+    return Result({"name": new_name, "old_name": name}, styled(template, name, new_name))
 
 
-@app.command()
-def delete(
-    ctx: typer.Context,
+@command(app, events=_EVENTS)
+async def delete(
+    process: Process,
     name: NameArgument,
     force: Annotated[bool, typer.Option("--force", help="Delete it although it has commits.")] = False,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Delete a repository with its settings and pull requests. This cannot be undone.
 
     Example:  sixfold git delete web --force
     """
-    from sixfold_functions.git import catalog
-
-    async def run() -> None:
-        repositories = _open_repositories(ctx)
-        if not force and repositories.refs(name):
-            raise errors.UsageError(
-                f"repository '{name}' has commits; add --force to delete them, or keep them: sixfold git archive {name}"
-            )
-        async with base.process(ctx, [GitCatalogChanged]) as process, catalog.STORE.lock(process) as git_catalog:
-            repository_id = repositories.get_id(name)
-            await repositories.delete(name)
-            await catalog.STORE.write(process, *git_catalog.deletions(repository_id))
-
-    base.run(run())
-    output.show({"name": name}, as_json=as_json, render=lambda: f"Deleted repository {name}")
+    refs = GitRepositories(process.data_dir).refs(name)  # unlike the API, this reports a mistyped name
+    if refs and not force:
+        raise errors.UsageError(
+            f"repository '{name}' has commits; add --force to delete them, or keep them: sixfold git archive {name}"
+        )
+    await _call_api(process, "DeleteRepository", repositoryName=name)
+    return Result({"name": name}, f"Deleted repository {name}")
 
 
-@app.command()
-def archive(ctx: typer.Context, name: NameArgument, as_json: output.JsonOption = False) -> None:
+@command(app, events=_EVENTS)
+async def archive(process: Process, name: NameArgument) -> Result:
     """Make a repository read-only, for git and for the API. `sixfold git unarchive` undoes it.
 
     Example:  sixfold git archive web
     """
-    base.run(_set_archived(ctx, name, archived=True))
-    output.show({"name": name, "archived": True}, as_json=as_json, render=lambda: f"Repository {name} is read-only")
+    await _call_api(process, "ArchiveRepository", repositoryName=name)
+    return Result({"name": name, "archived": True}, f"Repository {name} is read-only")
 
 
-@app.command()
-def unarchive(ctx: typer.Context, name: NameArgument, as_json: output.JsonOption = False) -> None:
+@command(app, events=_EVENTS)
+async def unarchive(process: Process, name: NameArgument) -> Result:
     """Allow changes to an archived repository again.
 
     Example:  sixfold git unarchive web
     """
-    base.run(_set_archived(ctx, name, archived=False))
-    output.show({"name": name, "archived": False}, as_json=as_json, render=lambda: f"Repository {name} accepts changes")
+    await _call_api(process, "UnarchiveRepository", repositoryName=name)
+    return Result({"name": name, "archived": False}, f"Repository {name} accepts changes")
 
 
-async def _set_archived(ctx: typer.Context, name: str, *, archived: bool) -> None:
-    from sixfold_functions.git import catalog
-
-    repositories = _open_repositories(ctx)
-    repository_id = repositories.get_id(name)
-    async with base.process(ctx, [GitCatalogChanged]) as process, catalog.STORE.lock(process) as git_catalog:
-        settings = msgspec.structs.replace(
-            git_catalog.repository(repository_id), archived=archived, modified_s=process.clock.now()
-        )
-        await catalog.STORE.write(process, catalog.REPOSITORIES.put(repository_id, settings))
-    if archived:
-        async with repositories.lock_for_writing(name, exclusive=True):
-            pass  # getting the lock waits for pushes that are still running
-
-
-@app.command("default-branch")
-def default_branch(
+@command(app, "default-branch")
+async def default_branch(
     ctx: typer.Context,
     name: NameArgument,
     branch: Annotated[str | None, typer.Argument(help="The new default branch. Default: only print it.")] = None,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Print or change the branch that a clone checks out.
 
     Example:  sixfold git default-branch web main
     """
-    from sixfold_functions.git import catalog
-
-    async def run() -> str:
-        repositories = _open_repositories(ctx)
-        if branch is not None:
-            repository_id = repositories.get_id(name)
-            async with base.process(ctx, [GitCatalogChanged]) as process:
-                if (await catalog.STORE.read(process)).repository(repository_id).archived:
-                    raise errors.UsageError(f"repository '{name}' is archived; first run: sixfold git unarchive {name}")
-            await repositories.set_default_branch(name, branch)
-        return repositories.default_branch(name)
-
-    current_branch = base.run(run())
-    output.show(
-        {"name": name, "default_branch": current_branch},
-        as_json=as_json,
-        render=lambda: output.escape_markup(current_branch),
-    )
+    if branch is not None:
+        async with base.process(ctx, _EVENTS) as process:
+            await _call_api(process, "UpdateDefaultBranch", repositoryName=name, defaultBranchName=branch)
+    current_branch = _open_repositories(ctx).default_branch(name)
+    return Result({"name": name, "default_branch": current_branch}, current_branch)

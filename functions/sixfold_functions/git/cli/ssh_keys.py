@@ -9,11 +9,10 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import typer
-from rich.table import Table
-from rich.text import Text
 
 from sixfold import errors
-from sixfold.cli import base, output
+from sixfold.cli import base
+from sixfold.cli.command import Result, command, table
 from sixfold_functions.aws import gateway_client
 
 app = typer.Typer(
@@ -25,80 +24,57 @@ UserArgument = Annotated[str, typer.Argument(help="Name of the IAM user.")]
 KEY_BYTES_MAX = 16_384
 
 
-@app.command()
-def add(
+@command(app)
+async def add(
     ctx: typer.Context,
     user: UserArgument,
     file: Annotated[Path, typer.Argument(help="File with the public key, for example id_ed25519.pub.")],
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Add a public key to a user. The first key starts the SSH server.
 
     Example:  sixfold git ssh-key add alice alice.pub
     """
-
-    async def run() -> dict[str, Any]:
-        body = await asyncio.to_thread(_read_public_key, file)
-        row = _to_row(
-            (await _call_iam(ctx, "upload_ssh_public_key", UserName=user, SSHPublicKeyBody=body))["SSHPublicKey"]
-        )
-        try:
-            return {**row, **await describe_ssh_server(ctx)}
-        except errors.SixfoldError as error:
-            raise errors.SixfoldError(f"key {row['key_id']} is added, but {error}") from error
-
-    added_key = base.run(run())
-    text = (
-        f"Added key {added_key['key_id']} to user {user}; to clone a repository: git clone {added_key['url']}/git/NAME\n"
-        f"The server's key has the fingerprint {_fingerprint(added_key['host_key'])}"
+    body = await asyncio.to_thread(_read_public_key, file)
+    response = await _call_iam(ctx, "upload_ssh_public_key", UserName=user, SSHPublicKeyBody=body)
+    row = _to_row(response["SSHPublicKey"])
+    try:
+        server = await describe_ssh_server(ctx)
+    except errors.SixfoldError as error:
+        raise errors.SixfoldError(f"key {row['key_id']} is added, but {error}") from error
+    view = (
+        f"Added key {row['key_id']} to user {user}; to clone a repository: git clone {server['url']}/git/NAME\n"
+        f"The server's key has the fingerprint {_fingerprint(server['host_key'])}"
     )
-    output.show(added_key, as_json=as_json, render=lambda: Text(text))
+    return Result(row | server, view)
 
 
-@app.command("list")
-def list_(ctx: typer.Context, user: UserArgument, as_json: output.JsonOption = False) -> None:
+@command(app, "list")
+async def list_(ctx: typer.Context, user: UserArgument) -> Result:
     """List the SSH keys of a user.
 
     Example:  sixfold git ssh-key list alice
     """
-
-    async def run() -> list[dict[str, Any]]:
-        rows = []
-        for key in (await _call_iam(ctx, "list_ssh_public_keys", UserName=user))["SSHPublicKeys"]:
-            key_parameters = {"UserName": user, "SSHPublicKeyId": key["SSHPublicKeyId"]}
-            rows.append(
-                _to_row((await _call_iam(ctx, "get_ssh_public_key", **key_parameters, Encoding="SSH"))["SSHPublicKey"])
-            )
-        return rows
-
-    rows = base.run(run())
-
-    def render_table() -> Table:
-        table = Table("key", "status", "fingerprint", "comment")
-        for row in rows:
-            table.add_row(row["key_id"], row["status"], row["fingerprint"], output.escape_markup(row["comment"]))
-        return table
-
-    output.show(rows, as_json=as_json, render=render_table)
+    rows = []
+    listing = await _call_iam(ctx, "list_ssh_public_keys", UserName=user)
+    for key in listing["SSHPublicKeys"]:
+        response = await _call_iam(
+            ctx, "get_ssh_public_key", UserName=user, SSHPublicKeyId=key["SSHPublicKeyId"], Encoding="SSH"
+        )
+        rows.append(_to_row(response["SSHPublicKey"]))
+    view = table(rows, {"key": "key_id", "status": "status", "fingerprint": "fingerprint", "comment": "comment"})
+    return Result(rows, view)
 
 
-@app.command()
-def remove(
-    ctx: typer.Context,
-    user: UserArgument,
-    key: Annotated[str, typer.Argument(help="Id of the key (APKA…).")],
-    as_json: output.JsonOption = False,
-) -> None:
+@command(app)
+async def remove(
+    ctx: typer.Context, user: UserArgument, key: Annotated[str, typer.Argument(help="Id of the key (APKA…).")]
+) -> Result:
     """Remove an SSH key. It is rejected at once, also in connections that are open.
 
     Example:  sixfold git ssh-key remove alice APKAOGQPS2MNN5AP24J6
     """
-
-    async def run() -> None:
-        await _call_iam(ctx, "delete_ssh_public_key", UserName=user, SSHPublicKeyId=key)
-
-    base.run(run())
-    output.show({"user": user, "key_id": key}, as_json=as_json, render=lambda: f"Removed key {key} of user {user}")
+    await _call_iam(ctx, "delete_ssh_public_key", UserName=user, SSHPublicKeyId=key)
+    return Result({"user": user, "key_id": key}, f"Removed key {key} of user {user}")
 
 
 async def describe_ssh_server(ctx: typer.Context) -> dict[str, str]:

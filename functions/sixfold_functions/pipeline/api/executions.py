@@ -32,40 +32,49 @@ def _derive_execution_id(request: CodePipelineRequest, pipeline: str, *parts: st
     return model.derive_id(pipeline, request.catalog[PIPELINES][pipeline].created_s, *parts)
 
 
-async def _build_trigger(
-    request: CodePipelineRequest, pipeline: Declaration, execution: str, revisions: Mapping[str, str]
-) -> PipelineTriggered:
+def _check_revisions(pipeline: Declaration, revisions: Mapping[str, str]) -> None:
     sources = {action.name: action for stage in pipeline.stages[:1] for action in stage.actions}
     for name, revision in revisions.items():
         if name not in sources:
             raise AwsError("ValidationException", f"{name} is not a source action; expected {', '.join(sources)}")
         if sources[name].provider and not _COMMIT.fullmatch(revision):
             raise AwsError("ValidationException", f"Expected a commit id for {name}, found {revision[:100]!r}")
+
+
+async def _build_trigger(
+    request: CodePipelineRequest, pipeline: str, execution: str, revisions: Mapping[str, str]
+) -> PipelineTriggered:
     variables = request.parameters.get("variables", ())
     try:
         return await triggers.start(
             request.process,
-            pipeline.name,
+            pipeline,
             execution=execution,
             actor=request.actor,
             trigger=request.call.operation,
             detail=iam.session_arn(request.session),
             variables={variable["name"]: variable["value"] for variable in variables},
             revisions=revisions,
+            ref=request.parameters.get("ref", ""),
         )
     except (UsageError, git.GitError) as error:
         raise AwsError("ValidationException", str(error)) from error
 
 
 async def _start(request: CodePipelineRequest) -> Result:
-    parameters = request.parameters
-    pipeline = await request.require_pipeline(parameters["name"])
-    execution = _derive_execution_id(request, pipeline.name, parameters.get("clientRequestToken") or str(uuid.uuid4()))
+    parameters, name = request.parameters, request.parameters["name"]
     revisions = {
         revision["actionName"]: revision["revisionValue"] for revision in parameters.get("sourceRevisions", ())
     }
+    if "ref" in parameters and name not in request.catalog.declarations:
+        # The `pipeline.yaml` at this ref defines the pipeline, for example after a push with the option `ci.skip`.
+        await request.authorize_resource(name)
+        execution = str(uuid.uuid4())
+    else:
+        _check_revisions(await request.require_pipeline(name), revisions)
+        execution = _derive_execution_id(request, name, parameters.get("clientRequestToken") or str(uuid.uuid4()))
     request.audit_details["pipelineExecutionId"] = execution
-    await request.send(await _build_trigger(request, pipeline, execution, revisions))
+    await request.send(await _build_trigger(request, name, execution, revisions))
     return {"pipelineExecutionId": execution}
 
 
@@ -93,8 +102,10 @@ async def _put_revision(request: CodePipelineRequest) -> Result:
     is_new = (await client.history(request.process)).execution(pipeline.name, execution) is None
     if parameters["stageName"] != pipeline.stages[0].name:  # the permission is for this stage
         raise AwsError("ValidationException", f"{name} is not a source action; name one of the first stage")
+    revisions = {name: revision["revisionId"]}
+    _check_revisions(pipeline, revisions)
     try:
-        await request.send(await _build_trigger(request, pipeline, execution, {name: revision["revisionId"]}))
+        await request.send(await _build_trigger(request, pipeline.name, execution, revisions))
     except client.RejectedError as rejection:
         advice = "Wait for concurrent executions to complete, and then try again."
         raise AwsError(rejection.code, str(rejection).replace("Please try again later.", advice)) from rejection
@@ -188,6 +199,6 @@ OPERATIONS: Mapping[str, Operation[CodePipelineRequest]] = {
     "PutApprovalResult": Operation(_put_approval, Access.WRITE),
     "RetryStageExecution": Operation(_retry, Access.WRITE),
     "RollbackStage": Operation(_roll_back, Access.WRITE),
-    "StartPipelineExecution": Operation(_start, Access.WRITE),
+    "StartPipelineExecution": Operation(_start, Access.WRITE, local_parameters=("ref",)),
     "StopPipelineExecution": Operation(_stop, Access.WRITE),
 }

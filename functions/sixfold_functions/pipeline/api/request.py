@@ -28,7 +28,18 @@ _NO_PIPELINE: Mapping[str, str] = {
 }
 """AWS's message for a missing pipeline, for the operations that do not use `NO_PIPELINE`."""
 _UNRECORDED = frozenset(
-    {"pipeline", "webhook", "variables", "outputVariables", "continuationToken", "nonce", "clientToken"}
+    {
+        "pipeline",
+        "webhook",
+        "variables",
+        "outputVariables",
+        "continuationToken",
+        "nonce",
+        "clientToken",
+        "accessToken",
+        "url",
+        "apiUrl",
+    }
 )
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sys
-import uuid
 from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated
@@ -18,15 +17,14 @@ from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
 from sixfold.process import Process
 from sixfold.waits import Wait
-from sixfold_events.types.pipeline import ActionReported, PipelineSignalled
 from sixfold_functions.pipeline import client, model
 from sixfold_functions.pipeline.build import logs as build_logs
 from sixfold_functions.pipeline.cli import view
+from sixfold_functions.pipeline.cli.api import call_api
 from sixfold_functions.pipeline.client import History
 from sixfold_functions.pipeline.connections import cli as connections
 from sixfold_functions.pipeline.model import Execution, Phase, Run
 
-ACTOR = "operator:cli"
 POLL_INTERVAL_S = 0.1
 FILE_BYTES_MAX = 1 << 20
 LINE_BYTES_MAX = 1 << 16
@@ -301,22 +299,18 @@ async def run(
 
     Example:  sixfold pipeline run web --ref v1.2 --variable LEVEL=debug --follow
     """
-    from sixfold_functions.pipeline import triggers
-
     if invalid_assignments := [assignment for assignment in variable or () if "=" not in assignment]:
         raise errors.UsageError(f"--variable is {invalid_assignments[0]!r}; expected NAME=VALUE")
     values = {name: value for name, _, value in (assignment.partition("=") for assignment in variable or ())}
-    execution_id = str(uuid.uuid4())
-    request = await triggers.start(process, pipeline, execution=execution_id, actor=ACTOR, variables=values, ref=ref)
-    started = _require_execution(await client.send(process, request), execution_id)
+    variables = [{"name": name, "value": value} for name, value in values.items()]
+    response = await call_api(process, "StartPipelineExecution", name=pipeline, ref=ref, variables=variables or None)
+    started = _require_execution(await client.history(process), response["pipelineExecutionId"])
     return await _report_execution(process, started, follow=follow, as_json=as_json)
 
 
-async def _signal(process: Process, execution: Execution, signal: str, option: str = "", reason: str = "") -> None:
-    target_fields = {"pipeline": execution.pipeline, "execution": execution.id, "stage": execution.stage.name}
-    await client.send(
-        process, PipelineSignalled(**target_fields, signal=signal, actor=ACTOR, option=option, reason=reason)
-    )
+def _identify(execution: Execution) -> dict[str, str]:
+    """Returns the parameters that name an execution in a call of the API."""
+    return {"pipelineName": execution.pipeline, "pipelineExecutionId": execution.id}
 
 
 @command(app)
@@ -352,16 +346,16 @@ async def approve(
     ]
     if len(choices) > 1:
         raise errors.UsageError(f"several approvals are open; name one of: {', '.join(choices)}")
-    await client.send(
+    approval = list_open_approvals(target)[0]
+    status = "Rejected" if reject else "Approved"
+    await call_api(
         process,
-        ActionReported(
-            pipeline=target.pipeline,
-            execution=target.id,
-            run=list_open_approvals(target)[0].id,
-            status=model.FAILED if reject else model.SUCCEEDED,
-            summary=message or f"{'rejected' if reject else 'approved'} by {ACTOR}",
-            actor=ACTOR,
-        ),
+        "PutApprovalResult",
+        pipelineName=target.pipeline,
+        stageName=approval.stage,
+        actionName=approval.name,
+        token=approval.id,
+        result={"status": status, "summary": message or f"{status.lower()} by the operator"},
     )
     return await _report_execution(process, target, follow=follow, as_json=as_json)
 
@@ -384,7 +378,8 @@ async def retry(
     )
     if not target.stages:
         raise errors.UsageError(f"{view.format_name(target)} did not start: {target.reason}; fix that and push again")
-    await _signal(process, target, "retry", "ALL_ACTIONS" if all_actions else "FAILED_ACTIONS")
+    mode = "ALL_ACTIONS" if all_actions else "FAILED_ACTIONS"
+    await call_api(process, "RetryStageExecution", **_identify(target), stageName=target.stage.name, retryMode=mode)
     return await _report_execution(process, target, follow=follow, as_json=as_json)
 
 
@@ -403,12 +398,13 @@ async def rollback(
 
     Example:  sixfold pipeline rollback web deploy
     """
-    history, execution_id = await client.history(process), str(uuid.uuid4())
+    history = await client.history(process)
     predicate = history.rollback_filter(execution, stage)
     target = _require_execution(history, execution, predicate, f"that succeeded in the stage {stage} earlier")
-    target_fields = {"pipeline": target.pipeline, "execution": target.id, "stage": stage}
-    request = PipelineSignalled(**target_fields, signal="rollback", actor=ACTOR, option=execution_id)
-    started = _require_execution(await client.send(process, request), execution_id)
+    response = await call_api(
+        process, "RollbackStage", pipelineName=target.pipeline, stageName=stage, targetPipelineExecutionId=target.id
+    )
+    started = _require_execution(await client.history(process), response["pipelineExecutionId"])
     return await _report_execution(process, started, follow=follow, as_json=as_json)
 
 
@@ -429,7 +425,10 @@ async def override(
     target = _require_execution(
         await client.history(process), execution, list_unmet_conditions, "that a condition holds back"
     )
-    await _signal(process, target, "override", list_unmet_conditions(target)[0])
+    condition = list_unmet_conditions(target)[0]
+    await call_api(
+        process, "OverrideStageCondition", **_identify(target), stageName=target.stage.name, conditionType=condition
+    )
     return await _report_execution(process, target, follow=follow, as_json=as_json)
 
 
@@ -448,18 +447,8 @@ async def stop(
     target = _require_execution(
         history, execution, lambda candidate: candidate.phase in model.ACTIVE, "that has not ended"
     )
-    await _signal(process, target, "stop" if wait else "abandon")
+    await call_api(process, "StopPipelineExecution", **_identify(target), abandon=not wait)
     return await _report_execution(process, target, follow=False, as_json=as_json)
-
-
-async def _set_transition(process: Process, pipeline: str, stage: str, signal: str, reason: str) -> Result:
-    request = PipelineSignalled(
-        pipeline=pipeline, stage=stage, reason=reason, signal=signal, actor=ACTOR, option="Inbound"
-    )
-    await client.send(process, request)
-    is_paused = signal == "disable"
-    message = f"Executions of {pipeline} {'wait in front of' if is_paused else 'can enter'} the stage {stage}."
-    return Result({"pipeline": pipeline, "stage": stage, "paused": is_paused}, message)
 
 
 @command(app)
@@ -467,13 +456,24 @@ async def pause(
     process: Process,
     pipeline: Name,
     stage: StageName,
-    message: Annotated[str, typer.Option("--message", "-m", help="Your reason.")] = "no reason was given",
+    message: Annotated[
+        str, typer.Option("--message", "-m", help="Your reason: letters, digits, spaces and !@().*?-")
+    ] = "no reason was given",
 ) -> Result:
     """Hold executions in front of a stage until `resume`.
 
     Example:  sixfold pipeline pause web deploy -m "No releases over the holidays"
     """
-    return await _set_transition(process, pipeline, stage, "disable", message)
+    await call_api(
+        process,
+        "DisableStageTransition",
+        pipelineName=pipeline,
+        stageName=stage,
+        transitionType="Inbound",
+        reason=message,
+    )
+    text = f"Executions of {pipeline} wait in front of the stage {stage}."
+    return Result({"pipeline": pipeline, "stage": stage, "paused": True}, text)
 
 
 @command(app)
@@ -482,4 +482,6 @@ async def resume(process: Process, pipeline: Name, stage: StageName) -> Result:
 
     Example:  sixfold pipeline resume web deploy
     """
-    return await _set_transition(process, pipeline, stage, "enable", "")
+    await call_api(process, "EnableStageTransition", pipelineName=pipeline, stageName=stage, transitionType="Inbound")
+    text = f"Executions of {pipeline} can enter the stage {stage}."
+    return Result({"pipeline": pipeline, "stage": stage, "paused": False}, text)

@@ -6,6 +6,7 @@ Add the Typer `app` to its parent without a name, so that these are direct subco
 from __future__ import annotations
 
 import enum
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -17,6 +18,7 @@ from sixfold.errors import UsageError
 from sixfold.files import system_file
 from sixfold.process import Process
 from sixfold.waits import Wait
+from sixfold_functions.pipeline.cli.api import call_api
 
 if TYPE_CHECKING:
     from sixfold_functions.pipeline.catalog import Connection
@@ -67,19 +69,25 @@ def connect(
 
     Example:  sixfold pipeline connect github team/web --token-file token.txt
     """
-    from sixfold_functions.pipeline.connections import connection
-
     token = _read_token(token_file)  # before the event loop starts, so that Ctrl-C ends the read
 
-    async def fetch() -> tuple[Connection, str]:
+    async def fetch() -> Mapping[str, Any]:
         async with base.process(ctx) as process:
             with Wait(f"fetching {remote}"):
-                link, secrets = await connection.connect(
-                    process, provider.value, remote, token, name=name, url=url, api_url=api_url, forks=forks
+                return await call_api(
+                    process,
+                    "PutConnection",
+                    provider=provider.value,
+                    remote=remote,
+                    accessToken=token,
+                    name=name,
+                    url=url,
+                    apiUrl=api_url,
+                    forks=forks,
                 )
-        return link, secrets.webhook_secret
 
-    link, webhook_secret = base.run(fetch())
+    response = base.run(fetch())
+    link, webhook_secret = response["connection"], response["webhookSecret"]
     description = {**_describe(base.settings(ctx).data_dir, link), "webhook_secret": webhook_secret}
     view = styled(
         "Connected {} as repository [bold]{}[/bold]. In its settings, add this webhook:\n"
@@ -125,9 +133,8 @@ async def disconnect(
 
     Example:  sixfold pipeline disconnect web
     """
-    from sixfold_functions.pipeline.connections import connection
-
-    link = await connection.disconnect(process, repository)
+    response = await call_api(process, "DeleteConnection", name=repository)
+    link: Connection = response["connection"]
     view = styled(
         "Disconnected [bold]{}[/bold]; also delete the webhook and the token of {}", link.repository, link.remote
     )

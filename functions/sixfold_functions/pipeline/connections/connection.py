@@ -8,6 +8,7 @@ from __future__ import annotations
 import ipaddress
 import re
 import secrets
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -81,12 +82,21 @@ async def find(process: Process, repository: str) -> Connection | None:
 
 
 async def connect(
-    process: Process, provider: Provider, remote: str, token: str, *, name: str, url: str, api_url: str, forks: bool
+    process: Process,
+    provider: Provider,
+    remote: str,
+    token: str,
+    *,
+    name: str,
+    url: str,
+    api_url: str,
+    forks: bool,
+    on_allowed: Callable[[Connection], Awaitable[None]],
 ) -> tuple[Connection, Secrets]:
     """Creates or changes a connection to a GitHub or Bitbucket repository. Starts no pipeline.
 
-    Also updates the local mirror of the repository. If `name`, `url` or `api_url` is empty, its default is used. Raises
-    UsageError and GitError.
+    Also updates the local mirror of the repository. If `name`, `url` or `api_url` is empty, its default is used.
+    `on_allowed` runs after the checks and before the first change. Raises UsageError and GitError.
     """
     if not _REMOTE.fullmatch(remote) or remote.endswith(".git"):
         raise UsageError(f"expected a repository as OWNER/NAME, for example team/web; found {remote[:80]!r}")
@@ -106,6 +116,7 @@ async def connect(
     async with catalog.lock(process) as pipeline_catalog:
         previous = await find(process, name)
         await _check_free(process, requested, previous)
+        await on_allowed(requested)
         if name not in repositories.names():
             await repositories.create(name, branch=default_branch or "main")
         connection = msgspec.structs.replace(requested, repository_id=repositories.get_id(name))
@@ -144,12 +155,16 @@ async def _check_free(process: Process, requested: Connection, previous: Connect
         )
 
 
-async def disconnect(process: Process, repository: str) -> Connection:
-    """Deletes a connection and its secrets. The mirror stays as an ordinary repository. Raises UsageError."""
+async def disconnect(process: Process, repository: str, *, on_allowed: Callable[[], Awaitable[None]]) -> Connection:
+    """Deletes a connection and its secrets. The mirror stays as an ordinary repository.
+
+    `on_allowed` runs before the first change. Raises UsageError.
+    """
     async with catalog.lock(process) as pipeline_catalog:
         if repository not in pipeline_catalog[CONNECTIONS]:
             raise UsageError(f"there is no connection {repository!r}; `sixfold pipeline connections` lists all")
         connection = pipeline_catalog[CONNECTIONS][repository]
+        await on_allowed()
         _secrets_path(process.data_dir, connection.repository_id).unlink(missing_ok=True)
         await catalog.write(process, CONNECTIONS.delete(repository))
     return connection

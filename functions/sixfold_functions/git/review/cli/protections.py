@@ -11,8 +11,9 @@ from rich.table import Table
 
 from sixfold import errors
 from sixfold.cli import output
+from sixfold.cli.command import Markup, Result, command, styled, table
 from sixfold_functions.git.review.cli import remote
-from sixfold_functions.git.review.cli.remote import Json, Remote, UrlOption
+from sixfold_functions.git.review.cli.remote import Json, UrlOption
 
 app = typer.Typer()
 
@@ -31,9 +32,9 @@ class CommitState(enum.StrEnum):
     ERROR = "error"
 
 
-def format_state(state: str) -> str:
+def format_state(state: str) -> Markup:
     """Returns the state of a check, such as `success`, with markup that colours it in the terminal."""
-    return f"[{_COLORS.get(state, 'red')}]{output.escape_markup(state)}[/]"
+    return styled("[{}]{}[/]", _COLORS.get(state, "red"), state)
 
 
 def _to_full_pattern(pattern: str, is_tag: bool) -> str:
@@ -41,20 +42,33 @@ def _to_full_pattern(pattern: str, is_tag: bool) -> str:
 
 
 def _render_table(protections: list[Json]) -> Table:
-    table = Table("pattern", "approvals", "checks", "up to date")
-    for protection in protections:
-        cells = (
-            protection["pattern"],
-            str(protection["approvals"]),
-            ", ".join(protection["checks"]),
-            "yes" * protection["up_to_date"],
-        )
-        table.add_row(*map(output.escape_markup, cells))
-    return table
+    return table(
+        protections,
+        {
+            "pattern": "pattern",
+            "approvals": "approvals",
+            "checks": "checks",
+            "up to date": lambda protection: "yes" if protection["up_to_date"] else "",
+        },
+    )
 
 
-@app.command()
-def protect(
+def _render_statuses(statuses: list[Json]) -> Table:
+    view = table(
+        statuses,
+        {
+            "check": "context",
+            "state": lambda row: format_state(row["state"]),
+            "description": "description",
+            "link": "target_url",
+            "by": lambda row: row["creator"]["login"],
+        },
+    )
+    return output.fit(view)
+
+
+@command(app)
+async def protect(
     ctx: typer.Context,
     name: NameArgument,
     pattern: PatternArgument,
@@ -69,8 +83,7 @@ def protect(
     ] = False,
     is_tag: TagOption = False,
     url: UrlOption = None,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Protect branches or tags: reject pushes to them, and set what a merge requires.
 
     Replaces an earlier protection with the same pattern.
@@ -83,46 +96,40 @@ def protect(
         "checks": checks or [],
         "up_to_date": up_to_date,
     }
-    protection = remote.run(ctx, url, name, lambda connection: connection.call_route("PUT", "protections", body)).json()
-    output.show(protection, as_json=as_json, render=lambda: _render_table([protection]))
+    async with remote.connect(ctx, url, name) as connection:
+        response = await connection.call_route("PUT", "protections", body)
+    protection = response.json()
+    return Result(protection, _render_table([protection]))
 
 
-@app.command()
-def unprotect(
-    ctx: typer.Context,
-    name: NameArgument,
-    pattern: PatternArgument,
-    is_tag: TagOption = False,
-    url: UrlOption = None,
-    as_json: output.JsonOption = False,
-) -> None:
+@command(app)
+async def unprotect(
+    ctx: typer.Context, name: NameArgument, pattern: PatternArgument, is_tag: TagOption = False, url: UrlOption = None
+) -> Result:
     """Remove the protection with a pattern.
 
     Example:  sixfold git unprotect web main
     """
     full_pattern = _to_full_pattern(pattern, is_tag)
-    remote.run(ctx, url, name, lambda connection: connection.call_route("DELETE", "protections", pattern=full_pattern))
-    output.show(
-        {"pattern": full_pattern},
-        as_json=as_json,
-        render=lambda: f"Removed the protection {output.escape_markup(full_pattern)}",
-    )
+    async with remote.connect(ctx, url, name) as connection:
+        await connection.call_route("DELETE", "protections", pattern=full_pattern)
+    return Result({"pattern": full_pattern}, f"Removed the protection {full_pattern}")
 
 
-@app.command()
-def protections(
-    ctx: typer.Context, name: NameArgument, url: UrlOption = None, as_json: output.JsonOption = False
-) -> None:
+@command(app)
+async def protections(ctx: typer.Context, name: NameArgument, url: UrlOption = None) -> Result:
     """List the protections of a repository.
 
     Example:  sixfold git protections web
     """
-    rows = remote.run(ctx, url, name, lambda connection: connection.call_route("GET", "protections")).json()
-    output.show(rows, as_json=as_json, render=lambda: _render_table(rows) if rows else "Nothing is protected.")
+    async with remote.connect(ctx, url, name) as connection:
+        response = await connection.call_route("GET", "protections")
+    rows = response.json()
+    return Result(rows, _render_table(rows) if rows else "Nothing is protected.")
 
 
-@app.command()
-def status(
+@command(app)
+async def status(
     ctx: typer.Context,
     name: NameArgument,
     revision: Annotated[str, typer.Argument(help="A commit. Without --set, also a branch or tag.")] = "HEAD",
@@ -131,38 +138,21 @@ def status(
     description: Annotated[str | None, typer.Option(help="With --set: a summary of at most 140 characters.")] = None,
     link: Annotated[str | None, typer.Option(help="With --set: URL of the check's log.")] = None,
     url: UrlOption = None,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Show the results of a commit's checks, or post one.
 
     Example:  sixfold git status web main
     """
-
-    async def work(connection: Remote) -> Json:
-        if state is not None:
-            if not re.fullmatch(r"[0-9a-f]{40}", revision):
-                raise errors.UsageError(
-                    f"--set needs the commit that was checked, found {revision!r}; see `git rev-parse`"
-                )
+    if state is None and (context or description or link):
+        raise errors.UsageError("--context, --description and --link describe a new status; add --set STATE")
+    if state is not None and not re.fullmatch(r"[0-9a-f]{40}", revision):
+        raise errors.UsageError(f"--set needs the commit that was checked, found {revision!r}; see `git rev-parse`")
+    async with remote.connect(ctx, url, name) as connection:
+        if state is None:
+            response = await connection.call_route("GET", f"commits/{revision}/status")
+        else:
             body = {"state": state, "context": context or "default", "description": description, "target_url": link}
-            posted_status: Json = (await connection.call_route("POST", f"statuses/{revision}", body)).json()
-            return posted_status
-        if context or description or link:
-            raise errors.UsageError("--context, --description and --link describe a new status; add --set STATE")
-        combined_status: Json = (await connection.call_route("GET", f"commits/{revision}/status")).json()
-        return combined_status
-
-    response = remote.run(ctx, url, name, work)
-
-    def render() -> Table | str:
-        if not (rows := response.get("statuses", [response])):
-            return f"Commit {response['sha'][:12]} has no statuses."
-        table = Table("check", "state", "description", "link", "by")
-        for row in rows:
-            cells = (row["description"] or "", row["target_url"] or "", row["creator"]["login"])
-            table.add_row(
-                output.escape_markup(row["context"]), format_state(row["state"]), *map(output.escape_markup, cells)
-            )
-        return output.fit(table)
-
-    output.show(response, as_json=as_json, render=render)
+            response = await connection.call_route("POST", f"statuses/{revision}", body)
+    document = response.json()
+    rows = document["statuses"] if state is None else [document]
+    return Result(document, _render_statuses(rows) if rows else f"Commit {document['sha'][:12]} has no statuses.")

@@ -7,15 +7,15 @@ import datetime
 import enum
 import sys
 import uuid
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from typing import Annotated, Any, TypeVar
+from collections.abc import AsyncGenerator
+from typing import Annotated, Any
 
 import typer
 from rich.console import Group, RenderableType
-from rich.table import Table
 
 from sixfold import errors
-from sixfold.cli import output
+from sixfold.cli import base, output
+from sixfold.cli.command import Markup, Result, command, styled, table
 from sixfold_functions.git.review.cli import remote
 from sixfold_functions.git.review.cli.protections import format_state
 from sixfold_functions.git.review.cli.remote import GatewayRejectedError, Json, Remote, UrlOption
@@ -24,7 +24,6 @@ app = typer.Typer(
     no_args_is_help=True, help="Open, review and merge pull requests.", epilog="Example:  sixfold pr create"
 )
 
-T = TypeVar("T")
 NumberArgument = Annotated[
     int | None, typer.Argument(min=1, help="Number of the pull request.", show_default="that of the current branch")
 ]
@@ -101,19 +100,6 @@ async def _find(connection: Remote, number: int | None) -> Json:
     raise errors.UsageError(f"branch {branch} has no open pull request; give a number, or run `sixfold pr create`")
 
 
-def _with_pull(
-    ctx: typer.Context,
-    url: str | None,
-    repository: str | None,
-    number: int | None,
-    work: Callable[[Remote, Json], Awaitable[T]],
-) -> T:
-    async def find_and_run(connection: Remote) -> T:
-        return await work(connection, await _find(connection, number))
-
-    return remote.run(ctx, url, repository, find_and_run)
-
-
 async def _fetch_requirements(connection: Remote, pull: Json) -> list[Json]:
     requirements: list[Json] = (await connection.call_route("GET", f"pulls/{pull['pullRequestId']}/checks")).json()
     return requirements
@@ -161,9 +147,10 @@ def _format_time(time_s: float) -> str:
     return f"{datetime.datetime.fromtimestamp(time_s, datetime.UTC):%Y-%m-%d %H:%M}"
 
 
-def _format_headline(pull: Json) -> str:
-    branches = f"{_get_branch(pull, 'source')} into {_get_branch(pull, 'destination')}"
-    return f"[bold]#{pull['pullRequestId']} {output.escape_markup(pull['title'])}[/bold] ({output.escape_markup(branches)})"
+def _format_headline(pull: Json) -> Markup:
+    source, destination = _get_branch(pull, "source"), _get_branch(pull, "destination")
+    title = output.escape_control(pull["title"])
+    return styled("[bold]#{} {}[/bold] ({} into {})", pull["pullRequestId"], title, source, destination)
 
 
 def _format_text(text: str, indent: str = "") -> str:
@@ -177,16 +164,49 @@ def _filter_blocking(requirements: list[Json]) -> list[Json]:
 
 
 def _render_requirements(requirements: list[Json]) -> RenderableType:
-    table = Table("what", "state", "required", "details")
-    for requirement in requirements:
-        required = "yes" if requirement["required"] else "no"
-        table.add_row(
-            output.escape_markup(requirement["name"]),
-            format_state(requirement["state"]),
-            required,
-            output.escape_markup(requirement["detail"]),
-        )
-    return table if requirements else "No checks and no required approvals."
+    if not requirements:
+        return "No checks and no required approvals."
+    return table(
+        requirements,
+        {
+            "what": "name",
+            "state": lambda requirement: format_state(requirement["state"]),
+            "required": lambda requirement: "yes" if requirement["required"] else "no",
+            "details": "detail",
+        },
+    )
+
+
+def _render_pulls(pulls: list[Json]) -> RenderableType:
+    if not pulls:
+        return "No pull requests."
+    view = table(
+        pulls,
+        {
+            "#": "pullRequestId",
+            "title": "title",
+            "from": lambda pull: _get_branch(pull, "source"),
+            "into": lambda pull: _get_branch(pull, "destination"),
+            "author": lambda pull: _format_principal(pull["authorArn"]),
+            "state": _get_state,
+            "last activity": lambda pull: _format_time(pull["lastActivityDate"]),
+        },
+    )
+    return output.fit(view, "last activity", "into")
+
+
+def _render_details(pull: Json) -> Group:
+    author = _format_principal(pull["authorArn"])
+    approvers = ", ".join(map(_format_principal, pull["approvers"])) or "nobody"
+    summary = f"{_get_state(pull)}; by {author}; at commit {pull['sourceCommit'][:12]}; approved by {approvers}"
+    parts: list[RenderableType] = [_format_headline(pull), _format_text(summary)]
+    if "description" in pull:
+        parts.append(f"\n{_format_text(pull['description'])}\n")
+    if pull["conflicts"]:
+        parts.append(f"[red]Conflicts in:[/red] {_format_text(', '.join(pull['conflicts']))}")
+    parts.append(_render_requirements(pull["requirements"]))
+    parts.extend(_format_thread(pull, thread) for thread in pull["threads"])
+    return Group(*parts)
 
 
 def _format_thread(pull: Json, thread: Json) -> str:
@@ -208,8 +228,8 @@ def _format_thread(pull: Json, thread: Json) -> str:
 # Commands.
 
 
-@app.command()
-def create(
+@command(app)
+async def create(
     ctx: typer.Context,
     title: Annotated[str | None, typer.Option(help="Title.", show_default="the subject of the newest commit")] = None,
     description: Annotated[str | None, typer.Option(help="What the change does, and why.")] = None,
@@ -221,14 +241,12 @@ def create(
     ] = None,
     repository: RepositoryOption = None,
     url: UrlOption = None,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Open a pull request for a branch that you have pushed.
 
     Example:  sixfold pr create --title "Add a search box"
     """
-
-    async def work(connection: Remote) -> Json:
+    async with remote.connect(ctx, url, repository) as connection:
         name, branch = connection.require_repository(), source or remote.current_branch()
         if not branch:
             raise errors.UsageError("no branch is checked out here; name one with --from BRANCH")
@@ -252,18 +270,15 @@ def create(
                     f"{branch} cannot be merged into itself; push your work to a new branch"
                 ) from None
             raise
-        if commit and commit != pull["sourceCommit"]:
-            output.errors.print(
-                f"warning: your {output.escape_markup(branch)} differs from the server's; push it or pull it"
-            )
-        return pull
-
-    pull = remote.run(ctx, url, repository, work)
-    output.show(pull, as_json=as_json, render=lambda: f"Opened {_format_headline(pull)}")
+    if commit and commit != pull["sourceCommit"]:
+        output.errors.print(
+            f"warning: your {output.escape_markup(branch)} differs from the server's; push it or pull it"
+        )
+    return Result(pull, styled("Opened {}", _format_headline(pull)))
 
 
-@app.command("list")
-def list_(
+@command(app, "list")
+async def list_(
     ctx: typer.Context,
     state: Annotated[
         PullRequestFilter, typer.Option(help="Which ones. Merged ones are closed.")
@@ -271,89 +286,45 @@ def list_(
     limit: Annotated[int, typer.Option("-n", "--limit", min=1, max=1000, help="Maximum number.")] = 30,
     repository: RepositoryOption = None,
     url: UrlOption = None,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """List the pull requests of a repository, newest first.
 
     Example:  sixfold pr list --state all
     """
-
-    async def work(connection: Remote) -> list[Json]:
-        pulls = []
-        async with contextlib.aclosing(_list_pulls(connection, state)) as pull_stream:
-            async for pull in pull_stream:
-                pulls.append(pull)
-                if len(pulls) == limit:
-                    break
-        return pulls
-
-    pulls = remote.run(ctx, url, repository, work)
-
-    def render() -> RenderableType:
-        table = Table("#", "title", "from", "into", "author", "state", "last activity")
-        for pull in pulls:
-            cells = (
-                pull["title"],
-                _get_branch(pull, "source"),
-                _get_branch(pull, "destination"),
-                _format_principal(pull["authorArn"]),
-            )
-            table.add_row(
-                pull["pullRequestId"],
-                *map(output.escape_markup, cells),
-                _get_state(pull),
-                _format_time(pull["lastActivityDate"]),
-            )
-        return output.fit(table, "last activity", "into") if pulls else "No pull requests."
-
-    output.show(pulls, as_json=as_json, render=render)
+    pulls = []
+    async with (
+        remote.connect(ctx, url, repository) as connection,
+        contextlib.aclosing(_list_pulls(connection, state)) as pull_stream,
+    ):
+        async for pull in pull_stream:
+            pulls.append(pull)
+            if len(pulls) == limit:
+                break
+    return Result(pulls, _render_pulls(pulls))
 
 
-@app.command()
-def show(
-    ctx: typer.Context,
-    number: NumberArgument = None,
-    repository: RepositoryOption = None,
-    url: UrlOption = None,
-    as_json: output.JsonOption = False,
-) -> None:
+@command(app)
+async def show(
+    ctx: typer.Context, number: NumberArgument = None, repository: RepositoryOption = None, url: UrlOption = None
+) -> Result:
     """Show a pull request with its approvals, checks, conflicts and comments.
 
     Example:  sixfold pr show 1
     """
-
-    async def work(connection: Remote, pull: Json) -> Json:
+    async with remote.connect(ctx, url, repository) as connection:
+        pull = await _find(connection, number)
         pull_parameters, is_open = {"pullRequestId": pull["pullRequestId"]}, _get_state(pull) == "open"
         states = await connection.call_api(
             "GetPullRequestApprovalStates", **pull_parameters, revisionId=pull["revisionId"]
         )
         threads = _paginate(connection, "GetCommentsForPullRequest", "commentsForPullRequestData", **pull_parameters)
-        return pull | {
+        pull |= {
             "approvers": [approval["userArn"] for approval in states["approvals"]],
             "requirements": await _fetch_requirements(connection, pull),
             "conflicts": await _fetch_conflicts(connection, pull) if is_open and pull.get("mergeBase") else [],
             "threads": [thread async for thread in threads],
         }
-
-    pull = _with_pull(ctx, url, repository, number, work)
-
-    def render() -> Group:
-        author, approvers = (
-            _format_principal(pull["authorArn"]),
-            ", ".join(map(_format_principal, pull["approvers"])) or "nobody",
-        )
-        parts: list[RenderableType] = [
-            _format_headline(pull),
-            _format_text(
-                f"{_get_state(pull)}; by {author}; at commit {pull['sourceCommit'][:12]}; approved by {approvers}"
-            ),
-            *([f"\n{_format_text(pull['description'])}\n"] if "description" in pull else []),
-            *([f"[red]Conflicts in:[/red] {_format_text(', '.join(pull['conflicts']))}"] if pull["conflicts"] else []),
-            _render_requirements(pull["requirements"]),
-        ]
-        return Group(*parts, *(_format_thread(pull, thread) for thread in pull["threads"]))
-
-    output.show(pull, as_json=as_json, render=render)
+    return Result(pull, _render_details(pull))
 
 
 @app.command()
@@ -368,25 +339,28 @@ def diff(
 
     Example:  sixfold pr diff 1
     """
-    patch = _with_pull(
-        ctx,
-        url,
-        repository,
-        number,
-        lambda connection, pull: connection.call_route("GET", f"pulls/{pull['pullRequestId']}/diff"),
-    )
+
+    async def fetch_patch() -> bytes:
+        async with remote.connect(ctx, url, repository) as connection:
+            pull = await _find(connection, number)
+            response = await connection.call_route("GET", f"pulls/{pull['pullRequestId']}/diff")
+        return response.content
+
+    # Not a `Result`, because a pipe must get the patch's bytes unchanged.
+    patch = base.run(fetch_patch())
+    text = patch.decode(errors="replace")
     if as_json:
-        output.print_json({"patch": patch.text})
+        output.print_json({"patch": text})
     elif output.console.is_terminal:  # control characters in the patch could hide a change from the reviewer
-        for line in patch.text.split("\n")[:-1]:
+        for line in text.split("\n")[:-1]:
             color = {"+": "green", "-": "red", "@": "cyan"}.get(line[:1])
             typer.secho(output.escape_control(line.expandtabs()), fg=color)
     else:
-        sys.stdout.buffer.write(patch.content)
+        sys.stdout.buffer.write(patch)
 
 
-@app.command()
-def comment(
+@command(app)
+async def comment(
     ctx: typer.Context,
     text: Annotated[str, typer.Option("-m", "--message", help="Text of the comment.")],
     number: NumberArgument = None,
@@ -397,68 +371,69 @@ def comment(
     ] = None,
     repository: RepositoryOption = None,
     url: UrlOption = None,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Comment on a pull request, on a file or a line of it, or reply to a comment.
 
     Example:  sixfold pr comment 1 -m "Why not a set?" --file app.py --line 12
     """
-
-    async def work(connection: Remote) -> Json:
-        if (line and not file) or (file and reply_to):
-            raise errors.UsageError("expected either --file with an optional --line, or --reply-to")
-        parameters = {"content": text, "clientRequestToken": uuid.uuid4().hex}
+    if (line and not file) or (file and reply_to):
+        raise errors.UsageError("expected either --file with an optional --line, or --reply-to")
+    parameters = {"content": text, "clientRequestToken": uuid.uuid4().hex}
+    async with remote.connect(ctx, url, repository) as connection:
         if reply_to:
-            return await connection.call_api("PostCommentReply", **parameters, inReplyTo=reply_to)
-        pull = await _find(connection, number)
-        base = pull.get("mergeBase", pull["sourceCommit"])
-        return await connection.call_api(
-            "PostCommentForPullRequest",
-            **parameters,
-            pullRequestId=pull["pullRequestId"],
-            repositoryName=pull["repositoryName"],
-            beforeCommitId=pull["destinationCommit"] if base == pull["sourceCommit"] else base,
-            afterCommitId=pull["sourceCommit"],
-            location=file
-            and {"filePath": file, "relativeFileVersion": "AFTER", **({"filePosition": line} if line else {})},
-        )
-
-    new_comment = remote.run(ctx, url, repository, work)["comment"]
-    output.show(new_comment, as_json=as_json, render=lambda: f"Added comment {new_comment['commentId']}")
+            response = await connection.call_api("PostCommentReply", **parameters, inReplyTo=reply_to)
+        else:
+            pull = await _find(connection, number)
+            response = await connection.call_api(
+                "PostCommentForPullRequest", **parameters, **_describe_thread(pull, file, line)
+            )
+    new_comment = response["comment"]
+    return Result(new_comment, f"Added comment {new_comment['commentId']}")
 
 
-@app.command()
-def approve(
+def _describe_thread(pull: Json, file: str | None, line: int | None) -> Json:
+    """Returns the parameters that say which commits, file and line a new comment is about."""
+    merge_base = pull.get("mergeBase", pull["sourceCommit"])
+    parameters = {
+        "pullRequestId": pull["pullRequestId"],
+        "repositoryName": pull["repositoryName"],
+        "beforeCommitId": pull["destinationCommit"] if merge_base == pull["sourceCommit"] else merge_base,
+        "afterCommitId": pull["sourceCommit"],
+    }
+    if file:
+        parameters["location"] = {"filePath": file, "relativeFileVersion": "AFTER"}
+    if line:
+        parameters["location"]["filePosition"] = line
+    return parameters
+
+
+@command(app)
+async def approve(
     ctx: typer.Context,
     number: NumberArgument = None,
     commit: CommitOption = None,
     revoke: Annotated[bool, typer.Option("--revoke", help="Take your approval back.")] = False,
     repository: RepositoryOption = None,
     url: UrlOption = None,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Approve a pull request as it is now. A further push removes the approval.
 
     Example:  sixfold pr approve 1
     """
-
-    async def work(connection: Remote, pull: Json) -> Json:
+    async with remote.connect(ctx, url, repository) as connection:
+        pull = await _find(connection, number)
         _require_commit(pull, commit)
-        revision = {member: pull[member] for member in ("pullRequestId", "revisionId")}
         await connection.call_api(
-            "UpdatePullRequestApprovalState", **revision, approvalState="REVOKE" if revoke else "APPROVE"
+            "UpdatePullRequestApprovalState",
+            pullRequestId=pull["pullRequestId"],
+            revisionId=pull["revisionId"],
+            approvalState="REVOKE" if revoke else "APPROVE",
         )
-        return pull | {"requirements": await _fetch_requirements(connection, pull)}
-
-    pull = _with_pull(ctx, url, repository, number, work)
-    lines = [
-        f"{'Revoked the approval of' if revoke else 'Approved'} {_format_headline(pull)} at commit {pull['sourceCommit'][:12]}",
-        *(
-            _format_text(f"A merge still needs {_format_requirement(requirement)}")
-            for requirement in _filter_blocking(pull["requirements"])
-        ),
-    ]
-    output.show(pull, as_json=as_json, render=lambda: "\n".join(lines))
+        pull["requirements"] = await _fetch_requirements(connection, pull)
+    verb = "Revoked the approval of" if revoke else "Approved"
+    blocking = _filter_blocking(pull["requirements"])
+    needs = "".join(f"\nA merge still needs {_format_requirement(requirement)}" for requirement in blocking)
+    return Result(pull, styled("{} {} at commit {}{}", verb, _format_headline(pull), pull["sourceCommit"][:12], needs))
 
 
 def _format_requirement(requirement: Json) -> str:
@@ -467,8 +442,8 @@ def _format_requirement(requirement: Json) -> str:
     )
 
 
-@app.command()
-def merge(
+@command(app)
+async def merge(
     ctx: typer.Context,
     number: NumberArgument = None,
     squash: Annotated[
@@ -483,37 +458,33 @@ def merge(
     commit: CommitOption = None,
     repository: RepositoryOption = None,
     url: UrlOption = None,
-    as_json: output.JsonOption = False,
-) -> None:
+) -> Result:
     """Merge a pull request, by default with a merge commit.
 
     Example:  sixfold pr merge 1 --squash
     """
-
-    async def work(connection: Remote, pull: Json) -> Json:
-        if fast_forward and (squash or message):
-            raise errors.UsageError("--fast-forward makes no commit; leave out --squash and --message")
+    if fast_forward and (squash or message):
+        raise errors.UsageError("--fast-forward makes no commit; leave out --squash and --message")
+    merge_method = "FastForward" if fast_forward else "Squash" if squash else "ThreeWay"
+    async with remote.connect(ctx, url, repository) as connection:
+        pull = await _find(connection, number)
         _require_commit(pull, commit)
-        parameters = {member: pull[member] for member in ("pullRequestId", "repositoryName")}
+        parameters = {
+            "pullRequestId": pull["pullRequestId"],
+            "repositoryName": pull["repositoryName"],
+            "sourceCommitId": pull["sourceCommit"],
+        }
         if not fast_forward:
             subject = f"{pull['title']} (#{pull['pullRequestId']})"
             parameters |= {"conflictDetailLevel": "LINE_LEVEL", "commitMessage": message or subject}
-        merge_method = "FastForward" if fast_forward else "Squash" if squash else "ThreeWay"
         try:
-            return _flatten(
-                await connection.call_api(
-                    f"MergePullRequestBy{merge_method}", **parameters, sourceCommitId=pull["sourceCommit"]
-                )
-            )
+            response = await connection.call_api(f"MergePullRequestBy{merge_method}", **parameters)
         except GatewayRejectedError as rejection:
-            reason = await _explain_rejection(connection, pull, rejection.code, fast_forward=fast_forward) or str(
-                rejection
-            )
-            raise errors.SixfoldError(f"#{pull['pullRequestId']} was not merged. {reason}") from None
-
-    pull = _with_pull(ctx, url, repository, number, work)
+            reason = await _explain_rejection(connection, pull, rejection.code, fast_forward=fast_forward)
+            raise errors.SixfoldError(f"#{pull['pullRequestId']} was not merged. {reason or rejection}") from None
+    pull = _flatten(response)
     merge_commit = pull["mergeMetadata"]["mergeCommitId"][:12]
-    output.show(pull, as_json=as_json, render=lambda: f"Merged {_format_headline(pull)} as commit {merge_commit}")
+    return Result(pull, styled("Merged {} as commit {}", _format_headline(pull), merge_commit))
 
 
 async def _explain_rejection(connection: Remote, pull: Json, code: str, *, fast_forward: bool) -> str:
@@ -535,40 +506,33 @@ async def _explain_rejection(connection: Remote, pull: Json, code: str, *, fast_
     return files and f"These files conflict:{files}\nMerge {destination} into {source}, resolve them, and push."
 
 
-@app.command()
-def close(
-    ctx: typer.Context,
-    number: NumberArgument = None,
-    repository: RepositoryOption = None,
-    url: UrlOption = None,
-    as_json: output.JsonOption = False,
-) -> None:
+@command(app)
+async def close(
+    ctx: typer.Context, number: NumberArgument = None, repository: RepositoryOption = None, url: UrlOption = None
+) -> Result:
     """Close a pull request without merging it. It cannot be opened again.
 
     Example:  sixfold pr close 1
     """
+    async with remote.connect(ctx, url, repository) as connection:
+        pull = await _find(connection, number)
+        response = await connection.call_api(
+            "UpdatePullRequestStatus", pullRequestId=pull["pullRequestId"], pullRequestStatus="CLOSED"
+        )
+    pull = _flatten(response)
+    return Result(pull, styled("Closed {}", _format_headline(pull)))
 
-    async def work(connection: Remote, pull: Json) -> Json:
-        parameters = {"pullRequestId": pull["pullRequestId"], "pullRequestStatus": "CLOSED"}
-        return _flatten(await connection.call_api("UpdatePullRequestStatus", **parameters))
 
-    pull = _with_pull(ctx, url, repository, number, work)
-    output.show(pull, as_json=as_json, render=lambda: f"Closed {_format_headline(pull)}")
-
-
-@app.command()
-def checks(
-    ctx: typer.Context,
-    number: NumberArgument = None,
-    repository: RepositoryOption = None,
-    url: UrlOption = None,
-    as_json: output.JsonOption = False,
-) -> None:
+@command(app)
+async def checks(
+    ctx: typer.Context, number: NumberArgument = None, repository: RepositoryOption = None, url: UrlOption = None
+) -> Result:
     """Show the checks and required approvals of a pull request. Exits with 1 if one of them prevents the merge.
 
     Example:  sixfold pr checks 1
     """
-    requirements = _with_pull(ctx, url, repository, number, _fetch_requirements)
-    output.show(requirements, as_json=as_json, render=lambda: _render_requirements(requirements))
-    if _filter_blocking(requirements):
-        raise typer.Exit(1)
+    async with remote.connect(ctx, url, repository) as connection:
+        pull = await _find(connection, number)
+        requirements = await _fetch_requirements(connection, pull)
+    is_blocked = bool(_filter_blocking(requirements))
+    return Result(requirements, _render_requirements(requirements), exit_code=int(is_blocked))

@@ -1,4 +1,7 @@
-"""Finds the gateway, the repository and the credential that a command should use, and makes signed calls."""
+"""Finds the gateway, the repository and the credential that a command should use, and makes signed calls.
+
+The commands for code review call the gateway over HTTP, because team members run them on their own machines.
+"""
 
 from __future__ import annotations
 
@@ -10,9 +13,9 @@ import shlex
 import ssl
 import subprocess
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 from urllib.parse import quote, urlencode
 
 import msgspec
@@ -28,7 +31,6 @@ from sixfold_functions.git import credential_helper
 if TYPE_CHECKING:
     import httpx
 
-T = TypeVar("T")
 Json = dict[str, Any]
 URL_VARIABLE = "SIXFOLD_GIT_URL"
 """URL of the gateway for `sixfold pr` and for the commands about protections and statuses."""
@@ -79,7 +81,7 @@ class Remote:
         return self.repository
 
     async def call_api(self, operation: str, **parameters: Any) -> Json:
-        """Calls an operation of CodeCommit's API, without the parameters that are None. Raises RejectedError."""
+        """Calls an operation of CodeCommit's API, omitting parameters that are None. Raises GatewayRejectedError."""
         headers = {"x-amz-target": f"CodeCommit_20150413.{operation}", "content-type": "application/x-amz-json-1.1"}
         content = _encode({name: value for name, value in parameters.items() if value is not None})
         response = await self._send(self._http.build_request("POST", "/", headers=headers, content=content))
@@ -89,7 +91,7 @@ class Remote:
             raise errors.SixfoldError(f"{self._http.base_url} responds, but is no gateway; check --url") from None
 
     async def call_route(self, method: str, path: str, body: Json | None = None, **query: str) -> httpx.Response:
-        """Sends an HTTP request to the gateway at `/git/<repository>/<path>`. Raises RejectedError."""
+        """Sends an HTTP request to the gateway at `/git/<repository>/<path>`. Raises GatewayRejectedError."""
         target = quote(f"/git/{self.require_repository()}/{path}") + (
             f"?{urlencode(query, quote_via=quote)}" if query else ""
         )
@@ -138,37 +140,33 @@ def _encode(body: Json) -> bytes:
     return json.dumps(body).encode()
 
 
-def run(ctx: typer.Context, url: str | None, repository: str | None, work: Callable[[Remote], Awaitable[T]]) -> T:
-    """Connects to a repository at a gateway, and calls `work` with that connection.
+@contextlib.asynccontextmanager
+async def connect(ctx: typer.Context, url: str | None, repository: str | None) -> AsyncIterator[Remote]:
+    """Connects to a repository at a gateway.
 
     `url` and `repository` are the command's options. The defaults come from the working copy and the data directory.
     """
+    import httpx  # slow, and `--help` does not need it
 
-    async def connect_and_run() -> T:
-        import httpx
-
-        data_dir = base.settings(ctx).data_dir
-        local_url = None
-        with contextlib.suppress(OSError):  # a team member may be unable to read the data directory
-            local_url = system_file.gateway_url(data_dir)
-        origin_url, origin_repository = _find_origin()
-        gateway_url = (url or ((local_url or origin_url) if repository else (origin_url or local_url)) or "").rstrip(
-            "/"
+    data_dir = base.settings(ctx).data_dir
+    local_url = None
+    with contextlib.suppress(OSError):  # a team member may be unable to read the data directory
+        local_url = system_file.gateway_url(data_dir)
+    origin_url, origin_repository = _find_origin()
+    default_url = (local_url or origin_url) if repository else (origin_url or local_url)
+    gateway_url = (url or default_url or "").rstrip("/")
+    if not re.fullmatch(r"https?://[\w.\[\]:-]+", gateway_url):
+        detail = f"found {gateway_url!r}" if gateway_url else f"and no gateway runs on {data_dir}"
+        raise errors.UsageError(f"expected a working copy or --url http://HOST:6480, {detail}")
+    key = _find_key(gateway_url, data_dir if gateway_url == local_url else None)
+    try:
+        http = httpx.AsyncClient(
+            base_url=gateway_url, timeout=_TIMEOUT_S, trust_env=False, verify=_create_tls_context(gateway_url)
         )
-        if not re.fullmatch(r"https?://[\w.\[\]:-]+", gateway_url):
-            detail = f"found {gateway_url!r}" if gateway_url else f"and no gateway runs on {data_dir}"
-            raise errors.UsageError(f"expected a working copy or --url http://HOST:6480, {detail}")
-        key = _find_key(gateway_url, data_dir if gateway_url == local_url else None)
-        try:
-            http = httpx.AsyncClient(
-                base_url=gateway_url, timeout=_TIMEOUT_S, trust_env=False, verify=_create_tls_context(gateway_url)
-            )
-        except httpx.InvalidURL as error:
-            raise errors.UsageError(f"expected a URL like http://HOST:6480, found {gateway_url!r}: {error}") from None
-        async with http:
-            return await work(Remote(http, key, repository or origin_repository))
-
-    return base.run(connect_and_run())
+    except httpx.InvalidURL as error:
+        raise errors.UsageError(f"expected a URL like http://HOST:6480, found {gateway_url!r}: {error}") from None
+    async with http:
+        yield Remote(http, key, repository or origin_repository)
 
 
 def _create_tls_context(url: str) -> ssl.SSLContext:
