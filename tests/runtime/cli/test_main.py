@@ -47,7 +47,7 @@ SLOW = {
     ("command", "used"),
     [
         ("--help", {"pygments"}),
-        ("up --dry-run", set()),
+        ("up --help", {"pygments"}),
         ("topics list", set()),
         ("functions", set()),
         ("deploy list", {"fastavro"}),
