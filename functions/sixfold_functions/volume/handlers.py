@@ -44,7 +44,7 @@ async def write(process: Process) -> None:
     settings=("kms-key", "kms-role", "kms-token-file", "gateway-url", "scrub-mb-per-s"),
     instances=[{"node": node} for node in placement.NODES],  # a1, a2, b1, b2, c1, c2: two in each zone
     current=discovery.current,
-    preload="sixfold_functions.volume.services.storage",
+    preload=("sixfold_functions.volume.services.storage", "sixfold_functions.volume.encryption.kms_session"),
 )
 async def store(process: Process) -> None:
     """Consumes one node's partition of the redo topic, syncs the records to that node's disk, and acknowledges them."""
