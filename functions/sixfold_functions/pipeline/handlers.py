@@ -38,6 +38,7 @@ from sixfold_functions.pipeline.model import FAILED, SUCCEEDED, Work
 from sixfold_functions.pipeline.rows import PipelineRows
 
 TASK_RETRY = Retry(attempts_max=5, backoff_s=1.0)
+BUILD_RETRY = Retry(attempts_max=5, backoff_s=1.0)
 INVOKE_RETRY = Retry(attempts_max=10, backoff_s=0.2)
 REMOTE_RETRY = Retry(attempts_max=12, backoff_s=1.0, backoff_max_s=300.0)
 """The retries cover an outage of 18 minutes. After that, the event is a dead letter, which can be redriven."""
@@ -141,7 +142,7 @@ async def deployed(finished: DeploymentFinished, ctx: Context) -> None:
     concurrency=8,
     # Longer than any build can take, so a build fails with a reason, and its event does not become a dead letter.
     timeout_s=buildspec.RANGES["timeout_s"][1] + 2 * runner.BUILD_OVERHEAD_S,
-    retry=runner.RETRY,
+    retry=BUILD_RETRY,
 )
 async def build(request: BuildRequested, ctx: Context) -> None:
     """Runs a build and reports its result. Stops if its run is abandoned or has failed."""

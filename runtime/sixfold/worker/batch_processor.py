@@ -98,7 +98,7 @@ class BatchProcessor(Processor):
         """Returns the `items` that this worker may still handle, and marks them as started."""
         started = []
         for item in items:
-            record, partition = item.record, item.partition
+            record, partition = item
             if not self._may_start(record, partition, attempt):
                 self._on_partition_idle()
                 continue
@@ -300,7 +300,7 @@ class BatchProcessor(Processor):
 
     async def _complete_record(self, item: queues.QueuedRecord, effects: Effects | None) -> Exception | None:
         """Adds one record of a batch and its effects to the next commit. Returns the error if they cannot be stored."""
-        record, partition = item.record, item.partition
+        record, partition = item
         try:
             results = NO_RESULTS if effects is None or effects.is_empty else await self._encode_results(effects)
         except Exception as error:

@@ -36,10 +36,10 @@ class RecordProcessor(Processor):
         records_left = 1 if exclusive else self._settings.time_slice_records
         may_continue = True
         while may_continue and queue.items and records_left and now_s < deadline_s:
-            if queue.starts_with_suspect and not exclusive:
-                return
+            record, partition = queue.items[0]
+            if record.offset in partition.suspects and not exclusive:
+                return  # it may have crashed the previous process, so it must run alone
             item = queue.items.popleft()
-            record, partition = item.record, item.partition
             attempt = partition.attempts.get(record.offset, 0) + 1
             if not self._may_start(record, partition, attempt):
                 self._on_partition_idle()
@@ -58,7 +58,7 @@ class RecordProcessor(Processor):
         self, slot: WorkerSlot, queue: RecordQueue, item: QueuedRecord, attempt: int, now_s: float
     ) -> bool:
         """Makes one attempt to handle a record. Returns whether the next record of `queue` may follow immediately."""
-        record, partition = item.record, item.partition
+        record, partition = item
         if record.offset > partition.highest:
             partition.highest = record.offset
         effects = self._create_effects(record, partition, attempt)

@@ -12,7 +12,7 @@ from typing import NoReturn
 
 import structlog
 
-from sixfold import Context, Retry, clock, publisher
+from sixfold import Context, clock, publisher
 from sixfold.bus import reader
 from sixfold.bus.base import BusError, Record, Start, TopicPartition
 from sixfold.bus.partitioner import partition_for
@@ -21,7 +21,6 @@ from sixfold_events.types.pipeline import ActionReported, PipelineProgressed
 from sixfold_functions.pipeline.build import builder, buildspec, directories
 from sixfold_functions.pipeline.model import ABANDONED, FAILED, Work
 
-RETRY = Retry(attempts_max=5, backoff_s=1.0)
 BUILD_OVERHEAD_S = 3600.0
 """Time for waiting and cleaning up, in addition to the build's own `timeout_s`."""
 PROGRESS_INTERVAL_S = 2.0
