@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from aiokafka.protocol.abstract import AbstractType
 from aiokafka.protocol.api import Request, RequestStruct, Response
-from aiokafka.protocol.types import Boolean, CompactArray, CompactString, Int16, Int32, Schema, TaggedFields
+from aiokafka.protocol.types import Boolean, CompactArray, CompactString, Int16, Int32, Schema
 
 NO_ID = bytes(16)
 
@@ -38,7 +38,7 @@ class _MetadataResponse(Response):  # type: ignore[misc]
                 ("host", CompactString("utf-8")),
                 ("port", Int32),
                 ("rack", CompactString("utf-8")),
-                ("tags", TaggedFields),
+                tagged_fields=(),
             ),
         ),
         ("cluster_id", CompactString("utf-8")),
@@ -60,29 +60,28 @@ class _MetadataResponse(Response):  # type: ignore[misc]
                         ("replicas", CompactArray(Int32)),
                         ("isr", CompactArray(Int32)),
                         ("offline_replicas", CompactArray(Int32)),
-                        ("tags", TaggedFields),
+                        tagged_fields=(),
                     ),
                 ),
                 ("topic_authorized_operations", Int32),
-                ("tags", TaggedFields),
+                tagged_fields=(),
             ),
         ),
         ("cluster_authorized_operations", Int32),
-        ("tags", TaggedFields),
+        tagged_fields=(),
     )
 
 
 class _MetadataRequest_v10(RequestStruct):  # type: ignore[misc]  # noqa: N801 - as aiokafka names them
-    FLEXIBLE_VERSION = True
     API_KEY = 3
     API_VERSION = 10
     RESPONSE_TYPE = _MetadataResponse
     SCHEMA = Schema(
-        ("topics", CompactArray(("topic_id", _Uuid), ("topic", CompactString("utf-8")), ("tags", TaggedFields))),
+        ("topics", CompactArray(("topic_id", _Uuid), ("topic", CompactString("utf-8")), tagged_fields=())),
         ("allow_auto_topic_creation", Boolean),
         ("include_cluster_authorized_operations", Boolean),
         ("include_topic_authorized_operations", Boolean),
-        ("tags", TaggedFields),
+        tagged_fields=(),
     )
 
 
@@ -96,8 +95,8 @@ class TopicVersionsRequest(Request[_MetadataRequest_v10]):  # type: ignore[misc]
 
     def build(self, request_struct_class: Any) -> Any:
         """Builds the request. aiokafka calls this with the class of the request version that the broker supports."""
-        topics = None if self._names is None else [(NO_ID, name, dict[int, bytes]()) for name in self._names]
-        return request_struct_class(topics, False, False, False, {})
+        topics = None if self._names is None else [(NO_ID, name) for name in self._names]
+        return request_struct_class(topics, False, False, False)
 
 
 class TopicVersion(NamedTuple):
