@@ -9,14 +9,16 @@ from __future__ import annotations
 import asyncio
 import gc
 import inspect
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar, overload
 
 from sixfold import clock as clocks
+from sixfold.backoff import Backoff
 from sixfold.bus.base import Bus
 from sixfold.bus.reader import TopicView
+from sixfold.errors import SixfoldError
 from sixfold.files.content_store import DirectoryObjects
 from sixfold.telemetry import tracing
 from sixfold_events import Event
@@ -93,10 +95,49 @@ class Process:
         """Creates a reader that follows the compacted `topic` from its start, and calls `apply` for each event."""
         return TopicView(self.require_bus(), self.registry, self.clock, topic, apply)
 
+    async def unless_stopped(self, work: Coroutine[Any, Any, T]) -> T | None:
+        """Returns the result of `work`, or cancels it and returns None if the process is asked to stop first."""
+        work_task, stop_task = asyncio.ensure_future(work), asyncio.ensure_future(self.stopping.wait())
+        try:
+            await asyncio.wait([work_task, stop_task], return_when=asyncio.FIRST_COMPLETED)
+            return work_task.result() if work_task.done() else None
+        finally:
+            for task in (work_task, stop_task):
+                task.cancel()
+            await asyncio.gather(work_task, stop_task, return_exceptions=True)
+
     def require_bus(self) -> Bus:
         """Returns the open bus. Only for processes that have one."""
         assert self.bus is not None, f"{self.name} has no bus"
         return self.bus
+
+
+async def run_with_restarts(
+    process: Process,
+    run: Callable[[], Awaitable[None]],
+    *,
+    on_error: Callable[[Exception], None],
+    first_s: float = 0.1,
+    max_s: float = 30.0,
+) -> None:
+    """Calls `run` again whenever it ends, until the process is asked to stop. `run` must then return soon.
+
+    A SixfoldError or OSError is passed to `on_error`; other errors are raised. The delay before a restart is `first_s`.
+    It doubles with each error up to `max_s`, and is reset by a run that lasts at least `max_s`.
+    """
+    backoff = Backoff(first_s, max_s)
+    while not process.stopping.is_set():
+        started_s = process.clock.monotonic()
+        has_failed = False
+        try:
+            await run()
+        except (SixfoldError, OSError) as error:
+            has_failed = True
+            on_error(error)
+        if process.clock.monotonic() - started_s >= max_s:
+            backoff.reset()
+        delay_s = backoff.next_delay_s() if has_failed else first_s
+        await process.unless_stopped(process.clock.sleep(delay_s))
 
 
 class Resources:

@@ -20,6 +20,7 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold import errors
+from sixfold.backoff import Backoff
 from sixfold.files.object_store import Store
 from sixfold.process import Process
 from sixfold_functions.backup import archive, journal, settings, volumes
@@ -249,7 +250,7 @@ class BackupService:
         self._open_store = open_store
         self._writer: BackupWriter | None = None
         self._url = ""
-        self._retry_s = RETRY_S
+        self._failed_uploads = 0
         self._pending_points: collections.deque[_PendingPoint] = collections.deque(maxlen=_PENDING_POINTS_MAX)
         self._volumes: list[volume_client.VolumeBackup] = []
 
@@ -261,13 +262,14 @@ class BackupService:
             is_done = await self.step()
             if is_last:
                 return
-            await clock.sleep((0 if is_done else self._retry_s) + 1 - (clock.now() - DELAY_S) % 1)
+            retry_s = 0 if is_done else Backoff(RETRY_S, RETRY_S_MAX).delay_s(self._failed_uploads + 1)
+            await clock.sleep(retry_s + 1 - (clock.now() - DELAY_S) % 1)
 
     async def step(self) -> bool:
         """Backs up what has changed. If that fails, writes the error to the service's status and returns False."""
         try:
             await self._step()
-            self._retry_s = RETRY_S
+            self._failed_uploads = 0
         except (errors.SixfoldError, OSError) as error:
             if str(error) != self.status.problem:
                 _log.error("the backup failed; retrying", action="backup.failed", error=str(error))
@@ -275,7 +277,7 @@ class BackupService:
             writer = self._writer
             await self.close()
             has_uploaded = writer is not None and await writer.discard()
-            self._retry_s = min(2 * self._retry_s, RETRY_S_MAX) if has_uploaded else RETRY_S
+            self._failed_uploads = self._failed_uploads + 1 if has_uploaded else 0
         with contextlib.suppress(OSError):  # the status then shows an older second
             settings.write_status(self._process.data_dir, self.status)
         return not self.status.problem

@@ -8,6 +8,7 @@ from typing import TypeVar
 
 import msgspec
 
+from sixfold.backoff import Backoff
 from sixfold.bus import EARLIEST, Record, Start, TopicPartition, reader
 from sixfold.errors import SixfoldError, UsageError
 from sixfold.process import Process
@@ -104,14 +105,14 @@ async def wait_until_accepted(process: Process, deployment_id: str) -> Deploymen
 
     Raises NotAcceptedError after `ACCEPT_TIMEOUT_S` seconds.
     """
-    deadline_s, wait_s = process.clock.monotonic() + ACCEPT_TIMEOUT_S, _POLL_INTERVAL_S_MIN
+    deadline_s = process.clock.monotonic() + ACCEPT_TIMEOUT_S
+    backoff = Backoff(_POLL_INTERVAL_S_MIN, _POLL_INTERVAL_S_MAX)
     outcome = "The request is stored, and the deployment begins when the deploy functions run"
     with Wait(f"waiting until deployment {deployment_id} is accepted", needs="functions", outcome=outcome):
         while process.clock.monotonic() < deadline_s:
             if deployment := (await read_history(process)).deployments.get(deployment_id):
                 return deployment
-            await process.clock.sleep(wait_s)
-            wait_s = min(2 * wait_s, _POLL_INTERVAL_S_MAX)
+            await process.clock.sleep(backoff.next_delay_s())
     raise NotAcceptedError(
         f"deployment {deployment_id} was requested, but not accepted within {ACCEPT_TIMEOUT_S:g} s. It begins when "
         "the deploy functions run; check them with `sixfold status`"

@@ -88,11 +88,10 @@ async def run_rows(process: Process) -> None:
 async def run_endpoint(process: Process) -> None:
     """Forwards connections to a database's primary, replicas and binlog server."""
     from sixfold_functions.mysql import endpoint
-    from sixfold_functions.volume import client as volumes
 
     database = await topics.load_definition(process, process.options.get("database", ""))
     proxy = endpoint.Endpoint(process, database, process.options.get("host", database.host))
-    await volumes.unless_stopped(process, proxy.run())
+    await process.unless_stopped(proxy.run())
 
 
 @service(

@@ -150,5 +150,5 @@ async def run_with_keys(process: Process, run: Callable[[DatabaseDefined, Keys],
     Waits while KMS is unavailable. If the process is stopped meanwhile, `run` is not called.
     """
     database = await topics.load_definition(process, process.options.get("database", ""))
-    if database_keys := await volumes.unless_stopped(process, unlock(process, database)):
+    if database_keys := await process.unless_stopped(unlock(process, database)):
         await run(database, database_keys)

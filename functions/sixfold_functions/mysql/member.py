@@ -19,8 +19,7 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold.bus.base import BusError
-from sixfold.errors import SixfoldError
-from sixfold.process import Process
+from sixfold.process import Process, run_with_restarts
 from sixfold_events.types.mysql import DatabaseDefined, DatabasePromotionRequested, DatabaseServerReported
 from sixfold_functions.mysql import election, engine, topics
 from sixfold_functions.mysql.errors import DatabaseError, PositionError
@@ -35,8 +34,6 @@ T = TypeVar("T")
 REPLICA_USER = "replica"
 """The user with which external replicas log in at the binlog server."""
 REPORT_S = election.REPORT_MS / 1000
-RESTART_S, RESTART_MAX_S = 0.1, 30.0
-"""Delay after a failure. It doubles while failures follow each other within `RESTART_MAX_S`."""
 _LOCAL_USER = "local"
 _LAG_STEP_MS = 50
 
@@ -146,19 +143,20 @@ class Member:
                 await self._publish_once()
 
     async def _serve(self, serve: Callable[[], Awaitable[None]]) -> None:
-        clock, stopping, delay_s = self.process.clock, self.process.stopping, RESTART_S
-        while not stopping.is_set():
-            started_at_s, message = clock.monotonic(), ""
-            try:
-                await serve()
-            except (SixfoldError, OSError) as error:
-                message = str(error)
-                if isinstance(error, DatabaseError | OSError):  # the bus and the volume recover by themselves
-                    self.update(failures=self.report.failures + 1)
-                self.logger.warning("the server starts again", action="mysql.server.failed", error=message)
+        def report_stopped(message: str) -> None:
             self.update(role=election.STOPPED, epoch=0, pid=0, lag_ms=0, message=message)
-            delay_s = min(2 * delay_s, RESTART_MAX_S) if clock.monotonic() - started_at_s < RESTART_MAX_S else RESTART_S
-            await volumes.unless_stopped(self.process, clock.sleep(delay_s if message else RESTART_S))
+
+        async def serve_once() -> None:
+            await serve()
+            report_stopped("")
+
+        def on_error(error: Exception) -> None:
+            if isinstance(error, DatabaseError | OSError):  # the bus and the volume recover by themselves
+                self.update(failures=self.report.failures + 1)
+            self.logger.warning("the server starts again", action="mysql.server.failed", error=str(error))
+            report_stopped(str(error))
+
+        await run_with_restarts(self.process, serve_once, on_error=on_error)
 
     async def _publish(self) -> None:
         while True:

@@ -407,7 +407,7 @@ class Protector:
         """
         self._member.update(role=election.REPLICA, gtid="", message="")
         self._process.ready()
-        await volumes.unless_stopped(self._process, self._take_over())
+        await self._process.unless_stopped(self._take_over())
 
     async def _take_over(self) -> None:
         await self._member.wait_until_elected()

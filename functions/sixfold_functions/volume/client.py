@@ -43,7 +43,7 @@ from sixfold_functions.volume.backup.system import (
 )
 from sixfold_functions.volume.backup.uploader import FencedError
 from sixfold_functions.volume.disk import node_directory
-from sixfold_functions.volume.encryption.key_provider import KeyProvider, unless_stopped
+from sixfold_functions.volume.encryption.key_provider import KeyProvider
 from sixfold_functions.volume.encryption.settings import read as key_settings
 from sixfold_functions.volume.errors import (
     QuorumLostError,
@@ -110,7 +110,6 @@ __all__ = [
     "restore_volumes",
     "run_backup",
     "run_storage",
-    "unless_stopped",
     "verify_volumes",
 ]
 

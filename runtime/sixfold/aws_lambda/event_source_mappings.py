@@ -21,6 +21,7 @@ from sixfold import filters
 from sixfold.aws_lambda import api, execution_environment, handler
 from sixfold.aws_lambda.api import MAPPINGS, invalid_parameter_error
 from sixfold.aws_lambda.handler import LambdaFunction
+from sixfold.backoff import Backoff
 from sixfold.bus import reader
 from sixfold.bus.base import EARLIEST, LATEST, BusError, Record, Start, TopicPartition
 from sixfold.files.lock import FileLock
@@ -193,7 +194,7 @@ class _MappingWorker:
 
     async def _run_with_retries(self) -> None:
         log, counters = structlog.get_logger().bind(mapping=self.mapping.uuid), self._run.counters
-        wait_s = RETRY_DELAY_S
+        backoff = Backoff(2 * RETRY_DELAY_S, runner.RESTART_DELAY_MAX_S)
         while not self._stopping.is_set():
             try:
                 await runner.create_topics(self._process.require_bus(), [self._function])
@@ -202,6 +203,7 @@ class _MappingWorker:
                 await self._stopping.wait()  # a halted mapping stays in the reports
                 return
             except BusError as error:
+                backoff.reset()
                 wait_s = RETRY_DELAY_S
                 log.warning(
                     "bus unavailable; the event source mapping will be retried",
@@ -209,7 +211,7 @@ class _MappingWorker:
                     reason=str(error),
                 )
             except Exception as error:
-                wait_s = min(2 * wait_s, runner.RESTART_DELAY_MAX_S)
+                wait_s = backoff.next_delay_s()
                 counters.restarts += 1
                 counters.halted = f"it cannot start and will be retried: {type(error).__name__}: {error}"
                 log.exception(

@@ -23,6 +23,7 @@ import httpx
 
 from sixfold import clock as clocks
 from sixfold import errors
+from sixfold.backoff import EQUAL_JITTER, Backoff
 from sixfold.files import system_file
 from sixfold.gateway_client import OperatorSignature
 from sixfold.schema_registry import IncompatibleError, NotRegisteredError, RegistryError, RegistryUnavailableError
@@ -149,6 +150,7 @@ class RegistryClient:
     async def _request(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Any:
         """Sends a request to the registry and returns its JSON. After a temporary failure, tries the next URL."""
         urls, reason = self._settings.urls, ""
+        backoff = Backoff(self._settings.backoff_s, _BACKOFF_MAX_S, rng=self._rng, jitter=EQUAL_JITTER)
         for attempt in range(1, self._settings.attempts_max + 1):
             index = (self._preferred_index + attempt - 1) % len(urls)
             try:
@@ -162,8 +164,7 @@ class RegistryClient:
                     return _parse_response(response, method, path)
                 reason = f"it responded with {response.status_code}: {_parse_error_body(response)[1]}"
             if attempt < self._settings.attempts_max and attempt % len(urls) == 0:  # every URL has failed once
-                wait_s = min(self._settings.backoff_s * 2.0 ** (attempt // len(urls) - 1), _BACKOFF_MAX_S)
-                await self._clock.sleep(wait_s * self._rng.uniform(0.5, 1.0))
+                await self._clock.sleep(backoff.next_delay_s())
         raise RegistryUnavailableError(
             f"the schema registry at {', '.join(urls)} did not answer {method} {path.partition('?')[0]} in "
             f"{self._settings.attempts_max} attempts; {reason}"

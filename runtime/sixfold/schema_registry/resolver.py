@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 import structlog
 
 from sixfold import errors, schema_registry
+from sixfold.backoff import Backoff
 from sixfold.bus.base import BusError
 from sixfold.process import Process
 from sixfold.schema_registry import announcements
@@ -194,7 +195,7 @@ class SchemaResolver:
         self, cls: type[Event], subject: str, schema: avro.Schema
     ) -> RegisteredSchema | None:
         assert self._client is not None
-        wait_s = BACKOFF_S
+        backoff = Backoff(BACKOFF_S, BACKOFF_MAX_S)
         while not self._process.stopping.is_set():
             try:
                 return await self._register_once(cls, subject, schema)
@@ -205,12 +206,7 @@ class SchemaResolver:
                     subject=subject,
                     reason=str(error),
                 )
-            sleeping = asyncio.ensure_future(self._process.clock.sleep(wait_s))
-            stopping = asyncio.ensure_future(self._process.stopping.wait())
-            await asyncio.wait((sleeping, stopping), return_when=asyncio.FIRST_COMPLETED)
-            sleeping.cancel()
-            stopping.cancel()
-            wait_s = min(wait_s * 2, BACKOFF_MAX_S)
+            await self._process.unless_stopped(self._process.clock.sleep(backoff.next_delay_s()))
         return None
 
     async def _register_once(self, cls: type[Event], subject: str, schema: avro.Schema) -> RegisteredSchema:

@@ -18,6 +18,7 @@ from typing import Any
 import structlog
 
 from sixfold import clock as clocks
+from sixfold.backoff import Backoff
 from sixfold.supervisor import control, entrypoint, spawn
 from sixfold.supervisor.plan import ProcessSpec
 from sixfold.telemetry import logs
@@ -104,8 +105,8 @@ class RestartPolicy:
 
 def delay_s(policy: RestartPolicy, failures: int, rng: random.Random) -> float:
     """Returns the seconds to wait before a restart. `failures` is the number of crashes in a row, at least 1."""
-    wait = min(policy.backoff_max_s, policy.backoff_s * 2.0 ** min(failures - 1, 30))
-    return wait * (1 + policy.jitter * (2 * rng.random() - 1))
+    jitter = (1 - policy.jitter, 1 + policy.jitter)
+    return Backoff(policy.backoff_s, policy.backoff_max_s, rng=rng, jitter=jitter).delay_s(failures)
 
 
 def failures_after(policy: RestartPolicy, failures: int, ran_s: float) -> int:

@@ -270,7 +270,7 @@ class Committer:
         if any(batch.owner.owned and not assignment.issuperset(batch.offsets) for batch in batches):
             raise error  # only some partitions of a number were revoked: restart from the committed offsets
         if not revoked:
-            await self.clock.sleep(self._backoff_s(fenced_count))
+            await self.clock.sleep(self.settings.bus_delay_s(fenced_count))
 
     async def _on_rejected(self, batches: Sequence[CommitBatch], error: Exception) -> bool:
         """Narrows down what the bus rejected. Returns whether to send `batches` again immediately.
@@ -296,7 +296,7 @@ class Committer:
             self._log.warning(
                 "bus unavailable or full; commit will be retried", action="commit.waiting", reason=str(error)
             )
-        await self.clock.sleep(self._backoff_s(wait_count))
+        await self.clock.sleep(self.settings.bus_delay_s(wait_count))
 
     def _on_accepted(self, batches: Sequence[CommitBatch], wait_count: int) -> None:
         self.commit_count += 1
@@ -337,7 +337,7 @@ class Committer:
         """Schedules a later commit of the batches in `batches`, because the bus rejected a dead letter in them."""
         owner.rejections += 1
         self._rejected[owner] = list(batches)
-        asyncio.get_running_loop().call_later(self._backoff_s(owner.rejections), self._schedule_retry, owner)
+        asyncio.get_running_loop().call_later(self.settings.bus_delay_s(owner.rejections), self._schedule_retry, owner)
         if owner.rejections % LOG_EVERY_REJECTIONS == 1:
             self._log.error(
                 "a partition waits because its dead letters cannot be stored; other partitions continue",
@@ -362,9 +362,6 @@ class Committer:
             self._log.info("dead letters stored; their partition continues", action="dead_letter.resumed")
         for callback in batch.on_stored:
             callback()
-
-    def _backoff_s(self, attempt: int) -> float:
-        return min(self.settings.bus_backoff_s * 2.0 ** min(attempt - 1, 20), self.settings.bus_backoff_max_s)
 
 
 def _merge_offsets(batches: Collection[CommitBatch]) -> dict[TopicPartition, int]:

@@ -145,8 +145,7 @@ class Fetcher:
                 self.is_bus_unavailable = True
                 if failures == 1:
                     log.warning("bus unavailable; fetching will be retried", action="fetch.waiting", reason=str(error))
-                wait_s = self._settings.bus_backoff_s * 2.0 ** min(failures - 1, 20)
-                await self._clock.sleep(min(wait_s, self._settings.bus_backoff_max_s))
+                await self._clock.sleep(self._settings.bus_delay_s(failures))
                 continue
             self.started, self.is_bus_unavailable = True, False
             self.fetch_count += 1

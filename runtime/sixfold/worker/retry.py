@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from sixfold import errors
+from sixfold.backoff import Backoff
 from sixfold.bus.base import NewRecord, Record
 from sixfold.function import AnyFunction, Breaker, Retry
 from sixfold.state import timers
@@ -129,7 +130,7 @@ class CircuitBreaker:
     def __init__(self, breaker: Breaker) -> None:
         self._breaker = breaker
         self._failures = 0
-        self._pause_s = breaker.reset_timeout_s
+        self._backoff = Backoff(breaker.reset_timeout_s, max(breaker.reset_timeout_s, breaker.pause_max_s))
         self._is_trial_running = False
         self.state = BreakerState.CLOSED
         self.until_s = 0.0
@@ -159,7 +160,8 @@ class CircuitBreaker:
         if error is None:
             self._failures = 0
             changed = self.state is not BreakerState.CLOSED
-            self.state, self._pause_s = BreakerState.CLOSED, self._breaker.reset_timeout_s
+            self.state = BreakerState.CLOSED
+            self._backoff.reset()
             return changed
         if not isinstance(error, self._breaker.on):
             if self.state is BreakerState.HALF_OPEN:
@@ -175,8 +177,7 @@ class CircuitBreaker:
         return False
 
     def _open(self, now_s: float) -> None:
-        self.state, self.until_s = BreakerState.OPEN, now_s + self._pause_s
-        self._pause_s = min(self._pause_s * 2, self._breaker.pause_max_s)
+        self.state, self.until_s = BreakerState.OPEN, now_s + self._backoff.next_delay_s()
         self._failures = 0
 
 
@@ -345,9 +346,8 @@ def backoff_s(retry: Retry, attempt: int, rng: random.Random) -> float:
     The wait starts at `retry.backoff_s` and doubles with each attempt, up to `retry.backoff_max_s`. Then the jitter is
     applied.
     """
-    # Limit the exponent too: 2.0 ** 1024 overflows, and attempts_max has no upper limit.
-    doubled = retry.backoff_s * 2.0 ** min(attempt - 1, 62)
-    return min(doubled, retry.backoff_max_s) * rng.uniform(1 - retry.jitter, 1 + retry.jitter)
+    jitter = (1 - retry.jitter, 1 + retry.jitter)
+    return Backoff(retry.backoff_s, retry.backoff_max_s, rng=rng, jitter=jitter).delay_s(attempt)
 
 
 def describe(error: BaseException) -> str:

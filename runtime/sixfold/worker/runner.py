@@ -20,6 +20,7 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold import errors, publisher, topics, tracebacks, zones
+from sixfold.backoff import Backoff
 from sixfold.bus.base import Bus, BusError, TopicSpec
 from sixfold.function import AnyFunction
 from sixfold.process import REPLACED_CODE, Process, tune_gc
@@ -451,7 +452,7 @@ class FunctionRunner:
             except Exception as error:
                 self.crash = error
                 crashes = 1 if clock.monotonic() - started_s >= HEALTHY_S else crashes + 1
-                wait_s = min(self._restart_s * 2.0 ** min(crashes - 1, 20), RESTART_DELAY_MAX_S)
+                wait_s = Backoff(self._restart_s, RESTART_DELAY_MAX_S).delay_s(crashes)
                 self.counters.restarts += 1
                 unexpected = not isinstance(error, BusError)
                 if isinstance(error, StuckError):

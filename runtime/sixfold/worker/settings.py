@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 from sixfold import errors
+from sixfold.backoff import Backoff
 
 if TYPE_CHECKING:
     from sixfold.function import Batch
@@ -143,7 +144,11 @@ class WorkerSettings:
 
         `empty_fetches` is the number of fetches in a row that returned no record.
         """
-        return min(self.fetch_wait_s * 2.0 ** min(empty_fetches, 20), self.idle_wait_s)
+        return Backoff(self.fetch_wait_s, self.idle_wait_s).delay_s(empty_fetches + 1)
+
+    def bus_delay_s(self, failures: int) -> float:
+        """Returns the seconds to wait after `failures` consecutive calls to the bus have failed."""
+        return Backoff(self.bus_backoff_s, self.bus_backoff_max_s).delay_s(failures)
 
     @property
     def stop_s(self) -> float:

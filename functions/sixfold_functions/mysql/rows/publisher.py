@@ -15,8 +15,7 @@ import structlog
 from sixfold import publisher, schema_registry
 from sixfold import topics as system_topics
 from sixfold.bus.base import Cleanup, NewRecord, TopicSpec
-from sixfold.errors import SixfoldError
-from sixfold.process import Process
+from sixfold.process import Process, run_with_restarts
 from sixfold.schema_registry import settings as registry_settings
 from sixfold_events import avro, canonical
 from sixfold_events.types.mysql import DatabaseDefined, DatabaseRowRejected, RowSubscription, TableProgress
@@ -24,7 +23,7 @@ from sixfold_events.types.system import SchemaAnnounced
 from sixfold_functions.mysql import topics
 from sixfold_functions.mysql.errors import PositionError
 from sixfold_functions.mysql.keys import Keys
-from sixfold_functions.mysql.member import RESTART_MAX_S, RESTART_S, race
+from sixfold_functions.mysql.member import race
 from sixfold_functions.mysql.replication import binlog
 from sixfold_functions.mysql.replication.binlog import Gtid
 from sixfold_functions.mysql.replication.log import EventBatch, TransactionLog
@@ -32,7 +31,6 @@ from sixfold_functions.mysql.rows import catalog, envelope, progress, tables, tr
 from sixfold_functions.mysql.rows.columns import RowError
 from sixfold_functions.mysql.rows.envelope import Envelope, RowChange
 from sixfold_functions.mysql.rows.tables import Name, Row, Table
-from sixfold_functions.volume import client as volumes
 
 CHECKPOINT_S = 1.0
 """Interval between checkpoints. After a crash, the events since the last checkpoint are published again."""
@@ -90,16 +88,15 @@ def table_topic(subscription: RowSubscription) -> TopicSpec:
 
 async def run(process: Process, database: DatabaseDefined, keys: Keys) -> None:
     """Publishes a database's row changes until the process stops. After a failure, resumes at the stored position."""
-    clock, delay_s = process.clock, RESTART_S
+
+    async def publish() -> None:
+        await Publisher(process, database, keys, TransactionLog(process, database.volume, keys)).run()
+
+    def on_error(error: Exception) -> None:
+        structlog.get_logger().warning("row events start again", action="mysql.rows.failed", error=str(error))
+
     process.ready()
-    while not process.stopping.is_set():
-        started_at_s = clock.monotonic()
-        try:
-            await Publisher(process, database, keys, TransactionLog(process, database.volume, keys)).run()
-        except (SixfoldError, OSError) as error:
-            structlog.get_logger().warning("row events start again", action="mysql.rows.failed", error=str(error))
-            delay_s = min(2 * delay_s, RESTART_MAX_S) if clock.monotonic() - started_at_s < RESTART_MAX_S else RESTART_S
-            await volumes.unless_stopped(process, clock.sleep(delay_s))
+    await run_with_restarts(process, publish, on_error=on_error)
 
 
 class Publisher:
@@ -132,7 +129,7 @@ class Publisher:
         await race(self._read_until_stopped(), self._keep_sending(), self._keep_checkpoints())
 
     async def _read_until_stopped(self) -> None:
-        await volumes.unless_stopped(self._process, self._read())
+        await self._process.unless_stopped(self._read())
         await self._checkpoint()
 
     async def _read(self) -> None:

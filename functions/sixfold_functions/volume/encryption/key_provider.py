@@ -7,13 +7,12 @@ do.
 
 from __future__ import annotations
 
-import asyncio
-import itertools
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from typing import Any, TypeVar
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TypeVar
 
 import structlog
 
+from sixfold.backoff import Backoff
 from sixfold.process import Process
 from sixfold_functions.volume.encryption.file_cipher import DataKey, Envelope
 from sixfold_functions.volume.encryption.keyring import KeyAccessDeniedError, Keyring, KeyServiceUnavailableError
@@ -97,29 +96,17 @@ class KeyProvider:
         return key
 
     async def with_retries(self, operation: Callable[[], Awaitable[T]]) -> T:
-        for attempt in itertools.count():
+        backoff = Backoff(RETRY_S, RETRY_MAX_S)
+        while True:
             try:
                 return await operation()
             except KeyServiceUnavailableError as error:
-                wait_s = min(RETRY_S * 2.0 ** min(attempt, 10), RETRY_MAX_S)
+                wait_s = backoff.next_delay_s()
                 self._log.warning(
                     f"{self._label}: KMS is unavailable; retrying",
                     action="volume.key.waiting",
                     error=str(error),
-                    tries=attempt + 1,
+                    tries=backoff.failures,
                     next_try_s=wait_s,
                 )
                 await self._process.clock.sleep(wait_s)
-        raise AssertionError("unreachable: the loop has no end")
-
-
-async def unless_stopped(process: Process, work: Coroutine[Any, Any, T]) -> T | None:
-    """Returns the result of `work`, or cancels it and returns None if the process is asked to stop first."""
-    work_task, stop_task = asyncio.ensure_future(work), asyncio.ensure_future(process.stopping.wait())
-    try:
-        await asyncio.wait([work_task, stop_task], return_when=asyncio.FIRST_COMPLETED)
-        return work_task.result() if work_task.done() else None
-    finally:
-        for task in (work_task, stop_task):
-            task.cancel()
-        await asyncio.gather(work_task, stop_task, return_exceptions=True)

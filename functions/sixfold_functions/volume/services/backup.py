@@ -13,7 +13,6 @@ from sixfold.process import Process
 from sixfold_functions.volume import settings, topics
 from sixfold_functions.volume.backup import archive, system, uploader
 from sixfold_functions.volume.backup.keys import follow, unlock
-from sixfold_functions.volume.encryption import key_provider
 from sixfold_functions.volume.encryption.settings import read
 from sixfold_functions.volume.protocol import placement
 
@@ -25,7 +24,7 @@ async def run_backup(process: Process) -> None:
         retention_days=_parse_retention_days(process.options.get("retention-days"))
     )
     await process.require_bus().create_topics(topics.specs(volume))
-    await key_provider.unless_stopped(process, system.complete_restore(process, volume))
+    await process.unless_stopped(system.complete_restore(process, volume))
     if "to" in process.options:
         await _back_up(process, volume, process.options["to"], backup_settings, lambda: False, set())
         return
@@ -61,7 +60,7 @@ async def _back_up(
 ) -> None:
     key_settings = read(process.options, os.environ)
     backup = archive.Archive(object_store.open_store(url), volume)
-    await key_provider.unless_stopped(process, unlock(process, backup, key_settings, create_if_missing=True))
+    await process.unless_stopped(unlock(process, backup, key_settings, create_if_missing=True))
     if process.stopping.is_set():
         return
     follow_task = asyncio.create_task(follow(process, backup, key_settings))  # data keys that are created meanwhile

@@ -57,7 +57,7 @@ async def run_storage(process: Process) -> None:
         process.finished = True
         return
     await discovery.add_partitions(bus, volume, announced)
-    await key_provider.unless_stopped(process, system.complete_restore(process, volume))
+    await process.unless_stopped(system.complete_restore(process, volume))
     # Nodes that were added later get the first records of a restored volume from the others.
     origin = await restore.read_origin(bus, volume, name, process.registry) if name in placement.NODES else None
     segments = reencryption.segments(disk, directory)
@@ -75,7 +75,7 @@ async def run_storage(process: Process) -> None:
         current=segments[-1].envelope if segments else None,
         reencrypt=bool(segments) and segments[-1].reencrypt,
     )
-    keyring = await key_provider.unless_stopped(process, keyring_request)
+    keyring = await process.unless_stopped(keyring_request)
     if keyring is None or process.stopping.is_set():
         return
     now_ms, has_run = clocks.now_ms(process.clock), bool(view.registered)

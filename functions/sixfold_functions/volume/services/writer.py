@@ -12,7 +12,6 @@ from sixfold import zones
 from sixfold.process import Process
 from sixfold_functions.volume import topics
 from sixfold_functions.volume.backup import system
-from sixfold_functions.volume.encryption import key_provider
 from sixfold_functions.volume.errors import StaleWriterError
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.writer import standby
@@ -27,7 +26,7 @@ async def run_writer(process: Process) -> None:
     raised: the process waits as a standby until the volume has no other writer.
     """
     volume = process.options.get("volume", placement.DEFAULT_VOLUME)
-    await key_provider.unless_stopped(process, system.complete_restore(process, volume))
+    await process.unless_stopped(system.complete_restore(process, volume))
     if not zones.is_multi_zone():
         await _serve_as_writer(process, volume)
         return
@@ -37,7 +36,7 @@ async def run_writer(process: Process) -> None:
     while not process.stopping.is_set():
         log.info("this writer takes over when the volume has no other one", action="volume.writer.standby")
         waiting = standby.until_no_writer(bus, volume, clock=process.clock, rng=random.SystemRandom())
-        await key_provider.unless_stopped(process, waiting)
+        await process.unless_stopped(waiting)
         with contextlib.suppress(StaleWriterError):
             await _serve_as_writer(process, volume)
 

@@ -16,6 +16,7 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold import publisher
+from sixfold.backoff import Backoff
 from sixfold.bus.base import Bus, BusError, NewRecord
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeNodeAcknowledged, VolumeReadPointReported, VolumeReadReplied
@@ -92,7 +93,8 @@ class StateSync:
             await asyncio.gather(report_task, return_exceptions=True)
 
     async def _run(self) -> None:
-        before, failed, has_checked = self._summarize_log(), 0, False
+        before, has_checked = self._summarize_log(), False
+        backoff = Backoff(RETRY_S, RETRY_S_MAX, rng=self._rng, jitter=(1.0, 2.0))
         due_at = self._clock.monotonic() + (0.0 if self._node.acceptor.joining else SYNC_DELAY_S)
         while True:
             idle_s = clocks.until_tick_s(self._clock.monotonic(), IDLE_POLL_INTERVAL_S)
@@ -101,7 +103,8 @@ class StateSync:
             )
             summary, now = self._summarize_log(), self._clock.monotonic()
             if summary.progress() != before.progress():
-                failed, due_at = 0, now + SYNC_DELAY_S
+                backoff.reset()
+                due_at = now + SYNC_DELAY_S
             is_missing = self._is_missing_records()
             if self._needed_lsn:
                 self._needed_lsn = max(self._needed_lsn, summary.reached_lsn) if is_missing else 0
@@ -112,8 +115,7 @@ class StateSync:
                 has_checked = True
                 with contextlib.suppress(BusError):
                     await self._check_peers()
-                wait_s = min(RETRY_S * 2**failed, RETRY_S_MAX) * (1 + self._rng.random())
-                failed, due_at = min(failed + 1, 16), self._clock.monotonic() + wait_s
+                due_at = self._clock.monotonic() + backoff.next_delay_s()
 
     def _is_missing_records(self) -> bool:
         return self._summarize_log().has_gap or self._node.acceptor.joining

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import structlog
 
+from sixfold.backoff import FULL_JITTER, Backoff
 from sixfold_events.types.volume import VolumeDurableAdvanced, VolumeEpochStarted, VolumeRedoBatch
 from sixfold_functions.volume import node_client, topics
 from sixfold_functions.volume.protocol.epoch import format_epoch
@@ -98,16 +99,15 @@ STUCK_MAX_S = 60.0
 
 async def recover(writer: WriterState, members: MembershipManager) -> None:
     """Makes this process the writer of the volume. After the call, the writer can assign LSNs to new records."""
-    stuck_s, backoff_s = STUCK_S, BACKOFF_S
+    stuck_timeouts = Backoff(STUCK_S, STUCK_MAX_S)
+    backoff = Backoff(BACKOFF_S, BACKOFF_MAX_S, rng=writer.rng, jitter=FULL_JITTER)
     while True:
         if await start_epoch(writer, members):
             truncate(writer, members)
-            if await wait_for_catch_up(writer, stuck_s):
+            if await wait_for_catch_up(writer, stuck_timeouts.next_delay_s()):
                 break
-            stuck_s = min(2 * stuck_s, STUCK_MAX_S)
         if writer.recovery.state is RecoveryState.IDLE:
-            await writer.clock.sleep(writer.rng.uniform(0.0, backoff_s))
-            backoff_s = min(2 * backoff_s, BACKOFF_MAX_S)
+            await writer.clock.sleep(backoff.next_delay_s())
     establish(writer)
 
 

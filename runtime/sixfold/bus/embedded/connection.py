@@ -21,6 +21,7 @@ import msgspec
 
 from sixfold import clock as clocks
 from sixfold import errors, platform
+from sixfold.backoff import Backoff
 from sixfold.bus.base import BusError, BusUnavailableError
 from sixfold.bus.embedded import Settings, acquire, protocol, socket_path
 from sixfold.waits import Wait
@@ -469,7 +470,7 @@ class BrokerConnection:
     async def _connect(self) -> _Connection:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._settings.connect_timeout_s
-        delay_s = _DELAY_FIRST_S
+        backoff = Backoff(_DELAY_FIRST_S, _DELAY_MAX_S)
         while True:
             if not self.is_owner:
                 await self._try_become_owner()
@@ -482,8 +483,7 @@ class BrokerConnection:
                         f"{self._settings.connect_timeout_s} s ({error}); the process that holds "
                         f"{self._directory}/lock may be suspended: end or resume it"
                     ) from error
-            await asyncio.sleep(delay_s)
-            delay_s = min(2 * delay_s, _DELAY_MAX_S)
+            await asyncio.sleep(backoff.next_delay_s())
 
     async def _try_become_owner(self) -> None:
         lock = acquire(self._directory)

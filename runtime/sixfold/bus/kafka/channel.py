@@ -11,6 +11,7 @@ import structlog
 from aiokafka import errors as kafka
 
 from sixfold import clock as clocks
+from sixfold.backoff import Backoff
 from sixfold.bus import validation
 from sixfold.bus.base import BusUnavailableError, NewRecord, Record, RecordTooLargeError, TopicPartition
 from sixfold.bus.kafka import admin, aiokafka_internals, connection, offsets, raw_connection, raw_protocol
@@ -234,7 +235,7 @@ class Outbox:
         self._last_sent: NewRecord | None = None
         """The last record passed to `send`."""
         self._resend_task: asyncio.Task[None] | None = None
-        self._resend_delay_s = 0.0
+        self._resend_count = 0
         self._sent_at = 0.0
 
     async def close(self) -> None:
@@ -361,16 +362,15 @@ class Outbox:
     async def _reconnect_and_resend(self) -> None:
         """Reconnects to the partition's leader, and sends the most recent record again. Retries with backoff."""
         if self._clock.monotonic() - self._sent_at > REJECTION_WINDOW_S:
-            self._resend_delay_s = 0.0
+            self._resend_count = 0
+        backoff = Backoff(self._settings.retry_backoff_ms / 1000, RESEND_DELAY_MAX_S)
         while self._last_sent is not None:
             record = self._last_sent
             assert record.partition is not None
             partition = TopicPartition(record.topic, record.partition)
-            if self._resend_delay_s:
-                await self._clock.sleep(self._resend_delay_s)
-            self._resend_delay_s = min(
-                2 * self._resend_delay_s or self._settings.retry_backoff_ms / 1000, RESEND_DELAY_MAX_S
-            )
+            if self._resend_count:
+                await self._clock.sleep(backoff.delay_s(self._resend_count))
+            self._resend_count += 1
             self._brokers.forget(partition)
             reason = await self._brokers.open([partition])
             if self._brokers.get_connection(partition) is not None:
