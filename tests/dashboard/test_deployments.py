@@ -48,8 +48,10 @@ async def test_the_buttons_of_deployments_do_what_they_say(tmp_path: Path) -> No
                 sent = (await system.events(DeploymentSignalled))[-1]
                 assert (sent.deployment_id, sent.signal, sent.rollback) == (f"d-{number}", *signals[label])
 
-        application = ("application", "web", catalog.new_application("web", "web", 0))
-        await catalog.write(system.process, application, ("group", "old", catalog.new_group("web", "live", "old")))
+        application = catalog.APPLICATIONS.put("web", catalog.new_application("web", "web", 0))
+        await catalog.write(
+            system.process, application, catalog.GROUPS.put("old", catalog.new_group("web", "live", "old"))
+        )
         overwritten = '{"revisionType": "S3", "s3Location": {"bucket": "b", "key": "web.zip", "bundleType": "zip"}}'
         await publish_deployment(10, "Succeeded", artifact="a" * 64, appspec="web.yml", location=overwritten)
         page = await publish_deployment(11, "Succeeded", artifact="b" * 64, location=overwritten)
@@ -61,6 +63,8 @@ async def test_the_buttons_of_deployments_do_what_they_say(tmp_path: Path) -> No
         assert (request.artifact, request.revision, request.appspec) == ("a" * 64, "good", "web.yml")
         assert request.location == overwritten
         await catalog.write(
-            system.process, ("group", "old", None), ("group", "new", catalog.new_group("web", "live", "new"))
+            system.process,
+            catalog.GROUPS.delete("old"),
+            catalog.GROUPS.put("new", catalog.new_group("web", "live", "new")),
         )
         assert (await send(system, "POST", f"pages/{page}", operator, click)).status_code == 409, "another group"

@@ -1,6 +1,7 @@
 """Validates deployment requests, and finds the groups that a request or a changed instance concerns."""
 
 from __future__ import annotations
+from sixfold_functions.deploy.entries import Instance, Selection, Reference
 
 import json
 import re
@@ -55,10 +56,10 @@ async def ensure_group(request: DeploymentRequested, ctx: Context) -> str:
         application = deploy_catalog.application(request.application)
         if application is None:
             application = catalog.new_application(request.application, str(uuid.uuid4()), ctx.clock.now())
-            changes.append(("application", application["applicationId"], application))
-        group = catalog.new_group(application["applicationId"], request.group, str(uuid.uuid4()))
-        await catalog.write(ctx.process, *changes, ("group", group["deploymentGroupId"], group))
-    return str(group["deploymentGroupId"])
+            changes.append(catalog.APPLICATIONS.put(application.id, application))
+        group = catalog.new_group(application.id, request.group, str(uuid.uuid4()))
+        await catalog.write(ctx.process, *changes, catalog.GROUPS.put(group.id, group))
+    return group.id
 
 
 def build_membership_events(change: DeployCatalogChanged, deploy_catalog: catalog.Catalog, at_ms: int) -> list[Event]:
@@ -68,17 +69,22 @@ def build_membership_events(change: DeployCatalogChanged, deploy_catalog: catalo
     joins a group only once it has a deployment agent.
     """
     name = change.entry.removeprefix("instance/")
-    before, after = json.loads(change.previous or "{}"), json.loads(change.document or "{}")
+    before, after = _decode_instance(change.previous), _decode_instance(change.document)
     events, old_balancers, current_balancers = list[Event](), set[str](), set[str]()
-    for group_id, group in deploy_catalog.all("group").items():
-        was_member, is_member = catalog.selects(group, before), catalog.selects(group, after)
-        joined = is_member and after.get("hasAgent") and not (was_member and before.get("hasAgent"))
+    for group_id, group in deploy_catalog.groups.items():
+        was_member = before is not None and group.selects(before)
+        is_member = after is not None and group.selects(after)
+        joined = is_member and after and after.has_agent and not (was_member and before and before.has_agent)
         if joined or (was_member and not is_member):
             events.append(GroupMembershipChanged(group_id=group_id, instance=name, joined=is_member, at_ms=at_ms))
         if was_member or is_member:
-            (current_balancers if is_member else old_balancers).update(plan.balancer_names(group))
+            (current_balancers if is_member else old_balancers).update(group.balancers.names)
     removals = [
         TrafficChangeRequested(balancer=balancer_name, instance=name, action="remove")
         for balancer_name in sorted(old_balancers - current_balancers)
     ]
     return [*events, *removals]
+
+
+def _decode_instance(document: str) -> Instance | None:
+    return msgspec.json.decode(document, type=Instance) if document else None

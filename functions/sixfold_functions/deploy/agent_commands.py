@@ -1,6 +1,7 @@
 """Turns the commands that a rollout has decided into signed events for the agents."""
 
 from __future__ import annotations
+from sixfold_functions.deploy.entries import Instance, Selection, Reference
 
 from sixfold import Context
 from sixfold import clock as clocks
@@ -8,6 +9,9 @@ from sixfold_events.types.deploy import (
     AgentCommandIssued,
 )
 from sixfold_functions.deploy import admission, catalog, model, rollout, signed_command
+from sixfold_functions.deploy.entries import (
+    ADDRESS_TAG,
+)
 from sixfold_functions.deploy.revision import sources
 
 
@@ -19,10 +23,10 @@ async def sign(
     if not commands:
         return []
     signer = await ctx.resource(signed_command.open_signer)
-    instances = (await catalog.read(ctx.process)).all("instance")
+    deploy_catalog = await catalog.read(ctx.process)
     now_ms, issued = clocks.now_ms(ctx.clock), []  # not the record's time, or commands would expire in an outage
     for spec, instance, command_id, events, ignore_failures in commands:
-        address = catalog.get_tag(instances.get(instance, {}), catalog.ADDRESS_TAG)
+        address = deploy_catalog.address(instance)
         command = signed_command.Command(
             command_id=command_id,
             instance=instance,

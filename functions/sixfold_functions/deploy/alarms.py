@@ -1,8 +1,7 @@
 """Alarms, which stop deployments. An alarm is on if its stored state is `ALARM`, or if its Prometheus query has a result.
 
-An alarm is a catalog entry of the kind `alarm`, under its name. The document is CloudWatch's `MetricAlarm`, and may have
-the member `prometheus` with `url` and `query`. Only the operator's commands set that member: a caller of the API must
-not choose the addresses to which this system sends requests.
+Only the operator's commands set a query: a caller of the gateway must not choose the addresses to which this system sends
+requests.
 
 Source: Prometheus documentation, "HTTP API", instant queries.
 """
@@ -16,10 +15,15 @@ from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import urlsplit
 
 import msgspec
+from msgspec.structs import replace
 
 from sixfold.errors import UsageError, get_message
 from sixfold.process import Process
 from sixfold_functions.deploy import catalog
+from sixfold_functions.deploy.entries import (
+    Alarm,
+    PrometheusQuery,
+)
 
 if TYPE_CHECKING:
     import httpx
@@ -54,7 +58,7 @@ async def reason_to_stop(process: Process, names: Sequence[str], *, ignore_error
     """
     if not names:
         return ""
-    alarms = (await catalog.read(process)).all("alarm")
+    alarms = (await catalog.read(process)).alarms
     existing_names = [name for name in dict.fromkeys(names) if name in alarms]
     states = await asyncio.gather(*(evaluate(process, alarms[name]) for name in existing_names))
     return "; ".join(
@@ -64,34 +68,27 @@ async def reason_to_stop(process: Process, names: Sequence[str], *, ignore_error
     )
 
 
-async def evaluate(process: Process, alarm: catalog.Document) -> AlarmState:
+async def evaluate(process: Process, alarm: Alarm) -> AlarmState:
     """Returns the state of an alarm. Asks Prometheus if the alarm has a query and was not set to `ALARM`."""
-    source = alarm.get("prometheus")
-    if source is None or alarm["StateValue"] == ALARM:
-        return AlarmState(alarm["StateValue"], alarm["StateReason"])
+    source = alarm.prometheus
+    if source is None or alarm.state == ALARM:
+        return AlarmState(alarm.state, alarm.reason)
     prometheus = await process.resources.get(_open_prometheus)
     try:
-        has_result = await prometheus.has_result(source["url"], source["query"])
+        has_result = await prometheus.has_result(source.url, source.query)
     except _QueryError as error:
         return AlarmState(UNKNOWN, f"Prometheus {error}", failed=True)
-    return AlarmState(
-        ALARM if has_result else OK, f"the query {source['query']} has {'a' if has_result else 'no'} result"
-    )
+    return AlarmState(ALARM if has_result else OK, f"the query {source.query} has {'a' if has_result else 'no'} result")
 
 
-def new_alarm(name: str, now_s: float) -> catalog.Document:
+def new_alarm(name: str, now_s: float) -> Alarm:
     """Returns an alarm whose state was never set. Raises UsageError for an invalid name."""
     if not 0 < len(name) <= NAME_CHARS_MAX or not name.isprintable():
         raise UsageError(f"the alarm's name is {name[:80]!r}; expected 1 to {NAME_CHARS_MAX} printable characters")
-    return with_state({"AlarmName": name}, UNKNOWN, "Unchecked: Initial alarm creation", now_s)
+    return Alarm(name=name, state=UNKNOWN, reason="Unchecked: Initial alarm creation", state_time=now_s)
 
 
-def with_state(alarm: catalog.Document, value: str, reason: str, now_s: float) -> catalog.Document:
-    """Returns a copy of `alarm` with the state `value`, its `reason`, and the time of the change."""
-    return {**alarm, "StateValue": value, "StateReason": reason, "StateUpdatedTimestamp": now_s}
-
-
-def with_query(alarm: catalog.Document, url: str, query: str) -> catalog.Document:
+def with_query(alarm: Alarm, url: str, query: str) -> Alarm:
     """Returns the alarm with a Prometheus query. Raises UsageError for an invalid URL or query."""
     try:
         parts = urlsplit(url)
@@ -102,7 +99,7 @@ def with_query(alarm: catalog.Document, url: str, query: str) -> catalog.Documen
         raise UsageError("expected Prometheus's URL without password or parameters, for example http://127.0.0.1:9090")
     if not query.strip() or len(query) > TEXT_CHARS_MAX:
         raise UsageError(f"the query has {len(query.strip())} characters; expected 1 to {TEXT_CHARS_MAX} of PromQL")
-    return {**alarm, "prometheus": {"url": url.rstrip("/"), "query": query}}
+    return replace(alarm, prometheus=PrometheusQuery(url.rstrip("/"), query))
 
 
 class _QueryError(Exception):

@@ -207,13 +207,13 @@ async def read_targets(process: Process, deployment: DeploymentChanged) -> dict[
 
 async def group_tags(process: Process, application: str, group: str) -> dict[str, str]:
     """Returns the tags of a deployment group, or an empty dict if the group does not exist."""
-    document = (await catalog.read(process)).group(application, group) or {}
-    return {tag["Key"]: tag.get("Value", "") for tag in document.get("tags", ())}
+    entry = (await catalog.read(process)).group(application, group)
+    return dict(entry.tags) if entry else {}
 
 
 async def alarm_state(process: Process, name: str) -> alarms.AlarmState | None:
     """Returns the state of an alarm now; None if there is no such alarm."""
-    alarm = (await catalog.read(process)).all("alarm").get(name)
+    alarm = (await catalog.read(process)).alarms.get(name)
     return None if alarm is None else await alarms.evaluate(process, alarm)
 
 

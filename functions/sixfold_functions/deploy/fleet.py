@@ -2,7 +2,7 @@
 
 On this machine, an instance is a `deploy.agent` process that the supervisor runs. On other machines, instances are
 started and ended by two shell commands that the operator provides. The catalog stores each `Fleet` as an entry of the
-kind `fleet`. An instance that Sixfold starts has the name of its fleet in the field `launchedFor`. It joins that fleet
+kind `fleet`. An instance that Sixfold starts has the name of its fleet in the field `launched_for`. It joins that fleet
 once it has an agent and an address.
 """
 
@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Iterable, Sequence
 from pathlib import Path
 from typing import IO
 
-import msgspec
+from msgspec.structs import replace
 
 from sixfold import clock as clocks
 from sixfold import platform
@@ -30,6 +30,13 @@ from sixfold.process import Process
 from sixfold.supervisor import control
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_functions.deploy import catalog, plan, registration, signed_command
+from sixfold_functions.deploy.entries import (
+    ADDRESS_TAG,
+    ZONE_TAG,
+    Fleet,
+    Instance,
+    normalize_ip_address,
+)
 from sixfold_functions.deploy.traffic import balancer
 
 INSTANCES = ("i-1", "i-2", "i-3")
@@ -47,35 +54,20 @@ class FleetError(SixfoldError):
     """An instance could not be started or ended."""
 
 
-class Fleet(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
-    """The settings for starting and stopping the instances of a fleet, a named group of machines to deploy to."""
-
-    name: str
-    start: str = ""
-    """Shell command that starts an instance and prints its address; empty for instances on this machine."""
-    stop: str = ""
-    timeout_s: float = 300.0
-    """Time limit of each command, and of the wait for the agent."""
-    copy_of: str = ""
-    """For a fleet that a deployment created: the name of the original fleet, even if this is a copy of a copy."""
-
-
 def get_fleet(deploy_catalog: catalog.Catalog, name: str) -> Fleet:
     """Returns the settings of the fleet (group of instances) `name`.
 
     If the fleet has no stored settings, returns the defaults: its instances run on this machine.
     """
-    return msgspec.convert(deploy_catalog.all("fleet").get(name, {"name": name}), Fleet)
+    return deploy_catalog.fleets.get(name) or Fleet(name)
 
 
-def list_instances(deploy_catalog: catalog.Catalog, name: str) -> list[catalog.Document]:
+def list_instances(deploy_catalog: catalog.Catalog, name: str) -> list[Instance]:
     """Returns the instances that are in a fleet or are being started for it, oldest first."""
     instances = [
-        instance
-        for instance in deploy_catalog.all("instance").values()
-        if name == (instance.get("fleet") or instance.get("launchedFor"))
+        instance for instance in deploy_catalog.instances.values() if name == (instance.fleet or instance.launched_for)
     ]
-    return sorted(instances, key=lambda instance: (instance["registerTime"], instance["instanceName"]))
+    return sorted(instances, key=lambda instance: (instance.register_time, instance.name))
 
 
 async def current(bus: Bus, registry: TypeRegistry) -> list[dict[str, str]]:
@@ -83,8 +75,8 @@ async def current(bus: Bus, registry: TypeRegistry) -> list[dict[str, str]]:
     deploy_catalog = await catalog.snapshot(bus, registry)
     launched = [
         name
-        for name, instance in deploy_catalog.all("instance").items()
-        if "launchedFor" in instance and not get_fleet(deploy_catalog, instance["launchedFor"]).start
+        for name, instance in deploy_catalog.instances.items()
+        if instance.launched_for and not get_fleet(deploy_catalog, instance.launched_for).start
     ]
     return [{"instance": name} for name in (*INSTANCES, *launched)]
 
@@ -98,9 +90,9 @@ async def copy(process: Process, original: str, deployment_id: str, *, size: int
     deploy_catalog = await catalog.read(process)
     first = get_fleet(deploy_catalog, original).copy_of or original
     name = f"{first[:90]}-{_digest(deployment_id)}"
-    fleet = msgspec.structs.replace(get_fleet(deploy_catalog, original), name=name, copy_of=first)
-    zones = [catalog.get_tag(instance, catalog.ZONE_TAG) for instance in list_instances(deploy_catalog, original)]
-    await catalog.write(process, ("fleet", name, msgspec.to_builtins(fleet)))
+    fleet = replace(get_fleet(deploy_catalog, original), name=name, copy_of=first)
+    zones = [instance.zone for instance in list_instances(deploy_catalog, original)]
+    await catalog.write(process, catalog.FLEETS.put(name, fleet))
     try:
         return name, await launch(process, fleet, size, seed=deployment_id, zones=zones)
     except FleetError as error:
@@ -110,11 +102,7 @@ async def copy(process: Process, original: str, deployment_id: str, *, size: int
 def list_copied_instances(deploy_catalog: catalog.Catalog, deployment_id: str) -> list[str]:
     """Returns the instances that were started for a deployment as a copy of an existing fleet."""
     ending = f"-{_digest(deployment_id)}"
-    return [
-        name
-        for name, instance in deploy_catalog.all("instance").items()
-        if instance.get("launchedFor", "").endswith(ending)
-    ]
+    return [name for name, instance in deploy_catalog.instances.items() if instance.launched_for.endswith(ending)]
 
 
 async def launch(process: Process, fleet: Fleet, count: int, *, seed: str, zones: Sequence[str] = ()) -> list[str]:
@@ -137,34 +125,39 @@ async def launch(process: Process, fleet: Fleet, count: int, *, seed: str, zones
 
 
 async def _launch(process: Process, fleet: Fleet, name: str, zone: str) -> None:
-    entry = (await catalog.read(process)).all("instance").get(name)
-    if entry and entry.get("fleet"):
+    entry = (await catalog.read(process)).instances.get(name)
+    if entry and entry.fleet:
         return
     registration.ensure_credential(process.data_dir, name)
     if entry is None:
         entry = catalog.new_instance(name, _digest(name), process.clock.now())
-        await catalog.write(process, ("instance", name, {**entry, "launched": True, "launchedFor": fleet.name}))
+        await catalog.write(process, catalog.INSTANCES.put(name, replace(entry, launched_for=fleet.name)))
     if fleet.start:
         last_line = await _run(process, fleet, "start", name, INSTANCE_ZONE=zone)
-        address = catalog.normalize_ip_address(last_line)
+        address = normalize_ip_address(last_line)
         if not address:
             raise FleetError(
                 f"the start command of {name} printed {last_line!r} last; expected the instance's IP address"
             )
-        await registration.register(process, name, tags={catalog.ADDRESS_TAG: address})  # for the stop command
+        await registration.register(process, name, tags={ADDRESS_TAG: address})  # for the stop command
     else:
         address = registration.loopback_address(process.data_dir, name)
         await control.send_request(process.data_dir, "start", [f"{_AGENT}.{name}"], timeout_s=fleet.timeout_s)
     deadline_s = process.clock.monotonic() + fleet.timeout_s
-    while not (await catalog.read(process, age_s_max=_POLL_S)).all("instance").get(name, {}).get("hasAgent"):
+    while not await _has_agent(process, name):
         if process.clock.monotonic() > deadline_s:
             raise FleetError(
                 f"the agent of {name} did not connect within {fleet.timeout_s:g} s; check that it runs and reaches "
                 "the gateway"
             )
         await process.clock.sleep(_POLL_S)
-    tags = {catalog.ADDRESS_TAG: address, **({catalog.ZONE_TAG: zone} if zone else {})}
-    await registration.register(process, name, fleet=fleet.name, tags=tags, launched=True)
+    tags = {ADDRESS_TAG: address, **({ZONE_TAG: zone} if zone else {})}
+    await registration.register(process, name, fleet=fleet.name, tags=tags)
+
+
+async def _has_agent(process: Process, name: str) -> bool:
+    instance = (await catalog.read(process, age_s_max=_POLL_S)).instances.get(name)
+    return instance is not None and instance.has_agent
 
 
 async def terminate(process: Process, instances: Sequence[str]) -> None:
@@ -176,33 +169,30 @@ async def terminate(process: Process, instances: Sequence[str]) -> None:
     """
     deploy_catalog = await catalog.read(process)
     entries = [
-        instance for name in instances if "launchedFor" in (instance := deploy_catalog.all("instance").get(name, {}))
+        instance for name in instances if (instance := deploy_catalog.instances.get(name)) and instance.launched_for
     ]
-    await balancer.withdraw(process, [instance["instanceName"] for instance in entries])
+    await balancer.withdraw(process, [instance.name for instance in entries])
     failures: list[str] = []
 
-    async def end(entry: catalog.Document) -> None:
+    async def end(entry: Instance) -> None:
         try:
-            await _terminate(process, get_fleet(deploy_catalog, entry["launchedFor"]), entry)
+            await _terminate(process, get_fleet(deploy_catalog, entry.launched_for), entry)
         except (FleetError, control.ControlError) as error:
             failures.append(str(error))
 
     await _await_all(map(end, entries))
-    for name in {instance["launchedFor"] for instance in entries}:
-        used = any(
-            name in (instance.get("fleet"), instance.get("launchedFor"))
-            for instance in deploy_catalog.all("instance").values()
-        )
+    for name in {instance.launched_for for instance in entries}:
+        used = any(name in (instance.fleet, instance.launched_for) for instance in deploy_catalog.instances.values())
         if get_fleet(deploy_catalog, name).copy_of and not used:
-            await catalog.write(process, ("fleet", name, None))
+            await catalog.write(process, catalog.FLEETS.delete(name))
     if failures:
         raise FleetError(f"{len(failures)} of {len(entries)} instances were not ended: {failures[0]}")
 
 
-async def _terminate(process: Process, fleet: Fleet, entry: catalog.Document) -> None:
-    name = entry["instanceName"]
+async def _terminate(process: Process, fleet: Fleet, entry: Instance) -> None:
+    name = entry.name
     if fleet.start:
-        address = catalog.normalize_ip_address(catalog.get_tag(entry, catalog.ADDRESS_TAG))
+        address = normalize_ip_address(entry.address)
         await _run(process, fleet, "stop", name, INSTANCE_ADDRESS=address)
         await registration.deregister(process, name)
         return

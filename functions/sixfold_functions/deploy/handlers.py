@@ -94,7 +94,7 @@ async def start(event: DeploymentRequested | DeploymentStopRequested | DeployCat
     elif isinstance(event, DeploymentStopRequested):
         if group := (await catalog.read(ctx.process)).group(event.application, event.group):
             stop = DeploymentSignalled(
-                group_id=group["deploymentGroupId"],
+                group_id=group.id,
                 deployment_id=event.deployment_id,
                 signal="stop",
                 reason=event.reason,
@@ -205,7 +205,7 @@ async def traffic(event: TrafficChangeRequested, ctx: Context) -> None:
     """Takes instances out of a load balancer's traffic and puts them back."""
     name, pools, now_ms = event.balancer, ctx.table("pools"), clocks.now_ms(ctx.clock)
     deploy_catalog = await catalog.read(ctx.process)
-    balancer = balancers.balancers(deploy_catalog).get(name)
+    balancer = deploy_catalog.balancers.get(name)
     stored = await pools.get(name)
     before = msgspec.msgpack.decode(stored, type=Pool) if stored else None
     if before and (balancer is None or balancer.id != before.balancer_id):

@@ -1,24 +1,32 @@
 """Plans a deployment: which instances run which lifecycle events, how many at a time, and the waits.
 
-The functions are pure. They take the documents of `catalog.py` and return a `Plan`, which `rollout.py` follows.
+The functions are pure. They take the structs of `entries.py` and return a `Plan`, which `rollout.py` follows.
 Source: CodeDeploy user guide, "Instance health", "Deployment configurations" and "AppSpec hooks section".
 """
 
 from __future__ import annotations
 
-import json
 import math
 import re
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
 from sixfold_events.types.deploy import DeploymentSpec, Phase, Plan, Retirement
 from sixfold_functions.deploy import model
-
-Document = Mapping[str, Any]
+from sixfold_functions.deploy.entries import (
+    AlarmConfiguration,
+    Config,
+    Ec2TagSet,
+    Group,
+    MinimumHealthyHosts,
+    Reference,
+    RollbackConfiguration,
+    Selection,
+    TagFilters,
+    ZonalConfig,
+)
 
 INSTANCES_MAX = 1000
 """Number of instances that a deployment can install on; the same limit as CodeDeploy's."""
@@ -27,10 +35,13 @@ STEPS_MAX = 10
 READY_MINUTES = 2880
 """How long a deployment stays `Ready` if the group names no time; CodeDeploy's maximum."""
 PREFIX = "CodeDeployDefault."
-BUILT_IN: Mapping[str, Document] = {
-    f"{PREFIX}OneAtATime": {"minimumHealthyHosts": {"type": "FLEET_PERCENT", "value": 99}},
-    f"{PREFIX}HalfAtATime": {"minimumHealthyHosts": {"type": "FLEET_PERCENT", "value": 50}},
-    f"{PREFIX}AllAtOnce": {"minimumHealthyHosts": {"type": "HOST_COUNT", "value": 0}},
+BUILT_IN: Mapping[str, Config] = {
+    PREFIX + name: Config(name=PREFIX + name, minimum_healthy_hosts=healthy_min)
+    for name, healthy_min in (
+        ("OneAtATime", MinimumHealthyHosts("FLEET_PERCENT", 99)),
+        ("HalfAtATime", MinimumHealthyHosts("FLEET_PERCENT", 50)),
+        ("AllAtOnce", MinimumHealthyHosts("HOST_COUNT", 0)),
+    )
 }
 """The predefined deployment configurations for servers."""
 CONFIGS = (
@@ -50,18 +61,28 @@ class PlanError(Exception):
         self.code = code
 
 
-class Extras(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
-    """Settings of a deployment group that only Sixfold has, not CodeDeploy. They are in the group's field `sixfold`."""
-
-    stop_on_failure: bool = False
-    """Whether the first failed instance fails the deployment, whatever the configuration allows."""
-    traffic_steps: tuple[int, ...] = ()
-    """Blue/green: percentages of the traffic, 1 to 99, that the new instances get in steps before 100."""
-    step_s: float = 60.0
-    """How long each of these steps lasts."""
+class _TargetInstances(msgspec.Struct, frozen=True, rename="camel"):
+    auto_scaling_groups: tuple[str, ...] = ()
+    tag_filters: TagFilters = ()
+    ec2_tag_set: Ec2TagSet = Ec2TagSet()
 
 
-def resolve_config(name: str, stored: Mapping[str, Document]) -> Document:
+class _Options(msgspec.Struct, frozen=True, rename="camel"):
+    """The members of `DeploymentSpec.options` that override settings of the group."""
+
+    target_instances: _TargetInstances = _TargetInstances()
+    auto_rollback_configuration: RollbackConfiguration | None = None
+    override_alarm_configuration: AlarmConfiguration | None = None
+
+
+class Settings(Group, frozen=True, kw_only=True):
+    """The settings of a deployment group for one deployment."""
+
+    replacements: Selection
+    """The new instances that the request for a blue/green deployment names."""
+
+
+def resolve_config(name: str, stored: Mapping[str, Config]) -> Config:
     """Returns the deployment configuration `name`. Raises PlanError if there is none.
 
     `name` is a configuration in `stored`, a built-in one such as OneAtATime, or the number or percentage of instances
@@ -69,83 +90,79 @@ def resolve_config(name: str, stored: Mapping[str, Document]) -> Document:
     """
     for full_name in (name, PREFIX + name):
         if config := stored.get(full_name) or BUILT_IN.get(full_name):
-            return {**config, "deploymentConfigName": full_name}
+            return config
     if match := re.fullmatch(r"([0-9]{1,4})|([0-9]{1,2})%", name):
         kind = "HOST_COUNT" if match[1] else "FLEET_PERCENT"
-        return {"deploymentConfigName": name, "minimumHealthyHosts": {"type": kind, "value": int(match[1] or match[2])}}
+        return Config(name=name, minimum_healthy_hosts=MinimumHealthyHosts(kind, int(match[1] or match[2])))
     raise PlanError("HEALTH_CONSTRAINTS_INVALID", f"config is {name[:120]!r}; expected {CONFIGS}")
 
 
-def down_max(config: Document, instances: int) -> int:
+def down_max(config: Config, instances: int) -> int:
     """Returns how many of `instances` may be out of service at a time; 0 if all must stay."""
-    if config["deploymentConfigName"] == f"{PREFIX}OneAtATime":
+    if config.name == f"{PREFIX}OneAtATime":
         return 1
-    spare = _spare(config.get("minimumHealthyHosts", {}), instances)
-    return max(1, spare) if config["deploymentConfigName"] in BUILT_IN else spare
+    spare = _spare(config.minimum_healthy_hosts, instances)
+    return max(1, spare) if config.name in BUILT_IN else spare
 
 
-def _spare(healthy_min: Document, instances: int) -> int:
-    value: int = healthy_min.get("value", 0)
-    if healthy_min.get("type") == "FLEET_PERCENT":
+def _spare(healthy_min: MinimumHealthyHosts | None, instances: int) -> int:
+    if healthy_min is None:
+        return instances
+    value = healthy_min.value or 0
+    if healthy_min.type == "FLEET_PERCENT":
         value = math.ceil(instances * value / 100)
     return max(0, instances - value)
 
 
-def effective_settings(group: Document, spec: DeploymentSpec) -> Document:
+def effective_settings(group: Group, spec: DeploymentSpec) -> Settings:
     """Returns the settings of a deployment group. The options of the deployment `spec` override them."""
-    options = json.loads(spec.options or "{}")
-    settings = {**group, "targetInstances": options.get("targetInstances")}
-    for option, member in (
-        ("autoRollbackConfiguration", "autoRollbackConfiguration"),
-        ("overrideAlarmConfiguration", "alarmConfiguration"),
-    ):
-        if option in options:
-            settings[member] = options[option]
-    return settings
+    options = msgspec.json.decode(spec.options or "{}", type=_Options)
+    targets = options.target_instances
+    replacements = Selection(
+        fleets=tuple(map(Reference, targets.auto_scaling_groups)),
+        ec2_tag_filters=targets.tag_filters,
+        ec2_tag_set=targets.ec2_tag_set,
+    )
+    return replace(
+        Settings(**msgspec.structs.asdict(group), replacements=replacements),
+        rollback=options.auto_rollback_configuration or group.rollback,
+        alarms=options.override_alarm_configuration or group.alarms,
+    )
 
 
-def is_blue_green(settings: Document, spec: DeploymentSpec) -> bool:
+def is_blue_green(settings: Settings, spec: DeploymentSpec) -> bool:
     """Returns whether the deployment is blue/green, which means that it replaces the group's instances.
 
     A deployment to a given list of instances (`spec.only`) is never blue/green: it always updates them in place.
     """
-    return settings.get("deploymentStyle", {}).get("deploymentType") == "BLUE_GREEN" and not spec.only
+    return settings.style.is_blue_green and not spec.only
 
 
-def balancer_names(group: Document) -> list[str]:
-    """Returns the names of a group's load balancers."""
-    info = group.get("loadBalancerInfo", {})
-    return [
-        balancer.get("name", "") for balancer in (*info.get("targetGroupInfoList", ()), *info.get("elbInfoList", ()))
-    ]
-
-
-def outline(settings: Document, spec: DeploymentSpec, config: Document) -> Plan:
+def outline(settings: Settings, spec: DeploymentSpec, config: Config) -> Plan:
     """Returns a plan that has the load balancer, alarms and rollback settings, but no phases yet.
 
     Raises PlanError if the deployment controls traffic and the group does not have exactly one load balancer.
     """
     balancer = ""
-    if settings.get("deploymentStyle", {}).get("deploymentOption") == "WITH_TRAFFIC_CONTROL":
-        names = balancer_names(settings)
+    if settings.style.controls_traffic:
+        names = settings.balancers.names
         if len(names) != 1:
             raise PlanError(
                 "ELB_INVALID_INSTANCE", f"the group has {len(names)} load balancers; traffic control needs exactly one"
             )
         balancer = names[0]
-    alarms, rollback = settings.get("alarmConfiguration", {}), settings.get("autoRollbackConfiguration", {})
-    watched = alarms.get("enabled") and not model.is_repair(spec)  # an alarm must not stop a rollback
+    alarms = [] if model.is_repair(spec) else settings.alarms.active_names  # an alarm must not stop a rollback
     return Plan(
         phases=[],
-        config=config["deploymentConfigName"],
+        config=config.name,
         balancer=balancer,
-        alarms=[alarm.get("name", "") for alarm in alarms.get("alarms", ())] if watched else [],
-        ignore_alarm_errors=alarms.get("ignorePollAlarmFailure", False),
-        rollback_on=rollback.get("events", []) if rollback.get("enabled") else [],
+        alarms=alarms,
+        ignore_alarm_errors=bool(settings.alarms.ignore_poll_alarm_failure),
+        rollback_on=list(settings.rollback.events) if settings.rollback.enabled else [],
     )
 
 
-def in_place(plan: Plan, settings: Document, spec: DeploymentSpec, config: Document, zones: Mapping[str, str]) -> Plan:
+def in_place(plan: Plan, settings: Settings, spec: DeploymentSpec, config: Config, zones: Mapping[str, str]) -> Plan:
     """Adds the phases of an in-place deployment to `plan`. `zones` has the zone of each instance of the group.
 
     Raises PlanError if the configuration lets no instance go out of service.
@@ -161,8 +178,8 @@ def in_place(plan: Plan, settings: Document, spec: DeploymentSpec, config: Docum
         up_min=int(spare < len(zones)),
     )
     phases = (
-        _split_by_zone(single_phase, config["zonalConfig"], zones)
-        if "zonalConfig" in config and not repair
+        _split_by_zone(single_phase, config.zonal_config, zones)
+        if config.zonal_config and not repair
         else [single_phase]
     )
     for phase in phases:
@@ -175,48 +192,43 @@ def in_place(plan: Plan, settings: Document, spec: DeploymentSpec, config: Docum
     return replace(plan, phases=phases, down_max=single_phase.down_max)
 
 
-def _failures_max(settings: Document, spare: int, instances: int) -> int:
-    return 0 if _extras(settings).stop_on_failure else min(spare, instances - 1)
+def _failures_max(settings: Settings, spare: int, instances: int) -> int:
+    return 0 if settings.extras.stop_on_failure else min(spare, instances - 1)
 
 
-def _extras(settings: Document) -> Extras:
-    return msgspec.convert(settings.get("sixfold", {}), Extras)
-
-
-def _split_by_zone(single_phase: Phase, zonal: Document, zones: Mapping[str, str]) -> list[Phase]:
+def _split_by_zone(single_phase: Phase, zonal: ZonalConfig, zones: Mapping[str, str]) -> list[Phase]:
     """Splits the deployment phase `single_phase` into one phase per zone, with a waiting time between the phases."""
     phases: list[Phase] = []
     for zone in sorted({zones[instance] for instance in single_phase.instances}):
         size = sum(instance_zone == zone for instance_zone in zones.values())
-        wait_s = zonal.get("monitorDurationInSeconds", 0)
+        wait_s = zonal.wait_s or 0
+        if not phases and zonal.first_zone_wait_s is not None:
+            wait_s = zonal.first_zone_wait_s
         phase = replace(
             single_phase,
             instances=[instance for instance in single_phase.instances if zones[instance] == zone],
-            down_max=min(single_phase.down_max, _spare(zonal.get("minimumHealthyHostsPerZone", {}), size)),
-            wait_ms=1000 * (wait_s if phases else zonal.get("firstZoneMonitorDurationInSeconds", wait_s)),
+            down_max=min(single_phase.down_max, _spare(zonal.minimum_healthy_hosts_per_zone, size)),
+            wait_ms=1000 * wait_s,
         )
         phases.append(phase)
     return [*phases[:-1], replace(phases[-1], wait_ms=0)]
 
 
 def blue_green(
-    plan: Plan, settings: Document, config: Document, blue: Sequence[str], green: Sequence[str], selection: Document
+    plan: Plan, settings: Settings, config: Config, blue: Sequence[str], green: Sequence[str], selection: Selection
 ) -> Plan:
     """Adds the phases of a blue/green deployment to `plan`. `blue` lists the old instances, `green` the new ones.
 
     `selection` holds the settings that make the deployment group use the new instances once the deployment succeeds.
     """
-    configuration, extras = settings.get("blueGreenDeploymentConfiguration", {}), _extras(settings)
-    ready, termination = (
-        configuration.get("deploymentReadyOption", {}),
-        configuration.get("terminateBlueInstancesOnDeploymentSuccess", {}),
-    )
+    extras = settings.extras
+    ready, termination = settings.blue_green.ready, settings.blue_green.termination
     green_phase = Phase(
         instances=list(green), failures_max=_failures_max(settings, down_max(config, len(green)), len(green))
     )
     install = replace(green_phase, events=[*model.INSTALL])
-    if ready.get("actionOnTimeout") == "STOP_DEPLOYMENT":
-        wait_ms = _MINUTE_MS * (ready.get("waitTimeInMinutes") or READY_MINUTES)
+    if ready.action_on_timeout == "STOP_DEPLOYMENT":
+        wait_ms = _MINUTE_MS * (ready.wait_minutes or READY_MINUTES)
         install = replace(install, wait_ms=wait_ms, wait_status=model.READY)
     steps = [
         Phase(
@@ -227,7 +239,7 @@ def blue_green(
         for percent in (extras.traffic_steps if blue else ())
     ]
     allow = replace(steps[0] if steps else green_phase, instances=list(green), events=[*model.ALLOW])
-    terminate = termination.get("action") == "TERMINATE"
+    terminate = termination.action == "TERMINATE"
     block = Phase(
         instances=list(blue),
         events=[*model.BLOCK],
@@ -235,25 +247,27 @@ def blue_green(
         up_min=1,
         ignore_agent_failures=True,
         weights=dict.fromkeys(green, model.WEIGHT) if steps else {},
-        wait_ms=_MINUTE_MS * termination.get("terminationWaitTimeInMinutes", 0) if terminate and blue else 0,
+        wait_ms=_MINUTE_MS * (termination.wait_minutes or 0) if terminate and blue else 0,
         wait_status=model.BAKING,
     )
     return replace(
         plan,
         phases=[install, allow, *steps[1:], block],
         labels={**dict.fromkeys(blue, "Blue"), **dict.fromkeys(green, "Green")},
-        after_success=Retirement(instances=list(blue), terminate=terminate, selection=json.dumps(selection)),
+        after_success=Retirement(
+            instances=list(blue), terminate=terminate, selection=msgspec.json.encode(selection).decode()
+        ),
         after_failure=Retirement(instances=list(green), terminate=starts_instances(settings)),
     )
 
 
-def starts_instances(settings: Document) -> bool:
+def starts_instances(settings: Settings) -> bool:
     """Returns whether a blue/green deployment must launch its replacement instances itself.
 
     If not, the request that creates the deployment names existing instances.
     """
-    option = settings.get("blueGreenDeploymentConfiguration", {}).get("greenFleetProvisioningOption", {})
-    return option.get("action") == "COPY_AUTO_SCALING_GROUP" and not settings["targetInstances"]
+    copies_fleet = settings.blue_green.provisioning.action == "COPY_AUTO_SCALING_GROUP"
+    return copies_fleet and settings.replacements == Selection()
 
 
 def weights(percent: int, blue: Sequence[str], green: Sequence[str]) -> dict[str, int]:

@@ -10,11 +10,17 @@ import secrets
 from collections.abc import Mapping
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from sixfold import credentials
 from sixfold.credentials import Principal
 from sixfold.errors import UsageError
 from sixfold.process import Process
 from sixfold_functions.deploy import catalog
+from sixfold_functions.deploy.entries import (
+    ADDRESS_TAG,
+    Instance,
+)
 
 KIND = "agent"
 FLEET = "production"
@@ -51,23 +57,17 @@ def loopback_address(data_dir: Path, instance: str) -> str:
     return f"127.{1 + first % 254}.{second}.{1 + third % 254}"
 
 
-async def register(
-    process: Process, instance: str, *, fleet: str = "", tags: Mapping[str, str] | None = None, launched: bool = False
-) -> Path:
-    """Registers an instance, or changes its fleet and tags. Returns the path of its token file.
+async def register(process: Process, name: str, *, fleet: str = "", tags: Mapping[str, str] | None = None) -> Path:
+    """Registers an instance that Sixfold starts, or changes its fleet and tags. Returns the path of its token file.
 
-    Without `fleet`, the instance stays in its fleet. `launched` marks an instance that Sixfold starts and may end.
-    Raises UsageError for an invalid name or address.
+    Without `fleet`, the instance stays in its fleet. An operator registers instances through `api/instances.py`.
     """
-    address = (tags or {}).get(catalog.ADDRESS_TAG, "")
-    if address and not catalog.normalize_ip_address(address):
-        raise UsageError(f"the address is {address[:80]!r}; expected an IP address, for example 10.0.0.7")
-    credential = ensure_credential(process.data_dir, instance, fleet, address)
-    async with catalog.changing(process) as deploy_catalog:
-        document = _with_fleet_and_tags(
-            _get_or_new_instance(deploy_catalog, instance, process.clock.now()), fleet, tags or {}
-        )
-        await catalog.write(process, ("instance", instance, {**document, "launched": True} if launched else document))
+    tags = tags or {}
+    credential = ensure_credential(process.data_dir, name, fleet, tags.get(ADDRESS_TAG, ""))
+    async with catalog.lock(process) as deploy_catalog:
+        instance = get_or_new_instance(deploy_catalog, name, process.clock.now())
+        instance = replace(instance, fleet=fleet or instance.fleet, tags={**instance.tags, **tags})
+        await catalog.write(process, catalog.INSTANCES.put(name, instance))
     return credential
 
 
@@ -76,28 +76,25 @@ async def register_agent(process: Process, agent: Principal) -> None:
 
     If the instance has no fleet or no address yet, the missing value is taken from the agent's credential.
     """
-    if (await catalog.read(process)).all("instance").get(agent.name, {}).get("hasAgent"):
+    instance = (await catalog.read(process)).instances.get(agent.name)
+    if instance and instance.has_agent:
         return
-    async with catalog.changing(process) as deploy_catalog:
-        document = _get_or_new_instance(deploy_catalog, agent.name, process.clock.now())
-        address = catalog.get_tag(document, catalog.ADDRESS_TAG) or agent.attributes.get(_ADDRESS, "")
-        fleet = document.get("fleet") or agent.attributes.get(_FLEET, "")
-        document = _with_fleet_and_tags(document, fleet, {catalog.ADDRESS_TAG: address} if address else {})
-        await catalog.write(process, ("instance", agent.name, {**document, "hasAgent": True}))
+    async with catalog.lock(process) as deploy_catalog:
+        instance = get_or_new_instance(deploy_catalog, agent.name, process.clock.now())
+        address = instance.address or agent.attributes.get(_ADDRESS, "")
+        tags = {**instance.tags, ADDRESS_TAG: address} if address else instance.tags
+        fleet = instance.fleet or agent.attributes.get(_FLEET, "")
+        instance = replace(instance, fleet=fleet, tags=tags, has_agent=True)
+        await catalog.write(process, catalog.INSTANCES.put(agent.name, instance))
 
 
 async def deregister(process: Process, instance: str) -> None:
     """Removes an instance from the catalog and revokes its credential. An unknown instance is no error."""
     credentials.revoke(process.data_dir, kind=KIND, name=instance)
-    if instance in (await catalog.read(process)).all("instance"):
-        await catalog.write(process, ("instance", instance, None))
+    if instance in (await catalog.read(process)).instances:
+        await catalog.write(process, catalog.INSTANCES.delete(instance))
 
 
-def _get_or_new_instance(deploy_catalog: catalog.Catalog, instance: str, now_s: float) -> catalog.Document:
-    return deploy_catalog.all("instance").get(instance) or catalog.new_instance(instance, secrets.token_hex(5), now_s)
-
-
-def _with_fleet_and_tags(document: catalog.Document, fleet: str, tags: Mapping[str, str]) -> catalog.Document:
-    merged = {tag["Key"]: tag.get("Value", "") for tag in document["tags"]} | dict(tags)
-    changed = {**document, "tags": [{"Key": key, "Value": value} for key, value in merged.items()]}
-    return {**changed, "fleet": fleet} if fleet else changed
+def get_or_new_instance(deploy_catalog: catalog.Catalog, name: str, now_s: float) -> Instance:
+    """Returns the registered instance `name`, or else a new one that is not stored yet."""
+    return deploy_catalog.instances.get(name) or catalog.new_instance(name, secrets.token_hex(5), now_s)

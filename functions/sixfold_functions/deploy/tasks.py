@@ -1,6 +1,7 @@
 """The slow work of `deploy.task`: it prepares deployments, and retires the instances that they replace."""
 
 from __future__ import annotations
+from sixfold_functions.deploy.entries import Instance, Selection, Reference
 
 import json
 
@@ -19,22 +20,19 @@ from sixfold_functions.deploy.revision import sources
 async def prepare(group_id: str, spec: DeploymentSpec, ctx: Context) -> tuple[str, Plan]:
     """Returns the artifact and the plan of a deployment. Raises PlanError before any instance is touched."""
     deploy_catalog = await catalog.read(ctx.process)
-    group = deploy_catalog.all("group").get(group_id)
+    group = deploy_catalog.groups.get(group_id)
     if group is None:
         raise PlanError("DEPLOYMENT_GROUP_MISSING", f"group {spec.group!r} was deleted")
-    if group.get("computePlatform", "Server") != "Server":
-        platform = group["computePlatform"]
+    if group.compute_platform != "Server":
+        platform = group.compute_platform
         code = "INVALID_LAMBDA_CONFIGURATION" if platform == "Lambda" else "ECS_UPDATE_ERROR"
         raise PlanError(code, f"the compute platform is {platform}; Sixfold deploys only to servers")
     group_settings = plan.effective_settings(group, spec)
-    config = plan.resolve_config(spec.config or group["deploymentConfigName"], deploy_catalog.all("config"))
-    zones = {
-        instance["instanceName"]: catalog.get_tag(instance, catalog.ZONE_TAG)
-        for instance in deploy_catalog.select_instances(group)
-    }
+    config = plan.resolve_config(spec.config or group.config_name, deploy_catalog.configs)
+    zones = {instance.name: instance.zone for instance in deploy_catalog.select_instances(group)}
     green = _select_replacements(deploy_catalog, group_settings, spec, zones)
     outline = plan.outline(group_settings, spec, config)
-    if outline.balancer and outline.balancer not in deploy_catalog.all("balancer"):
+    if outline.balancer and outline.balancer not in deploy_catalog.balancers:
         raise PlanError(
             "ELB_INVALID_INSTANCE",
             f"there is no load balancer {outline.balancer!r}; create it with `sixfold deploy balancer create`",
@@ -44,16 +42,16 @@ async def prepare(group_id: str, spec: DeploymentSpec, ctx: Context) -> tuple[st
     artifact = await sources.resolve_artifact(ctx.process, spec)
     if not plan.is_blue_green(group_settings, spec):
         return artifact, plan.in_place(outline, group_settings, spec, config, zones)
-    selection = _to_selection(group_settings["targetInstances"] or {})
+    selection = group_settings.replacements
     if not green:
-        original = group_settings["autoScalingGroups"][0]["name"]
+        original = group_settings.fleets[0].name
         copy, green = await fleet.copy(ctx.process, original, spec.deployment_id, size=len(zones))
-        selection = {"autoScalingGroups": [{"name": copy}]}
+        selection = Selection(fleets=(Reference(copy),))
     return artifact, plan.blue_green(outline, group_settings, config, list(zones), green, selection)
 
 
 def _select_replacements(
-    deploy_catalog: catalog.Catalog, group_settings: plan.Document, spec: DeploymentSpec, zones: dict[str, str]
+    deploy_catalog: catalog.Catalog, group_settings: plan.Settings, spec: DeploymentSpec, zones: dict[str, str]
 ) -> list[str]:
     """Returns the replacement instances that a blue/green deployment request selects; empty for other deployments.
 
@@ -61,10 +59,10 @@ def _select_replacements(
     """
     green: list[str] = []
     if plan.is_blue_green(group_settings, spec) and not (
-        plan.starts_instances(group_settings) and group_settings.get("autoScalingGroups")
+        plan.starts_instances(group_settings) and group_settings.fleets
     ):
-        candidates = deploy_catalog.select_instances(_to_selection(group_settings["targetInstances"] or {}))
-        green = [instance["instanceName"] for instance in candidates if instance["instanceName"] not in zones]
+        candidates = deploy_catalog.select_instances(group_settings.replacements)
+        green = [instance.name for instance in candidates if instance.name not in zones]
         if not green:
             raise PlanError(
                 "NO_INSTANCES",
@@ -73,9 +71,7 @@ def _select_replacements(
             )
     count = len(green) or sum(not spec.only or instance in spec.only for instance in zones)
     if not count:
-        fleets = sorted(
-            {instance["fleet"] for instance in deploy_catalog.all("instance").values() if instance.get("fleet")}
-        )
+        fleets = sorted({instance.fleet for instance in deploy_catalog.instances.values() if instance.fleet})
         raise PlanError(
             "NO_INSTANCES",
             f"group {spec.group!r} has no instances; fleets with instances: {', '.join(fleets[:20]) or 'none'}. Add "
@@ -88,14 +84,7 @@ def _select_replacements(
     return green
 
 
-def _to_selection(targets: plan.Document) -> catalog.Document:
-    """Converts CodeDeploy's `TargetInstances` to the settings with which a deployment group selects instances."""
-    selection = {
-        "autoScalingGroups": [{"name": name} for name in targets.get("autoScalingGroups", ())],
-        "ec2TagFilters": targets.get("tagFilters"),
-        "ec2TagSet": targets.get("ec2TagSet"),
-    }
-    return {member: value for member, value in selection.items() if value}
+
 
 
 async def retire(event: RetirementRequested, ctx: Context) -> None:
@@ -105,24 +94,24 @@ async def retire(event: RetirementRequested, ctx: Context) -> None:
     termination, also terminates the removed instances that belong to no deployment group.
     """
     retirement = event.retirement
-    async with catalog.changing(ctx.process) as deploy_catalog:
-        group = deploy_catalog.all("group").get(event.group_id)
+    async with catalog.lock(ctx.process) as deploy_catalog:
+        group = deploy_catalog.groups.get(event.group_id)
         if group is not None and retirement.selection:
-            retained = {member: value for member, value in group.items() if member not in catalog.SELECTORS}
+            selection = msgspec.json.decode(retirement.selection, type=Selection)
             await catalog.write(
-                ctx.process, ("group", event.group_id, {**retained, **json.loads(retirement.selection)})
+                ctx.process, catalog.GROUPS.put(group.id, group.with_selection(selection))
             )
     for instance in retirement.instances:
         ctx.emit(TrafficChangeRequested(balancer=event.balancer, instance=instance, action="remove"))
     if retirement.terminate:
-        instances = [deploy_catalog.all("instance").get(instance) for instance in retirement.instances]
-        groups = deploy_catalog.all("group").values()
+        instances = [deploy_catalog.instances.get(instance) for instance in retirement.instances]
+        groups = deploy_catalog.groups.values()
         unused = [
             instance
             for instance in instances
-            if instance and not any(catalog.selects(group, instance) for group in groups)
+            if instance and not any(group.selects(instance) for group in groups)
         ]
-        await terminate([instance["instanceName"] for instance in unused], ctx)
+        await terminate([instance.name for instance in unused], ctx)
 
 
 async def terminate(instances: list[str], ctx: Context) -> None:

@@ -33,8 +33,9 @@ from sixfold.telemetry import logs
 from sixfold.worker import runner
 from sixfold_events import Event
 from sixfold_events.types.deploy import AgentCommandIssued, DeploymentChanged, DeploymentFinished, DeploymentRequested
-from sixfold_functions.deploy import catalog, client, registration, signed_command
+from sixfold_functions.deploy import client, registration, signed_command
 from sixfold_functions.deploy.capability import capability
+from sixfold_functions.deploy.entries import ADDRESS_TAG
 from sixfold_functions.deploy.revision import bundle
 from sixfold_functions.iam.capability import capability as identity
 
@@ -103,9 +104,7 @@ class System:
     async def start_agent(self, instance: str, fleet: str = "production", *, local: bool = False) -> None:
         """Start the agent as a process of its own and wait until it is ready: a `local` one as `sixfold up` does."""
         address = registration.loopback_address(self.data_dir, instance)
-        credential = await registration.register(
-            self.process, instance, fleet=fleet, tags={catalog.ADDRESS_TAG: address}
-        )
+        credential = await registration.register(self.process, instance, fleet=fleet, tags={ADDRESS_TAG: address})
         # fmt: off
         command = [
             sys.executable, "-P", "-m", "sixfold_functions.deploy.agent", "--instance", instance,

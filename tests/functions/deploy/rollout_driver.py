@@ -9,12 +9,14 @@ import msgspec
 from sixfold_events.types import deploy as events
 from sixfold_events.types.deploy import DeploymentChanged, DeploymentSpec, Step, TrafficChangeRequested
 from sixfold_functions.deploy import catalog, model, plan, rollout
+from sixfold_functions.deploy.entries import Config, Group, Reference, Selection
 from sixfold_functions.deploy.model import AgentCommand
 
 T = TypeVar("T")
 LIMITS = model.Limits(agent_timeout_ms=60_000, grace_ms=1_000)
 FOUR = ("i-1", "i-2", "i-3", "i-4")
 GREEN = ("g-1", "g-2")
+NEW_FLEET = Selection(fleets=(Reference("new"),))
 AWS: dict[str, Any] = {"sixfold": {}}
 """A group as CodeDeploy's API creates it: the configuration decides how many instances may fail."""
 BALANCED: dict[str, Any] = {
@@ -43,9 +45,13 @@ class World:
     """A group, with agents and a load balancer that do one lifecycle event whenever a test says so."""
 
     def __init__(self, *instances: str, zones: str = "", configs: dict[str, Any] | None = None, **group: Any) -> None:
-        self.settings = {**catalog.new_group("app", "production", "g"), **group}
+        defaults = msgspec.to_builtins(catalog.new_group("app", "production", "g"))
+        self.settings = msgspec.convert({**defaults, **group}, Group)
         self.zones = dict(zip(instances, zones or "a" * len(instances), strict=True))
-        self.configs = configs or {}
+        self.configs = {
+            name: msgspec.convert({"deploymentConfigName": name, **config}, Config)
+            for name, config in (configs or {}).items()
+        }
         self.group, self.now_ms, self.timer_ms = model.Group(id="g"), 1_000, 0
         self.effects: list[rollout.Effect] = []
         self.work: dict[str, tuple[str, str, list[str]]] = {}
@@ -91,12 +97,12 @@ class World:
         prepared = events.DeploymentPrepared(group_id="g", deployment_id=spec.deployment_id, artifact=spec.artifact)
         group_settings = plan.effective_settings(self.settings, spec)
         try:
-            config = plan.resolve_config(spec.config or group_settings["deploymentConfigName"], self.configs)
+            config = plan.resolve_config(spec.config or group_settings.config_name, self.configs)
             outline = plan.outline(group_settings, spec, config)
             if not any(not spec.only or instance in spec.only for instance in self.zones):
                 raise plan.PlanError("NO_INSTANCES", "none")
             if plan.is_blue_green(group_settings, spec):
-                planned = plan.blue_green(outline, group_settings, config, list(self.zones), GREEN, {"new": True})
+                planned = plan.blue_green(outline, group_settings, config, list(self.zones), GREEN, NEW_FLEET)
             else:
                 planned = plan.in_place(outline, group_settings, spec, config, self.zones)
             self.send(msgspec.structs.replace(prepared, plan=planned))

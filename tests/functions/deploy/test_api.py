@@ -9,9 +9,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import httpx
+import msgspec
 import pytest
 from botocore import xform_name
 from botocore.exceptions import ClientError
+from msgspec.structs import replace
 from tests.clients import aws_cli
 from tests.functions.deploy.cloud import SAMPLE, Cloud, Json, rejection, unique
 from tests.functions.deploy.local_system import hooks
@@ -42,7 +44,7 @@ def group(cloud: Cloud) -> dict[str, str]:
 def read_stored_group(cloud: Cloud, names: dict[str, str]) -> Json:
     group = cloud.loop.call(catalog.read, cloud.system.process).group(*names.values())
     assert group is not None
-    return group
+    return dict(json.loads(msgspec.json.encode(group)))
 
 
 def test_every_operation_exists_and_is_denied_to_a_caller_without_permissions(
@@ -266,16 +268,16 @@ def test_pages_have_each_item_once_and_the_oldest_revision_makes_room(
 ) -> None:
     """boto3's paginator follows the tokens."""
     tag, name = unique("many"), unique("app")
-    instances = [{**catalog.new_instance(f"{tag}-{index}", "", 0), "tags": [{"Key": tag}]} for index in range(201)]
+    instances = [replace(catalog.new_instance(f"{tag}-{index}", "", 0), tags={tag: ""}) for index in range(201)]
     cloud.loop.call(
         catalog.write,
         cloud.system.process,
-        *(("instance", instance["instanceName"], instance) for instance in instances),
+        *(catalog.INSTANCES.put(instance.name, instance) for instance in instances),
     )
     pages = cloud.api.get_paginator("list_on_premises_instances").paginate(
         tagFilters=[{"Key": tag, "Type": "KEY_ONLY"}]
     )
-    names = sorted(instance["instanceName"] for instance in instances)
+    names = sorted(instance.name for instance in instances)
     assert [page["instanceNames"] for page in pages] == [names[:100], names[100:200], names[200:]]
     monkeypatch.setattr(revisions, "REVISIONS_MAX", 2)
     cloud.api.create_application(applicationName=name)
@@ -297,12 +299,12 @@ def test_an_instances_address_is_checked_and_its_deregistration_revokes_its_cred
     eleven = [{"Key": str(index)} for index in range(11)]
     assert rejection(add, instanceNames=[name], tags=eleven)[0] == "TagLimitExceededException"
     add(instanceNames=[name], tags=[{"Key": "Address", "Value": "10.0.0.7"}, {"Key": "fleet", "Value": "other"}])
-    stored = cloud.loop.call(catalog.read, process).all("instance")[name]
-    assert stored["fleet"] == "own"
-    cloud.loop.call(lambda: catalog.write(process, ("instance", name, {**stored, "launchedFor": "d-1"})))
+    stored = cloud.loop.call(catalog.read, process).instances[name]
+    assert stored.fleet == "own"
+    cloud.loop.call(lambda: catalog.write(process, catalog.INSTANCES.put(name, replace(stored, launched_for="d-1"))))
     remove = cloud.api.remove_tags_from_on_premises_instances
     assert rejection(remove, instanceNames=[name], tags=[{"Key": "Address"}])[0] == "InvalidTagException"
-    cloud.loop.call(lambda: catalog.write(process, ("instance", name, stored)))
+    cloud.loop.call(lambda: catalog.write(process, catalog.INSTANCES.put(name, stored)))
     cloud.api.deregister_on_premises_instance(instanceName=name)
     assert credentials.find(cloud.system.data_dir, kind=registration.KIND, name=name) is None
 

@@ -22,7 +22,7 @@ from sixfold_events.types.deploy import DeploymentStepReported, Step, TrafficCha
 from sixfold_functions.deploy import catalog, registration
 from sixfold_functions.deploy.traffic import balancer as balancers
 from sixfold_functions.deploy.traffic import haproxy, service
-from sixfold_functions.deploy.traffic.balancer import Balancer
+from sixfold_functions.deploy.traffic.settings import Balancer
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 ADDRESSES = {"a": "127.0.7.1", "b": "127.0.7.2", "c": "127.0.7.3"}
@@ -81,7 +81,7 @@ class Site:
 
     async def set(self, **settings: Any) -> None:
         self.balancer = msgspec.structs.replace(self.balancer, **settings)
-        await catalog.write(self.system.process, ("balancer", self.balancer.name, msgspec.to_builtins(self.balancer)))
+        await catalog.write(self.system.process, catalog.BALANCERS.put(self.balancer.name, self.balancer))
 
     async def request_change(self, action: str, instance: str, **fields: Any) -> str:
         command_id = f"command-{next(NUMBERS)}"
@@ -142,7 +142,7 @@ async def running_site(system: System, tmp_path: Path, *, unix: bool = False) ->
             await site.wait_for_servers(a=("UP", 1))
             yield site
         finally:
-            await catalog.write(system.process, ("balancer", balancer.name, None))
+            await catalog.write(system.process, catalog.BALANCERS.delete(balancer.name))
             for process in site.processes:
                 with contextlib.suppress(ProcessLookupError):
                     process.kill()
@@ -233,7 +233,7 @@ async def test_every_request_is_reported_in_time_with_the_reason(site: Site) -> 
     assert "HAProxy does not respond" in (await site.change("block", "b"))[1]
     await site.set(health_s=600)
     waiting = await site.request_change("allow", "b")
-    await catalog.write(site.system.process, ("balancer", site.balancer.name, None))
+    await catalog.write(site.system.process, catalog.BALANCERS.delete(site.balancer.name))
     assert (await site.wait_for_step(waiting)).status == "Failed"
 
 

@@ -215,8 +215,8 @@ async def test_an_operator_registers_an_instance_and_moves_it_to_another_fleet(s
     token = credentials.read_token(Path(summary["credential"]))
     assert "is in fleet payroll" in " ".join((await run_ok(system, "register", "m-1", "--fleet", "payroll")).split())
     assert credentials.read_token(registration.local_credential(system.data_dir, "m-1")) == token
-    instance = (await catalog.read(system.process)).all("instance")["m-1"]
-    assert (instance["fleet"], catalog.get_tag(instance, "Zone")) == ("payroll", "a")
+    instance = (await catalog.read(system.process)).instances["m-1"]
+    assert (instance.fleet, instance.zone) == ("payroll", "a")
 
 
 async def test_the_live_table_shows_each_instance_with_its_lifecycle_event_and_a_failed_scripts_output(

@@ -113,7 +113,7 @@ class Site:
         return deployment
 
     async def read(self) -> haproxy.BackendState:
-        balancer = balancers.balancers(await catalog.read(self.process))[self.name]
+        balancer = (await catalog.read(self.process)).balancers[self.name]
         try:
             return await balancer.read(self.process.data_dir)
         except haproxy.HAProxyError:
@@ -132,16 +132,12 @@ class Site:
 
     async def members(self) -> list[str]:
         deploy_catalog = await catalog.read(self.process)
-        return [
-            instance["instanceName"]
-            for instance in deploy_catalog.select_instances(deploy_catalog.group(self.name, self.name) or {})
-        ]
+        group = deploy_catalog.group(self.name, self.name)
+        return [instance.name for instance in deploy_catalog.select_instances(group)] if group else []
 
     async def launched(self) -> list[str]:
-        instances = (await catalog.read(self.process)).all("instance").items()
-        return sorted(
-            name for name, instance in instances if instance.get("launchedFor", "").split("-")[0] == self.name
-        )
+        instances = (await catalog.read(self.process)).instances.items()
+        return sorted(name for name, instance in instances if instance.launched_for.split("-")[0] == self.name)
 
     async def wait_for_termination(self, instances: list[str]) -> None:
         """Waits until nothing is left of instances."""
@@ -364,4 +360,4 @@ async def test_a_start_that_fails_says_why_and_leaves_nothing(
     assert reason in await site.sixfold(line, code=1)
     assert len(os.listdir(tmp_path)) == 1
     assert await site.launched() == []
-    assert site.name not in (await catalog.read(site.process)).all("fleet")
+    assert site.name not in (await catalog.read(site.process)).fleets

@@ -5,11 +5,16 @@ from __future__ import annotations
 import uuid
 from collections.abc import Mapping
 
+from msgspec.structs import replace
+
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.deploy import catalog
 from sixfold_functions.deploy.api import groups, revisions, tags
-from sixfold_functions.deploy.api.request import Request, build_arn
+from sixfold_functions.deploy.api.request import Request, build_arn, to_members
+from sixfold_functions.deploy.entries import (
+    Application,
+)
 
 APPLICATIONS_MAX = 1000
 
@@ -18,14 +23,14 @@ async def _create(request: Request) -> Result:
     name = request.parameters["applicationName"]
     if await request.authorize_application(name):
         raise AwsError("ApplicationAlreadyExistsException", f"{name} already exists.")
-    if len(request.catalog.all("application")) >= APPLICATIONS_MAX:
+    if len(request.catalog.applications) >= APPLICATIONS_MAX:
         raise AwsError("ApplicationLimitExceededException", f"There are {APPLICATIONS_MAX} applications; delete one")
     application = catalog.new_application(
         name, str(uuid.uuid4()), request.now_s, request.parameters.get("computePlatform", "Server")
     )
-    application["tags"] = await tags.authorize_new_tags(request, build_arn("application", name))
-    await request.commit(("application", application["applicationId"], application))
-    return application
+    application = replace(application, tags=await tags.authorize_new_tags(request, build_arn("application", name)))
+    await request.commit(catalog.APPLICATIONS.put(application.id, application))
+    return {"applicationId": application.id}
 
 
 async def _get(request: Request) -> Result:
@@ -39,14 +44,14 @@ async def _get_many(request: Request) -> Result:
     return {"applicationsInfo": [_to_info(application) for application in applications if application]}
 
 
-def _to_info(application: catalog.Document) -> Result:
-    return {**application, "linkedToGitHub": False}
+def _to_info(application: Application) -> Result:
+    return {**to_members(application), "linkedToGitHub": False}
 
 
 async def _list(request: Request) -> Result:
     await request.authorize(build_arn("application", "*"))
-    applications = request.catalog.all("application").values()
-    return request.page_of_names("applications", (application["applicationName"] for application in applications))
+    applications = request.catalog.applications.values()
+    return request.page_of_names("applications", (application.name for application in applications))
 
 
 async def _rename(request: Request) -> Result:
@@ -57,9 +62,7 @@ async def _rename(request: Request) -> Result:
         message = f"The application name: {new_name} you want to update to already exist"
         raise AwsError("ApplicationAlreadyExistsException", message)
     async with groups.lock(request, request.list_groups(application)):
-        await request.commit(
-            ("application", application["applicationId"], {**application, "applicationName": new_name})
-        )
+        await request.commit(catalog.APPLICATIONS.put(application.id, replace(application, name=new_name)))
     return {}
 
 
@@ -68,10 +71,8 @@ async def _delete(request: Request) -> Result:
     if application is None:
         await request.commit()
         return {}
-    deletions: list[catalog.Change] = [
-        ("revision", key, None) for key in revisions.list_revisions(request, application)
-    ]
-    deletions.append(("application", application["applicationId"], None))
+    deletions = [catalog.REVISIONS.delete(key) for key in revisions.list_revisions(request, application)]
+    deletions.append(catalog.APPLICATIONS.delete(application.id))
     await groups.delete(request, request.list_groups(application), *deletions)
     return {}
 

@@ -1,7 +1,7 @@
 """CloudWatch's four operations for alarms, with which a monitoring system stops deployments.
 
 Sixfold has no CloudWatch metrics. An alarm's metric and threshold are stored and shown, but only SetAlarmState changes
-its state. No call can set or see the Prometheus server of an alarm.
+its state. No call through the gateway can set or see the Prometheus server of an alarm.
 """
 
 from __future__ import annotations
@@ -9,17 +9,19 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 
+from msgspec.structs import replace
+
 from sixfold.errors import UsageError
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.aws.operation import Access, Operation, Result
-from sixfold_functions.deploy import alarms
+from sixfold_functions.deploy import alarms, catalog
 from sixfold_functions.deploy.api.request import Request, unsupported_error
-from sixfold_functions.deploy.catalog import Document
+from sixfold_functions.deploy.entries import (
+    Alarm,
+)
 
 PAGE_SIZE = 50
-_PRESERVED_MEMBERS = ("StateValue", "StateReason", "StateReasonData", "StateUpdatedTimestamp", "prometheus")
-"""Members of an alarm that PutMetricAlarm does not replace."""
 _UNSUPPORTED = ("OKActions", "AlarmActions", "InsufficientDataActions", "ActionConfiguration", "Tags")
 
 
@@ -27,28 +29,33 @@ def _arn(name: str) -> str:
     return f"arn:aws:cloudwatch:{account.REGION}:{account.ACCOUNT}:alarm:{name}"
 
 
-async def _authorize_alarm(request: Request, name: str) -> Document | None:
+async def _authorize_alarm(request: Request, name: str) -> Alarm | None:
     await request.authorize(_arn(name))
-    return request.catalog.all("alarm").get(name)
+    return request.catalog.alarms.get(name)
 
 
 async def _put(request: Request) -> Result:
     name = request.parameters["AlarmName"]
-    existing = await _authorize_alarm(request, name)
+    await _authorize_alarm(request, name)
     for member in _UNSUPPORTED:
         if request.parameters.get(member):
             raise unsupported_error(f"{member} of alarms", "an alarm only stops deployments", "ValidationError")
-    if existing is None and len(request.catalog.all("alarm")) >= alarms.ALARMS_MAX:
+    metric = {**request.parameters, "AlarmConfigurationUpdatedTimestamp": request.now_s}
+    alarm = replace(_get_or_new_alarm(request, name), metric=metric)
+    await request.commit(catalog.ALARMS.put(name, alarm))
+    return {}
+
+
+def _get_or_new_alarm(request: Request, name: str) -> Alarm:
+    """Returns the stored alarm `name`, or else a new one that is not stored yet. Raises AwsError."""
+    if name in request.catalog.alarms:
+        return request.catalog.alarms[name]
+    if len(request.catalog.alarms) >= alarms.ALARMS_MAX:
         raise AwsError("LimitExceeded", f"There are {alarms.ALARMS_MAX} alarms; delete one")
     try:
-        existing = existing or alarms.new_alarm(name, request.now_s)
+        return alarms.new_alarm(name, request.now_s)
     except UsageError as error:
         raise AwsError("ValidationError", str(error)) from error
-    preserved = {member: existing[member] for member in _PRESERVED_MEMBERS if member in existing}
-    await request.commit(
-        ("alarm", name, {**request.parameters, **preserved, "AlarmConfigurationUpdatedTimestamp": request.now_s})
-    )
-    return {}
 
 
 async def _set_state(request: Request) -> Result:
@@ -58,10 +65,14 @@ async def _set_state(request: Request) -> Result:
         raise AwsError(
             "ResourceNotFound", f"There is no alarm {parameters['AlarmName']}; create it with PutMetricAlarm"
         )
-    changed = alarms.with_state(alarm, parameters["StateValue"], parameters["StateReason"], request.now_s)
-    await request.commit(
-        ("alarm", parameters["AlarmName"], {**changed, "StateReasonData": parameters.get("StateReasonData")})
+    changed = replace(
+        alarm,
+        state=parameters["StateValue"],
+        reason=parameters["StateReason"],
+        reason_data=parameters.get("StateReasonData"),
+        state_time=request.now_s,
     )
+    await request.commit(catalog.ALARMS.put(alarm.name, changed))
     return {}
 
 
@@ -76,7 +87,7 @@ async def _describe(request: Request) -> Result:
     stored_alarms = (
         {}
         if unmatched_filters or "MetricAlarm" not in parameters.get("AlarmTypes", ["MetricAlarm"])
-        else request.catalog.all("alarm")
+        else request.catalog.alarms
     )
     matching = (
         (name, alarm)
@@ -92,15 +103,23 @@ async def _describe(request: Request) -> Result:
     return {**page, "MetricAlarms": filtered, "CompositeAlarms": []}
 
 
-async def _describe_alarm(request: Request, alarm: Document) -> Result:
+async def _describe_alarm(request: Request, alarm: Alarm) -> Result:
     state = await alarms.evaluate(request.process, alarm)
     reason = "Prometheus did not respond; see `sixfold deploy alarm list`" if state.failed else state.reason
-    return {**alarm, "AlarmArn": _arn(alarm["AlarmName"]), "StateValue": state.value, "StateReason": reason}
+    return {
+        **alarm.metric,
+        "AlarmName": alarm.name,
+        "AlarmArn": _arn(alarm.name),
+        "StateValue": state.value,
+        "StateReason": reason,
+        "StateReasonData": alarm.reason_data,
+        "StateUpdatedTimestamp": alarm.state_time,
+    }
 
 
 async def _delete(request: Request) -> Result:
     names = [name for name in dict.fromkeys(request.parameters["AlarmNames"]) if await _authorize_alarm(request, name)]
-    await request.commit(*(("alarm", name, None) for name in names))
+    await request.commit(*(catalog.ALARMS.delete(name) for name in names))
     return {}
 
 

@@ -6,11 +6,18 @@ import uuid
 from collections.abc import Mapping
 from typing import Any
 
+import msgspec
+from msgspec.structs import replace
+
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.aws.operation import Access, Operation, Result
-from sixfold_functions.deploy import plan
-from sixfold_functions.deploy.api.request import Request, build_arn
-from sixfold_functions.deploy.catalog import Document
+from sixfold_functions.deploy import catalog, plan
+from sixfold_functions.deploy.api.request import Request, build_arn, to_members
+from sixfold_functions.deploy.entries import (
+    Config,
+    MinimumHealthyHosts,
+    ZonalConfig,
+)
 
 CONFIGS_MAX = 200
 WAIT_MINUTES_MAX = 2880
@@ -23,43 +30,44 @@ DEFAULTS = {
 """The default configuration of a group, by compute platform."""
 
 
-def _build_routing_configs(platform: str, canaries: tuple[int, ...], linears: Mapping[str, int]) -> dict[str, Document]:
+def _build_routing_configs(platform: str, canaries: tuple[int, ...], linears: Mapping[str, int]) -> dict[str, Config]:
     """Returns the predefined CodeDeploy configurations (all at once, canary, linear) for `platform`, by name.
 
     `canaries` has the minutes of each canary configuration. `linears` has the minutes per step of each linear one.
     """
-    routings: dict[str, Document] = {"AllAtOnce": {"type": "AllAtOnce"}}
+    routings: dict[str, dict[str, Any]] = {"AllAtOnce": {"type": "AllAtOnce"}}
     for minutes in canaries:
         canary = {"canaryPercentage": 10, "canaryInterval": minutes}
         routings[f"Canary10Percent{minutes}Minutes"] = {"type": "TimeBasedCanary", "timeBasedCanary": canary}
     for name, minutes in linears.items():
         linear = {"linearPercentage": 10, "linearInterval": minutes}
         routings[f"Linear10PercentEvery{name}"] = {"type": "TimeBasedLinear", "timeBasedLinear": linear}
-    return {
-        f"{plan.PREFIX}{platform}{name}": {"computePlatform": platform, "trafficRoutingConfig": routing}
+    configs = (
+        Config(name=f"{plan.PREFIX}{platform}{name}", compute_platform=platform, traffic_routing_config=routing)
         for name, routing in routings.items()
-    }
+    )
+    return {config.name: config for config in configs}
 
 
-_PREDEFINED: Mapping[str, Mapping[str, Any]] = {
-    **{name: {**config, "computePlatform": "Server"} for name, config in plan.BUILT_IN.items()},
+_PREDEFINED: Mapping[str, Config] = {
+    **plan.BUILT_IN,
     **_build_routing_configs("Lambda", (5, 10, 15, 30), {"1Minute": 1, "2Minutes": 2, "3Minutes": 3, "10Minutes": 10}),
     **_build_routing_configs("ECS", (5, 15), {"1Minutes": 1, "3Minutes": 3}),
 }
 
 
-def _find(request: Request, name: str) -> Document:
+def _find(request: Request, name: str) -> Config:
     if name in _PREDEFINED:
         config_id = str(uuid.uuid5(uuid.NAMESPACE_URL, name))
-        return {**_PREDEFINED[name], "deploymentConfigName": name, "deploymentConfigId": config_id}
-    if name not in request.catalog.all("config"):
+        return replace(_PREDEFINED[name], id=config_id)
+    if name not in request.catalog.configs:
         raise AwsError("DeploymentConfigDoesNotExistException", f"No deployment configuration found for name: {name}")
-    return request.catalog.all("config")[name]
+    return request.catalog.configs[name]
 
 
 def check_use(request: Request, name: str, platform: str) -> None:
     """Raises AwsError unless the deployment configuration `name` exists and is for the compute platform `platform`."""
-    config_platform = _find(request, name).get("computePlatform", "Server")
+    config_platform = _find(request, name).compute_platform
     if config_platform != platform:
         message = (
             f"The deployment configuration {name} is for the compute platform {config_platform}; expected {platform}"
@@ -74,12 +82,12 @@ async def _authorize_name(request: Request) -> str:
 
 
 async def _create(request: Request) -> Result:
-    name, stored = await _authorize_name(request), request.catalog.all("config")
+    name, stored = await _authorize_name(request), request.catalog.configs
     if name.startswith(plan.PREFIX):
         message = f"The prefix {plan.PREFIX} is reserved for predefined configuration names"
         raise AwsError("InvalidDeploymentConfigNameException", message)
-    config = {"computePlatform": "Server", **request.parameters}
-    if config["computePlatform"] == "Server":
+    config = msgspec.convert(request.parameters, Config)
+    if config.compute_platform == "Server":
         _check_for_servers(config)
     else:
         _check_routing(config)
@@ -87,64 +95,68 @@ async def _create(request: Request) -> Result:
         raise AwsError("DeploymentConfigAlreadyExistsException", f"{name} already exists.")
     if len(stored) >= CONFIGS_MAX:
         raise AwsError("DeploymentConfigLimitExceededException", f"There are {CONFIGS_MAX} configurations; delete one")
-    config |= {"deploymentConfigId": str(uuid.uuid4()), "createTime": request.now_s}
-    await request.commit(("config", name, config))
-    return config
+    config = replace(config, id=str(uuid.uuid4()), create_time=request.now_s)
+    await request.commit(catalog.CONFIGS.put(name, config))
+    return {"deploymentConfigId": config.id}
 
 
-def _check_for_servers(config: Document) -> None:
-    if "trafficRoutingConfig" in config:
+def _check_for_servers(config: Config) -> None:
+    if config.traffic_routing_config is not None:
         message = "Traffic routing configuration should be null for Server deployment configuration"
         raise AwsError("InvalidTrafficRoutingConfigurationException", message)
-    _check_healthy(config.get("minimumHealthyHosts", {}), "InvalidMinimumHealthyHostValueException")
-    zonal, code = config.get("zonalConfig", {}), "InvalidZonalDeploymentConfigurationException"
-    if "minimumHealthyHostsPerZone" in zonal:
-        _check_healthy(zonal["minimumHealthyHostsPerZone"], code)
-    for member in ("firstZoneMonitorDurationInSeconds", "monitorDurationInSeconds"):
-        if not 0 <= zonal.get(member, 0) <= 60 * WAIT_MINUTES_MAX:
-            raise AwsError(code, f"{member} is {zonal[member]}; expected 0 to {60 * WAIT_MINUTES_MAX}")
+    _check_healthy(config.minimum_healthy_hosts or MinimumHealthyHosts(), "InvalidMinimumHealthyHostValueException")
+    zonal, code = config.zonal_config or ZonalConfig(), "InvalidZonalDeploymentConfigurationException"
+    if zonal.minimum_healthy_hosts_per_zone:
+        _check_healthy(zonal.minimum_healthy_hosts_per_zone, code)
+    for member, wait_s in (
+        ("firstZoneMonitorDurationInSeconds", zonal.first_zone_wait_s),
+        ("monitorDurationInSeconds", zonal.wait_s),
+    ):
+        if not 0 <= (wait_s or 0) <= 60 * WAIT_MINUTES_MAX:
+            raise AwsError(code, f"{member} is {wait_s}; expected 0 to {60 * WAIT_MINUTES_MAX}")
 
 
-def _check_healthy(hosts: Document, code: str) -> None:
-    kind, value = hosts.get("type"), hosts.get("value", 0)
-    if kind is None:
+def _check_healthy(hosts: MinimumHealthyHosts, code: str) -> None:
+    kind, value = hosts.type, hosts.value or 0
+    if not kind:
         raise AwsError(code, "The minimum healthy hosts need a type: HOST_COUNT or FLEET_PERCENT")
     if value < 0 or (kind == "FLEET_PERCENT" and value >= 100):
         limit = " and less than 100" if kind == "FLEET_PERCENT" else ""
         raise AwsError(code, f"The value for the minimum healthy hosts with type of {kind} should be positive{limit}")
 
 
-def _check_routing(config: Document) -> None:
-    platform, routing = config["computePlatform"], config.get("trafficRoutingConfig", {})
-    if "minimumHealthyHosts" in config:
+def _check_routing(config: Config) -> None:
+    platform, routing = config.compute_platform, config.traffic_routing_config or {}
+    if config.minimum_healthy_hosts:
         raise AwsError("InvalidMinimumHealthyHostValueException", f"A {platform} configuration has no healthy hosts")
-    if "zonalConfig" in config:
+    if config.zonal_config:
         raise AwsError("InvalidZonalDeploymentConfigurationException", f"A {platform} configuration has no zones")
     details = {"TimeBasedCanary": {"timeBasedCanary"}, "TimeBasedLinear": {"timeBasedLinear"}}
-    if routing.keys() != {"type", *details.get(routing.get("type"), ())}:
+    if routing.keys() != {"type", *details.get(routing.get("type", ""), ())}:
         message = f"A {platform} configuration needs a trafficRoutingConfig with a type and the settings of that type"
         raise AwsError("InvalidTrafficRoutingConfigurationException", message)
 
 
 async def _get(request: Request) -> Result:
-    return {"deploymentConfigInfo": _find(request, await _authorize_name(request))}
+    config = _find(request, await _authorize_name(request))
+    return {"deploymentConfigInfo": {**to_members(config), "computePlatform": config.compute_platform}}
 
 
 async def _list(request: Request) -> Result:
     await request.authorize(build_arn("deploymentconfig", "*"))
-    return request.page_of_names("deploymentConfigsList", (*_PREDEFINED, *request.catalog.all("config")))
+    return request.page_of_names("deploymentConfigsList", (*_PREDEFINED, *request.catalog.configs))
 
 
 async def _delete(request: Request) -> Result:
     name = await _authorize_name(request)
     if name in _PREDEFINED:
         raise AwsError("InvalidOperationException", "Can not delete a predefined deployment configuration")
-    if name not in request.catalog.all("config"):
+    if name not in request.catalog.configs:
         await request.commit()
-    elif any(group["deploymentConfigName"] == name for group in request.catalog.all("group").values()):
+    elif any(group.config_name == name for group in request.catalog.groups.values()):
         raise AwsError("DeploymentConfigInUseException", f"A deployment group still uses the configuration {name}")
     else:
-        await request.commit(("config", name, None))
+        await request.commit(catalog.CONFIGS.delete(name))
     return {}
 
 

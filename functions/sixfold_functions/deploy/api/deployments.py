@@ -19,8 +19,20 @@ from sixfold_events.types.deploy import DeploymentChanged, DeploymentRequested, 
 from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.deploy import catalog, client, model
 from sixfold_functions.deploy.api import configs, groups, revisions, tags
-from sixfold_functions.deploy.api.request import ECHO_CHARS_MAX, SOURCE, Request, build_arn, to_json, unsupported_error
-from sixfold_functions.deploy.catalog import Document
+from sixfold_functions.deploy.api.request import (
+    ECHO_CHARS_MAX,
+    SOURCE,
+    Request,
+    build_arn,
+    to_json,
+    to_members,
+    unsupported_error,
+)
+from sixfold_functions.deploy.entries import (
+    DeploymentStyle,
+    Group,
+    RevisionLocation,
+)
 from sixfold_functions.iam import client as iam
 
 TARGETS_MAX = 25
@@ -52,7 +64,7 @@ async def _create(request: Request) -> Result:
     await request.authorize_group(*names)
     group = request.group(*names)
     await _check_options(request, group)
-    deployments = (await client.read_history(process)).newest_first(group["deploymentGroupId"])
+    deployments = (await client.read_history(process)).newest_first(group.id)
     _find_replaced(request, group, deployments)
     location = await _resolve_revision(request, group, deployments)
     deployment_request = DeploymentRequested(
@@ -63,7 +75,7 @@ async def _create(request: Request) -> Result:
         artifact="",
         creator="user",
         ignore_application_stop_failures=parameters.get("ignoreApplicationStopFailures", False),
-        config=parameters.get("deploymentConfigName", group["deploymentConfigName"]),
+        config=parameters.get("deploymentConfigName", group.config_name),
         location=to_json(location),
         options=to_json({member: parameters[member] for member in _OPTIONS if member in parameters}),
     )
@@ -89,11 +101,10 @@ async def _create(request: Request) -> Result:
         )
     async with groups.lock(request, [group]):
         # Another call may have deleted the group or created a deployment in the meantime.
-        if ((await catalog.read(process)).group(*names) or {}).get("deploymentGroupId") != group["deploymentGroupId"]:
+        current = (await catalog.read(process)).group(*names)
+        if current is None or current.id != group.id:
             raise AwsError("DeploymentGroupDoesNotExistException", f"No Deployment Group found for name: {names[1]}")
-        replaced = _find_replaced(
-            request, group, (await client.read_history(process)).newest_first(group["deploymentGroupId"])
-        )
+        replaced = _find_replaced(request, group, (await client.read_history(process)).newest_first(group.id))
         await request.commit(deploymentId=deployment_request.deployment_id)
         for deployment in replaced:
             await client.signal(
@@ -106,11 +117,11 @@ async def _create(request: Request) -> Result:
     return {"deploymentId": deployment_request.deployment_id}
 
 
-async def _check_options(request: Request, group: Document) -> None:
+async def _check_options(request: Request, group: Group) -> None:
     """Raises AwsError if the call has an option that is invalid, or for which the caller has no permission."""
     parameters = request.parameters
     names = parameters["applicationName"], parameters["deploymentGroupName"]
-    config = parameters.get("deploymentConfigName", group["deploymentConfigName"])
+    config = parameters.get("deploymentConfigName", group.config_name)
     await request.authorize(build_arn("deploymentconfig", config), action="codedeploy:GetDeploymentConfig")
     # `targetInstances` can name any instance, and becomes the group's selection.
     if "overrideAlarmConfiguration" in parameters or any(parameters.get("targetInstances", {}).values()):
@@ -118,7 +129,7 @@ async def _check_options(request: Request, group: Document) -> None:
     if parameters.get("priority") == "EXPEDITED":
         await request.authorize_group(*names, action="codedeploy:StopDeployment")
     if "deploymentConfigName" in parameters:
-        configs.check_use(request, config, group["computePlatform"])
+        configs.check_use(request, config, group.compute_platform)
     if parameters.get("updateOutdatedInstancesOnly"):
         advice = "an instance that joins a group gets its last revision without a request"
         raise unsupported_error(
@@ -130,7 +141,7 @@ async def _check_options(request: Request, group: Document) -> None:
     groups.check_alarms(parameters.get("overrideAlarmConfiguration", {}))
     groups.check_rollback(parameters.get("autoRollbackConfiguration", {}))
     targets, code = parameters.get("targetInstances", {}), "InvalidTargetInstancesException"
-    if any(targets.values()) and not _replaces_instances(group):
+    if any(targets.values()) and not group.style.is_blue_green:
         raise AwsError(code, "Only a blue/green deployment takes targetInstances")
     groups.check_fleets(targets.get("autoScalingGroups", ()), code)
     tags.check_filters([targets.get("tagFilters", ())], code)
@@ -138,7 +149,7 @@ async def _check_options(request: Request, group: Document) -> None:
 
 
 def _find_replaced(
-    request: Request, group: Document, newest_first: Sequence[DeploymentChanged]
+    request: Request, group: Group, newest_first: Sequence[DeploymentChanged]
 ) -> list[DeploymentChanged]:
     """Returns the queued deployments that a new deployment would replace.
 
@@ -148,17 +159,19 @@ def _find_replaced(
     waiting = [
         deployment for deployment in active if deployment.status == model.QUEUED and not revisions.is_repair(deployment)
     ]
-    has_queue = group.get("deploymentQueue", {}).get("status") == "ENABLED"
+    has_queue = group.queue.status == "ENABLED"
     if not active or (has_queue and (not waiting or request.parameters.get("priority") == "EXPEDITED")):
         return waiting
     raise AwsError(
         "DeploymentLimitExceededException",
-        f"The Deployment Group '{group['deploymentGroupName']} (id={group['deploymentGroupId']})' already has an active "
+        f"The Deployment Group '{group.name} (id={group.id})' already has an active "
         f"Deployment '{active[-1].deployment_id}'",
     )
 
 
-async def _resolve_revision(request: Request, group: Document, deployments: Sequence[DeploymentChanged]) -> Document:
+async def _resolve_revision(
+    request: Request, group: Group, deployments: Sequence[DeploymentChanged]
+) -> RevisionLocation:
     """Returns the revision that the request names, and registers it if it is new.
 
     If the request names none, returns the last one that succeeded in the deployment group, not counting repairs such as
@@ -172,20 +185,20 @@ async def _resolve_revision(request: Request, group: Document, deployments: Sequ
             raise AwsError("RevisionRequiredException", "Revision is missing, and none has succeeded in this group")
         return target
     location = revisions.validate_location(request.parameters["revision"])
-    if group["computePlatform"] == "Server" and location["revisionType"] not in ("S3", "GitHub"):
+    if group.compute_platform == "Server" and location["revisionType"] not in ("S3", "GitHub"):
         raise AwsError("InvalidRevisionException", "A revision for servers must be in S3 or on GitHub")
-    is_registered = revisions.revision_key(request.application(name), location) in request.catalog.all("revision")
+    is_registered = revisions.revision_key(request.application(name), location) in request.catalog.revisions
     if is_registered or _find_by_artifact(deployments, location):
         await request.authorize_application(name, action="codedeploy:GetApplicationRevision")
     else:
         await request.authorize_application(name, action="codedeploy:RegisterApplicationRevision")
-        async with catalog.changing(request.process):
+        async with catalog.lock(request.process):
             changes = revisions.build_registration(request, request.application(name), location)
             await catalog.write(request.process, *changes)
     return location
 
 
-def _find_by_artifact(deployments: Sequence[DeploymentChanged], location: Document) -> DeploymentChanged | None:
+def _find_by_artifact(deployments: Sequence[DeploymentChanged], location: RevisionLocation) -> DeploymentChanged | None:
     """Returns the first of `deployments` that was downloaded from elsewhere, and whose artifact is at `location`."""
     downloaded = (
         deployment
@@ -227,22 +240,19 @@ def _current_names(request: Request, deployment: DeploymentChanged) -> tuple[str
 
     If the application or the group was deleted, returns the names that are stored with the deployment.
     """
-    group = request.catalog.all("group").get(deployment.group_id)
-    application = group and request.catalog.all("application").get(group["applicationId"])
+    group = request.catalog.groups.get(deployment.group_id)
+    application = request.catalog.applications.get(group.application_id) if group else None
     if group and application:
-        return application["applicationName"], group["deploymentGroupName"]
+        return application.name, group.name
     return deployment.application, deployment.group
-
-
-def _replaces_instances(group: Document) -> bool:
-    return bool(group.get("deploymentStyle", {}).get("deploymentType") == "BLUE_GREEN")
 
 
 def _is_blue_green(request: Request, deployment: DeploymentChanged) -> bool:
     """Returns whether a deployment is blue/green. If it has not started yet, the settings of its group are used."""
     if deployment.targets or deployment.blue_green or revisions.is_repair(deployment):
         return deployment.blue_green
-    return _replaces_instances(request.catalog.all("group").get(deployment.group_id, {}))
+    group = request.catalog.groups.get(deployment.group_id)
+    return group is not None and group.style.is_blue_green
 
 
 def _to_info(request: Request, history: client.History, deployment: DeploymentChanged) -> Result:
@@ -250,18 +260,17 @@ def _to_info(request: Request, history: client.History, deployment: DeploymentCh
 
     Settings that were not given when the deployment was created come from its deployment group as it is now.
     """
-    group, (application, name) = (
-        request.catalog.all("group").get(deployment.group_id, {}),
-        _current_names(request, deployment),
-    )
+    application, name = _current_names(request, deployment)
+    group = request.catalog.groups.get(deployment.group_id)
+    settings = to_members(group) if group else {}
     others = history.newest_first(deployment.group_id)
     earlier = [other for other in others if other.created_at_ms < deployment.created_at_ms]
     options, has_ended = json.loads(deployment.options or "{}"), deployment.status in model.ENDED
-    style = {**groups.IN_PLACE, **group.get("deploymentStyle", {}), "deploymentType": "IN_PLACE"}
+    style = replace(group.style, deployment_type="IN_PLACE") if group else DeploymentStyle()
     info = {
         "computePlatform": "Server",
         "fileExistsBehavior": options.get("fileExistsBehavior", "DISALLOW"),
-        **{member: group[member] for member in _GROUP_SETTINGS if member in group},
+        **{member: settings[member] for member in _GROUP_SETTINGS if member in settings},
         **(
             {}
             if revisions.is_repair(deployment)
@@ -270,8 +279,8 @@ def _to_info(request: Request, history: client.History, deployment: DeploymentCh
         "applicationName": application,
         "deploymentGroupName": name,
         "deploymentId": deployment.deployment_id,
-        "deploymentConfigName": deployment.config or group.get("deploymentConfigName"),
-        "deploymentStyle": style,
+        "deploymentConfigName": deployment.config or settings.get("deploymentConfigName"),
+        "deploymentStyle": to_members(style),
         "revision": revisions.get_location(deployment),
         "previousRevision": revisions.target_revision(earlier),
         "status": deployment.status,
@@ -288,7 +297,7 @@ def _to_info(request: Request, history: client.History, deployment: DeploymentCh
         info["deploymentOverview"] = {**dict.fromkeys(_TARGET_STATUSES, 0), **deployment.targets}
     if _is_blue_green(request, deployment):
         info["deploymentStyle"] = {"deploymentType": "BLUE_GREEN", "deploymentOption": "WITH_TRAFFIC_CONTROL"}
-        info["blueGreenDeploymentConfiguration"] = group.get("blueGreenDeploymentConfiguration")
+        info["blueGreenDeploymentConfiguration"] = settings.get("blueGreenDeploymentConfiguration")
     if deployment.status == model.QUEUED:
         running = (other.deployment_id for other in others if other.status not in (model.QUEUED, *model.ENDED))
         info["waitInfo"] = {"reason": "TARGET_BUSY", "waitingBehindDeploymentId": next(running, None)}
@@ -338,7 +347,7 @@ async def _list(request: Request) -> Result:
     application, name = parameters.get("applicationName"), parameters.get("deploymentGroupName")
     if application and name:
         await request.authorize_group(application, name)
-        group_id = request.group(application, name)["deploymentGroupId"]
+        group_id = request.group(application, name).id
     elif application:
         raise AwsError("DeploymentGroupNameRequiredException", "Deployment group name is missing")
     elif name:
@@ -434,7 +443,8 @@ async def _read_summaries(request: Request, ids: Sequence[str]) -> list[Result]:
     """
     summaries: list[Result] = []
     for name, target in (await _read_targets(request)).items():
-        arn = request.catalog.all("instance").get(name, {}).get("instanceArn") or build_arn("instance", name)
+        instance = request.catalog.instances.get(name)
+        arn = instance.arn if instance else build_arn("instance", name)
         if name in ids or arn in ids:
             summary = {
                 "deploymentId": request.parameters["deploymentId"],

@@ -5,6 +5,10 @@ from __future__ import annotations
 import contextlib
 import uuid
 from collections.abc import AsyncIterator, Mapping, Sequence
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
 
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.deploy import DeploymentChanged
@@ -18,9 +22,13 @@ from sixfold_functions.deploy.api.request import (
     Request,
     build_arn,
     check_limit,
+    to_members,
     unsupported_error,
 )
-from sixfold_functions.deploy.catalog import Document
+from sixfold_functions.deploy.entries import (
+    DeploymentStyle,
+    Group,
+)
 from sixfold_functions.iam import client as iam
 
 GROUPS_MAX = 1000
@@ -29,7 +37,6 @@ FLEETS_MAX = 10
 ALARMS_MAX = 50
 BALANCER_CHARS_MAX = 32
 SERVICE = "codedeploy.amazonaws.com"
-IN_PLACE = {"deploymentType": "IN_PLACE", "deploymentOption": "WITHOUT_TRAFFIC_CONTROL"}
 _NO_SETTINGS = ("applicationName", "currentDeploymentGroupName", "newDeploymentGroupName", "tags")
 _TAG_MEMBERS = (
     ("ec2TagFilters", "ec2TagSet", "Ec2", "EC2", "InvalidEC2TagException"),
@@ -45,7 +52,7 @@ _DEFAULTS: Result = {
     "onPremisesInstanceTagFilters": [],
     "autoScalingGroups": [],
     "triggerConfigurations": [],
-    "deploymentStyle": IN_PLACE,
+    "deploymentStyle": to_members(DeploymentStyle()),
     "outdatedInstancesStrategy": "UPDATE",
     "terminationHookEnabled": False,
 }
@@ -64,17 +71,18 @@ async def _create(request: Request) -> Result:
     if len(request.list_groups(application)) >= GROUPS_MAX:
         raise AwsError("DeploymentGroupLimitExceededException", f"The application has {GROUPS_MAX} groups; delete one")
     await _check_role(request, arn)
-    platform = application["computePlatform"]
-    empty = {
-        "applicationId": application["applicationId"],
-        "deploymentGroupId": str(uuid.uuid4()),
-        "computePlatform": platform,
-        "deploymentConfigName": configs.DEFAULTS[platform],
-        "tags": await tags.authorize_new_tags(request, arn),
-    }
+    platform = application.compute_platform
+    empty = Group(
+        id=str(uuid.uuid4()),
+        name=name,
+        application_id=application.id,
+        compute_platform=platform,
+        config_name=configs.DEFAULTS[platform],
+        tags=await tags.authorize_new_tags(request, arn),
+    )
     group = _with_settings(request, empty)
-    await request.commit(("group", group["deploymentGroupId"], group))
-    return group
+    await request.commit(catalog.GROUPS.put(group.id, group))
+    return {"deploymentGroupId": group.id}
 
 
 async def _update(request: Request) -> Result:
@@ -87,9 +95,9 @@ async def _update(request: Request) -> Result:
         await _check_role(request, build_arn("deploymentgroup", f"{application}/{new_name}"))
     async with lock(request, [group]):
         # A blue/green deployment may have given the group other instances during the wait.
-        current = (await catalog.read(request.process)).all("group").get(group["deploymentGroupId"], group)
-        changed = _with_settings(request, {**current, "deploymentGroupName": new_name})
-        await request.commit(("group", group["deploymentGroupId"], changed))
+        current = (await catalog.read(request.process)).groups.get(group.id, group)
+        changed = _with_settings(request, replace(current, name=new_name))
+        await request.commit(catalog.GROUPS.put(group.id, changed))
     return {"hooksNotCleanedUp": []}
 
 
@@ -115,12 +123,12 @@ async def _get_many(request: Request) -> Result:
     }
 
 
-def _to_info(request: Request, group: Document, history: client.History) -> Result:
-    deployments = history.newest_first(group["deploymentGroupId"])
+def _to_info(request: Request, group: Group, history: client.History) -> Result:
+    deployments = history.newest_first(group.id)
     last_successful = next((deployment for deployment in deployments if deployment.status == model.SUCCEEDED), None)
     return {
         **_DEFAULTS,
-        **group,
+        **to_members(group),
         "applicationName": request.parameters["applicationName"],
         "targetRevision": revisions.target_revision(deployments),
         "lastSuccessfulDeployment": last_successful and _to_last_deployment_info(last_successful),
@@ -140,7 +148,7 @@ def _to_last_deployment_info(deployment: DeploymentChanged) -> Result:
 async def _list(request: Request) -> Result:
     name = request.parameters["applicationName"]
     await request.authorize_application(name)
-    names = (group["deploymentGroupName"] for group in request.list_groups(request.application(name)))
+    names = (group.name for group in request.list_groups(request.application(name)))
     return {"applicationName": name, **request.page_of_names("deploymentGroups", names)}
 
 
@@ -152,7 +160,7 @@ async def _delete(request: Request) -> Result:
     return {"hooksNotCleanedUp": []}
 
 
-async def delete(request: Request, groups: Sequence[Document], *changes: catalog.Change) -> None:
+async def delete(request: Request, groups: Sequence[Group], *changes: catalog.Change) -> None:
     """Deletes deployment groups, after stopping their deployments. Running rollbacks are not stopped.
 
     The argument `changes` holds other changes to the catalog, which are stored together with the deletion.
@@ -162,18 +170,18 @@ async def delete(request: Request, groups: Sequence[Document], *changes: catalog
         history = await client.read_history(request.process)
         for group in groups:
             # Newest first, so that no waiting deployment begins when the running one ends.
-            for deployment in history.newest_first(group["deploymentGroupId"]):
+            for deployment in history.newest_first(group.id):
                 if deployment.status not in model.ENDED and not deployment.creator.startswith(model.ROLLBACK):
                     signal = "finish" if deployment.status == model.BAKING else "stop"
                     reason = "its deployment group was deleted"
                     await client.signal(
                         request.process, deployment, signal, source=SOURCE, reason=reason, rollback=False
                     )
-        await request.commit(*(("group", group["deploymentGroupId"], None) for group in groups), *changes)
+        await request.commit(*(catalog.GROUPS.delete(group.id) for group in groups), *changes)
 
 
 @contextlib.asynccontextmanager
-async def lock(request: Request, groups: Sequence[Document]) -> AsyncIterator[None]:
+async def lock(request: Request, groups: Sequence[Group]) -> AsyncIterator[None]:
     """Locks deployment groups during the `with` block, so that no other API call creates a deployment in them.
 
     A deployment request refers to its group by name. If the group were renamed or deleted at the same time, the request
@@ -182,7 +190,7 @@ async def lock(request: Request, groups: Sequence[Document]) -> AsyncIterator[No
     locks = await request.process.resources.get(Locks)
     async with contextlib.AsyncExitStack() as stack:
         for group in groups:
-            await stack.enter_async_context(locks.group(group["deploymentGroupId"]))
+            await stack.enter_async_context(locks.group(group.id))
         yield
 
 
@@ -204,29 +212,29 @@ async def _check_role(request: Request, group_arn: str) -> None:
         raise AwsError("InvalidRoleException", message)
 
 
-def _with_settings(request: Request, before: Document) -> Document:
+def _with_settings(request: Request, before: Group) -> Group:
     """Returns a copy of the deployment group `before`, updated with the settings in `request`. Raises AwsError."""
     settings = {member: value for member, value in request.parameters.items() if member not in _NO_SETTINGS}
-    group, platform = {**before, **settings}, before["computePlatform"]
-    _check_supported(settings, platform)
+    _check_supported(settings, before.compute_platform)
     if "deploymentConfigName" in settings:
-        configs.check_use(request, settings["deploymentConfigName"], platform)
-    _choose_tag_filters(settings, group)
+        configs.check_use(request, settings["deploymentConfigName"], before.compute_platform)
+    members = {**to_members(before), **settings}
+    _choose_tag_filters(settings, members)
     if "autoScalingGroups" in settings:
         check_fleets(settings["autoScalingGroups"], "InvalidAutoScalingGroupException")
-        group["autoScalingGroups"] = [{"name": name} for name in settings["autoScalingGroups"]]
+        members["autoScalingGroups"] = [{"name": name} for name in settings["autoScalingGroups"]]
     check_alarms(settings.get("alarmConfiguration", {}))
     check_rollback(settings.get("autoRollbackConfiguration", {}))
-    if not group.get("autoRollbackConfiguration", {}).get("events"):
-        group.pop("autoRollbackConfiguration", None)
-    if "deploymentStyle" in settings:
-        group["deploymentStyle"] = {**IN_PLACE, **settings["deploymentStyle"]}
-    _check_blue_green(settings.get("blueGreenDeploymentConfiguration"), platform)
+    if not members.get("autoRollbackConfiguration", {}).get("events"):
+        members.pop("autoRollbackConfiguration", None)
+    group = msgspec.convert(members, Group)
+    if "blueGreenDeploymentConfiguration" in settings:
+        _check_blue_green(group)
     _check_traffic(group)
     return group
 
 
-def _check_supported(settings: Document, platform: str) -> None:
+def _check_supported(settings: Result, platform: str) -> None:
     if settings.get("triggerConfigurations"):
         advice = "write a function that consumes deployment.changed"
         raise unsupported_error("triggers to SNS", advice, "InvalidTriggerConfigException")
@@ -240,8 +248,8 @@ def _check_supported(settings: Document, platform: str) -> None:
         raise AwsError("InvalidECSServiceException", f"A {platform} deployment group has no ecsServices")
 
 
-def _choose_tag_filters(settings: Document, group: Document) -> None:
-    """Validates the tag filters in the request `settings`, and removes from `group` the setting that they replace.
+def _choose_tag_filters(settings: Result, members: dict[str, Any]) -> None:
+    """Validates the tag filters in the request `settings`, and removes from `members` the setting that they replace.
 
     A group has either a list of tag filters or a tag set, so a new one of either kind removes the other.
     """
@@ -255,9 +263,9 @@ def _choose_tag_filters(settings: Document, group: Document) -> None:
             )
         tags.check_filters(lists or [filters], code)
         if lists:
-            group.pop(filters_member, None)
+            members.pop(filters_member, None)
         elif filters or set_member in settings:
-            group.pop(set_member, None)
+            members.pop(set_member, None)
 
 
 def check_fleets(names: Sequence[str], code: str) -> None:
@@ -268,7 +276,7 @@ def check_fleets(names: Sequence[str], code: str) -> None:
             raise AwsError(code, f"{name[:ECHO_CHARS_MAX]!r} is no fleet; expected {catalog.NAMES}")
 
 
-def check_alarms(config: Document) -> None:
+def check_alarms(config: Result) -> None:
     """Raises AwsError for an invalid `AlarmConfiguration`. Its alarms need not exist."""
     names = [alarm.get("name") for alarm in config.get("alarms", ())]
     check_limit(names, ALARMS_MAX, "alarms", "AlarmsLimitExceededException")
@@ -277,46 +285,41 @@ def check_alarms(config: Document) -> None:
         raise AwsError("InvalidAlarmConfigException", message)
 
 
-def check_rollback(config: Document) -> None:
+def check_rollback(config: Result) -> None:
     """Raises AwsError for an invalid `AutoRollbackConfiguration`."""
     if config.get("enabled") and not config.get("events"):
         message = "Deployment Groups need to have at least one event specified when auto rollback is enabled"
         raise AwsError("InvalidAutoRollbackConfigException", message)
 
 
-def _check_blue_green(config: Document | None, platform: str) -> None:
+def _check_blue_green(group: Group) -> None:
     code = "InvalidBlueGreenDeploymentConfigurationException"
-    if config is None:
-        return
-    if platform == "Lambda":
+    if group.compute_platform == "Lambda":
         raise AwsError(code, "For Lambda deployment group, blueGreenDeploymentConfiguration can not be specified")
-    for option, member in (
-        ("deploymentReadyOption", "waitTimeInMinutes"),
-        ("terminateBlueInstancesOnDeploymentSuccess", "terminationWaitTimeInMinutes"),
+    for member, minutes in (
+        ("waitTimeInMinutes", group.blue_green.ready.wait_minutes),
+        ("terminationWaitTimeInMinutes", group.blue_green.termination.wait_minutes),
     ):
-        minutes = config.get(option, {}).get(member, 0)
-        if not 0 <= minutes <= configs.WAIT_MINUTES_MAX:
+        if not 0 <= (minutes or 0) <= configs.WAIT_MINUTES_MAX:
             raise AwsError(code, f"{member} is {minutes}; expected 0 to {configs.WAIT_MINUTES_MAX}")
 
 
-def _check_traffic(group: Document) -> None:
-    style, info = {**IN_PLACE, **group.get("deploymentStyle", {})}, group.get("loadBalancerInfo", {})
-    controlled, code = style["deploymentOption"] == "WITH_TRAFFIC_CONTROL", "InvalidLoadBalancerInfoException"
-    if style["deploymentType"] == "BLUE_GREEN" and not controlled:
+def _check_traffic(group: Group) -> None:
+    controlled, code = group.style.controls_traffic, "InvalidLoadBalancerInfoException"
+    if group.style.is_blue_green and not controlled:
         message = "BLUE_GREEN deployment type not supported with WITHOUT_TRAFFIC_CONTROL option"
         raise AwsError("InvalidDeploymentStyleException", message)
-    names = [target_group.get("name", "") for target_group in info.get("targetGroupInfoList", ())]
-    for name in names:
+    for name in (target_group.name for target_group in group.balancers.target_groups):
         if len(name) > BALANCER_CHARS_MAX:
             raise AwsError(
                 code,
                 f"The target group name {name[:ECHO_CHARS_MAX]} specified in targetGroupInfoList exceeds the maximum "
                 f"allowed length of {BALANCER_CHARS_MAX} characters.",
             )
-    if group["computePlatform"] != "Server":
+    if group.compute_platform != "Server":
         return
-    names += [balancer.get("name", "") for balancer in info.get("elbInfoList", ())]
-    if info.get("targetGroupPairInfoList"):
+    names = group.balancers.names
+    if group.balancers.target_group_pairs:
         raise AwsError("InvalidTargetGroupPairException", "Only ECS deployment groups have pairs of target groups")
     if controlled and not (names and all(names)):
         raise AwsError(

@@ -10,12 +10,22 @@ import re
 import secrets
 from collections.abc import Mapping
 
+import msgspec
+from msgspec.structs import replace
+
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.deploy import catalog, registration
 from sixfold_functions.deploy.api import tags
-from sixfold_functions.deploy.api.request import ECHO_CHARS_MAX, Request, build_arn, check_limit
-from sixfold_functions.deploy.catalog import Document
+from sixfold_functions.deploy.api.request import ECHO_CHARS_MAX, Request, build_arn, check_limit, to_members
+from sixfold_functions.deploy.entries import (
+    ADDRESS_TAG,
+    ZONE_TAG,
+    Instance,
+    TagFilters,
+    matches_any,
+    normalize_ip_address,
+)
 from sixfold_functions.iam import client as iam
 
 INSTANCES_MAX = 10_000
@@ -45,7 +55,7 @@ _IDENTITIES: Mapping[str, tuple[str, str, str]] = {
 """For each member that names an identity: its name in error codes, its pattern, and AWS's message if it is in use."""
 
 
-async def _authorize_instance(request: Request, name: str) -> Document | None:
+async def _authorize_instance(request: Request, name: str) -> Instance | None:
     """Checks that `name` is a valid instance name and that the caller has permission for this instance.
 
     Returns the instance, or None if it does not exist.
@@ -53,12 +63,12 @@ async def _authorize_instance(request: Request, name: str) -> Document | None:
     if not _NAME.fullmatch(name):
         message = f"The instance's name is {name[:ECHO_CHARS_MAX]!r}; expected up to 64 letters, digits or . _ -"
         raise AwsError("InvalidInstanceNameException", message)
-    instance = request.catalog.all("instance").get(name)
-    await request.authorize(build_arn("instance", name), tags=(instance or {}).get("tags", ()))
+    instance = request.catalog.instances.get(name)
+    await request.authorize(build_arn("instance", name), tags=instance.tags if instance else {})
     return instance
 
 
-async def _get_existing(request: Request, name: str) -> Document:
+async def _get_existing(request: Request, name: str) -> Instance:
     instance = await _authorize_instance(request, name)
     if instance is None:
         raise AwsError("InstanceNotRegisteredException", f"The requested host does not exist. Host: {name}")
@@ -66,7 +76,7 @@ async def _get_existing(request: Request, name: str) -> Document:
 
 
 async def _register(request: Request) -> Result:
-    name, instances = request.parameters["instanceName"], request.catalog.all("instance")
+    name, instances = request.parameters["instanceName"], request.catalog.instances
     existing = await _authorize_instance(request, name)
     member = _identity_member(request.parameters)
     arn, (code, form, in_use_message) = request.parameters[member], _IDENTITIES[member]
@@ -75,12 +85,16 @@ async def _register(request: Request) -> Result:
     if existing:
         message = "Host name has already been registered or recently deregistered"
         raise AwsError("InstanceNameAlreadyRegisteredException", message)
-    if any(instance.get(member) == arn for instance in instances.values()):
+    if any(arn in (instance.iam_user_arn, instance.iam_session_arn) for instance in instances.values()):
         raise AwsError(f"{code}AlreadyRegisteredException", _REJECTED + in_use_message)
     if len(instances) >= INSTANCES_MAX:
         raise AwsError("InstanceLimitExceededException", f"There are {INSTANCES_MAX} instances; deregister one")
     instance = catalog.new_instance(name, secrets.token_hex(5), request.now_s)
-    await request.commit(("instance", name, {**instance, member: arn}))
+    if member == "iamUserArn":
+        instance = replace(instance, iam_user_arn=arn)
+    else:
+        instance = replace(instance, iam_session_arn=arn)
+    await request.commit(catalog.INSTANCES.put(name, instance))
     return {}
 
 
@@ -103,8 +117,9 @@ def _identity_member(parameters: Result) -> str:
 
 async def _deregister(request: Request) -> Result:
     name = request.parameters["instanceName"]
-    if fleet := (await _authorize_instance(request, name) or {}).get("launchedFor"):  # it would run forever
-        message = f"Sixfold started {name} for the fleet {fleet}; end it with `sixfold deploy fleet`"
+    instance = await _authorize_instance(request, name)
+    if instance and instance.launched_for:  # it would run forever
+        message = f"Sixfold started {name} for the fleet {instance.launched_for}; end it with `sixfold deploy fleet`"
         raise AwsError("InvalidInstanceNameException", message)
     await request.commit()
     await iam.disassociate_profile(request.process, [name])  # a later instance of this name must not get the role
@@ -113,68 +128,63 @@ async def _deregister(request: Request) -> Result:
 
 
 async def _get(request: Request) -> Result:
-    return {"instanceInfo": await _get_existing(request, request.parameters["instanceName"])}
+    return {"instanceInfo": _to_info(await _get_existing(request, request.parameters["instanceName"]))}
+
+
+def _to_info(instance: Instance) -> Result:
+    return {**to_members(instance), "tags": tags.to_list(instance.tags)}
 
 
 async def _get_many(request: Request) -> Result:
     instances = [await _authorize_instance(request, name) for name in request.batch("instanceNames")]
-    return {"instanceInfos": [instance for instance in instances if instance]}
+    return {"instanceInfos": [_to_info(instance) for instance in instances if instance]}
 
 
 async def _list(request: Request) -> Result:
     await request.authorize(build_arn("instance", "*"))
-    filters = request.parameters.get("tagFilters", [])
-    tags.check_filters([filters], "InvalidTagFilterException")
-    instances = (
-        {} if request.parameters.get("registrationStatus") == "Deregistered" else request.catalog.all("instance")
-    )
-    names = (name for name, instance in instances.items() if not filters or catalog.matches(filters, instance))
+    tags.check_filters([request.parameters.get("tagFilters", [])], "InvalidTagFilterException")
+    filters = msgspec.convert(request.parameters.get("tagFilters", []), TagFilters)
+    instances = {} if request.parameters.get("registrationStatus") == "Deregistered" else request.catalog.instances
+    names = (name for name, instance in instances.items() if not filters or matches_any(filters, instance.tags))
     return request.page_of_names("instanceNames", names)
 
 
-async def _get_requested(request: Request) -> list[Document]:
+async def _get_requested(request: Request) -> list[Instance]:
     names = request.batch("instanceNames", code="InstanceLimitExceededException")
     return [await _get_existing(request, name) for name in names]
 
 
-def _build_tag_change(instance: Document, changed: Document) -> catalog.Change:
-    """Returns the change that stores an instance with other tags. Raises AwsError if its address must not change."""
-    before, after = (catalog.get_tag(document, catalog.ADDRESS_TAG) for document in (instance, changed))
-    if "launchedFor" in instance and after != before:  # the fleet's stop command gets this address
-        message = f"Sixfold started {instance['instanceName']}, so its tag {catalog.ADDRESS_TAG} cannot be changed"
+def _with_tags(instance: Instance, new_tags: dict[str, str]) -> Instance:
+    """Returns an instance with other tags. Raises AwsError if there are too many, or if the address is rejected."""
+    changed = replace(instance, tags=new_tags)
+    counted = [key for key in new_tags if key not in (ADDRESS_TAG, ZONE_TAG)]
+    check_limit(counted, TAGS_MAX, f"tags on {instance.name}", "TagLimitExceededException")
+    if changed.address and not normalize_ip_address(changed.address):
+        raise AwsError("InvalidTagException", f"The tag {ADDRESS_TAG} is {changed.address!r}; expected an IP address")
+    if instance.launched_for and changed.address != instance.address:  # the fleet's stop command gets this address
+        message = f"Sixfold started {instance.name}, so its tag {ADDRESS_TAG} cannot be changed"
         raise AwsError("InvalidTagException", message)
-    return "instance", instance["instanceName"], changed
+    return changed
+
+
+def _with_requested_tags(request: Request, instance: Instance) -> Instance:
+    return _with_tags(instance, tags.merge_tags(instance.tags, request.parameters["tags"], "InvalidTagException"))
 
 
 async def _add_tags(request: Request) -> Result:
-    changes: list[catalog.Change] = []
-    for instance in await _get_requested(request):
-        changed = {
-            **instance,
-            "tags": tags.merge_tags(instance["tags"], request.parameters["tags"], "InvalidTagException"),
-        }
-        counted = [tag for tag in changed["tags"] if tag["Key"] not in (catalog.ADDRESS_TAG, catalog.ZONE_TAG)]
-        check_limit(counted, TAGS_MAX, f"tags on {instance['instanceName']}", "TagLimitExceededException")
-        address = catalog.get_tag(changed, catalog.ADDRESS_TAG)
-        if address and not catalog.normalize_ip_address(address):
-            raise AwsError(
-                "InvalidTagException", f"The tag {catalog.ADDRESS_TAG} is {address!r}; expected an IP address"
-            )
-        changes.append(_build_tag_change(instance, changed))
-    await request.commit(*changes)
+    instances = [_with_requested_tags(request, instance) for instance in await _get_requested(request)]
+    await request.commit(*(catalog.INSTANCES.put(instance.name, instance) for instance in instances))
     return {}
 
 
 async def _remove_tags(request: Request) -> Result:
     """Removes tags from instances. A tag without a value in the request matches every value of that key."""
     instances = await _get_requested(request)
-    unwanted = {
-        tag["Key"]: tag["Value"] for tag in tags.merge_tags((), request.parameters["tags"], "InvalidTagException")
-    }
-    changes: list[catalog.Change] = []
+    removed = tags.merge_tags({}, request.parameters["tags"], "InvalidTagException")
+    changes = []
     for instance in instances:
-        remaining = [tag for tag in instance["tags"] if unwanted.get(tag["Key"]) not in ("", tag.get("Value", ""))]
-        changes.append(_build_tag_change(instance, {**instance, "tags": remaining}))
+        remaining = {key: value for key, value in instance.tags.items() if removed.get(key) not in ("", value)}
+        changes.append(catalog.INSTANCES.put(instance.name, _with_tags(instance, remaining)))
     await request.commit(*changes)
     return {}
 

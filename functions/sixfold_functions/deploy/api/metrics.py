@@ -29,7 +29,7 @@ def create_source(process: Process) -> MetricSource:
 
 async def _collect_samples(process: Process) -> list[Sample]:
     deploy_catalog = await catalog.read(process)
-    groups, applications = deploy_catalog.all("group"), deploy_catalog.all("application")
+    groups, applications = deploy_catalog.groups, deploy_catalog.applications
     deployments = Counter(dict.fromkeys((*model.NEXT, *model.ENDED), 0))
     instances = Counter(dict.fromkeys((model.PENDING, model.IN_PROGRESS, model.READY, *model.TARGET_ENDED), 0))
     newest: dict[str, DeploymentChanged] = {}
@@ -44,8 +44,9 @@ async def _collect_samples(process: Process) -> list[Sample]:
     samples += [Sample(INSTANCES.name, {"status": status}, count) for status, count in instances.items()]
     for group_id, deployment in newest.items():
         group = groups[group_id]
-        application = applications.get(group["applicationId"], {}).get("applicationName", deployment.application)
+        owner = applications.get(group.application_id)
+        application = owner.name if owner else deployment.application
         until_ms = deployment.changed_at_ms if deployment.status in model.ENDED else clocks.now_ms(process.clock)
-        labels = {"application": application, "group": group["deploymentGroupName"], "status": deployment.status}
+        labels = {"application": application, "group": group.name, "status": deployment.status}
         samples.append(Sample(DURATION.name, labels, max(0, until_ms - deployment.created_at_ms) / 1000))
     return samples

@@ -38,19 +38,16 @@ _WAITS = {
 """By status: the button that ends the wait, its effect, and the wait's name in the API."""
 
 
-async def _read_names(view: View, deployment: DeploymentChanged) -> tuple[str, str, Any]:
+async def _read_names(view: View, deployment: DeploymentChanged) -> tuple[str, str, dict[str, str]]:
     """Returns the current names of a deployment's application and group, and the group's tags."""
     deploy_catalog = await catalog.read(view.process, age_s_max=1.0)
-    group = deploy_catalog.all("group").get(deployment.group_id)
-    application = group and deploy_catalog.all("application").get(group["applicationId"])
+    group = deploy_catalog.groups.get(deployment.group_id)
+    application = deploy_catalog.applications.get(group.application_id) if group else None
     if group and application:
-        return application["applicationName"], group["deploymentGroupName"], group.get("tags", ())
+        return application.name, group.name, group.tags
     # The group was deleted. If a new group has the same names, its tags apply, as in the API.
-    return (
-        deployment.application,
-        deployment.group,
-        (deploy_catalog.group(deployment.application, deployment.group) or {}).get("tags", ()),
-    )
+    successor = deploy_catalog.group(deployment.application, deployment.group)
+    return deployment.application, deployment.group, successor.tags if successor else {}
 
 
 async def _is_allowed(view: View, operation: str, deployment: DeploymentChanged) -> bool:
@@ -121,7 +118,7 @@ async def _build_rollback_actions(view: View, history: client.History, deploymen
         None,
     )
     # The call names the group. If it was deleted, another group may have its name.
-    has_group = deployment.group_id in (await catalog.read(view.process)).all("group")
+    has_group = deployment.group_id in (await catalog.read(view.process)).groups
     if last_good is None or not has_group or not await _is_allowed(view, "CreateDeployment", deployment):
         return []
     application, group, _ = await _read_names(view, deployment)

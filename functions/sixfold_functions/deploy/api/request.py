@@ -9,6 +9,9 @@ import contextlib
 import json
 import weakref
 from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+import msgspec
 
 from sixfold.files.lock import FileLock
 from sixfold.gateway.aws import account
@@ -16,7 +19,11 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold_functions.aws.operation import ApiRequest, Result
 from sixfold_functions.deploy import catalog
-from sixfold_functions.deploy.catalog import Catalog, Document
+from sixfold_functions.deploy.catalog import Catalog
+from sixfold_functions.deploy.entries import (
+    Application,
+    Group,
+)
 
 SOURCE = "/gateway/deploy"
 BATCH_MAX = 100
@@ -58,29 +65,31 @@ class Request(ApiRequest[Catalog]):
 
     # Permissions.
 
-    async def authorize_application(self, name: str, *, action: str = "") -> Document | None:
+    async def authorize_application(self, name: str, *, action: str = "") -> Application | None:
         """Checks the caller's permission for an application. Returns the application; None if it does not exist."""
         application = self.catalog.application(name)
-        await self.authorize(build_arn("application", name), action=action, tags=(application or {}).get("tags", ()))
+        await self.authorize(
+            build_arn("application", name), action=action, tags=application.tags if application else {}
+        )
         return application
 
-    async def authorize_group(self, application: str, name: str, *, action: str = "") -> Document | None:
+    async def authorize_group(self, application: str, name: str, *, action: str = "") -> Group | None:
         """Checks the caller's permission for the deployment group `name`. Returns the group, or None if missing."""
         group = self.catalog.group(application, name)
         arn = build_arn("deploymentgroup", f"{application}/{name}")
-        await self.authorize(arn, action=action, tags=(group or {}).get("tags", ()))
+        await self.authorize(arn, action=action, tags=group.tags if group else {})
         return group
 
     # The catalog.
 
-    def application(self, name: str) -> Document:
+    def application(self, name: str) -> Application:
         """Returns an application. Raises AwsError if there is none."""
         application = self.catalog.application(name)
         if application is None:
             raise AwsError("ApplicationDoesNotExistException", f"No application found for name: {name}")
         return application
 
-    def group(self, application: str, name: str) -> Document:
+    def group(self, application: str, name: str) -> Group:
         """Returns a deployment group. Raises AwsError if there is none."""
         self.application(application)
         group = self.catalog.group(application, name)
@@ -88,10 +97,9 @@ class Request(ApiRequest[Catalog]):
             raise AwsError("DeploymentGroupDoesNotExistException", f"No Deployment Group found for name: {name}")
         return group
 
-    def list_groups(self, application: Document) -> list[Document]:
+    def list_groups(self, application: Application) -> list[Group]:
         """Returns the deployment groups of an application."""
-        application_id = application["applicationId"]
-        return [group for group in self.catalog.all("group").values() if group["applicationId"] == application_id]
+        return [group for group in self.catalog.groups.values() if group.application_id == application.id]
 
     async def commit(self, *changes: catalog.Change, **details: str) -> None:
         """Checks the sizes of the documents, and then records the call and stores `changes`."""
@@ -115,9 +123,15 @@ class Request(ApiRequest[Catalog]):
         return self.page(member, ((name, name) for name in names))
 
 
+def to_members(entry: msgspec.Struct) -> dict[str, Any]:
+    """Returns the members of an entry under AWS's names, for a response."""
+    members: dict[str, Any] = msgspec.to_builtins(entry)
+    return members
+
+
 def to_json(document: object) -> str:
     """Returns a document as canonical JSON. Raises AwsError if it is too large to store."""
-    text = json.dumps(document, separators=(",", ":"), sort_keys=True)
+    text = json.dumps(msgspec.to_builtins(document), separators=(",", ":"), sort_keys=True)
     if len(text) > DOCUMENT_BYTES_MAX:
         raise AwsError(
             "InvalidInputException", f"The settings take {len(text)} bytes; the limit is {DOCUMENT_BYTES_MAX}"

@@ -11,12 +11,18 @@ import json
 import re
 from collections.abc import Iterable, Mapping
 
+from msgspec.structs import replace
+
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.deploy import DeploymentChanged
 from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.deploy import catalog, client, model
 from sixfold_functions.deploy.api.request import Request, to_json
-from sixfold_functions.deploy.catalog import Document
+from sixfold_functions.deploy.entries import (
+    Application,
+    Revision,
+    RevisionLocation,
+)
 
 REVISIONS_MAX = 1000
 """Maximum number of registered revisions of an application. Beyond that, the oldest one is removed."""
@@ -32,7 +38,7 @@ _MEMBERS: Mapping[str, tuple[str, tuple[str, ...]]] = {
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,64}")
 
 
-def validate_location(location: Document) -> Document:
+def validate_location(location: RevisionLocation) -> RevisionLocation:
     """Validates a `RevisionLocation`. Returns a copy with only `revisionType` and the field for that type.
 
     Raises AwsError if it is incomplete.
@@ -53,19 +59,19 @@ def validate_location(location: Document) -> Document:
     return {"revisionType": kind, member: fields}
 
 
-def _hash(location: Document) -> str:
+def _hash(location: RevisionLocation) -> str:
     """Returns the hash that identifies a revision. For a revision given as text, only the text's SHA-256 counts."""
     text = location.get("string") or location.get("appSpecContent")
     return hashlib.sha256(json.dumps(text["sha256"] if text else location, sort_keys=True).encode()).hexdigest()[:32]
 
 
-def revision_name(location: Document) -> str:
+def revision_name(location: RevisionLocation) -> str:
     """Returns a short name of a revision for people: its commit, its ETag, or a hash of its location."""
     name = location.get("gitHubLocation", {}).get("commitId") or location.get("s3Location", {}).get("eTag", "")
     return name.strip('"') if _NAME.fullmatch(name.strip('"')) else _hash(location)[:12]
 
 
-def get_location(deployment: DeploymentChanged) -> Document:
+def get_location(deployment: DeploymentChanged) -> RevisionLocation:
     """Returns where a deployment's revision is stored, as a `RevisionLocation` of the AWS API.
 
     An uploaded artifact is reported as an object in the S3 bucket `sixfold`.
@@ -75,12 +81,12 @@ def get_location(deployment: DeploymentChanged) -> Document:
     return artifact_location(deployment)
 
 
-def artifact_location(deployment: DeploymentChanged) -> Document:
+def artifact_location(deployment: DeploymentChanged) -> RevisionLocation:
     """Returns the `RevisionLocation` of a deployment's artifact in the bucket `sixfold`, where it never changes."""
     return {"revisionType": "S3", "s3Location": {"bucket": "sixfold", "key": deployment.artifact, "bundleType": "tgz"}}
 
 
-def target_revision(newest_first: Iterable[DeploymentChanged]) -> Document | None:
+def target_revision(newest_first: Iterable[DeploymentChanged]) -> RevisionLocation | None:
     """Returns the revision of a deployment group's newest successful deployment.
 
     Rollbacks do not count. Neither do the automatic deployments that bring a new instance up to date.
@@ -103,53 +109,55 @@ def check_description(request: Request, subject: str) -> None:
         raise AwsError("DescriptionTooLongException", message)
 
 
-def revision_key(application: Document, location: Document) -> str:
+def revision_key(application: Application, location: RevisionLocation) -> str:
     """Returns the key under which an application's revision is stored: `<application id>/<hash of location>`."""
-    return f"{application['applicationId']}/{_hash(location)}"
+    return f"{application.id}/{_hash(location)}"
 
 
-def list_revisions(request: Request, application: Document) -> dict[str, Document]:
+def list_revisions(request: Request, application: Application) -> dict[str, Revision]:
     """Returns the registered revisions of an application, keyed by `<application id>/<hash of location>`."""
-    prefix = f"{application['applicationId']}/"
-    return {key: revision for key, revision in request.catalog.all("revision").items() if key.startswith(prefix)}
+    prefix = f"{application.id}/"
+    return {key: revision for key, revision in request.catalog.revisions.items() if key.startswith(prefix)}
 
 
 def build_registration(
-    request: Request, application: Document, location: Document, **info: str
+    request: Request, application: Application, location: RevisionLocation, description: str | None = None
 ) -> list[catalog.Change]:
-    """Returns the changes to the deployment catalog that register the revision at `location`.
-
-    `info` has fields of the revision's `genericRevisionInfo`. If the revision is already registered, they are updated.
-    """
-    key, stored = revision_key(application, location), list_revisions(request, application)
-    before = stored.pop(key, {"revisionLocation": location, "genericRevisionInfo": {"registerTime": request.now_s}})
-    document = {**before, "genericRevisionInfo": {**before["genericRevisionInfo"], **info}}
-    to_json(document)
-    newest_first = sorted(stored, key=lambda stored_key: -stored[stored_key]["genericRevisionInfo"]["registerTime"])
-    return [
-        ("revision", key, document),
-        *(("revision", stored_key, None) for stored_key in newest_first[REVISIONS_MAX - 1 :]),
-    ]
+    """Returns the changes that register the revision at `location`, or update its description."""
+    key, others = revision_key(application, location), list_revisions(request, application)
+    revision = others.pop(key, Revision(location=location, register_time=request.now_s))
+    if description is not None:
+        revision = replace(revision, description=description)
+    to_json(revision)
+    newest_first = sorted(others, key=lambda other_key: -others[other_key].register_time)
+    return [catalog.REVISIONS.put(key, revision), *map(catalog.REVISIONS.delete, newest_first[REVISIONS_MAX - 1 :])]
 
 
-async def _get_application(request: Request) -> Document:
+async def _get_application(request: Request) -> Application:
     await request.authorize_application(request.parameters["applicationName"])
     return request.application(request.parameters["applicationName"])
 
 
-async def _list_with_usage(request: Request, application: Document) -> dict[str, Document]:
+async def _list_with_usage(request: Request, application: Application) -> dict[str, Result]:
     """Returns the revisions of an application, each as CodeDeploy's `RevisionInfo`, by their key in the catalog.
 
     Includes revisions that were deployed but never registered.
     """
     history = await client.read_history(request.process)
-    revisions = {
-        key: {**revision, "genericRevisionInfo": {**revision["genericRevisionInfo"], "deploymentGroups": []}}
+    revisions: dict[str, Result] = {
+        key: {
+            "revisionLocation": revision.location,
+            "genericRevisionInfo": {
+                "registerTime": revision.register_time,
+                "description": revision.description,
+                "deploymentGroups": [],
+            },
+        }
         for key, revision in list_revisions(request, application).items()
     }
     keys: dict[str, str] = {}
     for group in request.list_groups(application):
-        deployments = history.newest_first(group["deploymentGroupId"])
+        deployments = history.newest_first(group.id)
         for deployment in deployments:
             at_s, source = deployment.created_at_ms / 1000, deployment.location or deployment.artifact
             if source not in keys:
@@ -162,17 +170,15 @@ async def _list_with_usage(request: Request, application: Document) -> dict[str,
                 info[member] = pick(at_s, info.get(member, at_s))
         if target := target_revision(deployments):
             users = revisions[revision_key(application, target)]["genericRevisionInfo"]["deploymentGroups"]
-            users.append(group["deploymentGroupName"])
+            users.append(group.name)
     return revisions
 
 
 async def _register(request: Request) -> Result:
     application = await _get_application(request)
     check_description(request, "Revision")
-    info = {"description": request.parameters["description"]} if "description" in request.parameters else {}
-    await request.commit(
-        *build_registration(request, application, validate_location(request.parameters["revision"]), **info)
-    )
+    location = validate_location(request.parameters["revision"])
+    await request.commit(*build_registration(request, application, location, request.parameters.get("description")))
     return {}
 
 
@@ -183,7 +189,11 @@ async def _get(request: Request) -> Result:
     )
     if revision is None:
         raise AwsError("RevisionDoesNotExistException", "No application revision found for revision.")
-    return {**application, "revision": revision["revisionLocation"], "revisionInfo": revision["genericRevisionInfo"]}
+    return {
+        "applicationName": application.name,
+        "revision": revision["revisionLocation"],
+        "revisionInfo": revision["genericRevisionInfo"],
+    }
 
 
 async def _get_many(request: Request) -> Result:
@@ -194,7 +204,11 @@ async def _get_many(request: Request) -> Result:
         revision_key(application, validate_location(location)) for location in request.parameters["revisions"]
     )
     revisions = await _list_with_usage(request, application)
-    return {**application, "errorMessage": "", "revisions": [revisions[key] for key in keys if key in revisions]}
+    return {
+        "applicationName": application.name,
+        "errorMessage": "",
+        "revisions": [revisions[key] for key in keys if key in revisions],
+    }
 
 
 async def _list(request: Request) -> Result:

@@ -1,17 +1,23 @@
 """Tags of applications and deployment groups, and the rules for all tags and tag filters."""
 
 from __future__ import annotations
+from sixfold_functions.deploy import catalog
 
 import re
 import unicodedata
 from collections.abc import Iterable, Mapping, Sequence
+
+from msgspec.structs import replace
 
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.aws.tags import ErrorTemplate, TagRules
 from sixfold_functions.deploy.api.request import ECHO_CHARS_MAX, Request, check_limit
-from sixfold_functions.deploy.catalog import Document
+from sixfold_functions.deploy.entries import (
+    Application,
+    Group,
+)
 
 Tags = Sequence[Mapping[str, str]]
 
@@ -30,17 +36,16 @@ def _build_rules(code: str) -> TagRules:
     )
 
 
-def merge_tags(before: Tags, added: Tags, code: str = _INVALID) -> list[dict[str, str]]:
+def merge_tags(before: Mapping[str, str], added: Tags, code: str = _INVALID) -> dict[str, str]:
     """Merges the tags `added` into `before`. Raises AwsError with `code` for an invalid or repeated tag."""
-    merged = _to_dict(before) | _parse_tags(added, code)
-    return _to_list(merged)
+    return {**before, **_parse_tags(added, code)}
 
 
-def _to_dict(tags: Tags) -> dict[str, str]:
-    return {tag["Key"]: tag.get("Value", "") for tag in tags}
 
 
-def _to_list(tags: Mapping[str, str]) -> list[dict[str, str]]:
+
+def to_list(tags: Mapping[str, str]) -> list[dict[str, str]]:
+    """Returns tags in the form of CodeDeploy's API."""
     return [{"Key": key, "Value": value} for key, value in tags.items()]
 
 
@@ -74,19 +79,18 @@ def check_filters(lists: Sequence[Tags], code: str) -> None:
                 )
 
 
-async def authorize_new_tags(request: Request, arn: str) -> list[dict[str, str]]:
+async def authorize_new_tags(request: Request, arn: str) -> dict[str, str]:
     """Returns the tags for a new resource. Tags can grant access, so the caller needs the permission TagResource."""
     if request.parameters.get("tags"):
         await request.authorize(arn, action="codedeploy:TagResource")
-    return _merge_within_limit((), request.parameters.get("tags", ()))
+    return _merge_within_limit({}, request.parameters.get("tags", ()))
 
 
-def _merge_within_limit(before: Tags, added: Tags) -> list[dict[str, str]]:
-    merged = _build_rules(_INVALID).merge(_to_dict(before), _parse_tags(added, _INVALID))
-    return _to_list(merged)
+def _merge_within_limit(before: Mapping[str, str], added: Tags) -> dict[str, str]:
+    return _build_rules(_INVALID).merge(before, _parse_tags(added, _INVALID))
 
 
-async def _authorize_resource(request: Request, unsupported: str) -> tuple[str, str, Document | None]:
+async def _authorize_resource(request: Request, unsupported: str) -> tuple[str, str, Application | Group | None]:
     """Checks that the caller may access the application or deployment group in the request's `ResourceArn`.
 
     Returns the application's name, the group's name (empty for an application), and the stored document.
@@ -105,12 +109,13 @@ async def _authorize_resource(request: Request, unsupported: str) -> tuple[str, 
 
 async def _change(request: Request, added: Tags, removed: Iterable[str]) -> Result:
     application, group, _ = await _authorize_resource(request, "The ARN: {} is not supported by CodeDeploy")
-    document = request.group(application, group) if group else request.application(application)
-    kind: str = "group" if group else "application"
-    tags = _merge_within_limit([tag for tag in document.get("tags", ()) if tag["Key"] not in removed], added)
-    await request.commit(
-        (kind, document["deploymentGroupId" if group else "applicationId"], {**document, "tags": tags})
-    )
+    resource = request.group(application, group) if group else request.application(application)
+    remaining = {key: value for key, value in resource.tags.items() if key not in removed}
+    tags = _merge_within_limit(remaining, added)
+    if isinstance(resource, Group):
+        await request.commit(catalog.GROUPS.put(resource.id, replace(resource, tags=tags)))
+    else:
+        await request.commit(catalog.APPLICATIONS.put(resource.id, replace(resource, tags=tags)))
     return {}
 
 
@@ -123,8 +128,8 @@ async def _untag(request: Request) -> Result:
 
 
 async def _list(request: Request) -> Result:
-    _, _, document = await _authorize_resource(request, "Not a CodeDeploy ARN: {}")
-    return {"Tags": (document or {}).get("tags", [])}
+    _, _, resource = await _authorize_resource(request, "Not a CodeDeploy ARN: {}")
+    return {"Tags": to_list(resource.tags) if resource else []}
 
 
 OPERATIONS: Mapping[str, Operation[Request]] = {

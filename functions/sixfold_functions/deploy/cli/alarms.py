@@ -13,6 +13,9 @@ from sixfold.errors import UsageError
 from sixfold.process import Process
 from sixfold_functions.deploy import alarms, catalog
 from sixfold_functions.deploy.cli import shared
+from sixfold_functions.deploy.entries import (
+    Alarm,
+)
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -40,7 +43,7 @@ def create(
         raise UsageError("found only one of --prometheus and --query; give both, or neither")
 
     async def store(process: Process) -> dict[str, str]:
-        stored_alarms = (await catalog.read(process)).all("alarm")
+        stored_alarms = (await catalog.read(process)).alarms
         if name not in stored_alarms and len(stored_alarms) >= alarms.ALARMS_MAX:
             raise UsageError(f"there are {alarms.ALARMS_MAX} alarms; remove one with `sixfold deploy alarm delete`")
         alarm = dict(stored_alarms.get(name) or alarms.new_alarm(name, process.clock.now()))
@@ -84,7 +87,7 @@ def list_(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
     """
 
     async def collect(process: Process) -> list[dict[str, str]]:
-        stored_alarms = (await catalog.read(process)).all("alarm")
+        stored_alarms = (await catalog.read(process)).alarms
         return await asyncio.gather(*(_to_row(process, stored_alarms[name]) for name in sorted(stored_alarms)))
 
     rows = shared.run(ctx, collect)
@@ -100,25 +103,25 @@ def delete(ctx: typer.Context, name: NameArgument, as_json: output.JsonOption = 
 
     async def remove(process: Process) -> None:
         await _get_existing(process, name)
-        await catalog.write(process, ("alarm", name, None))
+        await catalog.write(process, catalog.ALARMS.delete(name))
 
     shared.run(ctx, remove)
     output.show({"deleted": name}, as_json=as_json, render=lambda: output.escape_markup(f"deleted alarm {name}"))
 
 
 async def _get_existing(process: Process, name: str) -> catalog.Document:
-    alarm = (await catalog.read(process)).all("alarm").get(name)
+    alarm = (await catalog.read(process)).alarms.get(name)
     if alarm is None:
         raise UsageError(f"there is no alarm {name[:80]!r}; create it with `sixfold deploy alarm create`")
     return alarm
 
 
-async def _store(process: Process, alarm: catalog.Document) -> dict[str, str]:
+async def _store(process: Process, alarm: Alarm) -> dict[str, str]:
     await catalog.write(process, ("alarm", alarm["AlarmName"], alarm))
     return await _to_row(process, alarm)
 
 
-async def _to_row(process: Process, alarm: catalog.Document) -> dict[str, str]:
+async def _to_row(process: Process, alarm: Alarm) -> dict[str, str]:
     state, source = await alarms.evaluate(process, alarm), alarm.get("prometheus", {})
     return {
         "alarm": alarm["AlarmName"],

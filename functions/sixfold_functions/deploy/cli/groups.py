@@ -15,6 +15,9 @@ from sixfold.errors import UsageError
 from sixfold.process import Process
 from sixfold_functions.deploy import catalog, client, model, plan
 from sixfold_functions.deploy.cli import instances, shared
+from sixfold_functions.deploy.entries import (
+    Group,
+)
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -79,7 +82,7 @@ def set_(
             raise UsageError(f"{label} is {name[:120]!r}; expected {catalog.NAMES}")
 
     async def store_with_lock(process: Process) -> dict[str, Any]:
-        async with catalog.changing(process) as deploy_catalog:
+        async with catalog.lock(process) as deploy_catalog:
             return await store(process, deploy_catalog)
 
     async def store(process: Process, deploy_catalog: catalog.Catalog) -> dict[str, Any]:
@@ -109,14 +112,12 @@ def set_(
 async def check_config(process: Process, name: str) -> str:
     """Returns the full name of a deployment configuration; empty for no name. Raises UsageError for an unknown one."""
     try:
-        return name and str(
-            plan.resolve_config(name, (await catalog.read(process)).all("config"))["deploymentConfigName"]
-        )
+        return name and str(plan.resolve_config(name, (await catalog.read(process)).configs)["deploymentConfigName"])
     except plan.PlanError as error:
         raise UsageError(f"--{error}") from None
 
 
-def _select(group: catalog.Document, fleet: str, tags: dict[str, str]) -> None:
+def _select(group: Group, fleet: str, tags: dict[str, str]) -> None:
     if fleet or tags:
         for member in catalog.SELECTORS:
             group.pop(member, None)
@@ -127,19 +128,15 @@ def _select(group: catalog.Document, fleet: str, tags: dict[str, str]) -> None:
         group["onPremisesTagSet"] = {"onPremisesTagSetList": lists}
 
 
-def _set_safety(
-    group: catalog.Document, deploy_catalog: catalog.Catalog, alarms: list[str], *, rollback: bool | None
-) -> None:
+def _set_safety(group: Group, deploy_catalog: catalog.Catalog, alarms: list[str], *, rollback: bool | None) -> None:
     if alarms:
         names = [_require_existing(deploy_catalog, "alarm", name) for name in alarms if name != NONE]
         group["alarmConfiguration"] = {"enabled": bool(names), "alarms": [{"name": name} for name in names]}
     if rollback is not None:
-        group["autoRollbackConfiguration"] = {"enabled": rollback, "events": [*catalog.ROLLBACK_EVENTS]}
+        group["autoRollbackConfiguration"] = {"enabled": rollback, "events": [*ROLLBACK_EVENTS]}
 
 
-def _set_style(
-    group: catalog.Document, deploy_catalog: catalog.Catalog, balancer: str, *, blue_green: bool | None
-) -> None:
+def _set_style(group: Group, deploy_catalog: catalog.Catalog, balancer: str, *, blue_green: bool | None) -> None:
     style = group.setdefault(
         "deploymentStyle", {"deploymentType": "IN_PLACE", "deploymentOption": "WITHOUT_TRAFFIC_CONTROL"}
     )
@@ -158,7 +155,7 @@ def _set_style(
 
 
 def _set_switch(
-    group: catalog.Document, steps: str, step_s: float | None, keep_minutes: int | None, *, manual: bool | None
+    group: Group, steps: str, step_s: float | None, keep_minutes: int | None, *, manual: bool | None
 ) -> None:
     if group["deploymentStyle"]["deploymentType"] != "BLUE_GREEN":
         if steps or (step_s, keep_minutes, manual) != (None, None, None):
@@ -203,19 +200,19 @@ def list_(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
     Example:  sixfold deploy group list
     """
     deploy_catalog = shared.run(ctx, catalog.read)
-    rows = [_to_row(deploy_catalog, group) for group in deploy_catalog.all("group").values()]
+    rows = [_to_row(deploy_catalog, group) for group in deploy_catalog.groups.values()]
     rows.sort(key=lambda row: (row["application"], row["group"]))
     output.show(rows, as_json=as_json, render=lambda: _table(rows))
 
 
-def _to_row(deploy_catalog: catalog.Catalog, group: catalog.Document) -> dict[str, Any]:
+def _to_row(deploy_catalog: catalog.Catalog, group: Group) -> dict[str, Any]:
     style, alarms = group.get("deploymentStyle", {}), group.get("alarmConfiguration", {})
     return {
-        "application": deploy_catalog.all("application").get(group["applicationId"], {}).get("applicationName", ""),
-        "group": group["deploymentGroupName"],
-        "instances": [instance["instanceName"] for instance in deploy_catalog.select_instances(group)],
+        "application": deploy_catalog.applications.get(group.application_id, {}).get("applicationName", ""),
+        "group": group.name,
+        "instances": [instance.name for instance in deploy_catalog.select_instances(group)],
         "style": "blue/green" if style.get("deploymentType") == "BLUE_GREEN" else "in place",
-        "config": group["deploymentConfigName"].removeprefix(plan.PREFIX),
+        "config": group.config_name.removeprefix(plan.PREFIX),
         "balancers": plan.balancer_names(group),
         "alarms": [alarm.get("name", "") for alarm in alarms.get("alarms", ())] if alarms.get("enabled") else [],
         "rollback": bool(group.get("autoRollbackConfiguration", {}).get("enabled")),

@@ -49,7 +49,7 @@ def instances(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
                 "profile": profiles.get(name, ""),
                 "last_seen_at_ms": last_seen.get(name) if instance.get("hasAgent") else None,
             }
-            for name, instance in sorted(deploy_catalog.all("instance").items())
+            for name, instance in sorted(deploy_catalog.instances.items())
         ]
 
     rows = base.run(collect())
@@ -88,7 +88,7 @@ def register(
         credential = await registration.register(process, instance, fleet=fleet, tags=parse_tags(tag or ()))
         return {
             "instance": instance,
-            "fleet": (await catalog.read(process)).all("instance")[instance].get("fleet", ""),
+            "fleet": (await catalog.read(process)).instances[instance].get("fleet", ""),
             "credential": str(credential),
             "public_key": str(signed_command.ensure_key_pair(process.data_dir)),
         }
@@ -124,7 +124,7 @@ def deregister(ctx: typer.Context, instance: InstanceArgument, as_json: output.J
 
     async def remove() -> None:
         async with base.process(ctx) as process:
-            names = sorted((await catalog.read(process)).all("instance"))
+            names = sorted((await catalog.read(process)).instances)
             if instance not in names:
                 listing = ", ".join(names[:50]) or "none"
                 raise UsageError(f"there is no instance {instance!r}; registered instances: {listing}")
@@ -133,7 +133,7 @@ def deregister(ctx: typer.Context, instance: InstanceArgument, as_json: output.J
                 await fleet.terminate(process, [instance])
             except fleet.FleetError as error:
                 output.errors.print(output.escape_markup(f"warning: {error}. End its machine by hand"))
-            await catalog.write(process, ("instance", instance, None))
+            await catalog.write(process, catalog.INSTANCES.delete(instance))
 
     base.run(remove())
     message = f"Instance [bold]{output.escape_markup(instance)}[/bold] was removed from its groups"

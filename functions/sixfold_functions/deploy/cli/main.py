@@ -404,7 +404,7 @@ async def _build_rollback_request(process: Process, bad: DeploymentChanged) -> D
         await catalog.read(process),
         (await client.read_history(process)).newest_first(bad.group_id),
     )
-    group = deploy_catalog.all("group").get(bad.group_id)
+    group = deploy_catalog.groups.get(bad.group_id)
     good = [
         deployment
         for deployment in earlier
@@ -418,8 +418,8 @@ async def _build_rollback_request(process: Process, bad: DeploymentChanged) -> D
     return msgspec.structs.replace(
         DeploymentRequested(**fields),
         deployment_id=model.derive_deployment_id(secrets.token_hex()),
-        application=deploy_catalog.all("application")[group["applicationId"]]["applicationName"],
-        group=group["deploymentGroupName"],
+        application=deploy_catalog.applications[group.application_id]["applicationName"],
+        group=group.name,
         creator="user",
         config="",
         ignore_application_stop_failures=True,

@@ -22,7 +22,7 @@ from sixfold_events.types.deploy import DeployCatalogChanged, TrafficChangeReque
 
 if TYPE_CHECKING:
     from sixfold_functions.deploy.catalog import Catalog
-    from sixfold_functions.deploy.traffic.balancer import Balancer
+    from sixfold_functions.deploy.traffic.settings import Balancer
 
 T = TypeVar("T")
 
@@ -92,13 +92,11 @@ def create_balancer(
             drain_s=drain_seconds,
             health_s=health_seconds,
         )
-        for other in balancers.balancers(deploy_catalog).values():
+        for other in deploy_catalog.balancers.values():
             if other.name == name or (socket and (other.socket, other.backend) == (balancer.socket, balancer.backend)):
                 raise UsageError(f"this load balancer exists as {other.name!r}; delete it first, or create another")
         members = [
-            instance
-            for instance, entry in deploy_catalog.all("instance").items()
-            if fleet and entry.get("fleet") == fleet
+            instance for instance, entry in deploy_catalog.instances.items() if fleet and entry.get("fleet") == fleet
         ]
         if fleet and not members:
             raise UsageError(f"fleet {fleet!r} has no instances; list the fleets with `sixfold deploy fleet list`")
@@ -251,7 +249,7 @@ async def _delete(process: Process, balancer: Balancer) -> None:
     from sixfold_functions.deploy import catalog
     from sixfold_functions.deploy.traffic import service
 
-    await catalog.write(process, ("balancer", balancer.name, None))
+    await catalog.write(process, catalog.BALANCERS.delete(balancer.name))
     await control.remove(process.data_dir, f"{service.NAME}.{balancer.name}")
     shutil.rmtree(balancer.directory(process.data_dir), ignore_errors=True)
 
@@ -284,7 +282,7 @@ def create_fleet(
         raise UsageError("found only one of --start and --stop; give both, or neither for instances on this machine")
 
     async def create(process: Process, deploy_catalog: Catalog) -> dict[str, Any]:
-        if name in deploy_catalog.all("fleet") or any(
+        if name in deploy_catalog.fleets or any(
             "launchedFor" in instance for instance in fleets.list_instances(deploy_catalog, name)
         ):
             raise UsageError(f"fleet {name!r} exists; change its size with `sixfold deploy fleet scale`")
@@ -294,7 +292,7 @@ def create_fleet(
             await _scale(process, deploy_catalog, name, max(size, len(fleets.list_instances(deploy_catalog, name))))
         except fleets.FleetError:
             if not any("launchedFor" in instance for instance in fleets.list_instances(deploy_catalog, name)):
-                await catalog.write(process, ("fleet", name, None))
+                await catalog.write(process, catalog.FLEETS.delete(name))
             raise
         return _describe_fleets(deploy_catalog)[name]
 
@@ -309,15 +307,15 @@ def _describe_fleets(deploy_catalog: Catalog) -> dict[str, dict[str, Any]]:
     from sixfold_functions.deploy import fleet as fleets
 
     names = {
-        *deploy_catalog.all("fleet"),
-        *(instance.get("fleet", "") for instance in deploy_catalog.all("instance").values()),
+        *deploy_catalog.fleets,
+        *(instance.get("fleet", "") for instance in deploy_catalog.instances.values()),
     } - {""}
     return {
         name: {
             "name": name,
             "local": not fleets.get_fleet(deploy_catalog, name).start,
             "copy_of": fleets.get_fleet(deploy_catalog, name).copy_of,
-            "instances": [instance["instanceName"] for instance in fleets.list_instances(deploy_catalog, name)],
+            "instances": [instance.name for instance in fleets.list_instances(deploy_catalog, name)],
         }
         for name in sorted(names)
     }
@@ -335,7 +333,6 @@ async def _scale(process: Process, deploy_catalog: Catalog, name: str, size: int
 
     Raises UsageError if that would terminate an instance that Sixfold did not start.
     """
-    from sixfold_functions.deploy import catalog
     from sixfold_functions.deploy import fleet as fleets
 
     instances = fleets.list_instances(deploy_catalog, name)
@@ -343,18 +340,16 @@ async def _scale(process: Process, deploy_catalog: Catalog, name: str, size: int
         raise UsageError(
             f"there is no fleet {name!r}; expected one of: {', '.join(_describe_fleets(deploy_catalog)) or 'none'}"
         )
-    unfinished = [
-        instance["instanceName"] for instance in instances if not instance.get("fleet")
-    ]  # their start was interrupted
+    unfinished = [instance.name for instance in instances if not instance.get("fleet")]  # their start was interrupted
     members = [instance for instance in instances if instance.get("fleet")]
-    launched = [instance["instanceName"] for instance in reversed(members) if "launchedFor" in instance]
+    launched = [instance.name for instance in reversed(members) if "launchedFor" in instance]
     if size < len(members) - len(launched):
         raise UsageError(
             f"fleet {name!r} has {len(members) - len(launched)} instances that Sixfold did not start and does not end; "
             "remove them with `sixfold deploy deregister`"
         )
     await fleets.terminate(process, [*unfinished, *launched[: max(0, len(members) - size)]])
-    zones = [catalog.get_tag(instance, catalog.ZONE_TAG) for instance in members]
+    zones = [instance.zone for instance in members]
     emptiest = sorted(set(zones), key=zones.count)
     await fleets.launch(
         process, fleets.get_fleet(deploy_catalog, name), size - len(members), seed=uuid.uuid4().hex, zones=emptiest
@@ -410,7 +405,7 @@ def delete_fleet(ctx: typer.Context, name: FleetName, as_json: output.JsonOption
 
     async def delete(process: Process, deploy_catalog: Catalog) -> None:
         await _scale(process, deploy_catalog, name, 0)
-        await catalog.write(process, ("fleet", name, None))
+        await catalog.write(process, catalog.FLEETS.delete(name))
 
     _run(ctx, delete)
     summary = {"name": name, "deleted": True}

@@ -19,10 +19,12 @@ from sixfold.errors import UsageError
 from sixfold.files import private_files
 from sixfold_events.types.deploy import DeploymentStepReported
 from sixfold_functions.deploy import catalog
-from sixfold_functions.deploy.traffic import balancer as balancers
+from sixfold_functions.deploy.entries import (
+    normalize_ip_address,
+)
 from sixfold_functions.deploy.traffic import haproxy, servers
-from sixfold_functions.deploy.traffic.balancer import Balancer
 from sixfold_functions.deploy.traffic.servers import Observation, Pool
+from sixfold_functions.deploy.traffic.settings import Balancer, endpoint
 
 BUSY_INTERVAL_S, IDLE_INTERVAL_S = 0.1, 1.0
 """Time between two checks while a change is in progress, and otherwise."""
@@ -68,10 +70,8 @@ async def _observe_instances(
     semaphore = asyncio.Semaphore(PROBES_MAX)
 
     async def observe(name: str, change: servers.Change) -> None:
-        address = catalog.normalize_ip_address(
-            catalog.get_tag(deploy_catalog.all("instance").get(name, {}), catalog.ADDRESS_TAG)
-        )
-        addresses[name] = address and balancers.endpoint(address, balancer.instance_port)
+        address = normalize_ip_address(deploy_catalog.address(name))
+        addresses[name] = address and endpoint(address, balancer.instance_port)
         if address and change.request.action == "allow" and not change.switched:
             async with semaphore:
                 failure = await _probe(address, balancer)

@@ -24,8 +24,8 @@ from sixfold_functions import debian
 from sixfold_functions.deploy import catalog
 from sixfold_functions.deploy.traffic import balancer as balancers
 from sixfold_functions.deploy.traffic import haproxy
-from sixfold_functions.deploy.traffic.balancer import Balancer
 from sixfold_functions.deploy.traffic.haproxy import HAProxyError
+from sixfold_functions.deploy.traffic.settings import Balancer
 
 NAME = "deploy.balancer"
 START_TIMEOUT_S = 30.0
@@ -41,7 +41,7 @@ async def current(bus: Bus, registry: TypeRegistry) -> list[dict[str, str]]:
     Each item has the command-line options of one process.
     """
     deploy_catalog = await catalog.snapshot(bus, registry)
-    return [{"name": name} for name, document in deploy_catalog.all("balancer").items() if not document.get("socket")]
+    return [{"name": name} for name, balancer in deploy_catalog.balancers.items() if not balancer.socket]
 
 
 def find_programs() -> debian.Programs:
@@ -65,7 +65,7 @@ def listen(host: str, port: int) -> socket.socket:
 async def run(process: Process) -> None:
     """Runs HAProxy for the load balancer that the option `--name` selects, until this process is stopped."""
     name = process.options.get("name", "")
-    balancer = balancers.balancers(await catalog.read(process)).get(name)
+    balancer = (await catalog.read(process)).balancers.get(name)
     if balancer is None or balancer.socket:
         raise UsageError(f"Sixfold runs no load balancer {name!r}; list them with `sixfold deploy balancer list`")
     reload, children = asyncio.Event(), list[asyncio.subprocess.Process]()

@@ -1,0 +1,89 @@
+"""Every command of `sixfold deploy` that changes something passes the API's checks and leaves an audit record."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+from unittest import mock
+
+import pytest
+import typer
+from tests.functions.deploy.local_system import System, hooks, write_files
+from tests.runtime.cli.commands import Sixfold
+
+from sixfold_events.types.iam import IamCallRecorded
+from sixfold_functions.deploy import catalog, client
+from sixfold_functions.deploy.cli import main
+
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+
+READING = {"list", "show", "watch", "instances", "group list", "fleet list", "balancer list", "balancer show", "alarm list"}
+CHANGING = [
+    # The command, its arguments, the recorded action, and whether the call is accepted. Each row builds on those above.
+    ("register", "a-1 --fleet audited", "RegisterAgent", True),
+    ("associate-profile", "audited a-1", "AssociateIamInstanceProfile", True),
+    ("disassociate-profile", "a-1", "DisassociateIamInstanceProfile", True),
+    ("alarm create", "freeze", "PutAlarmQuery", True),
+    ("alarm create", "down --query up --prometheus http://me:secret@host", "PutAlarmQuery", False),
+    ("alarm set", "freeze on", "SetAlarmState", True),
+    ("alarm delete", "freeze", "DeleteAlarms", True),
+    ("group set", "web audited", "PutDeploymentGroup", True),
+    ("create", "--application web --group audited --directory {revision}", "RequestDeployment", True),
+    ("pause", "{deployment}", "PauseDeployment", True),
+    ("continue", "{ended}", "ResumeDeployment", False),
+    ("stop", "{deployment}", "StopDeployment", True),
+    ("rollback", "{ended}", "RollBackDeployment", False),
+    ("group delete", "web audited", "DeleteDeploymentGroup", True),
+    ("deregister", "a-1", "RemoveInstance", True),
+    ("github-token", "acme", "PutGitHubAccountToken", True),
+    ("github-token", "acme --delete", "DeleteGitHubAccountToken", True),
+    ("fleet create", "empty --size 0 --start 'start secret' --stop 'stop secret'", "CreateFleet", True),
+    ("fleet scale", "empty --size 0", "ScaleFleet", True),
+    ("fleet delete", "empty", "DeleteFleet", True),
+    ("balancer create", "web --instance-port 80 --fleet none", "CreateLoadBalancer", False),
+    ("balancer reload", "web", "ReloadLoadBalancer", False),
+    ("balancer delete", "web", "DeleteLoadBalancer", False),
+]
+
+
+def list_commands(app: typer.Typer, prefix: str = "") -> Iterator[str]:
+    for command in app.registered_commands:
+        assert command.callback is not None
+        yield prefix + (command.name or command.callback.__name__)
+    for group in app.registered_groups:
+        assert group.typer_instance is not None
+        yield from list_commands(group.typer_instance, f"{group.name} " if isinstance(group.name, str) else "")
+
+
+async def test_every_command_is_classified() -> None:
+    assert set(list_commands(main.app)) == READING | {command for command, *_ in CHANGING}
+
+
+async def test_every_changing_command_leaves_one_audit_record_without_secrets(system: System, tmp_path: Path) -> None:
+    sixfold = Sixfold(system.data_dir)
+    await asyncio.to_thread(sixfold.run_ok, "role", "create", "audited", "--for-instances")
+    await system.deploy("ended", hooks(AfterInstall="true"), group="without-instances")
+    revision = write_files(tmp_path / "web", hooks(AfterInstall="true"))
+    for command, arguments, action, is_accepted in CHANGING:
+        newest = (await client.read_history(system.process)).newest_first()[0].deployment_id
+        line = f"deploy {command} {arguments}".format(revision=revision, deployment=newest, ended="ended")
+        earlier = await system.events(IamCallRecorded)
+        with mock.patch("sys.stdin", io.StringIO("secret")):
+            completed = await asyncio.to_thread(sixfold.run, *shlex.split(line))
+        assert (completed.returncode == 0) == is_accepted, (line, completed.stderr)
+        records = [record for record in await system.events(IamCallRecorded) if record not in earlier]
+        assert [(record.action, not record.error_code) for record in records] == [(action, is_accepted)], line
+        assert "secret" not in repr(records), line
+
+
+@pytest.mark.parametrize(
+    ("tags", "code"),
+    [([f"k{number}=v" for number in range(12)], "TagLimitExceededException"), (["aws:x=v"], "InvalidTagException")],
+)
+async def test_register_rejects_the_tags_that_the_api_rejects(system: System, tags: list[str], code: str) -> None:
+    arguments = ("deploy", "register", "i-9", *(f"--tag={tag}" for tag in tags))
+    assert code in await asyncio.to_thread(lambda: Sixfold(system.data_dir).run_failing(*arguments, code=2))
+    assert "i-9" not in (await catalog.read(system.process)).instances
