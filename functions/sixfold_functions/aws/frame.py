@@ -1,6 +1,6 @@
 """Runs a call of an AWS API: authenticate, validate, lock, run, audit.
 
-The gateway's calls (`serve`) and the command line's (`call`) take the same path. Writes and denied calls are recorded in
+The gateway's calls (`serve`) and the command line's (`call`, `call_local`) take the same path. Writes and denied calls are recorded in
 the audit trail.
 """
 
@@ -13,7 +13,7 @@ import pwd
 import uuid
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 import msgspec
 from botocore.model import OperationModel
@@ -24,7 +24,7 @@ from sixfold.gateway.aws import account, parser, service, validation
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Address, Call, Service
 from sixfold.process import Process
-from sixfold_functions.aws.operation import Access, ApiContext, ApiRequest, Operation, Result
+from sixfold_functions.aws.operation import Access, ApiContext, ApiRequest, LocalOperation, Operation, Result
 from sixfold_functions.catalog import Documents, Store
 from sixfold_functions.iam import client as iam
 
@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 
 D = TypeVar("D", bound=Documents)
 R = TypeVar("R", bound=ApiRequest[Any])
+P = ParamSpec("P")
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -103,23 +105,54 @@ async def call(process: Process, api: Api[D, R], operation: str, /, **parameters
     await context.recorder.create_topic()
     try:
         aws_parameters = _parse_parameters(model, parameters)
-        local_call = Call(
-            request_id=str(uuid.uuid4()),
-            service=api.name,
-            operation=operation,
-            parameters={**aws_parameters, **local_parameters},
-            principal=Principal("operator", _get_user_name()),
-            source_ip="",
-            user_agent="sixfold",
-            region=account.REGION,
-        )
+        local_call = _build_local_call(api.name, operation, {**aws_parameters, **local_parameters})
         if api.validate is None:  # over HTTP, the gateway does this
             validation.check(model.input_shape, aws_parameters)
         return await _handle(api, context, local_call)
     except AwsError as error:
-        if service.get_status(error, model.service_model) >= 500:
-            raise errors.SixfoldError(error.message) from error
-        raise CallRejectedError(error) from error
+        raise _command_error(api.name, error) from error
+
+
+async def call_local(
+    process: Process, api: Api[D, R], operation: LocalOperation[R, P, T], /, *args: P.args, **parameters: P.kwargs
+) -> T:
+    """Calls an operation that AWS's API lacks. It is locked and audited like one that `call` runs.
+
+    Raises UsageError if the call is rejected, or SixfoldError if it fails.
+    """
+    context = ApiContext(process, api.store, iam.CallRecorder(process, api.source), None)
+    await context.recorder.create_topic()
+    audited = {name: value for name, value in parameters.items() if name not in operation.secrets}
+    local_call = _build_local_call(api.name, operation.name, msgspec.to_builtins(audited))
+    try:
+        async with _open_request(api, context, local_call, operation.access) as request:
+            try:
+                return await operation.run(request, *args, **parameters)
+            except errors.SixfoldError as error:
+                code = "InvalidInputException" if isinstance(error, errors.UsageError) else "InternalFailure"
+                await request.record(AwsError(code, str(error)))
+                raise
+    except AwsError as error:
+        raise _command_error(api.name, error) from error
+
+
+def _build_local_call(service_name: str, operation: str, parameters: Mapping[str, Any]) -> Call:
+    return Call(
+        request_id=str(uuid.uuid4()),
+        service=service_name,
+        operation=operation,
+        parameters=parameters,
+        principal=Principal("operator", _get_user_name()),
+        source_ip="",
+        user_agent="sixfold",
+        region=account.REGION,
+    )
+
+
+def _command_error(service_name: str, error: AwsError) -> errors.SixfoldError:
+    if service.get_status(error, service.load_model(service_name)) >= 500:
+        return errors.SixfoldError(error.message)
+    return CallRejectedError(error)
 
 
 async def _handle(api: Api[D, R], context: ApiContext[D], api_call: Call) -> Result:
@@ -127,34 +160,43 @@ async def _handle(api: Api[D, R], context: ApiContext[D], api_call: Call) -> Res
     operation, model = api.resolve(api_call.operation)
     is_local = api_call.operation in api.local_operations
     # An unknown caller is rejected before the parameters are checked.
-    session = iam.get_caller_session(api_call, int(context.process.clock.now()))
+    iam.get_caller_session(api_call, int(context.process.clock.now()))
     if api.validate is not None and not is_local:
         aws_parameters = {
             name: value for name, value in api_call.parameters.items() if name not in operation.local_parameters
         }
         api.validate(model, aws_parameters)
-    async with _open_catalog(context, operation) as catalog:
-        request = api.request_type(context, api_call, catalog)
-        if context.gateway is None:
-            request.audit_details["localOperator"] = session.name
-        try:
-            with api.translate_errors(model):
-                result = await operation.run(request)
-        except AwsError as rejection:
-            if operation.access is not Access.READ or rejection.code == "AccessDeniedException":
-                await request.record(rejection)
-            raise
+    async with _open_request(api, context, api_call, operation.access, operation.catalog_age_s_max) as request:
+        with api.translate_errors(model):
+            result = await operation.run(request)
     return result if is_local else validation.filter_output(model.output_shape, result)
 
 
 @contextlib.asynccontextmanager
-async def _open_catalog(context: ApiContext[D], operation: Operation[R]) -> AsyncIterator[D]:
+async def _open_request(
+    api: Api[D, R], context: ApiContext[D], api_call: Call, access: Access, catalog_age_s_max: float = 0.0
+) -> AsyncIterator[R]:
+    """Yields the request for an operation, and records a rejection in the audit trail."""
+    async with _open_catalog(context, access, catalog_age_s_max) as catalog:
+        request = api.request_type(context, api_call, catalog)
+        if context.gateway is None:
+            request.audit_details["localOperator"] = request.session.name
+        try:
+            yield request
+        except AwsError as rejection:
+            if access is not Access.READ or rejection.code == "AccessDeniedException":
+                await request.record(rejection)
+            raise
+
+
+@contextlib.asynccontextmanager
+async def _open_catalog(context: ApiContext[D], access: Access, age_s_max: float) -> AsyncIterator[D]:
     """Yields the catalog, and holds its lock if the operation needs it."""
-    if operation.access is Access.LOCKED_WRITE:
+    if access is Access.LOCKED_WRITE:
         async with context.store.lock(context.process) as catalog:
             yield catalog
     else:
-        yield await context.store.read(context.process, age_s_max=operation.catalog_age_s_max)
+        yield await context.store.read(context.process, age_s_max=age_s_max)
 
 
 def _parse_parameters(model: OperationModel, parameters: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar
 
 from sixfold.files import system_file
 from sixfold.gateway.aws.errors import AwsError
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 D = TypeVar("D", bound=Documents)
 R = TypeVar("R")
+P = ParamSpec("P")
 T = TypeVar("T")
 
 PAGE_SIZE = 100
@@ -49,6 +50,28 @@ class Operation(Generic[R]):
     """Maximum age of the cached catalog. Only for a read that clients poll."""
     local_parameters: tuple[str, ...] = ()
     """Parameters that AWS's model lacks. Only a command can pass them, and the operation validates them itself."""
+
+
+@dataclass(frozen=True)
+class LocalOperation(Generic[R, P, T]):
+    """An operation that AWS's API lacks. Only commands call it, with `frame.call_local`; no gateway serves it."""
+
+    name: str
+    """The action in the audit record."""
+    run: Callable[Concatenate[R, P], Awaitable[T]]
+    access: Access
+    secrets: tuple[str, ...]
+    """The parameters that the audit record omits."""
+
+
+def local_operation(
+    name: str, access: Access, *, secrets: tuple[str, ...] = ()
+) -> Callable[[Callable[Concatenate[R, P], Awaitable[T]]], LocalOperation[R, P, T]]:
+    """Declares a `LocalOperation`. The function takes the request and keyword-only parameters.
+
+    It rejects a call with AwsError or UsageError, and calls `request.commit` before it changes anything.
+    """
+    return lambda run: LocalOperation(name, run, access, secrets)
 
 
 @dataclass(frozen=True)

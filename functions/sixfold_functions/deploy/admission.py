@@ -1,7 +1,6 @@
 """Validates deployment requests, and finds the groups that a request or a changed instance concerns."""
 
 from __future__ import annotations
-from sixfold_functions.deploy.entries import Instance, Selection, Reference
 
 import json
 import re
@@ -17,7 +16,8 @@ from sixfold_events.types.deploy import (
     GroupMembershipChanged,
     TrafficChangeRequested,
 )
-from sixfold_functions.deploy import catalog, plan
+from sixfold_functions.deploy import catalog
+from sixfold_functions.deploy.entries import Instance
 
 _IDENTIFIER = re.compile(r"[A-Za-z0-9.@_:-]{1,200}")
 NO_GROUP = "invalid"

@@ -1,17 +1,11 @@
 """Turns the commands that a rollout has decided into signed events for the agents."""
 
 from __future__ import annotations
-from sixfold_functions.deploy.entries import Instance, Selection, Reference
 
 from sixfold import Context
 from sixfold import clock as clocks
-from sixfold_events.types.deploy import (
-    AgentCommandIssued,
-)
+from sixfold_events.types.deploy import AgentCommandIssued
 from sixfold_functions.deploy import admission, catalog, model, rollout, signed_command
-from sixfold_functions.deploy.entries import (
-    ADDRESS_TAG,
-)
 from sixfold_functions.deploy.revision import sources
 
 

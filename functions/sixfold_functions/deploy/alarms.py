@@ -20,10 +20,7 @@ from msgspec.structs import replace
 from sixfold.errors import UsageError, get_message
 from sixfold.process import Process
 from sixfold_functions.deploy import catalog
-from sixfold_functions.deploy.entries import (
-    Alarm,
-    PrometheusQuery,
-)
+from sixfold_functions.deploy.entries import Alarm, PrometheusQuery
 
 if TYPE_CHECKING:
     import httpx

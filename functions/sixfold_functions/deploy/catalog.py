@@ -10,6 +10,7 @@ import re
 from sixfold.bus import Bus
 from sixfold.bus.reader import TopicView
 from sixfold.clock import SystemClock
+from sixfold.errors import UsageError
 from sixfold.gateway.aws import account
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.deploy import DeployCatalogChanged
@@ -89,6 +90,13 @@ class Catalog(Entries):
         """Returns the instances that a deployment group or another selection includes, sorted by name."""
         return [instance for _, instance in sorted(self.instances.items()) if selection.selects(instance)]
 
+    def require_balancer(self, name: str) -> Balancer:
+        """Returns a load balancer. Raises UsageError if there is none."""
+        if name not in self.balancers:
+            names = ", ".join(sorted(self.balancers)) or "none"
+            raise UsageError(f"there is no load balancer {name!r}; expected one of: {names}")
+        return self.balancers[name]
+
     def address(self, instance: str) -> str:
         """Returns the address of an instance; empty if it has none or does not exist."""
         return self.instances[instance].address if instance in self.instances else ""
@@ -100,6 +108,12 @@ def _index_name(entry: object) -> tuple[str, str] | None:
     if isinstance(entry, Group):
         return entry.application_id, entry.name
     return None
+
+
+def check_name(label: str, name: str) -> None:
+    """Raises UsageError if `name` is not valid for an application, a group or a fleet."""
+    if not NAME.fullmatch(name):
+        raise UsageError(f"{label} is {name[:120]!r}; expected {NAMES}")
 
 
 def new_application(name: str, application_id: str, now_s: float, platform: str = "Server") -> Application:

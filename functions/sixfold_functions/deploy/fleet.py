@@ -30,13 +30,7 @@ from sixfold.process import Process
 from sixfold.supervisor import control
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_functions.deploy import catalog, plan, registration, signed_command
-from sixfold_functions.deploy.entries import (
-    ADDRESS_TAG,
-    ZONE_TAG,
-    Fleet,
-    Instance,
-    normalize_ip_address,
-)
+from sixfold_functions.deploy.entries import ADDRESS_TAG, ZONE_TAG, Fleet, Instance, normalize_ip_address
 from sixfold_functions.deploy.traffic import balancer
 
 INSTANCES = ("i-1", "i-2", "i-3")
@@ -60,6 +54,12 @@ def get_fleet(deploy_catalog: catalog.Catalog, name: str) -> Fleet:
     If the fleet has no stored settings, returns the defaults: its instances run on this machine.
     """
     return deploy_catalog.fleets.get(name) or Fleet(name)
+
+
+def list_names(deploy_catalog: catalog.Catalog) -> list[str]:
+    """Returns the names of all fleets, sorted. A fleet without a catalog entry is included if an instance is in it."""
+    in_use = {instance.fleet for instance in deploy_catalog.instances.values() if instance.fleet}
+    return sorted({*deploy_catalog.fleets, *in_use})
 
 
 def list_instances(deploy_catalog: catalog.Catalog, name: str) -> list[Instance]:

@@ -42,17 +42,7 @@ from sixfold_events.types.deploy import (
     RetirementRequested,
     TrafficChangeRequested,
 )
-from sixfold_functions.deploy import (
-    admission,
-    agent_commands,
-    alarms,
-    catalog,
-    fleet,
-    model,
-    rollout,
-    settings,
-    tasks,
-)
+from sixfold_functions.deploy import admission, agent_commands, alarms, catalog, fleet, model, rollout, settings, tasks
 from sixfold_functions.deploy.plan import PlanError
 from sixfold_functions.deploy.traffic import balancer as balancers
 from sixfold_functions.deploy.traffic import reconciler, servers

@@ -14,13 +14,9 @@ from msgspec.structs import replace
 
 from sixfold import credentials
 from sixfold.credentials import Principal
-from sixfold.errors import UsageError
 from sixfold.process import Process
 from sixfold_functions.deploy import catalog
-from sixfold_functions.deploy.entries import (
-    ADDRESS_TAG,
-    Instance,
-)
+from sixfold_functions.deploy.entries import ADDRESS_TAG, Instance
 
 KIND = "agent"
 FLEET = "production"
@@ -34,8 +30,8 @@ def ensure_credential(data_dir: Path, instance: str, fleet: str = "", address: s
     `fleet` and `address`, if given, are stored with the credential. They are used when the instance's agent first
     connects. Raises UsageError for an invalid fleet name.
     """
-    if fleet and not catalog.NAME.fullmatch(fleet):
-        raise UsageError(f"fleet is {fleet[:120]!r}; expected {catalog.NAMES}")
+    if fleet:
+        catalog.check_name("fleet", fleet)
     existing = credentials.find(data_dir, kind=KIND, name=instance)
     new_attributes = {name: value for name, value in ((_FLEET, fleet), (_ADDRESS, address)) if value}
     attributes = {**(existing.attributes if existing else {}), **new_attributes}

@@ -1,18 +1,13 @@
 """The slow work of `deploy.task`: it prepares deployments, and retires the instances that they replace."""
 
 from __future__ import annotations
-from sixfold_functions.deploy.entries import Instance, Selection, Reference
 
-import json
+import msgspec
 
 from sixfold import Context
-from sixfold_events.types.deploy import (
-    DeploymentSpec,
-    Plan,
-    RetirementRequested,
-    TrafficChangeRequested,
-)
+from sixfold_events.types.deploy import DeploymentSpec, Plan, RetirementRequested, TrafficChangeRequested
 from sixfold_functions.deploy import alarms, catalog, fleet, plan
+from sixfold_functions.deploy.entries import Reference, Selection
 from sixfold_functions.deploy.plan import PlanError
 from sixfold_functions.deploy.revision import sources
 
@@ -84,9 +79,6 @@ def _select_replacements(
     return green
 
 
-
-
-
 async def retire(event: RetirementRequested, ctx: Context) -> None:
     """Removes the instances that a blue/green deployment no longer needs from the load balancer.
 
@@ -98,18 +90,14 @@ async def retire(event: RetirementRequested, ctx: Context) -> None:
         group = deploy_catalog.groups.get(event.group_id)
         if group is not None and retirement.selection:
             selection = msgspec.json.decode(retirement.selection, type=Selection)
-            await catalog.write(
-                ctx.process, catalog.GROUPS.put(group.id, group.with_selection(selection))
-            )
+            await catalog.write(ctx.process, catalog.GROUPS.put(group.id, group.with_selection(selection)))
     for instance in retirement.instances:
         ctx.emit(TrafficChangeRequested(balancer=event.balancer, instance=instance, action="remove"))
     if retirement.terminate:
         instances = [deploy_catalog.instances.get(instance) for instance in retirement.instances]
         groups = deploy_catalog.groups.values()
         unused = [
-            instance
-            for instance in instances
-            if instance and not any(group.selects(instance) for group in groups)
+            instance for instance in instances if instance and not any(group.selects(instance) for group in groups)
         ]
         await terminate([instance.name for instance in unused], ctx)
 

@@ -20,7 +20,17 @@ from sixfold_functions.deploy.cli import main
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
-READING = {"list", "show", "watch", "instances", "group list", "fleet list", "balancer list", "balancer show", "alarm list"}
+READING = {
+    "list",
+    "show",
+    "watch",
+    "instances",
+    "group list",
+    "fleet list",
+    "balancer list",
+    "balancer show",
+    "alarm list",
+}
 CHANGING = [
     # The command, its arguments, the recorded action, and whether the call is accepted. Each row builds on those above.
     ("register", "a-1 --fleet audited", "RegisterAgent", True),

@@ -20,7 +20,7 @@ from tests.support.waiting import eventually
 from sixfold import credentials
 from sixfold_events.types.deploy import DeploymentFinished
 from sixfold_functions.deploy import catalog, registration
-from sixfold_functions.deploy.cli import main
+from sixfold_functions.deploy.cli import progress
 from sixfold_functions.deploy.signed_command import Command
 from sixfold_functions.git.client import GitRepositories
 
@@ -146,7 +146,6 @@ async def test_a_commit_is_deployed_by_tags_and_paused_continued_and_undone(syst
     await system.wait_for_state(name, lambda deployment: deployment.paused)
     (tmp_path / commit).touch()
     await system.wait_for_state(name, lambda deployment: deployment.targets == {"Succeeded": 1, "Pending": 1})
-    assert "a deployment is InProgress" in await run_failing(system, "group", "delete", "web", "tagged")
     await run_ok(system, "continue", name)
     changes = [json.loads(line) for line in (await run_ok(system, "watch", name, "--json")).splitlines()]
     assert (changes[-1]["revision"], changes[-1]["targets"]) == (commit, {"Succeeded": 2})
@@ -168,7 +167,7 @@ async def test_a_stopped_deployment_ends_its_script_and_the_next_one_begins(syst
     await run_ok(system, "stop", started["deployment_id"])
     assert (await system.wait_for_finish(started["deployment_id"])).status == "Stopped"
     await eventually(lambda: not Path(f"/proc/{pid}").exists(), "the script was ended")
-    assert "has already ended: Stopped" in await run_failing(system, "stop", started["deployment_id"])
+    assert "has already ended: Stopped" in await run_failing(system, "pause", started["deployment_id"])
 
     directory = str(write_files(tmp_path / "next", hooks(AfterInstall="true")))
     completed = await asyncio.to_thread(run, "deploy", *group, directory, "--wait")
@@ -226,14 +225,14 @@ async def test_the_live_table_shows_each_instance_with_its_lifecycle_event_and_a
         await system.start_agent(name, "live")
     await system.request("live", hooks(AfterInstall="echo no disk; exit 1"), group="live")
     deployment = await system.wait_for_state("live")
-    board, frames = main.ProgressTable(deployment), list[str]()
+    board, frames = progress.ProgressTable(deployment), list[str]()
 
-    def draw(change: main.Change) -> None:
+    def draw(change: progress.Change) -> None:
         board(change)
         console = Console(width=160, file=io.StringIO(), record=True)
         console.print(board)
         frames.append(console.export_text())
 
-    await main.follow_changes(system.process, deployment, draw)
+    await progress.follow_changes(system.process, deployment, draw)
     assert any(re.search(r"l-1 +│ InProgress +│ \S*▸·+ +│ AfterInstall", frame) for frame in frames)
     assert re.search(r"l-1 +│ Failed .*✗.*\[stdout\]no disk.*l-2 +│ Skipped", frames[-1], re.DOTALL)

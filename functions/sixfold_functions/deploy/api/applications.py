@@ -12,9 +12,7 @@ from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.deploy import catalog
 from sixfold_functions.deploy.api import groups, revisions, tags
 from sixfold_functions.deploy.api.request import Request, build_arn, to_members
-from sixfold_functions.deploy.entries import (
-    Application,
-)
+from sixfold_functions.deploy.entries import Application
 
 APPLICATIONS_MAX = 1000
 
@@ -23,14 +21,19 @@ async def _create(request: Request) -> Result:
     name = request.parameters["applicationName"]
     if await request.authorize_application(name):
         raise AwsError("ApplicationAlreadyExistsException", f"{name} already exists.")
-    if len(request.catalog.applications) >= APPLICATIONS_MAX:
-        raise AwsError("ApplicationLimitExceededException", f"There are {APPLICATIONS_MAX} applications; delete one")
+    check_application_limit(request)
     application = catalog.new_application(
         name, str(uuid.uuid4()), request.now_s, request.parameters.get("computePlatform", "Server")
     )
     application = replace(application, tags=await tags.authorize_new_tags(request, build_arn("application", name)))
     await request.commit(catalog.APPLICATIONS.put(application.id, application))
     return {"applicationId": application.id}
+
+
+def check_application_limit(request: Request) -> None:
+    """Raises AwsError if no more applications can be created."""
+    if len(request.catalog.applications) >= APPLICATIONS_MAX:
+        raise AwsError("ApplicationLimitExceededException", f"There are {APPLICATIONS_MAX} applications; delete one")
 
 
 async def _get(request: Request) -> Result:

@@ -14,12 +14,10 @@ from msgspec.structs import replace
 from sixfold.errors import UsageError
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.aws.operation import Access, Operation, Result
+from sixfold_functions.aws.operation import Access, Operation, Result, local_operation
 from sixfold_functions.deploy import alarms, catalog
 from sixfold_functions.deploy.api.request import Request, unsupported_error
-from sixfold_functions.deploy.entries import (
-    Alarm,
-)
+from sixfold_functions.deploy.entries import Alarm
 
 PAGE_SIZE = 50
 _UNSUPPORTED = ("OKActions", "AlarmActions", "InsufficientDataActions", "ActionConfiguration", "Tags")
@@ -121,6 +119,16 @@ async def _delete(request: Request) -> Result:
     names = [name for name in dict.fromkeys(request.parameters["AlarmNames"]) if await _authorize_alarm(request, name)]
     await request.commit(*(catalog.ALARMS.delete(name) for name in names))
     return {}
+
+
+@local_operation("PutAlarmQuery", Access.LOCKED_WRITE, secrets=("url",))  # a rejected URL may have a password
+async def put_query(request: Request, *, name: str, url: str, query: str) -> Alarm:
+    """Creates an alarm, or replaces its Prometheus query. An empty `url` and `query` remove the query."""
+    alarm = replace(_get_or_new_alarm(request, name), prometheus=None)
+    if url or query:
+        alarm = alarms.with_query(alarm, url, query)
+    await request.commit(catalog.ALARMS.put(name, alarm), url=url)
+    return alarm
 
 
 OPERATIONS: Mapping[str, Operation[Request]] = {

@@ -9,15 +9,12 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from sixfold.errors import UsageError
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.deploy import catalog, plan
 from sixfold_functions.deploy.api.request import Request, build_arn, to_members
-from sixfold_functions.deploy.entries import (
-    Config,
-    MinimumHealthyHosts,
-    ZonalConfig,
-)
+from sixfold_functions.deploy.entries import Config, MinimumHealthyHosts, ZonalConfig
 
 CONFIGS_MAX = 200
 WAIT_MINUTES_MAX = 2880
@@ -73,6 +70,14 @@ def check_use(request: Request, name: str, platform: str) -> None:
             f"The deployment configuration {name} is for the compute platform {config_platform}; expected {platform}"
         )
         raise AwsError("InvalidComputePlatformException", message)
+
+
+def resolve_name(request: Request, name: str) -> str:
+    """Returns the full name of a configuration that a command names; see `plan.CONFIGS`. Raises UsageError."""
+    try:
+        return plan.resolve_config(name, request.catalog.configs).name
+    except plan.PlanError as error:
+        raise UsageError(f"--{error}") from None
 
 
 async def _authorize_name(request: Request) -> str:

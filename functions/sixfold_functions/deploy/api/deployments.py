@@ -28,11 +28,7 @@ from sixfold_functions.deploy.api.request import (
     to_members,
     unsupported_error,
 )
-from sixfold_functions.deploy.entries import (
-    DeploymentStyle,
-    Group,
-    RevisionLocation,
-)
+from sixfold_functions.deploy.entries import DeploymentStyle, Group, RevisionLocation
 from sixfold_functions.iam import client as iam
 
 TARGETS_MAX = 25
@@ -380,13 +376,22 @@ async def _stop(request: Request) -> Result:
     if deployment.status in (model.SUCCEEDED, model.FAILED):
         message = f"The deployment {deployment.deployment_id} is already in state {deployment.status.upper()}"
         raise AwsError("DeploymentAlreadyCompletedException", message)
+    check_interruptible(deployment)
     await request.commit()
     if deployment.status == model.STOPPED:
         message = "No more commands will be scheduled for execution in the deployment instances"
         return {"status": "Succeeded", "statusMessage": message}
-    reason, rollback = f"stopped by {iam.session_arn(request.session)}", request.parameters.get("autoRollbackEnabled")
+    caller = iam.session_arn(request.session) if request.gateway else "an operator"
+    reason, rollback = f"stopped by {caller}", request.parameters.get("autoRollbackEnabled")
     await client.signal(request.process, deployment, "stop", source=SOURCE, reason=reason, rollback=rollback)
     return {"status": "Pending", "statusMessage": "Stopping the deployment"}
+
+
+def check_interruptible(deployment: DeploymentChanged) -> None:
+    """Raises AwsError for a running blue/green rollback, which cannot be stopped or paused."""
+    if deployment.blue_green and deployment.creator.startswith(model.ROLLBACK) and deployment.status not in model.ENDED:
+        message = f"The deployment {deployment.deployment_id} moves the traffic back, and cannot end halfway; wait for its end"
+        raise AwsError("UnsupportedActionForDeploymentTypeException", message)
 
 
 async def _continue(request: Request) -> Result:

@@ -25,10 +25,7 @@ from sixfold_functions.deploy.api.request import (
     to_members,
     unsupported_error,
 )
-from sixfold_functions.deploy.entries import (
-    DeploymentStyle,
-    Group,
-)
+from sixfold_functions.deploy.entries import Application, DeploymentStyle, Group
 from sixfold_functions.iam import client as iam
 
 GROUPS_MAX = 1000
@@ -68,8 +65,7 @@ async def _create(request: Request) -> Result:
     application, arn = request.application(application_name), build_arn("deploymentgroup", f"{application_name}/{name}")
     if existing:
         raise _name_taken_error(name)
-    if len(request.list_groups(application)) >= GROUPS_MAX:
-        raise AwsError("DeploymentGroupLimitExceededException", f"The application has {GROUPS_MAX} groups; delete one")
+    check_group_limit(request, application)
     await _check_role(request, arn)
     platform = application.compute_platform
     empty = Group(
@@ -80,7 +76,7 @@ async def _create(request: Request) -> Result:
         config_name=configs.DEFAULTS[platform],
         tags=await tags.authorize_new_tags(request, arn),
     )
-    group = _with_settings(request, empty)
+    group = with_settings(request, empty, request.parameters)
     await request.commit(catalog.GROUPS.put(group.id, group))
     return {"deploymentGroupId": group.id}
 
@@ -96,9 +92,15 @@ async def _update(request: Request) -> Result:
     async with lock(request, [group]):
         # A blue/green deployment may have given the group other instances during the wait.
         current = (await catalog.read(request.process)).groups.get(group.id, group)
-        changed = _with_settings(request, replace(current, name=new_name))
+        changed = with_settings(request, replace(current, name=new_name), request.parameters)
         await request.commit(catalog.GROUPS.put(group.id, changed))
     return {"hooksNotCleanedUp": []}
+
+
+def check_group_limit(request: Request, application: Application) -> None:
+    """Raises AwsError if no more groups can be created in an application."""
+    if len(request.list_groups(application)) >= GROUPS_MAX:
+        raise AwsError("DeploymentGroupLimitExceededException", f"The application has {GROUPS_MAX} groups; delete one")
 
 
 def _name_taken_error(name: str) -> AwsError:
@@ -212,9 +214,9 @@ async def _check_role(request: Request, group_arn: str) -> None:
         raise AwsError("InvalidRoleException", message)
 
 
-def _with_settings(request: Request, before: Group) -> Group:
-    """Returns a copy of the deployment group `before`, updated with the settings in `request`. Raises AwsError."""
-    settings = {member: value for member, value in request.parameters.items() if member not in _NO_SETTINGS}
+def with_settings(request: Request, before: Group, parameters: Result) -> Group:
+    """Returns a copy of the deployment group `before`, updated with CodeDeploy's `parameters`. Raises AwsError."""
+    settings = {member: value for member, value in parameters.items() if member not in _NO_SETTINGS}
     _check_supported(settings, before.compute_platform)
     if "deploymentConfigName" in settings:
         configs.check_use(request, settings["deploymentConfigName"], before.compute_platform)

@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import re
 import secrets
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from pathlib import Path
 
 import msgspec
 from msgspec.structs import replace
 
+from sixfold.errors import UsageError
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.aws.operation import Access, Operation, Result
+from sixfold_functions.aws.operation import Access, Operation, Result, local_operation
 from sixfold_functions.deploy import catalog, registration
 from sixfold_functions.deploy.api import tags
 from sixfold_functions.deploy.api.request import ECHO_CHARS_MAX, Request, build_arn, check_limit, to_members
@@ -87,15 +89,16 @@ async def _register(request: Request) -> Result:
         raise AwsError("InstanceNameAlreadyRegisteredException", message)
     if any(arn in (instance.iam_user_arn, instance.iam_session_arn) for instance in instances.values()):
         raise AwsError(f"{code}AlreadyRegisteredException", _REJECTED + in_use_message)
-    if len(instances) >= INSTANCES_MAX:
-        raise AwsError("InstanceLimitExceededException", f"There are {INSTANCES_MAX} instances; deregister one")
+    _check_instance_limit(request)
     instance = catalog.new_instance(name, secrets.token_hex(5), request.now_s)
-    if member == "iamUserArn":
-        instance = replace(instance, iam_user_arn=arn)
-    else:
-        instance = replace(instance, iam_session_arn=arn)
+    instance = msgspec.convert({**to_members(instance), member: arn}, Instance)
     await request.commit(catalog.INSTANCES.put(name, instance))
     return {}
+
+
+def _check_instance_limit(request: Request) -> None:
+    if len(request.catalog.instances) >= INSTANCES_MAX:
+        raise AwsError("InstanceLimitExceededException", f"There are {INSTANCES_MAX} instances; deregister one")
 
 
 def _identity_member(parameters: Result) -> str:
@@ -167,12 +170,12 @@ def _with_tags(instance: Instance, new_tags: dict[str, str]) -> Instance:
     return changed
 
 
-def _with_requested_tags(request: Request, instance: Instance) -> Instance:
-    return _with_tags(instance, tags.merge_tags(instance.tags, request.parameters["tags"], "InvalidTagException"))
+def _with_added_tags(instance: Instance, added: Sequence[Mapping[str, str]]) -> Instance:
+    return _with_tags(instance, tags.merge_tags(instance.tags, added, "InvalidTagException"))
 
 
 async def _add_tags(request: Request) -> Result:
-    instances = [_with_requested_tags(request, instance) for instance in await _get_requested(request)]
+    instances = [_with_added_tags(instance, request.parameters["tags"]) for instance in await _get_requested(request)]
     await request.commit(*(catalog.INSTANCES.put(instance.name, instance) for instance in instances))
     return {}
 
@@ -187,6 +190,45 @@ async def _remove_tags(request: Request) -> Result:
         changes.append(catalog.INSTANCES.put(instance.name, _with_tags(instance, remaining)))
     await request.commit(*changes)
     return {}
+
+
+@local_operation("RegisterAgent", Access.LOCKED_WRITE)
+async def register_agent(request: Request, *, name: str, fleet: str, tags: list[dict[str, str]]) -> Path:
+    """Registers an instance, or changes its fleet and adds tags. Returns the path of its agent's token file.
+
+    Without `fleet`, the instance stays in its fleet.
+    """
+    if await _authorize_instance(request, name) is None:
+        _check_instance_limit(request)
+    if fleet:
+        catalog.check_name("fleet", fleet)
+    instance = registration.get_or_new_instance(request.catalog, name, request.now_s)
+    instance = _with_added_tags(replace(instance, fleet=fleet or instance.fleet), tags)
+    await request.commit(catalog.INSTANCES.put(name, instance))
+    return registration.ensure_credential(request.process.data_dir, name, fleet, instance.address)
+
+
+@local_operation("RemoveInstance", Access.WRITE)  # terminating takes too long to hold the catalog's lock
+async def remove(request: Request, *, name: str) -> str:
+    """Removes an instance, and terminates it if Sixfold started it. Returns why that failed; empty if it did not.
+
+    Unlike DeregisterOnPremisesInstance, this keeps the credential of any other instance, so its agent can return.
+    """
+    from sixfold_functions.deploy import fleet
+
+    if name not in request.catalog.instances:
+        listing = ", ".join(sorted(request.catalog.instances)[:50]) or "none"
+        raise UsageError(f"there is no instance {name!r}; registered instances: {listing}")
+    await request.commit()
+    await iam.disassociate_profile(request.process, [name])
+    problem = ""
+    try:
+        await fleet.terminate(request.process, [name])
+    except fleet.FleetError as error:
+        problem = str(error)
+    async with catalog.lock(request.process):
+        await request.commit(catalog.INSTANCES.delete(name))
+    return problem
 
 
 OPERATIONS: Mapping[str, Operation[Request]] = {

@@ -20,10 +20,7 @@ from sixfold.process import Process
 from sixfold_functions.aws.operation import ApiRequest, Result
 from sixfold_functions.deploy import catalog
 from sixfold_functions.deploy.catalog import Catalog
-from sixfold_functions.deploy.entries import (
-    Application,
-    Group,
-)
+from sixfold_functions.deploy.entries import Application, Group
 
 SOURCE = "/gateway/deploy"
 BATCH_MAX = 100

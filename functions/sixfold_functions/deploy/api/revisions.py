@@ -15,14 +15,10 @@ from msgspec.structs import replace
 
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.deploy import DeploymentChanged
-from sixfold_functions.aws.operation import Access, Operation, Result
+from sixfold_functions.aws.operation import Access, Operation, Result, local_operation
 from sixfold_functions.deploy import catalog, client, model
 from sixfold_functions.deploy.api.request import Request, to_json
-from sixfold_functions.deploy.entries import (
-    Application,
-    Revision,
-    RevisionLocation,
-)
+from sixfold_functions.deploy.entries import Application, Revision, RevisionLocation
 
 REVISIONS_MAX = 1000
 """Maximum number of registered revisions of an application. Beyond that, the oldest one is removed."""
@@ -246,6 +242,16 @@ async def _delete_token(request: Request) -> Result:
     if request.parameters["tokenName"].lower() in sources.token_names(request.process.data_dir):
         sources.delete_token(request.process.data_dir, request.parameters["tokenName"])
     return request.parameters
+
+
+@local_operation("PutGitHubAccountToken", Access.LOCKED_WRITE, secrets=("token",))
+async def put_token(request: Request, *, name: str, token: str) -> None:
+    """Stores the token with which revisions of OWNER or OWNER/REPOSITORY are fetched."""
+    from sixfold_functions.deploy.revision import sources
+
+    sources.check_token(request.process.data_dir, name, token)
+    await request.commit()
+    sources.store_token(request.process.data_dir, name, token)
 
 
 OPERATIONS: Mapping[str, Operation[Request]] = {

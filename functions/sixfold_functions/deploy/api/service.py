@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, ParamSpec, TypeVar
 
 from botocore.model import OperationModel
 
@@ -11,8 +11,9 @@ from sixfold.gateway import Gateway
 from sixfold.gateway.aws import validation
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Address
+from sixfold.process import Process
 from sixfold_functions.aws import frame
-from sixfold_functions.aws.operation import Operation
+from sixfold_functions.aws.operation import LocalOperation, Operation
 from sixfold_functions.deploy import catalog
 from sixfold_functions.deploy.api import (
     applications,
@@ -26,6 +27,9 @@ from sixfold_functions.deploy.api import (
     tags,
 )
 from sixfold_functions.deploy.api.request import ECHO_CHARS_MAX, SOURCE, Request
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 _OPERATIONS: Mapping[str, Operation[Request]] = {
     **applications.OPERATIONS,
@@ -145,3 +149,16 @@ CLOUDWATCH = frame.Api(
     request_type=Request,
     source=SOURCE,
 )
+
+
+async def call(process: Process, operation: str, /, **parameters: Any) -> None:
+    """Calls an operation of CodeDeploy or CloudWatch for a command. See `frame.call`."""
+    api = CLOUDWATCH if operation in CLOUDWATCH.operations else CODEDEPLOY
+    await frame.call(process, api, operation, **parameters)
+
+
+async def call_local(
+    process: Process, operation: LocalOperation[Request, P, T], /, *args: P.args, **parameters: P.kwargs
+) -> T:
+    """Calls an operation that AWS's APIs lack for a command. See `frame.call_local`."""
+    return await frame.call_local(process, CODEDEPLOY, operation, *args, **parameters)

@@ -1,7 +1,6 @@
 """Tags of applications and deployment groups, and the rules for all tags and tag filters."""
 
 from __future__ import annotations
-from sixfold_functions.deploy import catalog
 
 import re
 import unicodedata
@@ -13,11 +12,9 @@ from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.aws.tags import ErrorTemplate, TagRules
+from sixfold_functions.deploy import catalog
 from sixfold_functions.deploy.api.request import ECHO_CHARS_MAX, Request, check_limit
-from sixfold_functions.deploy.entries import (
-    Application,
-    Group,
-)
+from sixfold_functions.deploy.entries import Application, Group
 
 Tags = Sequence[Mapping[str, str]]
 
@@ -39,9 +36,6 @@ def _build_rules(code: str) -> TagRules:
 def merge_tags(before: Mapping[str, str], added: Tags, code: str = _INVALID) -> dict[str, str]:
     """Merges the tags `added` into `before`. Raises AwsError with `code` for an invalid or repeated tag."""
     return {**before, **_parse_tags(added, code)}
-
-
-
 
 
 def to_list(tags: Mapping[str, str]) -> list[dict[str, str]]:

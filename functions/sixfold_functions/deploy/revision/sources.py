@@ -290,14 +290,20 @@ async def _from_github(location: _GitHubLocation, token: str) -> AsyncGenerator[
 # Tokens for GitHub. Each is named after an owner or a repository, and is sent only for these.
 
 
+def check_token(data_dir: Path, name: str, token: str) -> None:
+    """Raises UsageError if a GitHub access token or its name is invalid."""
+    _token_path(data_dir, name)
+    if not _TOKEN.fullmatch(token.strip()):
+        raise UsageError("the token is not valid; expected one line of at most 1024 characters without spaces")
+
+
 def store_token(data_dir: Path, name: str, token: str) -> None:
     """Stores a GitHub access token for downloading revisions. `name` is OWNER or OWNER/REPOSITORY.
 
     Raises UsageError if the name or the token is invalid.
     """
+    check_token(data_dir, name, token)
     path = _token_path(data_dir, name)
-    if not _TOKEN.fullmatch(token.strip()):
-        raise UsageError("the token is not valid; expected one line of at most 1024 characters without spaces")
     private_files.make_directory(path.parent.parent)
     private_files.make_directory(path.parent)
     private_files.replace(path, token.strip().encode(), wipe=True)

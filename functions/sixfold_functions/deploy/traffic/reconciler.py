@@ -19,9 +19,7 @@ from sixfold.errors import UsageError
 from sixfold.files import private_files
 from sixfold_events.types.deploy import DeploymentStepReported
 from sixfold_functions.deploy import catalog
-from sixfold_functions.deploy.entries import (
-    normalize_ip_address,
-)
+from sixfold_functions.deploy.entries import normalize_ip_address
 from sixfold_functions.deploy.traffic import haproxy, servers
 from sixfold_functions.deploy.traffic.servers import Observation, Pool
 from sixfold_functions.deploy.traffic.settings import Balancer, endpoint

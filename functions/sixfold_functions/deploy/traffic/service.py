@@ -119,7 +119,7 @@ async def _start(
         )
         children.append(child)
         deadline_s = process.clock.monotonic() + START_TIMEOUT_S
-        while await _read_pid(balancer, process) != child.pid:
+        while await read_pid(balancer, process) != child.pid:
             if child.returncode is not None or process.clock.monotonic() > deadline_s:
                 await _stop(children.pop())
                 raise HAProxyError(f"HAProxy did not start; see `sixfold logs {NAME}.{balancer.name}`")
@@ -130,7 +130,8 @@ async def _start(
     )  # the configuration file may have been lost
 
 
-async def _read_pid(balancer: Balancer, process: Process) -> int:
+async def read_pid(balancer: Balancer, process: Process) -> int:
+    """Returns the process id of a balancer's HAProxy; 0 if it does not respond."""
     try:
         return (await balancer.read(process.data_dir)).pid
     except HAProxyError:

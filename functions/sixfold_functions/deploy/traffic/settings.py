@@ -10,9 +10,7 @@ import msgspec
 from sixfold.errors import UsageError
 from sixfold.files import private_files
 from sixfold.files.lock import FileLock
-from sixfold_functions.deploy.entries import (
-    normalize_ip_address,
-)
+from sixfold_functions.deploy.entries import normalize_ip_address
 from sixfold_functions.deploy.traffic import haproxy, servers
 
 _PATH = re.compile(r"/[A-Za-z0-9._~/?=&%-]{0,200}")

@@ -1,0 +1,1 @@
+"""Operations that CodeDeploy's API lacks. Only the commands of `sixfold deploy` call them."""

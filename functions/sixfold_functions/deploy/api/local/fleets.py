@@ -1,0 +1,75 @@
+"""Operations that create, scale and delete fleets.
+
+They do not hold the catalog's lock while instances start, because an agent needs it to register.
+"""
+
+from __future__ import annotations
+
+import uuid
+
+from sixfold.errors import UsageError
+from sixfold_functions.aws.operation import Access, local_operation
+from sixfold_functions.deploy import catalog, fleet
+from sixfold_functions.deploy.api.request import Request
+from sixfold_functions.deploy.entries import Fleet
+from sixfold_functions.deploy.traffic.servers import NAME
+
+
+@local_operation("CreateFleet", Access.WRITE, secrets=("start", "stop"))
+async def create(request: Request, *, name: str, size: int, start: str, stop: str, timeout_s: float) -> None:
+    """Creates a fleet and starts instances until it has `size`. See `Fleet` for the other parameters."""
+    if not NAME.fullmatch(name):
+        raise UsageError(f"the name is {name[:120]!r}; expected 1 to 100 letters, digits or . _ -")
+    if bool(start) != bool(stop):
+        raise UsageError("found only one of --start and --stop; give both, or neither for instances on this machine")
+    async with catalog.lock(request.process) as deploy_catalog:
+        if name in deploy_catalog.fleets or _has_launched_instances(deploy_catalog, name):
+            raise UsageError(f"fleet {name!r} exists; change its size with `sixfold deploy fleet scale`")
+        await request.commit(catalog.FLEETS.put(name, Fleet(name, start, stop, timeout_s)))
+    try:
+        await _resize(request, name, max(size, len(fleet.list_instances(deploy_catalog, name))))
+    except fleet.FleetError:
+        if not _has_launched_instances(deploy_catalog, name):
+            await request.commit(catalog.FLEETS.delete(name))
+        raise
+
+
+def _has_launched_instances(deploy_catalog: catalog.Catalog, name: str) -> bool:
+    return any(instance.launched_for for instance in fleet.list_instances(deploy_catalog, name))
+
+
+@local_operation("ScaleFleet", Access.WRITE)
+async def scale(request: Request, *, name: str, size: int) -> None:
+    """Starts instances, or terminates the newest ones, until a fleet has `size` instances."""
+    await _resize(request, name, size)
+
+
+@local_operation("DeleteFleet", Access.WRITE)
+async def delete(request: Request, *, name: str) -> None:
+    """Terminates all instances of a fleet, and deletes it."""
+    await _resize(request, name, 0)
+    await request.commit(catalog.FLEETS.delete(name))
+
+
+async def _resize(request: Request, name: str, size: int) -> None:
+    """Records the call and resizes a fleet. Rejects a size that would terminate an instance that Sixfold did not start."""
+    names = fleet.list_names(request.catalog)
+    if name not in names:
+        raise UsageError(f"there is no fleet {name!r}; expected one of: {', '.join(names) or 'none'}")
+    instances = fleet.list_instances(request.catalog, name)
+    interrupted = [instance.name for instance in instances if not instance.fleet]  # their start did not finish
+    members = [instance for instance in instances if instance.fleet]
+    launched = [instance.name for instance in reversed(members) if instance.launched_for]
+    external_count = len(members) - len(launched)
+    if size < external_count:
+        raise UsageError(
+            f"fleet {name!r} has {external_count} instances that Sixfold did not start and does not end; "
+            "remove them with `sixfold deploy deregister`"
+        )
+    await request.commit()
+    surplus = launched[: max(0, len(members) - size)]
+    await fleet.terminate(request.process, [*interrupted, *surplus])
+    zones = [instance.zone for instance in members]
+    emptiest_first = sorted(set(zones), key=zones.count)
+    settings = fleet.get_fleet(request.catalog, name)
+    await fleet.launch(request.process, settings, size - len(members), seed=uuid.uuid4().hex, zones=emptiest_first)
