@@ -45,8 +45,8 @@ class World:
     """A group, with agents and a load balancer that do one lifecycle event whenever a test says so."""
 
     def __init__(self, *instances: str, zones: str = "", configs: dict[str, Any] | None = None, **group: Any) -> None:
-        defaults = msgspec.to_builtins(catalog.new_group("app", "production", "g"))
-        self.settings = msgspec.convert({**defaults, **group}, Group)
+        self.settings = catalog.new_group("app", "production", "g")
+        self.configure(group)
         self.zones = dict(zip(instances, zones or "a" * len(instances), strict=True))
         self.configs = {
             name: msgspec.convert({"deploymentConfigName": name, **config}, Config)
@@ -62,6 +62,10 @@ class World:
         self.halfway = set[str]()
         """Instances between ApplicationStop and a successful ValidateService."""
         self.prepares, self.twice = True, False
+
+    def configure(self, members: dict[str, Any]) -> None:
+        """Changes settings of the group, which have CodeDeploy's names."""
+        self.settings = msgspec.convert({**msgspec.to_builtins(self.settings), **members}, Group)
 
     def send(self, event: rollout.GroupEvent) -> None:
         self.group, effects = rollout.decide(self.group, event, self.now_ms, LIMITS)
@@ -205,5 +209,5 @@ def released_world(*instances: str, **options: Any) -> World:
     style = {"deploymentStyle": options["deploymentStyle"], **later} if later else {}
     world = World(*instances, **{**options, **(BALANCED if later else {})})
     assert world.deploy("good").status == "Succeeded"
-    world.settings.update(style)
+    world.configure(style)
     return world

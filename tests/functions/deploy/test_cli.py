@@ -96,7 +96,7 @@ async def test_a_directory_is_deployed_and_its_deployment_listed_and_shown(
         ("show d-none", "list them with `sixfold deploy list`"),
         ("deregister i-9", "there is no instance 'i-9'; registered instances: "),
         (f"{' '.join(CREATE)} gone", "is not a directory"),
-        (f"{' '.join(CREATE)} . --config some", "expected OneAtATime, HalfAtATime, AllAtOnce, "),
+        (f"{' '.join(CREATE[:-1])} --s3 s3://a/b.zip --config some", "expected OneAtATime, HalfAtATime, AllAtOnce, "),
         (f"{' '.join(CREATE)} . --s3 s3://a/b.zip", "expected exactly one of"),
         (f"{' '.join(CREATE[:-1])} --s3 s3://a/b.rar", "expected s3://BUCKET/KEY that ends with .zip"),
         (f"{' '.join(CREATE[:-1])} --github a/b --commit main", "needs a commit id"),
