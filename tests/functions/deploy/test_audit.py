@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import io
+import os
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,6 +15,7 @@ import typer
 from tests.functions.deploy.local_system import System, hooks, write_files
 from tests.runtime.cli.commands import Sixfold
 
+from sixfold.files import system_file
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.deploy import catalog, client
 from sixfold_functions.deploy.cli import main
@@ -74,6 +76,7 @@ async def test_every_command_is_classified() -> None:
 
 async def test_every_changing_command_leaves_one_audit_record_without_secrets(system: System, tmp_path: Path) -> None:
     sixfold = Sixfold(system.data_dir)
+    system_file.write(system.data_dir, system_file.System(pid=os.getpid(), bus_url="embedded:", gateway_url=system.url))
     await asyncio.to_thread(sixfold.run_ok, "role", "create", "audited", "--for-instances")
     await system.deploy("ended", hooks(AfterInstall="true"), group="without-instances")
     revision = write_files(tmp_path / "web", hooks(AfterInstall="true"))
@@ -97,3 +100,7 @@ async def test_register_rejects_the_tags_that_the_api_rejects(system: System, ta
     arguments = ("deploy", "register", "i-9", *(f"--tag={tag}" for tag in tags))
     assert code in await asyncio.to_thread(lambda: Sixfold(system.data_dir).run_failing(*arguments, code=2))
     assert "i-9" not in (await catalog.read(system.process)).instances
+
+
+async def test_a_change_is_recorded_before_the_system_has_ever_run(tmp_path: Path) -> None:
+    await asyncio.to_thread(Sixfold(tmp_path / "data").run_ok, "deploy", "register", "i-9")
