@@ -12,7 +12,7 @@ import yaml
 from tests.support import commandline
 
 from sixfold.catalog import load_catalog
-from sixfold.gateway.auth import HostNames
+from sixfold.gateway.host_names import HostNames
 from sixfold.supervisor import plan
 from sixfold.testing.containers import KAFKA_IMAGE
 from sixfold_functions.volume.protocol import placement

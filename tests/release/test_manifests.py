@@ -16,7 +16,7 @@ from tests.conftest import missing
 from tests.support import commandline
 
 from sixfold import zones
-from sixfold.gateway.auth import HostNames
+from sixfold.gateway.host_names import HostNames
 from sixfold_functions.volume.protocol import placement
 
 PACKAGING = Path(__file__).parents[2] / "packaging"

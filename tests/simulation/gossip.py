@@ -10,14 +10,15 @@ from tests.simulation.world import World
 
 from sixfold_events.types.volume import VolumeReadReplied, VolumeRedoBatch
 from sixfold_functions.volume import disk
-from sixfold_functions.volume.protocol import repair
+from sixfold_functions.volume.protocol import gossip
 from sixfold_functions.volume.protocol.acceptor import Redo
+from sixfold_functions.volume.protocol.gossip import GossipPlan, GossipTiming, LogSummary, PeerRequest
 from sixfold_functions.volume.storage import state_sync
 from sixfold_functions.volume.storage.node import StorageNode
 
 LARGE_GAP_RECORDS = 8
 """Records that a node asks of several peers at once: of the 40 that a writer may be ahead."""
-TIMING = repair.GossipTiming(delay_s=0.3, retry_s=0.3, retry_s_max=2.0, large_gap_records=LARGE_GAP_RECORDS)
+TIMING = GossipTiming(delay_s=0.3, retry_s=0.3, retry_s_max=2.0, large_gap_records=LARGE_GAP_RECORDS)
 LEVEL_S = 60
 """Virtual seconds within which nodes that are not level without a writer must get further: one may have a single peer that
 can help it, as the others know of a recovery."""
@@ -32,19 +33,19 @@ LATE = 0.3
 class _GossipSession(NamedTuple):
     node: StorageNode
     """The process that asks: a later one of the same node knows nothing of it."""
-    plan: repair.GossipPlan
-    late: list[tuple[repair.PeerRequest | None, VolumeReadReplied]]
+    plan: GossipPlan
+    late: list[tuple[PeerRequest | None, VolumeReadReplied]]
     """With the question that is open until then; None for one of several."""
 
 
 class Gossips:
     """Each running node's questions."""
 
-    def __init__(self, world: World, *, on_plan: Callable[[repair.GossipPlan], None]) -> None:
+    def __init__(self, world: World, *, on_plan: Callable[[GossipPlan], None]) -> None:
         self._world = world
         self._on_plan = on_plan
-        self.to_events: Callable[[VolumeReadReplied, Iterable[VolumeRedoBatch], repair.LogSummary], list[Redo]] = (
-            repair.events_from_reply
+        self.to_events: Callable[[VolumeReadReplied, Iterable[VolumeRedoBatch], LogSummary], list[Redo]] = (
+            gossip.events_from_reply
         )
         self._sessions: dict[str, _GossipSession] = {}
 
@@ -53,7 +54,7 @@ class Gossips:
         if session is None or session.node is not node:
             peers = [member for member in node.acceptor.membership.members if member != name]
             session = self._sessions[name] = _GossipSession(
-                node, repair.GossipPlan(peers, rng=self._world.rng, timing=TIMING), []
+                node, GossipPlan(peers, rng=self._world.rng, timing=TIMING), []
             )
             self._on_plan(session.plan)
         return session
@@ -86,7 +87,7 @@ class Gossips:
             sync_state(self._world, name, reachable)
         return request_count > 0
 
-    def _fetch_parallel(self, session: _GossipSession, request: repair.PeerRequest, reachable: Collection[str]) -> None:
+    def _fetch_parallel(self, session: _GossipSession, request: PeerRequest, reachable: Collection[str]) -> None:
         """Parts of it of any peers, whose replies come in any order, and some of them late."""
         rng, status = self._world.rng, None
         peers = [member for member in session.node.acceptor.membership.members if member != session.node.acceptor.node]
@@ -94,9 +95,7 @@ class Gossips:
         parts = list(range(request.first_lsn, request.first_lsn + request.records, rng.randint(3, 8) + least))
         rng.shuffle(parts)
         for first_lsn in parts:
-            response = self._send(
-                repair.PeerRequest(rng.choice(peers), first_lsn, rng.randint(3, 8) + least), reachable
-            )
+            response = self._send(PeerRequest(rng.choice(peers), first_lsn, rng.randint(3, 8) + least), reachable)
             if response is None or session.node is not self._world.nodes.get(session.node.acceptor.node):
                 continue
             if rng.random() < LATE and self._world.unreliable:
@@ -108,10 +107,10 @@ class Gossips:
         session.plan.on_reply(request, status, self._summarize(session.node))
 
     @staticmethod
-    def _summarize(node: StorageNode) -> repair.LogSummary:
-        return repair.summarize(node.acceptor, node.position)
+    def _summarize(node: StorageNode) -> LogSummary:
+        return gossip.summarize(node.acceptor, node.position)
 
-    def _send(self, request: repair.PeerRequest, reachable: Collection[str]) -> VolumeReadReplied | None:
+    def _send(self, request: PeerRequest, reachable: Collection[str]) -> VolumeReadReplied | None:
         world = self._world
         if (
             request.peer not in world.nodes
@@ -121,9 +120,7 @@ class Gossips:
             return None
         return world.request_retained(request.peer, request.first_lsn, request.records)
 
-    def _on_reply(
-        self, session: _GossipSession, request: repair.PeerRequest | None, reply: VolumeReadReplied | None
-    ) -> None:
+    def _on_reply(self, session: _GossipSession, request: PeerRequest | None, reply: VolumeReadReplied | None) -> None:
         if reply is not None and not self._apply_reply(session, reply):
             return
         if request is not None:
@@ -191,13 +188,13 @@ class Gossips:
 def sync_state(world: World, name: str, reachable: Collection[str]) -> None:
     """The node looks whether it must reset its log, and does so: what the service does."""
     node = world.nodes[name]
-    summary = repair.summarize(node.acceptor, node.position)
+    summary = gossip.summarize(node.acceptor, node.position)
     if not (summary.has_gap or node.acceptor.joining):
         return
     peers = [
         peer for peer in node.acceptor.membership.members if peer != name and peer in reachable and peer in world.nodes
     ]
-    for peer in repair.find_reset_sources(summary, [world.request(peer) for peer in peers]):
+    for peer in gossip.find_reset_sources(summary, [world.request(peer) for peer in peers]):
         if world.rng.random() < 2 * world.unreliable:
             continue
         try:

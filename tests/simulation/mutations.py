@@ -12,8 +12,9 @@ from tests.simulation.gossip import Gossips
 from tests.simulation.writer import Writer
 
 from sixfold_events.types.volume import VolumeLogTruncated, VolumeNodeAcknowledged, VolumeRedoBatch
-from sixfold_functions.volume.protocol import recovery, repair
+from sixfold_functions.volume.protocol import recovery
 from sixfold_functions.volume.protocol.acceptor import Redo
+from sixfold_functions.volume.protocol.gossip import GossipPlan
 from sixfold_functions.volume.protocol.quorum import FOUR_OF_SIX, Quorum
 from sixfold_functions.volume.protocol.replica import Replica
 from sixfold_functions.volume.storage.node import StorageNode
@@ -29,7 +30,7 @@ class Mutation:
     opening: Callable[[StorageNode], None] = lambda node: None
     writer: Callable[[Writer], None] = lambda writer: None
     gossips: Callable[[Gossips], None] = lambda gossips: None
-    plan: Callable[[repair.GossipPlan], None] = lambda plan: None
+    plan: Callable[[GossipPlan], None] = lambda plan: None
     replica: Callable[[Replica], None] = lambda replica: None
     backups: Callable[[Backups], None] = lambda backups: None
 
@@ -66,7 +67,7 @@ def _takes_of_any_epoch(gossips: Gossips) -> None:
     ]
 
 
-def _requests_of_any_epoch(plan: repair.GossipPlan) -> None:
+def _requests_of_any_epoch(plan: GossipPlan) -> None:
     plan.can_serve = lambda peer, summary: peer.complete_lsn > summary.reached_lsn  # type: ignore[method-assign]
 
 

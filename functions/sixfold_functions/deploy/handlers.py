@@ -225,6 +225,7 @@ async def traffic(event: TrafficChangeRequested, ctx: Context) -> None:
     options="instance",
     instances=[{"instance": instance} for instance in fleet.INSTANCES],
     current=fleet.current,
+    preload="sixfold_functions.deploy.agent.service",
     bus=False,
 )
 async def run_agent(process: Process) -> None:

@@ -32,7 +32,7 @@ from sixfold_functions.kms import aws_json, epochs, maintenance, serving, signed
 from sixfold_functions.kms.audit import chains, entries, records, trees
 from sixfold_functions.kms.call import Caller
 from sixfold_functions.kms.engine import AuthenticatedSession, check_partition, open_engine
-from sixfold_functions.kms.operations import keys
+from sixfold_functions.kms.operations import last_usage
 from sixfold_functions.kms.topics import REQUEST_PARTITIONS
 from sixfold_functions.root_key.root_key import RootKeyError
 
@@ -152,7 +152,7 @@ async def checkpoint(events: list[AuditRecordAppended | AuditRecordsAppended], c
     """
     audit_entries = [entries.unpack_entries(event) for event in events]
     grown_trees = await trees.add_entries(events, audit_entries, ctx)
-    for event_index, key_used in keys.find_last_uses(audit_entries).values():
+    for event_index, key_used in last_usage.find_last_uses(audit_entries).values():
         ctx[event_index].emit(key_used)
     await trees.sign(grown_trees, ctx)
 

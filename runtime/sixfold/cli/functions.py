@@ -301,7 +301,8 @@ async def _source(ctx: typer.Context) -> AsyncIterator[Callable[[], Awaitable[Fu
         async with await base.gateway_client(ctx) as client:
             yield functools.partial(fetch_status, client)
         return
-    from sixfold.gateway.function_status import FunctionMonitor, FunctionsResponse
+    from sixfold.gateway.function_monitor import FunctionMonitor
+    from sixfold.gateway.function_status import FunctionsResponse
 
     async with base.process(ctx, [ProcessMetricsReported]) as process:
         monitor = FunctionMonitor(process, base.get_catalog(ctx), cache_ttl_s=0.0)

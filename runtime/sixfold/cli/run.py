@@ -27,7 +27,7 @@ from sixfold.errors import UsageError, unknown_name_error
 from sixfold.function import AnyFunction, Retry
 from sixfold.process import Process as HostProcess
 from sixfold.services import Service
-from sixfold.supervisor import entrypoint, formats, function_processes, plan
+from sixfold.supervisor import entrypoint, formats, function_processes, plan, supervisor_channel
 from sixfold.telemetry import logs
 from sixfold.waits import Wait
 
@@ -386,7 +386,7 @@ def _build_lambda_function(
 
 def _needs_child_processes(functions: Sequence[AnyFunction], processes: _ProcessOptions) -> bool:
     """Returns whether this process must supervise `functions` instead of running them itself."""
-    is_supervised = entrypoint.VARIABLE in os.environ
+    is_supervised = supervisor_channel.VARIABLE in os.environ
     return not is_supervised and (processes.needs_supervisor or bool(_list_user_consumers(functions)))
 
 
@@ -442,7 +442,7 @@ def _claim_data_dir(data_dir: Path, bus_url: str) -> None:
 
     Does nothing under a supervisor, or if that file is up to date. Raises FormatError.
     """
-    if entrypoint.VARIABLE not in os.environ and not formats.is_current(data_dir):
+    if supervisor_channel.VARIABLE not in os.environ and not formats.is_current(data_dir):
         formats.require_readable(data_dir, bus_url)
         formats.record(data_dir)
 

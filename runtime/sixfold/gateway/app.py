@@ -21,9 +21,12 @@ from sixfold.catalog import Catalog
 from sixfold.credentials import Verifier
 from sixfold.function import AnyFunction
 from sixfold.gateway import dashboard_routes, events_api, monitoring_api, problems
-from sixfold.gateway.auth import Authentication, Guard, HostNames, SignatureAuthenticator
+from sixfold.gateway.auth import Authentication
 from sixfold.gateway.aws import endpoint
+from sixfold.gateway.guard import Guard
+from sixfold.gateway.host_names import HostNames
 from sixfold.gateway.routes import Gateway, Route
+from sixfold.gateway.signed_requests import SignatureAuthenticator
 from sixfold.process import Process
 from sixfold_events.json_format import EventDataError
 

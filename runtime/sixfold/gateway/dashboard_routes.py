@@ -10,7 +10,7 @@ from starlette.responses import Response
 
 from sixfold import capability
 from sixfold.catalog import Catalog
-from sixfold.gateway.function_status import FunctionMonitor
+from sixfold.gateway.function_monitor import FunctionMonitor
 from sixfold.gateway.routes import Gateway, Route, Signer
 
 BODY_BYTES_MAX = 64 * 1024

@@ -20,6 +20,7 @@ from sixfold import errors, zones
 from sixfold.catalog import Catalog
 from sixfold.credentials import Principal
 from sixfold.gateway import function_status
+from sixfold.gateway.function_monitor import FunctionMonitor
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import Gateway, Route
 from sixfold.supervisor import control
@@ -68,7 +69,7 @@ class MonitoringApi:
         self._sources = gateway.sources
         self._requests: collections.Counter[tuple[str, int]] = collections.Counter()
         self._published: collections.Counter[str] = collections.Counter()
-        self._monitor = function_status.FunctionMonitor(gateway.process, catalog)
+        self._monitor = FunctionMonitor(gateway.process, catalog)
         self._reporter = runner.Reporter(gateway.process, (), counts=self._counts)
         self._reporting: list[asyncio.Task[None]] = []
         self._cached: tuple[float, Health, control.SystemStatus | None] | None = None
@@ -77,7 +78,7 @@ class MonitoringApi:
         gateway.on_stop.extend((self._monitor.stop, self._stop))
 
     @property
-    def monitor(self) -> function_status.FunctionMonitor:
+    def monitor(self) -> FunctionMonitor:
         """The object that provides the current status of the functions."""
         return self._monitor
 

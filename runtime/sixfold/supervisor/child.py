@@ -19,7 +19,7 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold.backoff import Backoff
-from sixfold.supervisor import control, entrypoint, spawn
+from sixfold.supervisor import control, entrypoint, spawn, supervisor_channel
 from sixfold.supervisor.plan import ProcessSpec
 from sixfold.telemetry import logs
 from sixfold.worker import settings
@@ -317,10 +317,10 @@ class Child:
             return code
 
     async def _spawn(self, child_end: socket.socket) -> spawn.ChildProcess:
-        descriptors = {entrypoint.VARIABLE: child_end.fileno()}
+        descriptors = {supervisor_channel.VARIABLE: child_end.fileno()}
         if self.spec.listens and self._listen is not None:
             descriptors[entrypoint.LISTEN_VARIABLE] = self._listen.fileno()
-        environment = {**self._environment, entrypoint.NAME_VARIABLE: self.spec.name}
+        environment = {**self._environment, supervisor_channel.NAME_VARIABLE: self.spec.name}
         with contextlib.ExitStack() as stack:
             output, error_output = 1, 2
             if self._log is None:
@@ -343,16 +343,16 @@ class Child:
             return await self._spawner.spawn(launch)
 
     async def _monitor(self, supervisor_end: socket.socket) -> None:
-        if not await entrypoint.wait_until_ready(supervisor_end):
+        if not await supervisor_channel.wait_until_ready(supervisor_end):
             return
         self.apply(ChildEvent.READY)
-        if await entrypoint.wait_until_unresponsive(supervisor_end) and self.state is ChildState.RUNNING:
+        if await supervisor_channel.wait_until_unresponsive(supervisor_end) and self.state is ChildState.RUNNING:
             self._is_unresponsive = True
             structlog.get_logger().error(
                 "killing a process that stopped responding: its event loop is blocked",
                 action="process_silent",
                 name=self.spec.name,
-                silent_s=entrypoint.HEARTBEAT_TIMEOUT_S,
+                silent_s=supervisor_channel.HEARTBEAT_TIMEOUT_S,
             )
             self._signal(signal.SIGKILL)
 
@@ -374,7 +374,7 @@ class Child:
 
     def _describe_exit(self, code: int) -> str:
         if self._is_unresponsive:
-            return f"killed: its event loop was blocked for {entrypoint.HEARTBEAT_TIMEOUT_S:g} s"
+            return f"killed: its event loop was blocked for {supervisor_channel.HEARTBEAT_TIMEOUT_S:g} s"
         cause = f"killed by {_SIGNAL_NAMES.get(-code, f'signal {-code}')}" if code < 0 else f"exit code {code}"
         last = self._last_log_line() if code > 0 else ""
         return f"{cause}: {last}" if last else cause

@@ -9,14 +9,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import re
 import signal
 import socket
-import threading
-import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass, field
-from itertools import count
 from pathlib import Path
 
 import structlog
@@ -25,155 +21,22 @@ from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import open_bus, supports_static_membership
 from sixfold.bus.base import TopicSpec
-from sixfold.files import private_files
 from sixfold.files.lock import FileLock, LockHeldError
 from sixfold.process import REPLACED_CODE, Process, tune_gc
 from sixfold.supervisor import control
+from sixfold.supervisor.member_names import reserve_member_name
+from sixfold.supervisor.supervisor_channel import GRACE_S, SupervisorChannel
 from sixfold.telemetry import logs, tracing
 from sixfold_events.type_registry import TypeRegistry
 
-# The lifeline: a socket pair between the supervisor and a child. The child writes "ready" to it, and either side
-# notices the end of the other.
-# After that, the child's event loop sends a message every few seconds. A child that stops doing so is killed and
-# restarted, because its event loop is blocked. The child could not end itself if native code holds the interpreter
-# lock. Processes that run user handlers send no such messages, because handlers may block until their time limit;
-# `worker/runner.py` monitors these.
-# If the supervisor dies, the kernel closes its side, and the child stops. A separate thread kills it if this takes too
-# long. So no child outlives its supervisor for long, even after `kill -9`.
-
-VARIABLE = "SIXFOLD_LIFELINE_FD"
-"""Socket that connects the process to its supervisor."""
-NAME_VARIABLE = "SIXFOLD_PROCESS"
-"""Name of the process in the system."""
 LISTEN_VARIABLE = "SIXFOLD_LISTEN_FD"
 """Listening socket of the gateway."""
 TERMINAL_VARIABLE = "SIXFOLD_TERMINAL"
 """Set if the process logs to the supervisor's terminal instead of a file."""
 RELOADER_VARIABLE = "SIXFOLD_RELOADER_PID"
 """Pid of `sixfold run --reload`. Its child ends with that process, also after a SIGKILL."""
-READY = b"ready\n"
-HEARTBEAT = b"."
-HEARTBEAT_INTERVAL_S = 15.0
-"""Interval of the messages from a child's event loop."""
-HEARTBEAT_TIMEOUT_S = 60.0
-"""A child whose event loop sent no message for this long is killed."""
-HEARTBEAT_WAITS = 3
-"""`HEARTBEAT_TIMEOUT_S` is divided into this number of waits, each longer than `HEARTBEAT_INTERVAL_S`. If the whole machine was suspended, only one
-of them expires."""
-GRACE_S = 3.0
-"""Time for a child to finish after its supervisor has died. A new `sixfold up` waits for it."""
-
 FINISHED_CODE = 79
 """Exit code of a process that has completed its work. Not used by Python, shells and sysexits.h (64 to 78)."""
-
-
-class SupervisorChannel:
-    """The socket through which a child process tells its supervisor that it is ready and does not hang.
-
-    The child also learns through this socket that the supervisor has ended.
-    """
-
-    def __init__(self, end: socket.socket, name: str) -> None:
-        self._end = end
-        self.name = name
-        """Name of this process in the supervisor."""
-        self._is_ready = False
-
-    @classmethod
-    def from_environment(cls, environment: MutableMapping[str, str]) -> SupervisorChannel | None:
-        """Returns the connection to the supervisor that started this process; None if no supervisor started it.
-
-        Removes the connection's variables from `environment`. Child processes do not inherit the connection's socket.
-        """
-        descriptor = environment.pop(VARIABLE, None)
-        name = environment.pop(NAME_VARIABLE, "")
-        if descriptor is None:
-            return None
-        os.set_inheritable(int(descriptor), False)
-        return cls(socket.socket(fileno=int(descriptor)), name)
-
-    def report_ready(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
-        """Reports to the supervisor that the process is ready.
-
-        If `loop` is given, that event loop sends a heartbeat every 15 seconds (`HEARTBEAT_INTERVAL_S`) from now on. If the
-        heartbeats stop, the supervisor assumes that the process is blocked and kills it.
-        """
-        if not self._is_ready:
-            self._is_ready = True
-            try:
-                self._end.sendall(READY)
-            except OSError:
-                return  # the watching thread notices the end of the stream
-            if loop is not None:
-                self._schedule_heartbeats(loop)
-
-    def send_heartbeat(self) -> None:
-        """Sends a heartbeat to the supervisor, which from then on expects a heartbeat every `HEARTBEAT_INTERVAL_S` seconds."""
-        with contextlib.suppress(OSError):  # the supervisor has ended, or does not read
-            if self._is_ready:
-                self._end.send(HEARTBEAT, socket.MSG_DONTWAIT)
-
-    def _schedule_heartbeats(self, loop: asyncio.AbstractEventLoop) -> None:
-        self.send_heartbeat()
-        loop.call_later(clocks.until_tick_s(loop.time(), HEARTBEAT_INTERVAL_S), self._schedule_heartbeats, loop)
-
-    def watch(self, on_lost: Callable[[], None], *, grace_s: float = GRACE_S) -> None:
-        """Starts a thread that waits for the supervisor to end.
-
-        When the supervisor ends, the thread calls `on_lost`, waits `grace_s` seconds, and kills this process.
-        """
-
-        def wait() -> None:
-            try:
-                while self._end.recv(64):
-                    pass
-            except OSError:
-                pass
-            on_lost()
-            threading.Event().wait(grace_s)
-            os._exit(1)
-
-        threading.Thread(target=wait, name="lifeline", daemon=True).start()
-
-
-async def wait_until_ready(end: socket.socket) -> bool:
-    """Waits, in the supervisor, until a child process is ready. Returns False if the child exits first.
-
-    `end` is the supervisor's socket to the child.
-    """
-    loop = asyncio.get_running_loop()
-    end.setblocking(False)
-    try:
-        return await loop.sock_recv(end, len(READY)) == READY
-    except OSError:
-        return False
-
-
-async def wait_until_unresponsive(end: socket.socket) -> bool:
-    """Watches the heartbeats that a child process sends to the socket `end`. The supervisor calls this.
-
-    Returns True when the heartbeats stop, and False if the child exits.
-    """
-    loop = asyncio.get_running_loop()
-    wait_s: float | None = None
-    missed = 0
-    # The read continues after each wait. Cancelling it at the wrong moment would lose data.
-    reading = loop.create_task(loop.sock_recv(end, 64))
-    try:
-        while missed < HEARTBEAT_WAITS:
-            if not (await asyncio.wait([reading], timeout=wait_s))[0]:
-                missed += 1
-                continue
-            if not reading.result():
-                return False
-            wait_s, missed = HEARTBEAT_TIMEOUT_S / HEARTBEAT_WAITS, 0
-            reading = loop.create_task(loop.sock_recv(end, 64))
-        return True
-    except OSError:
-        return False
-    finally:
-        reading.cancel()
-        await asyncio.gather(reading, return_exceptions=True)
 
 
 def listening_socket(environment: MutableMapping[str, str]) -> socket.socket | None:
@@ -183,51 +46,6 @@ def listening_socket(environment: MutableMapping[str, str]) -> socket.socket | N
         return None
     os.set_inheritable(int(descriptor), False)
     return socket.socket(fileno=int(descriptor))
-
-
-# Automatic member names for consumer groups: a number among the processes that run the same functions here.
-# Kafka reserves the partitions of a lost member until its session times out. A member that returns with the same name
-# (static membership, KIP-345) gets them back at once. A process takes the lowest free number for its functions in its
-# data directory. The kernel releases the number when the process ends, so the successor of a killed process gets the
-# same one. The name also contains an id of the data directory, so that directories never share a name, even in
-# containers with the same host name and path.
-
-DIRECTORY = "members"
-IDENTITY = "identity"
-NAME_MAX = 200
-"""Maximum length of the first part of a member name. Kafka's `group.instance.id` has up to 249 letters, digits,
-dots, dashes and underscores."""
-
-
-@contextlib.contextmanager
-def reserve_member_name(directory: Path, kind: str) -> Iterator[str]:
-    """Reserves a unique name for this process in consumer groups, and yields it. The name is freed on exit.
-
-    The name starts with `kind`, which is the same for all processes with the same functions. `directory` contains the lock
-    files of the reserved names.
-    """
-    members_dir = directory / DIRECTORY
-    members_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
-    kind = re.sub(r"[^A-Za-z0-9._-]", "_", kind)[:NAME_MAX]
-    for number in count():
-        lock = FileLock(members_dir / f"{kind}.{number}.lock")
-        try:
-            lock.acquire()
-        except LockHeldError:
-            continue
-        try:
-            yield f"{kind}.{_read_identity(members_dir)}.{number}"
-        finally:
-            lock.release()
-        return
-
-
-def _read_identity(members_dir: Path) -> str:
-    """Returns the id of the data directory, from a file in the directory `members_dir`. Creates the id if there is none yet."""
-    path = members_dir / IDENTITY
-    if not path.exists():
-        private_files.write_new(path, uuid.uuid4().hex[:12].encode())
-    return path.read_text()
 
 
 LOCK_WAIT_S = GRACE_S + 5.0

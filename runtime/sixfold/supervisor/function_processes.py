@@ -22,7 +22,7 @@ import structlog
 
 from sixfold import bus, platform
 from sixfold import clock as clocks
-from sixfold.supervisor import control, entrypoint, spawn
+from sixfold.supervisor import control, entrypoint, member_names, spawn
 from sixfold.supervisor.child import Child, ChildState
 from sixfold.supervisor.plan import ProcessSpec
 from sixfold.telemetry import logs
@@ -144,7 +144,7 @@ async def run_processes(
             else:
                 kind = f"run.{function}"
                 commands_by_member[
-                    stack.enter_context(entrypoint.reserve_member_name(data_dir / control.DIRECTORY, kind))
+                    stack.enter_context(member_names.reserve_member_name(data_dir / control.DIRECTORY, kind))
                 ] = command
         if not bus.supports_static_membership(
             bus_url

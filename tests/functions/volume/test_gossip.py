@@ -22,26 +22,27 @@ from sixfold_events import Event
 from sixfold_events.types.volume import VolumeReadReplied, VolumeRedoBatch
 from sixfold_functions.volume.client import QuorumLostError, WriterSettings
 from sixfold_functions.volume.node_client import NodeClient
-from sixfold_functions.volume.protocol import placement, repair
+from sixfold_functions.volume.protocol import gossip, placement
+from sixfold_functions.volume.protocol.gossip import GossipPlan, GossipTiming, LogSummary, PeerRequest
 
 PEERS = ("b1", "b2", "c1")
-TIMING = repair.GossipTiming(delay_s=3.0, retry_s=2.0)
+TIMING = GossipTiming(delay_s=3.0, retry_s=2.0)
 REDO = placement.topics(placement.DEFAULT_VOLUME).redo
 
 
-def plan() -> repair.GossipPlan:
-    return repair.GossipPlan(PEERS, rng=random.Random(1), timing=TIMING)
+def plan() -> GossipPlan:
+    return GossipPlan(PEERS, rng=random.Random(1), timing=TIMING)
 
 
 def log_summary(
     reached: int, *, missing: int = 0, epoch: int = E1, knows_start: bool = True, position: int = 5
-) -> repair.LogSummary:
-    return repair.LogSummary(position, epoch, knows_start, reached, missing)
+) -> LogSummary:
+    return LogSummary(position, epoch, knows_start, reached, missing)
 
 
 def wait_for_request(
-    gossip_plan: repair.GossipPlan, summary: repair.LogSummary, *, until: float, start: float = 0.0
-) -> tuple[float, repair.PeerRequest]:
+    gossip_plan: GossipPlan, summary: LogSummary, *, until: float, start: float = 0.0
+) -> tuple[float, PeerRequest]:
     """When the first question comes, looking ten times a second; it must come before `until`."""
     for tick in range(round(start * 10), round(until * 10)):
         if (request := gossip_plan.due(summary, tick / 10)) is not None:
@@ -58,9 +59,9 @@ def test_a_lasting_gap_is_filled_with_one_request_at_a_time() -> None:
     assert gossip_plan.due(log_summary(10, missing=20), at) is None, "one is outstanding"
     gossip_plan.on_reply(first, ack(first.peer, 50), log_summary(10, missing=20))
     assert gossip_plan.due(log_summary(10, missing=20), at) == (first.peer, 11, 10)
-    gossip_plan.on_reply(repair.PeerRequest(first.peer, 11, 10), ack(first.peer, 50), log_summary(15, missing=20))
+    gossip_plan.on_reply(PeerRequest(first.peer, 11, 10), ack(first.peer, 50), log_summary(15, missing=20))
     assert gossip_plan.due(log_summary(15, missing=20), at) == (first.peer, 16, 5), "it goes on at once"
-    gossip_plan.on_reply(repair.PeerRequest(first.peer, 16, 5), ack(first.peer, 50), log_summary(20))
+    gossip_plan.on_reply(PeerRequest(first.peer, 16, 5), ack(first.peer, 50), log_summary(20))
     assert all(gossip_plan.due(log_summary(20 + tick), tick / 10) is None for tick in range(600)), (
         "what flows is nobody's gap"
     )
@@ -91,7 +92,7 @@ def test_only_the_epochs_records_count(
         epoch_start_source=E1,
         epoch_start_upper_lsn=start_lsn + 100,
     )
-    events = repair.events_from_reply(
+    events = gossip.events_from_reply(
         reply, [batch(11, 20, epoch=E1)], log_summary(10, epoch=mine_epoch, knows_start=knows_start)
     )
     leads = epoch == log_epoch >= mine_epoch
@@ -171,7 +172,7 @@ def test_a_node_comes_back_to_peers_that_were_ahead_and_could_not_serve_what_it_
     now, request = wait_for_request(gossip_plan, log_summary(20), until=now + 60.0, start=now)
     assert request.records == 0
     gossip_plan.on_reply(request, ack(request.peer, 50), log_summary(20))
-    assert gossip_plan.due(log_summary(20), now) == repair.PeerRequest(request.peer, 21, 30)
+    assert gossip_plan.due(log_summary(20), now) == PeerRequest(request.peer, 21, 30)
 
 
 def test_a_node_comes_back_to_a_peer_that_had_a_gap_itself_and_is_ahead_once_that_is_filled() -> None:
@@ -181,10 +182,10 @@ def test_a_node_comes_back_to_a_peer_that_had_a_gap_itself_and_is_ahead_once_tha
         now, request = wait_for_request(gossip_plan, summary, until=now + 7.0, start=now)
         gossip_plan.on_reply(request, behind.get(request.peer, ack(request.peer, 12)), summary)
     now, request = wait_for_request(gossip_plan, summary, until=now + 60.0, start=now)
-    assert request == repair.PeerRequest("b1"), "the others have no more"
+    assert request == PeerRequest("b1"), "the others have no more"
     gossip_plan.on_reply(request, ack("b1", 20), summary)
-    assert gossip_plan.due(summary, now) == repair.PeerRequest("b1", 13, 8)
-    gossip_plan.on_reply(repair.PeerRequest("b1", 13, 8), ack("b1", 20), log_summary(20))
+    assert gossip_plan.due(summary, now) == PeerRequest("b1", 13, 8)
+    gossip_plan.on_reply(PeerRequest("b1", 13, 8), ack("b1", 20), log_summary(20))
     now, request = wait_for_request(gossip_plan, log_summary(20), until=now + 60.0, start=now)
     gossip_plan.on_reply(request, ack("b1", 20), log_summary(20))
     assert all(gossip_plan.due(log_summary(20), now + tick) is None for tick in range(5000))

@@ -12,9 +12,10 @@ from sixfold_events.types.volume import VolumeRedoBatch, VolumeStatusChanged
 from sixfold_functions.volume.handlers import track
 from sixfold_functions.volume.protocol.acceptor import Acceptor, Redo
 from sixfold_functions.volume.protocol.epoch import format_epoch, make_epoch, next_epoch
+from sixfold_functions.volume.protocol.gossip import summarize
 from sixfold_functions.volume.protocol.log import ISLANDS_MAX
 from sixfold_functions.volume.protocol.recovery import Recovery, RecoveryState
-from sixfold_functions.volume.protocol.repair import RepairAction, RepairPlan, summarize
+from sixfold_functions.volume.protocol.repair import RepairAction, RepairPlan
 from sixfold_functions.volume.protocol.sequencer import Append, AppendRequestRef, RedoBatch, Sequencer, WriterLimits
 from sixfold_functions.volume.protocol.tracker import QuorumTracker
 

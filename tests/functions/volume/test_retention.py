@@ -29,7 +29,7 @@ from sixfold_functions.volume.cli import retention as commands
 from sixfold_functions.volume.client import ConsistencyPoint, RecordsDeletedError, VolumeReplica, VolumeWriter
 from sixfold_functions.volume.disk import LogDamagedError
 from sixfold_functions.volume.node_client import CompactedError
-from sixfold_functions.volume.protocol import repair
+from sixfold_functions.volume.protocol import gossip
 from sixfold_functions.volume.protocol.acceptor import to_entry
 from sixfold_functions.volume.protocol.log import LogEnd, LogEntry, PrefixState
 from sixfold_functions.volume.protocol.retention import (
@@ -524,8 +524,8 @@ def test_a_node_that_lost_its_directory_begins_where_the_node_begins_that_keeps_
     c1.collector.collect = lambda: False  # type: ignore[method-assign]
     trimmed_volume.trim(400)
     assert 100 < c1.compacted_lsn <= 200 < trimmed_volume.floors()["b1"]
-    empty = repair.summarize(world.nodes["a2"].acceptor, 0)._replace(reached_lsn=0)
-    assert repair.find_reset_sources(empty, [world.request(node) for node in ("a1", "b1", "c1")]) == ["c1", "a1", "b1"]
+    empty = gossip.summarize(world.nodes["a2"].acceptor, 0)._replace(reached_lsn=0)
+    assert gossip.find_reset_sources(empty, [world.request(node) for node in ("a1", "b1", "c1")]) == ["c1", "a1", "b1"]
     world.lose_disk("a1")
     world.start("a1")
     stabilize(world, trimmed_volume.writer, resting=True)

@@ -20,7 +20,7 @@ from tests.runtime.gateway.conftest import RunningGateway
 
 from sixfold import capability, credentials
 from sixfold.catalog import load_catalog
-from sixfold.gateway import auth, dashboard_routes
+from sixfold.gateway import auth, dashboard_routes, signed_requests
 from sixfold.gateway.aws.endpoint import AwsEndpoint, AwsRequest
 from sixfold.gateway.events_api import routes as event_routes
 from sixfold.gateway.monitoring_api import MonitoringApi
@@ -339,7 +339,7 @@ async def test_a_call_may_arrive_in_parts(gateway: RunningGateway) -> None:
 
 @pytest.mark.slow
 async def test_an_incomplete_body_times_out(gateway: RunningGateway, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(auth, "BODY_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(signed_requests, "BODY_TIMEOUT_S", 0.05)
     async with connected(gateway) as connection:
         status, _, body = await connection.exchange(sign_call(gateway, "GenerateRandom", RANDOM)[:-1])
         assert (status, b"did not arrive within" in body) == (408, True)

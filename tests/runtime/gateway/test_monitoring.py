@@ -16,10 +16,10 @@ from sixfold import clock as clocks
 from sixfold.catalog import SAMPLES, load_catalog
 from sixfold.errors import UnknownNameError
 from sixfold.gateway import monitoring_api, problems
+from sixfold.gateway.function_monitor import STATUS_CACHE_TTL_S
 from sixfold.gateway.function_status import (
     LOST_AFTER_S,
     STALL_TIMEOUT_S,
-    STATUS_CACHE_TTL_S,
     Backlog,
     FunctionStatus,
     ProcessReports,

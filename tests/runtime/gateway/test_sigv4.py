@@ -19,7 +19,7 @@ from tests.runtime.gateway.conftest import RunningGateway
 
 from sixfold import credentials, sigv4
 from sixfold.credentials import Principal
-from sixfold.gateway import auth
+from sixfold.gateway import auth, signed_requests
 
 NOW = datetime.datetime(2014, 11, 13, 17, 0, 0, tzinfo=datetime.UTC)
 SECRET = "a secret"
@@ -161,7 +161,7 @@ async def test_the_gateway_accepts_signatures_of_the_bootstrap_credential(gatewa
 
 
 async def test_unverified_bodies_share_a_memory_limit(gateway: RunningGateway, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(auth, "BUFFERED_BYTES_MAX", 1000)
+    monkeypatch.setattr(signed_requests, "BUFFERED_BYTES_MAX", 1000)
     statuses = [(await call(gateway, b"x" * size)).status_code for size in (1001, 1000, 1001, 1000)]
     assert statuses == [503, 404, 503, 404]
 

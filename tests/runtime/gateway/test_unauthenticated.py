@@ -28,9 +28,9 @@ from tests.support.waiting import eventually
 
 from sixfold import credentials
 from sixfold.files import system_file
-from sixfold.gateway import auth, http_protocol, server
-from sixfold.gateway.auth import HostNames
+from sixfold.gateway import http_protocol, server, signed_requests
 from sixfold.gateway.aws import endpoint
+from sixfold.gateway.host_names import HostNames
 
 ASSUME = b"Action=AssumeRoleWithWebIdentity&Version=2011-06-15"
 POST = b"POST / HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/x-www-form-urlencoded\r\n"
@@ -97,7 +97,7 @@ async def test_trailers_have_the_limit_of_headers(gateway: RunningGateway, monke
 async def test_the_bodies_of_webhooks_have_a_memory_limit(
     gateway: RunningGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(auth, "BUFFERED_BYTES_MAX", 10)
+    monkeypatch.setattr(signed_requests, "BUFFERED_BYTES_MAX", 10)
     responses = [await gateway.anonymous.post("/pipeline/connections/web", content=bytes(size)) for size in (11, 10)]
     assert [response.status_code for response in responses] == [503, 401]
 
@@ -149,7 +149,7 @@ async def test_large_unauthenticated_bodies_do_not_block_signed_calls(
     gateway: RunningGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Anybody can name an access key and sign wrongly, which shows at the body's end only: the largest body gives way."""
-    monkeypatch.setattr(auth, "BUFFERED_BYTES_MAX", 10_000)
+    monkeypatch.setattr(signed_requests, "BUFFERED_BYTES_MAX", 10_000)
     async with contextlib.AsyncExitStack() as stack:
         attackers = [await stack.enter_async_context(connected(gateway)) for _ in range(3)]
         for attacker in attackers:

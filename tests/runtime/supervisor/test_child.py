@@ -21,7 +21,7 @@ from tests.support import buses, waiting
 
 from sixfold import clock as clocks
 from sixfold.process import Process
-from sixfold.supervisor import child, control, entrypoint, function_processes
+from sixfold.supervisor import child, control, entrypoint, function_processes, member_names, supervisor_channel
 from sixfold.supervisor.child import Child, ChildEvent, ChildState, RestartPolicy
 from sixfold.supervisor.plan import ProcessSpec
 from sixfold.worker import settings
@@ -31,7 +31,7 @@ QUICK = RestartPolicy(backoff_s=0.01, backoff_max_s=0.05, stop_s=0.5)
 
 READY = """
 import os, signal, threading
-from sixfold.supervisor.entrypoint import SupervisorChannel
+from sixfold.supervisor.supervisor_channel import SupervisorChannel
 line = SupervisorChannel.from_environment(os.environ)
 assert "SIXFOLD_LIFELINE_FD" not in os.environ
 line.watch(lambda: print("lost", flush=True), grace_s=0.2)
@@ -63,10 +63,10 @@ async def run_child(tmp_path: Path, *command: str, **options: Any) -> AsyncItera
 BLOCKS_ONCE = """
 import asyncio, sys, threading
 from pathlib import Path
-from sixfold.supervisor import entrypoint
+from sixfold.supervisor import entrypoint, supervisor_channel
 from sixfold_events.type_registry import TypeRegistry
 
-entrypoint.HEARTBEAT_INTERVAL_S = {alive_s}
+supervisor_channel.HEARTBEAT_INTERVAL_S = {alive_s}
 
 async def serve(process):
     process.ready()
@@ -88,7 +88,7 @@ async def test_an_unresponsive_service_is_restarted(tmp_path: Path, monkeypatch:
     """Its event loop is blocked, so nothing in it can end it. The next one answers, and is left alone until it has finished."""
     silent_s = 2.0
     reasons: list[str] = []
-    monkeypatch.setattr(entrypoint, "HEARTBEAT_TIMEOUT_S", silent_s, raising=False)
+    monkeypatch.setattr(supervisor_channel, "HEARTBEAT_TIMEOUT_S", silent_s, raising=False)
     program = BLOCKS_ONCE.format(goes_on_s=1.5 * silent_s, alive_s=silent_s / 12)
     command = (sys.executable, "-c", program, str(tmp_path))
     async with run_child(tmp_path, *command, on_change=lambda child: reasons.append(child.status().reason)) as child:
@@ -99,15 +99,15 @@ async def test_an_unresponsive_service_is_restarted(tmp_path: Path, monkeypatch:
 
 
 async def test_a_slow_supervisor_does_not_miss_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(entrypoint, "HEARTBEAT_TIMEOUT_S", 0.001 * entrypoint.HEARTBEAT_WAITS)
+    monkeypatch.setattr(supervisor_channel, "HEARTBEAT_TIMEOUT_S", 0.001 * supervisor_channel.HEARTBEAT_WAITS)
     supervisor_end, child_end = socket.socketpair()
     supervisor_end.setblocking(False)
     clock = clocks.SystemClock()
     with supervisor_end:
-        monitor_task = asyncio.create_task(entrypoint.wait_until_unresponsive(supervisor_end))
+        monitor_task = asyncio.create_task(supervisor_channel.wait_until_unresponsive(supervisor_end))
         with child_end:
             for _ in range(50):
-                child_end.send(entrypoint.HEARTBEAT)
+                child_end.send(supervisor_channel.HEARTBEAT)
                 until_s = clock.monotonic() + 0.003
                 while clock.monotonic() < until_s:
                     pass
@@ -167,7 +167,7 @@ async def test_a_failing_listener_does_not_stop_restarts(tmp_path: Path) -> None
 async def test_a_process_ends_after_its_supervisor(program: str) -> None:
     """The kernel closes the lifeline of a killed supervisor."""
     supervisor_end, child_end = socket.socketpair()
-    environment = {**os.environ, entrypoint.VARIABLE: str(child_end.fileno())}
+    environment = {**os.environ, supervisor_channel.VARIABLE: str(child_end.fileno())}
     with supervisor_end:
         with child_end:
             process = await asyncio.create_subprocess_exec(
@@ -176,7 +176,7 @@ async def test_a_process_ends_after_its_supervisor(program: str) -> None:
                 pass_fds=[child_end.fileno()],
                 stdout=asyncio.subprocess.PIPE,
             )
-        assert await entrypoint.wait_until_ready(supervisor_end)
+        assert await supervisor_channel.wait_until_ready(supervisor_end)
     output, _ = await asyncio.wait_for(process.communicate(), 20)
     assert b"lost" in output
 
@@ -219,23 +219,23 @@ async def test_the_ready_file_exists_while_a_process_is_ready(tmp_path: Path) ->
 
 
 def test_a_process_takes_the_lowest_free_number(tmp_path: Path) -> None:
-    with entrypoint.reserve_member_name(tmp_path, "run.orders") as first:
+    with member_names.reserve_member_name(tmp_path, "run.orders") as first:
         with (
-            entrypoint.reserve_member_name(tmp_path, "run.orders") as second,
-            entrypoint.reserve_member_name(tmp_path, "run.bills") as other,
+            member_names.reserve_member_name(tmp_path, "run.orders") as second,
+            member_names.reserve_member_name(tmp_path, "run.bills") as other,
         ):
             assert len({first, second, other}) == 3
-        with entrypoint.reserve_member_name(tmp_path, "run.orders") as third:
+        with member_names.reserve_member_name(tmp_path, "run.orders") as third:
             assert third == second
-    with entrypoint.reserve_member_name(tmp_path, "run.orders") as again:
+    with member_names.reserve_member_name(tmp_path, "run.orders") as again:
         assert again == first
 
 
 @pytest.mark.parametrize("kind", ["run.a+b", "run." + "x" * 400, "run.größe/1"])
 def test_a_member_name_is_valid_in_kafka_and_differs_between_data_directories(tmp_path: Path, kind: str) -> None:
     with (
-        entrypoint.reserve_member_name(tmp_path / "a", kind) as one,
-        entrypoint.reserve_member_name(tmp_path / "b", kind) as two,
+        member_names.reserve_member_name(tmp_path / "a", kind) as one,
+        member_names.reserve_member_name(tmp_path / "b", kind) as two,
     ):
         assert re.fullmatch(r"[A-Za-z0-9._-]{1,249}", one)
         assert one != two

@@ -10,7 +10,7 @@ import structlog
 from sixfold.errors import UsageError
 from sixfold.files import system_file
 from sixfold.process import Process
-from sixfold.supervisor.entrypoint import HEARTBEAT_INTERVAL_S, HEARTBEAT_TIMEOUT_S
+from sixfold.supervisor.supervisor_channel import HEARTBEAT_INTERVAL_S, HEARTBEAT_TIMEOUT_S
 from sixfold_functions.deploy import registration, signed_command
 from sixfold_functions.deploy.agent.agent import Agent, Log, StartError
 from sixfold_functions.deploy.agent.settings import Settings

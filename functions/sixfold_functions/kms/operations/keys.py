@@ -1,17 +1,16 @@
-"""KMS API operations for keys: create, replicate, describe, list, enable, disable, tag and set policies."""
+"""KMS API operations for keys: create, describe, list, enable, disable, tag and set policies."""
 
 from __future__ import annotations
 
 import datetime
 import uuid
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, TypedDict
 
-import msgspec
 from msgspec.structs import replace
 
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_events.types.kms import AuditRecordAppended, KeyChanged, KeyUsed
+from sixfold_events.types.kms import KeyChanged
 from sixfold_functions.aws import paging
 from sixfold_functions.aws.tags import TAGS_MAX, ErrorTemplate, TagRules
 from sixfold_functions.kms import authorization, condition_keys, key_store, key_types, multi_region
@@ -21,8 +20,6 @@ from sixfold_functions.kms.errors import validation_error
 from sixfold_functions.kms.multi_region import PRIMARY
 from sixfold_functions.policy import document
 from sixfold_functions.policy.document import MalformedPolicyError, Principal, Request, evaluate, parse_key_policy
-
-# Response formats.
 
 DAY_MS = key_store.DAY_MS
 PENDING, PENDING_IMPORTS = "PENDING_ROTATION", "PENDING_MULTI_REGION_IMPORT_AND_ROTATION"
@@ -374,162 +371,3 @@ def list_policies(call: Call) -> Outcome:
 def _check_name(call: Call) -> None:
     if call.get("PolicyName", authorization.POLICY_NAME) != authorization.POLICY_NAME:
         raise validation_error("Invalid policy name")
-
-
-# Last use of keys, determined from the audit trail. Source: AWS KMS API reference, "GetKeyLastUsage".
-
-CRYPTOGRAPHIC_OPERATIONS = frozenset(
-    {
-        *("Encrypt", "Decrypt", "ReEncrypt", "Sign", "Verify", "GenerateMac", "VerifyMac"),
-        *("DeriveSharedSecret", "Encapsulate", "Decapsulate"),
-        *("GenerateDataKey", "GenerateDataKeyWithoutPlaintext"),
-        *("GenerateDataKeyPair", "GenerateDataKeyPairWithoutPlaintext"),
-    }
-)
-"""Cryptographic operations. Only these count as a use of a key."""
-
-
-class _Resource(msgspec.Struct):
-    ARN: str
-
-
-class _Record(msgspec.Struct):
-    """The fields of a CloudTrail record that show when a key was used."""
-
-    eventID: str  # noqa: N815 (CloudTrail's name)
-    eventTime: datetime.datetime  # noqa: N815
-    requestID: str  # noqa: N815
-    resources: list[_Resource]
-
-
-_RECORD_DECODER = msgspec.json.Decoder(_Record)
-
-
-def find_last_uses(events: Iterable[Iterable[AuditRecordAppended]]) -> dict[str, tuple[int, KeyUsed]]:
-    """Finds the last use of each KMS key in `events`, which are batches of audit entries.
-
-    Returns a dictionary from the key's ARN to a pair: the index of the batch, and the event that describes the use.
-    """
-    last: dict[str, tuple[int, str, _Record]] = {}
-    for batch_index, entries in enumerate(events):
-        for entry in entries:
-            if not entry.error_code and entry.event_name in CRYPTOGRAPHIC_OPERATIONS:
-                record = _RECORD_DECODER.decode(entry.record)
-                last.update({resource.ARN: (batch_index, entry.event_name, record) for resource in record.resources})
-    return {
-        arn: (batch_index, _build_key_used(arn, operation, record))
-        for arn, (batch_index, operation, record) in last.items()
-    }
-
-
-def _build_key_used(arn: str, operation: str, record: _Record) -> KeyUsed:
-    region, key_id = arn.split(":")[3], arn.rpartition("/")[2]
-    return KeyUsed(
-        entry=key_store.record_key(region, f"use/{key_id}"),
-        key_id=key_id,
-        operation=operation,
-        used_at_ms=int(record.eventTime.timestamp()) * 1000,
-        event_id=record.eventID,
-        request_id=record.requestID,
-        region=region,
-    )
-
-
-def get_last_usage(call: Call) -> Outcome:
-    """Handles GetKeyLastUsage. A use appears in the result after about a minute.
-
-    The uses of a key are recorded since its creation.
-    """
-    key = authorization.get_usable_key(call)
-    used = call.region.uses.get(key.key_id)
-    created = to_datetime(key.created_at_ms)
-    last = (
-        {}
-        if used is None
-        else {
-            "Operation": used.operation,
-            "Timestamp": to_datetime(used.used_at_ms),
-            "CloudTrailEventId": used.event_id,
-            "KmsRequestId": used.request_id,
-        }
-    )
-    arn = key_store.key_arn(key)
-    response = {"KeyId": key.key_id, "KeyLastUsage": last, "TrackingStartDate": created, "KeyCreationDate": created}
-    return Outcome(response, arn)
-
-
-# Multi-Region keys. Source: AWS KMS API reference, "ReplicateKey", "UpdatePrimaryRegion".
-
-
-def _get_primary_key(call: Call) -> KeyChanged:
-    """Returns the KMS key that the request names. Raises AwsError if it is not a multi-Region primary key."""
-    if "alias/" in call.get("KeyId", ""):
-        raise AwsError("InvalidArnException", "Key Aliases are not supported for this operation.")
-    key = authorization.get_usable_key(call)
-    if not key.multi_region:
-        raise AwsError("UnsupportedOperationException", f"{key_store.key_arn(key)} is not a multi-region key.")
-    if key.multi_region != multi_region.PRIMARY:
-        raise AwsError(
-            "UnsupportedOperationException",
-            f"{key_store.key_arn(key)} is not a multi-Region primary key, so it is not valid for {call.operation}.",
-        )
-    return key
-
-
-def replicate(call: Call) -> Outcome:
-    """Handles ReplicateKey. Also needs permission to create keys in the other region."""
-    key = _get_primary_key(call)
-    region = call.get("ReplicaRegion", "")
-    authorization.check_region(region)
-    replica_call = call._replace(region=call.service.key_store.region(region))
-    arn = f"{key_store.arn_prefix(region)}key/{key.key_id}"
-    tags = parse_tags(call.get("Tags") or ())
-    spec_context = condition_keys.spec_condition_keys(key.spec, key.usage, key.origin, multi_region.REPLICA)
-    for operation in ("CreateKey", *(("TagResource",) if tags else ())):
-        authorization.authorize_without_key(
-            replica_call._replace(operation=operation), f"{key_store.arn_prefix(region)}key/*", spec_context
-        )
-    if region == key.region or key.key_id in replica_call.region.keys:
-        raise AwsError("AlreadyExistsException", f"{arn} already exists")
-    policy = call.get("Policy") or ""
-    primary = replace(key, replica_regions=[*key.replica_regions, region])
-    blank = KeyChanged(
-        entry=key_store.record_key(region, f"key/{key.key_id}"),
-        key_id=key.key_id,
-        versions={},
-        current_version="",
-        root_id=key.root_id,
-        created_at_ms=call.service.now_ms,
-        state="Enabled" if key.origin != key_store.EXTERNAL else key_store.PENDING_IMPORT,
-        description=check_description(call.get("Description") or ""),
-        region=region,
-        spec=key.spec,
-        usage=key.usage,
-        origin=key.origin,
-        tags=tags,
-    )
-    if policy:
-        blank = replace(blank, **validate_policy(replica_call, policy, arn))
-    replica = multi_region.sync_replica(blank, primary)
-    response = {
-        "ReplicaKeyMetadata": format_metadata(replica),
-        "ReplicaPolicy": policy or authorization.DEFAULT_KEY_POLICY,
-        "ReplicaTags": [{"TagKey": name, "TagValue": value} for name, value in tags.items()],
-    }
-    return Outcome(response, key_store.key_arn(key), (primary, replica))
-
-
-def update_primary(call: Call) -> Outcome:
-    """Handles UpdatePrimaryRegion: a replica becomes the primary key, and the primary key becomes a replica.
-
-    The caller needs permission for both keys.
-    """
-    key = _get_primary_key(call)
-    region = call.get("PrimaryRegion", "")
-    replica_call = call._replace(region=call.service.key_store.region(region))
-    if region not in key.replica_regions:
-        raise validation_error(f"{key.key_id} does not have a replica key in the specified Region.")
-    replica = authorization.get_usable_key(replica_call, key_ref=key.key_id)
-    regions = [key.region if name == region else name for name in key.replica_regions]
-    promoted = replace(replica, multi_region=multi_region.PRIMARY, primary_region=region, replica_regions=regions)
-    return Outcome({}, key_store.key_arn(key), (promoted, multi_region.sync_replica(key, promoted)))

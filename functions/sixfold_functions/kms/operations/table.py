@@ -12,7 +12,17 @@ from typing import NamedTuple
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.kms import authorization
 from sixfold_functions.kms.call import Call, Outcome
-from sixfold_functions.kms.operations import aliases, encrypt, grants, import_material, keys, lifecycle, sign
+from sixfold_functions.kms.operations import (
+    aliases,
+    encrypt,
+    grants,
+    import_material,
+    keys,
+    last_usage,
+    lifecycle,
+    replicas,
+    sign,
+)
 
 # Custom key stores (AWS CloudHSM clusters, external key managers) are not supported.
 # Calls result in `UnsupportedOperationException`, as in AWS regions without a feature, so that clients continue without
@@ -64,7 +74,7 @@ OPERATIONS: Mapping[str, Operation] = {
     "GenerateDataKeyWithoutPlaintext": Operation(encrypt.generate_data_key),
     "GenerateMac": Operation(sign.generate_mac),
     "GenerateRandom": Operation(encrypt.generate_random),
-    "GetKeyLastUsage": Operation(keys.get_last_usage),
+    "GetKeyLastUsage": Operation(last_usage.get_last_usage),
     "GetKeyPolicy": Operation(keys.get_policy),
     "GetKeyRotationStatus": Operation(lifecycle.get_rotation_status),
     "GetParametersForImport": Operation(import_material.get_parameters),
@@ -79,7 +89,7 @@ OPERATIONS: Mapping[str, Operation] = {
     "ListRetirableGrants": Operation(grants.list_retirable_grants),
     "PutKeyPolicy": Operation(keys.put_policy, changes=True),
     "ReEncrypt": Operation(encrypt.re_encrypt),
-    "ReplicateKey": Operation(keys.replicate, changes=True),
+    "ReplicateKey": Operation(replicas.replicate, changes=True),
     "RetireGrant": Operation(grants.retire_grant, changes=True),
     "RevokeGrant": Operation(grants.revoke_grant, changes=True),
     "RotateKeyOnDemand": Operation(lifecycle.rotate, changes=True),
@@ -90,7 +100,7 @@ OPERATIONS: Mapping[str, Operation] = {
     "UpdateAlias": Operation(aliases.update_alias, changes=True),
     "UpdateCustomKeyStore": Operation(reject_unsupported),
     "UpdateKeyDescription": Operation(keys.update_description, changes=True),
-    "UpdatePrimaryRegion": Operation(keys.update_primary, changes=True),
+    "UpdatePrimaryRegion": Operation(replicas.update_primary, changes=True),
     "Verify": Operation(sign.verify),
     "VerifyMac": Operation(sign.verify_mac),
 }

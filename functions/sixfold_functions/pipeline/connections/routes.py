@@ -8,8 +8,8 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
 from sixfold.gateway import Gateway, Route
-from sixfold.gateway.auth import UnverifiedBodies
 from sixfold.gateway.problems import Problem
+from sixfold.gateway.signed_requests import UnverifiedBodies
 from sixfold.publisher import Publisher
 
 

@@ -25,6 +25,7 @@ from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeRestored
 from sixfold_functions.volume import discovery, topics
 from sixfold_functions.volume.backup import archive, restore, system
+from sixfold_functions.volume.backup.ancestor import AncestorBackup
 from sixfold_functions.volume.backup.keys import follow, read_kms_key, unlock
 from sixfold_functions.volume.disk import FreeSpace, LogDamagedError, LogError, OsDisk, node_directory
 from sixfold_functions.volume.encryption import key_provider
@@ -198,7 +199,7 @@ async def _shared_records_connected(process: Process, node: StorageNode) -> Asyn
         yield
         return
     source = await _open_origin_archive(process, origin, node.keyring)
-    node.shared.reader = restore.AncestorBackup(source, origin)
+    node.shared.reader = AncestorBackup(source, origin)
     follow_task = asyncio.create_task(follow(process, source, read(process.options, os.environ)))
     try:
         yield

@@ -1,6 +1,6 @@
 """Gossip of a storage node: fetches the records that it lacks from other nodes.
 
-`protocol/repair.py` decides what to request. The other nodes send their replies to this node's own partition of the
+`protocol/gossip.py` decides what to request. The other nodes send their replies to this node's own partition of the
 request topic. The usual reply topic is not used, because these replies are long and all clients read that topic.
 """
 
@@ -19,7 +19,8 @@ from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeNodeAcknowledged, VolumeReadReplied
 from sixfold_functions.volume import node_client
 from sixfold_functions.volume.node_client import CorruptLogError, NodeClient, NodeUnavailableError
-from sixfold_functions.volume.protocol import repair
+from sixfold_functions.volume.protocol import gossip
+from sixfold_functions.volume.protocol.gossip import GossipPlan, GossipTiming, LogSummary, PeerRequest
 from sixfold_functions.volume.storage.node import StorageNode
 
 POLL_INTERVAL_S = 0.5
@@ -44,7 +45,7 @@ class Gossip:
         partition: int,
         acknowledge: Callable[[VolumeNodeAcknowledged], None],
         rng: random.Random | None = None,
-        timing: repair.GossipTiming | None = None,
+        timing: GossipTiming | None = None,
     ) -> None:
         """Creates the object that fetches missing records for the storage node `node` from other nodes.
 
@@ -58,7 +59,7 @@ class Gossip:
         )
         self._acknowledge = acknowledge
         self._membership = node.acceptor.membership
-        self.plan = repair.GossipPlan(self._peers(), rng=rng or random.SystemRandom(), timing=timing)
+        self.plan = GossipPlan(self._peers(), rng=rng or random.SystemRandom(), timing=timing)
         self._log = structlog.get_logger().bind(volume=node.acceptor.volume, node=node.acceptor.node)
 
     async def run(self) -> None:
@@ -81,10 +82,10 @@ class Gossip:
     def _peers(self) -> list[str]:
         return [name for name in self._membership.members if name != self._node.acceptor.node]
 
-    def _summarize_log(self) -> repair.LogSummary:
-        return repair.summarize(self._node.acceptor, self._node.position)
+    def _summarize_log(self) -> LogSummary:
+        return gossip.summarize(self._node.acceptor, self._node.position)
 
-    def _due_request(self) -> repair.PeerRequest | None:
+    def _due_request(self) -> PeerRequest | None:
         if self._membership is not self._node.acceptor.membership:
             self._membership = self._node.acceptor.membership
             self.plan.set_peers(self._peers())
@@ -94,7 +95,7 @@ class Gossip:
         """Passes a peer's reply to the request that waits for it."""
         self._client.on_reply(reply)
 
-    async def _run_requests(self, first: repair.PeerRequest) -> None:
+    async def _run_requests(self, first: PeerRequest) -> None:
         """Sends the request `first` to another node, and then further requests until none is due."""
         before, request = self._node.acceptor.prefix.complete_lsn, first
         while True:
@@ -116,16 +117,14 @@ class Gossip:
                 last_lsn=after,
             )
 
-    async def _fetch(self, request: repair.PeerRequest) -> VolumeNodeAcknowledged | None:
+    async def _fetch(self, request: PeerRequest) -> VolumeNodeAcknowledged | None:
         batch_reply = await self._read(request.peer, request.first_lsn, request.records)
         if batch_reply is None:
             return None
         self._apply_reply(batch_reply)
         return batch_reply.reply.status
 
-    async def _fetch_parallel(
-        self, request: repair.PeerRequest
-    ) -> tuple[repair.PeerRequest, VolumeNodeAcknowledged | None]:
+    async def _fetch_parallel(self, request: PeerRequest) -> tuple[PeerRequest, VolumeNodeAcknowledged | None]:
         """Fetches a large range of records from several other nodes in parallel. The request `request` gives the range.
 
         Returns a new request whose field `peer` names the node whose reply was used last, and its status.
@@ -190,7 +189,7 @@ class Gossip:
         The batches are checked against this node's current state, which may have changed since it sent the request.
         """
         ack = self._node.apply_from_peer(
-            repair.events_from_reply(batch_reply.reply, batch_reply.batches, self._summarize_log())
+            gossip.events_from_reply(batch_reply.reply, batch_reply.batches, self._summarize_log())
         )
         if ack is not None:
             self._acknowledge(ack)

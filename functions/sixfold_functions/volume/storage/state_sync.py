@@ -1,6 +1,6 @@
 """Lets a storage node skip missing records that all other nodes have deleted ("state sync").
 
-The node continues at the oldest record of another node. `protocol/repair.py` decides when this is necessary. While the
+The node continues at the oldest record of another node. `protocol/gossip.py` decides when this is necessary. While the
 node fetches the records from there on, it reports its read position. The writer honours that position only once it has
 reached the low-water mark. Until then the other nodes may delete what this node needs, and it skips ahead again.
 """
@@ -21,7 +21,8 @@ from sixfold.bus.base import Bus, BusError, NewRecord
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeNodeAcknowledged, VolumeReadPointReported, VolumeReadReplied
 from sixfold_functions.volume.node_client import CompactedError, CorruptLogError, NodeClient, NodeUnavailableError
-from sixfold_functions.volume.protocol import placement, repair
+from sixfold_functions.volume.protocol import gossip, placement
+from sixfold_functions.volume.protocol.gossip import LogSummary
 from sixfold_functions.volume.storage.node import StorageNode
 
 POLL_INTERVAL_S = 0.5
@@ -42,14 +43,14 @@ def skip_to_peer_start(node: StorageNode, reply: VolumeReadReplied) -> VolumeNod
     to send, or None if nothing changed.
     """
     events, end = (
-        repair.epoch_change_events(reply, repair.summarize(node.acceptor, node.position)),
-        repair.get_log_floor(reply),
+        gossip.epoch_change_events(reply, gossip.summarize(node.acceptor, node.position)),
+        gossip.get_log_floor(reply),
     )
     if events is None or end is None:
         return None
     if node.acceptor.prefix.has(end.last_lsn, end.origin_epoch):
         epoch = max(node.acceptor.epoch, reply.status.epoch)
-        return node.apply_from_peer([*events, repair.build_durable_marker(reply.volume, end, epoch)])
+        return node.apply_from_peer([*events, gossip.build_durable_marker(reply.volume, end, epoch)])
     return node.reset_log(events, end, clock_ms=reply.status.clock_ms)
 
 
@@ -120,8 +121,8 @@ class StateSync:
     def _is_missing_records(self) -> bool:
         return self._summarize_log().has_gap or self._node.acceptor.joining
 
-    def _summarize_log(self) -> repair.LogSummary:
-        return repair.summarize(self._node.acceptor, self._node.position)
+    def _summarize_log(self) -> LogSummary:
+        return gossip.summarize(self._node.acceptor, self._node.position)
 
     async def _check_peers(self) -> None:
         """Asks the other storage nodes which records they still have.
@@ -132,7 +133,7 @@ class StateSync:
         async with NodeClient(self._bus, registry=self._registry, clock=self._clock, volume=acceptor.volume) as client:
             client.set_membership(acceptor.membership)
             replies = await client.request_all([name for name in acceptor.membership.members if name != acceptor.node])
-            for peer in repair.find_reset_sources(self._summarize_log(), replies.values()):
+            for peer in gossip.find_reset_sources(self._summarize_log(), replies.values()):
                 if await self._sync_from(client, peer):
                     return
 

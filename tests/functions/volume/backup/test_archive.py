@@ -29,6 +29,7 @@ from sixfold.files.object_store import ObjectInfo
 from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_functions.volume.backup import archive, keys, object_format, restore, uploader, verify
+from sixfold_functions.volume.backup.ancestor import AncestorBackup
 from sixfold_functions.volume.encryption import key_provider
 from sixfold_functions.volume.encryption.file_cipher import DataKey
 from sixfold_functions.volume.encryption.keyring import KeyAccessDeniedError, KeyMissingError, Keyring
@@ -290,7 +291,7 @@ def test_a_clone_keeps_reading_while_its_objects_are_reencrypted() -> None:
     backup.add(batches(9_000))
     assert len(backup.read_head(backup.chain.objects[0]).blocks) > 2
     origin = restore.find_origin(backup, None, volume="cloned", shared=True)
-    reader = restore.AncestorBackup(open_archive(store, BOTH), origin)
+    reader = AncestorBackup(open_archive(store, BOTH), origin)
     read_batches = [next(reader.between(1, 2))]
     longer = DataKey(kms_key="arn:aws:kms:longer", blob=NEW.blob, plaintext=NEW.plaintext)
     reencrypt_all(open_archive(store, Keyring([OLD, longer], current=longer)))

@@ -15,7 +15,7 @@ from sixfold import errors
 from sixfold.bus import reader
 from sixfold.bus.base import EARLIEST, LATEST, Bus, FencedError, NewRecord, Record, Start, TopicPartition
 from sixfold.clock import SystemClock
-from sixfold.gateway.function_status import OldestRecordTimes
+from sixfold.gateway.oldest_records import OldestRecordTimes
 
 STAMP_MS = 1_700_000_000_000
 
@@ -114,9 +114,9 @@ async def test_the_oldest_record_at_each_position_is_found_and_read_once(bus: Bu
 async def test_each_position_gets_its_turn_to_be_read_and_keeps_its_time_until_then(
     bus: Bus, names: naming.Names, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("sixfold.gateway.function_status.PARTITIONS_MAX", 1)
-    monkeypatch.setattr("sixfold.gateway.function_status.CACHE_TTL_S", 0)
-    monkeypatch.setattr("sixfold.gateway.function_status.WAIT_S", 60)
+    monkeypatch.setattr("sixfold.gateway.oldest_records.PARTITIONS_MAX", 1)
+    monkeypatch.setattr("sixfold.gateway.oldest_records.CACHE_TTL_S", 0)
+    monkeypatch.setattr("sixfold.gateway.oldest_records.WAIT_S", 60)
     topic = await create_topic(bus, names("turns"), retention_ms=None)
     await publish_numbers(bus, topic, 0, 2, stamp_ms=0)
     ages, positions = OldestRecordTimes(bus, SystemClock()), [(TopicPartition(topic, 0), offset) for offset in (0, 1)]

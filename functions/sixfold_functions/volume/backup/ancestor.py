@@ -1,0 +1,108 @@
+"""Shared records of a clone: its storage nodes read them from the source volume's backup."""
+
+from __future__ import annotations
+
+import bisect
+import collections
+from collections.abc import Iterator
+
+from sixfold import errors
+from sixfold.files import object_store
+from sixfold_events.types.volume import VolumeRedoBatch, VolumeRestored
+from sixfold_functions.volume import disk
+from sixfold_functions.volume.backup import object_format
+from sixfold_functions.volume.backup.archive import (
+    READ_ATTEMPTS_MAX,
+    Archive,
+    BackupError,
+)
+from sixfold_functions.volume.backup.chain import BackupBatch, BackupObject
+from sixfold_functions.volume.backup.restore import to_redo_events
+
+BLOCKS_MAX = 16
+"""Maximum number of the backup's blocks in memory, about 4 MiB."""
+HEADS_MAX = 64
+REPLY_BLOCKS_MAX = 4
+"""Maximum number of blocks that are loaded for one reply to a reader."""
+
+
+class AncestorBackup:
+    """Reads the records that a cloned volume inherited, from the backup of its source volume, and caches them."""
+
+    def __init__(self, source: Archive, origin: VolumeRestored) -> None:
+        self._archive = source
+        self._origin = origin
+        self._heads: collections.OrderedDict[BackupObject, object_format.ObjectHead] = collections.OrderedDict()
+        self._blocks: collections.OrderedDict[tuple[BackupObject, int], list[BackupBatch]] = collections.OrderedDict()
+
+    def prepare(self, first_lsn: int) -> None:
+        """Loads the records from `first_lsn` on from the backup into the cache, enough for one reply to a reader.
+
+        Call it in a thread, because object stores may be slow.
+        """
+        lsn = max(first_lsn, self._origin.first_lsn)
+        try:
+            for _ in range(REPLY_BLOCKS_MAX):
+                if lsn > self._origin.last_lsn:
+                    return
+                lsn = self._load_block(lsn)[-1].last_lsn + 1
+        except errors.SixfoldError:
+            return  # `between` will report it
+
+    def between(self, first_lsn: int, last_lsn: int) -> Iterator[VolumeRedoBatch]:
+        lsn, last_lsn = first_lsn, min(last_lsn, self._origin.last_lsn)
+        while lsn <= last_lsn:
+            try:
+                block = self._load_block(lsn)
+            except errors.SixfoldError as error:
+                raise disk.LogDamagedError(
+                    f"cannot read records that volume {self._origin.volume} shares with another one: {error}"
+                ) from error
+            for event in to_redo_events(block, self._origin):
+                end = event.first_lsn + len(event.payloads) - 1
+                if end >= lsn and event.first_lsn <= last_lsn:
+                    yield event
+                    lsn = end + 1
+
+    def _load_block(self, lsn: int) -> list[BackupBatch]:
+        """Reads the block of the backup that contains the record at `lsn`, and returns its batches."""
+        for attempt in range(READ_ATTEMPTS_MAX):
+            backup_object = self._find_object(lsn)
+            try:
+                return self._read(backup_object, lsn)
+            except object_store.ObjectMissingError:
+                if attempt == READ_ATTEMPTS_MAX - 1:
+                    raise
+                self._archive.refresh()  # merged in the meantime
+            except object_format.ObjectDamagedError:
+                if self._heads.pop(backup_object, None) is None or attempt == READ_ATTEMPTS_MAX - 1:
+                    raise  # the object is damaged, unless it was re-encrypted under another key in the meantime
+        raise AssertionError("unreachable")
+
+    def _find_object(self, lsn: int) -> BackupObject:
+        if self._archive.chain.last_lsn < lsn:
+            self._archive.refresh()
+        backup_objects = self._archive.chain.objects
+        index = bisect.bisect_left(backup_objects, lsn, key=lambda backup_object: backup_object.last_lsn)
+        if index == len(backup_objects) or lsn < backup_objects[index].first_lsn:
+            raise BackupError(
+                f"{self._archive.url}: the backup of volume {self._archive.volume} has no record at LSN "
+                f"{lsn}; a backup must be kept as long as a clone of it exists"
+            )
+        return backup_objects[index]
+
+    def _read(self, backup_object: BackupObject, lsn: int) -> list[BackupBatch]:
+        head = self._heads.get(backup_object)
+        if head is None:
+            head = self._heads[backup_object] = self._archive.read_head(backup_object)
+            while len(self._heads) > HEADS_MAX:
+                self._heads.popitem(last=False)
+        index = bisect.bisect_left(head.blocks, lsn, key=lambda block: block.last_lsn)
+        batches = self._blocks.get((backup_object, index))
+        if batches is None:
+            batches = self._blocks[backup_object, index] = self._archive.read_block(
+                backup_object, head, head.blocks[index]
+            )
+            while len(self._blocks) > BLOCKS_MAX:
+                self._blocks.popitem(last=False)
+        return batches

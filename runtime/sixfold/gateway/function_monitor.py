@@ -1,0 +1,190 @@
+"""Monitors the functions for the gateway: reads the reports of their processes, and their lag from the bus.
+
+The bus is asked at most once per `STATUS_CACHE_TTL_S`, regardless of the number of requests. Without requests, it is asked every
+`POLL_INTERVAL_S`, so that a stall is noticed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+import structlog
+
+from sixfold import bus, errors
+from sixfold import clock as clocks
+from sixfold.bus import reader
+from sixfold.bus.base import Bus, TopicPartition
+from sixfold.catalog import Catalog
+from sixfold.gateway.function_status import Backlog, FunctionStatus, ProcessReports, StallDetector, compute_statuses
+from sixfold.gateway.oldest_records import OldestRecordTimes
+from sixfold.process import Process
+from sixfold_events import DecodeError
+from sixfold_events.types.system import ProcessMetricsReported
+
+STATUS_CACHE_TTL_S = 5.0
+POLL_INTERVAL_S = 30.0
+BUS_WAIT_S = 2.0
+"""Timeout for reading the lag of one function."""
+CONCURRENT_LAG_READS_MAX = 32
+"""Functions whose lag is read together. On the embedded bus they share one list of all topics, which is most of the cost."""
+_READ_RETRY_DELAY_S = 1.0
+
+Lags = dict[str, dict[TopicPartition, int]]
+
+
+class FunctionMonitor:
+    """Determines the status of all functions from the reports of their processes and from their lag."""
+
+    def __init__(self, process: Process, catalog: Catalog, *, cache_ttl_s: float = STATUS_CACHE_TTL_S) -> None:
+        """Creates the monitor. It caches the computed status of the functions for `cache_ttl_s` seconds."""
+        self.reports = ProcessReports()
+        self._process = process
+        self._catalog = catalog
+        self._cache_ttl_s = cache_ttl_s
+        self._stall_detector = StallDetector()
+        self._ages: OldestRecordTimes | None = None
+        self._refresh_lock = asyncio.Lock()
+        self._cached: tuple[float, list[FunctionStatus], Lags] | None = None
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def start(self) -> None:
+        """Starts reading reports and checking the bus."""
+        self._ages = OldestRecordTimes(self._process.require_bus(), self._process.clock)
+        self._tasks = [
+            asyncio.create_task(self._read(), name="read process reports"),
+            asyncio.create_task(self._poll(), name="look at functions"),
+        ]
+
+    async def stop(self) -> None:
+        """Stops reading reports and checking the bus."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def get_statuses(self) -> tuple[list[FunctionStatus], Lags]:
+        """Returns the status of every function, and the lag of each by partition if the bus reports it."""
+        async with self._refresh_lock:
+            clock = self._process.clock
+            if self._cached is None or clock.monotonic() - self._cached[0] > self._cache_ttl_s:
+                lags, backlogs = await self._read_backlogs()
+                statuses = compute_statuses(
+                    self._catalog.functions,
+                    self.reports,
+                    backlogs,
+                    self._stall_detector,
+                    clock.monotonic(),
+                    {name: function.timeout_s for name, function in self._catalog.functions.items()},
+                )
+                self._cached = (clock.monotonic(), statuses, lags)
+            return self._cached[1], self._cached[2]
+
+    def get_cached_statuses(self) -> list[FunctionStatus]:
+        """Returns the status of all functions as last computed, without asking the bus; empty at first."""
+        return self._cached[1] if self._cached else []
+
+    async def _read_backlogs(self) -> tuple[Lags, dict[str, Backlog]]:
+        event_bus = self._process.require_bus()
+        lags: Lags = {}
+        committed: dict[str, dict[TopicPartition, int]] = {}
+        functions = await self._list_sources(event_bus)
+        starts = {name: start for name, _, start in functions}
+
+        async def read(name: str, sources: tuple[str, ...]) -> None:
+            try:
+                async with asyncio.timeout(BUS_WAIT_S):
+                    lags[name] = await event_bus.lag(name, sources)
+                    committed[name] = await event_bus.committed(name)
+            except (errors.SixfoldError, TimeoutError):
+                lags.pop(name, None)  # the topic does not exist yet, or the bus became unavailable; report the others
+
+        for batch_start in range(0, len(functions), CONCURRENT_LAG_READS_MAX):
+            await asyncio.gather(
+                *(
+                    read(name, sources)
+                    for name, sources, _ in functions[batch_start : batch_start + CONCURRENT_LAG_READS_MAX]
+                )
+            )
+        lags = {name: lags[name] for name in starts if name in lags}
+        positions = {
+            name: {
+                (tp, committed[name].get(tp, -1))
+                for tp, records in lag.items()
+                # Without a committed offset and with another start, the function will not handle the existing records.
+                if records and (tp in committed[name] or starts[name] == "earliest")
+            }
+            for name, lag in lags.items()
+        }
+        assert self._ages is not None
+        stamps = await self._ages.get_timestamps(
+            {position for group_positions in positions.values() for position in group_positions}
+        )
+        now_ms = clocks.now_ms(self._process.clock)
+        backlogs = {}
+        for name, lag in lags.items():
+            read_stamps = [stamps[position] for position in positions[name] if position in stamps]
+            timestamps = [stamp for stamp in read_stamps if stamp is not None]
+            unread = len(read_stamps) < len(positions[name])
+            backlogs[name] = Backlog(
+                lag=sum(lag.values()),
+                age_s=max(0.0, (now_ms - min(timestamps)) / 1000) if timestamps else None if unread else 0.0,
+                waiting=bool(timestamps),
+                committed=sum(committed[name].values()),
+            )
+        return lags, backlogs
+
+    async def _list_sources(self, event_bus: Bus) -> list[tuple[str, tuple[str, ...], str]]:
+        """Returns (name, consumed topics, start position) for each function that is installed or running."""
+        topics: set[str] | None = None
+        sources_by_function: dict[str, tuple[tuple[str, ...], str]] = {}
+        for report in self.reports.get_alive(self._process.clock.monotonic()):
+            for function_report in report.functions:
+                if function_report.topics:
+                    sources_by_function[function_report.function] = tuple(function_report.topics), function_report.start
+        for function in self._catalog.functions.values():
+            if function.name in sources_by_function:
+                continue
+            if topics is None:
+                topics = await _list_topics(event_bus)
+            sources_by_function[function.name] = function.sources_among(topics), function.start.at
+        return [(name, sources, start) for name, (sources, start) in sources_by_function.items()]
+
+    async def _poll(self) -> None:
+        while True:
+            with contextlib.suppress(errors.SixfoldError, TimeoutError):
+                await self.get_statuses()
+            await self._process.clock.sleep(POLL_INTERVAL_S)
+
+    async def _read(self) -> None:
+        """Reads the processes' reports until cancelled. Retries while the bus is unavailable."""
+        topic = ProcessMetricsReported.__event__.topic
+        event_bus = self._process.require_bus()
+        while True:
+            try:
+                spec = (await event_bus.topics()).get(topic)
+                if spec is not None:
+                    partitions = [bus.TopicPartition(topic, index) for index in range(spec.partitions)]
+                    async with event_bus.assign(partitions) as consumer:
+                        async for records in reader.follow(consumer):
+                            for record in records:
+                                self._add_report(record)
+            except errors.SixfoldError as error:
+                structlog.get_logger().warning(
+                    "cannot read process reports; will be retried", action="reports_interrupted", error=str(error)
+                )
+            await self._process.clock.sleep(_READ_RETRY_DELAY_S)
+
+    def _add_report(self, record: bus.Record) -> None:
+        clock = self._process.clock
+        with contextlib.suppress(DecodeError):
+            report = self._process.registry.decode_as(ProcessMetricsReported, record.value, record.headers)
+            if isinstance(report, ProcessMetricsReported):
+                self.reports.add(report, clock.monotonic(), clocks.now_ms(clock))
+
+
+async def _list_topics(event_bus: Bus) -> set[str]:
+    try:
+        async with asyncio.timeout(BUS_WAIT_S):
+            return set(await event_bus.topics())
+    except (errors.SixfoldError, TimeoutError):
+        return set()

@@ -1,0 +1,145 @@
+"""The socket pair between the supervisor and a child. The child reports that it is ready; each side notices the other's end.
+
+After that, the child's event loop sends heartbeats. A child that stops doing so is killed and restarted, because its
+event loop is blocked. The child could not end itself if native code holds the interpreter lock. Processes that run user
+handlers send no heartbeats, because handlers may block until their time limit; `worker/runner.py` monitors these.
+
+If the supervisor dies, the kernel closes its side, and the child stops. A separate thread kills it if this takes too
+long. So no child outlives its supervisor for long, even after `kill -9`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import socket
+import threading
+from collections.abc import Callable, MutableMapping
+
+from sixfold import clock as clocks
+
+VARIABLE = "SIXFOLD_LIFELINE_FD"
+"""Socket that connects the process to its supervisor."""
+NAME_VARIABLE = "SIXFOLD_PROCESS"
+"""Name of the process in the system."""
+READY = b"ready\n"
+HEARTBEAT = b"."
+HEARTBEAT_INTERVAL_S = 15.0
+"""Interval of the messages from a child's event loop."""
+HEARTBEAT_TIMEOUT_S = 60.0
+"""A child whose event loop sent no message for this long is killed."""
+HEARTBEAT_WAITS = 3
+"""`HEARTBEAT_TIMEOUT_S` is divided into this number of waits, each longer than `HEARTBEAT_INTERVAL_S`. If the whole machine was suspended, only one
+of them expires."""
+GRACE_S = 3.0
+"""Time for a child to finish after its supervisor has died. A new `sixfold up` waits for it."""
+
+
+class SupervisorChannel:
+    """The socket through which a child process tells its supervisor that it is ready and does not hang.
+
+    The child also learns through this socket that the supervisor has ended.
+    """
+
+    def __init__(self, end: socket.socket, name: str) -> None:
+        self._end = end
+        self.name = name
+        """Name of this process in the supervisor."""
+        self._is_ready = False
+
+    @classmethod
+    def from_environment(cls, environment: MutableMapping[str, str]) -> SupervisorChannel | None:
+        """Returns the connection to the supervisor that started this process; None if no supervisor started it.
+
+        Removes the connection's variables from `environment`. Child processes do not inherit the connection's socket.
+        """
+        descriptor = environment.pop(VARIABLE, None)
+        name = environment.pop(NAME_VARIABLE, "")
+        if descriptor is None:
+            return None
+        os.set_inheritable(int(descriptor), False)
+        return cls(socket.socket(fileno=int(descriptor)), name)
+
+    def report_ready(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
+        """Reports to the supervisor that the process is ready.
+
+        If `loop` is given, that event loop sends a heartbeat every 15 seconds (`HEARTBEAT_INTERVAL_S`) from now on. If the
+        heartbeats stop, the supervisor assumes that the process is blocked and kills it.
+        """
+        if not self._is_ready:
+            self._is_ready = True
+            try:
+                self._end.sendall(READY)
+            except OSError:
+                return  # the watching thread notices the end of the stream
+            if loop is not None:
+                self._schedule_heartbeats(loop)
+
+    def _send_heartbeat(self) -> None:
+        """Sends a heartbeat to the supervisor, which from then on expects a heartbeat every `HEARTBEAT_INTERVAL_S` seconds."""
+        with contextlib.suppress(OSError):  # the supervisor has ended, or does not read
+            if self._is_ready:
+                self._end.send(HEARTBEAT, socket.MSG_DONTWAIT)
+
+    def _schedule_heartbeats(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._send_heartbeat()
+        loop.call_later(clocks.until_tick_s(loop.time(), HEARTBEAT_INTERVAL_S), self._schedule_heartbeats, loop)
+
+    def watch(self, on_lost: Callable[[], None], *, grace_s: float = GRACE_S) -> None:
+        """Starts a thread that waits for the supervisor to end.
+
+        When the supervisor ends, the thread calls `on_lost`, waits `grace_s` seconds, and kills this process.
+        """
+
+        def wait() -> None:
+            try:
+                while self._end.recv(64):
+                    pass
+            except OSError:
+                pass
+            on_lost()
+            threading.Event().wait(grace_s)
+            os._exit(1)
+
+        threading.Thread(target=wait, name="lifeline", daemon=True).start()
+
+
+async def wait_until_ready(end: socket.socket) -> bool:
+    """Waits, in the supervisor, until a child process is ready. Returns False if the child exits first.
+
+    `end` is the supervisor's socket to the child.
+    """
+    loop = asyncio.get_running_loop()
+    end.setblocking(False)
+    try:
+        return await loop.sock_recv(end, len(READY)) == READY
+    except OSError:
+        return False
+
+
+async def wait_until_unresponsive(end: socket.socket) -> bool:
+    """Watches the heartbeats that a child process sends to the socket `end`. The supervisor calls this.
+
+    Returns True when the heartbeats stop, and False if the child exits.
+    """
+    loop = asyncio.get_running_loop()
+    wait_s: float | None = None
+    missed = 0
+    # The read continues after each wait. Cancelling it at the wrong moment would lose data.
+    reading = loop.create_task(loop.sock_recv(end, 64))
+    try:
+        while missed < HEARTBEAT_WAITS:
+            if not (await asyncio.wait([reading], timeout=wait_s))[0]:
+                missed += 1
+                continue
+            if not reading.result():
+                return False
+            wait_s, missed = HEARTBEAT_TIMEOUT_S / HEARTBEAT_WAITS, 0
+            reading = loop.create_task(loop.sock_recv(end, 64))
+        return True
+    except OSError:
+        return False
+    finally:
+        reading.cancel()
+        await asyncio.gather(reading, return_exceptions=True)
