@@ -7,6 +7,8 @@ import re
 import pytest
 from tests.support import commandline
 
+from sixfold.cli.command import Command
+
 COMMANDS = commandline.commands()
 WITHOUT_JSON = {
     "audit prove": "prints a proof, which is JSON",
@@ -16,6 +18,37 @@ WITHOUT_JSON = {
     "new": "prints Python",
     "run": "runs until it is stopped, and prints a log",
 }
+STREAMING = {
+    "audit tail",
+    "deploy watch",
+    "dlq list",
+    "logs",
+    "pipeline logs",
+    "publish",
+    "tail",
+    "top",
+    "up",
+    "volume follow",
+    "volume serve",
+}
+"""Commands that print while they run."""
+OWN_OUTPUT = {
+    "asyncapi": "its --json selects the format of the document",
+    "dashboard": "prints the link before it opens the browser",
+    "pr diff": "prints the bytes of a patch",
+    "version": "must not import the framework",
+}
+
+
+def test_a_command_that_prints_one_result_is_declared_with_the_decorator() -> None:
+    def is_decorated(command: commandline.Command) -> bool:
+        return isinstance(command.command.callback.__wrapped__, Command)  # Typer wraps each callback
+
+    assert {command.name for command in COMMANDS if not is_decorated(command)} == {
+        *STREAMING,
+        *OWN_OUTPUT,
+        *WITHOUT_JSON,
+    }
 
 
 def test_every_command_that_prints_data_has_json_for_machines() -> None:

@@ -191,14 +191,6 @@ def exit_code(error: SixfoldError) -> int:
     return 2 if isinstance(error, UsageError) else 1
 
 
-def show(data: Any, *, as_json: bool, render: Callable[[], RenderableType]) -> None:
-    """Prints `data` as JSON (any type that msgspec encodes; bytes as base64), or the result of `render`."""
-    if as_json:
-        print_json(data)
-    else:
-        print_view(render())
-
-
 def print_view(rendered: RenderableType) -> None:
     """Prints a table or text to standard output. Nothing is truncated, and a string is not wrapped."""
     _widen()
