@@ -139,15 +139,9 @@ def test_every_event_type_is_frozen_and_compatible() -> None:
 )
 def test_everything_that_a_capability_names_exists(installed_capability: capability.Capability) -> None:
     """Nothing is imported before it is used, so a wrong name would show late."""
-    for name in filter(
-        None,
-        (
-            installed_capability.routes,
-            installed_capability.commands,
-            installed_capability.topics,
-            *(module for service in capability.load_services(installed_capability) for module in service.preload),
-            *installed_capability.panels,
-        ),
-    ):
+    references = re.findall(r"'(sixfold[\w.]*:\w+)'", repr(installed_capability))
+    preloaded = [module for service in capability.load_services(installed_capability) for module in service.preload]
+    assert references
+    for name in (*references, *preloaded):
         assert capability.resolve(name) is not None
     capability.load_events(installed_capability)

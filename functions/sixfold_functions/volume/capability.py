@@ -28,7 +28,7 @@ capability = Capability(
             name="volume.backups",
             summary="Backups of volumes",
             version=1,
-            probe="sixfold_functions.volume.backup.object_format:versions",
+            probe="sixfold_functions.volume.backup.object_format:list_format_versions",
             path="backups",
         ),
     ),

@@ -145,7 +145,7 @@ def replaced(pattern: str, old: bytes, new: bytes) -> Callable[[Sixfold], None]:
 
 CASES = [
     (newer_tables, "tables", "Sixfold 9.0 has used tables in format 2, expected 1"),
-    (lambda sixfold: write_stamp(sixfold.data_dir, layout=0), "layout", "format 0, expected 1"),
+    (lambda sixfold: write_stamp(sixfold.data_dir, layout=0), "layout", "format 0, expected 2"),
     (log_of_format(3), "bus.log", "has format 3, expected 2; use a newer version"),
     (log_of_format(1), "bus.log", "has format 1, expected 2; use an older version"),
     (newer_log_after_a_crash, "bus.log", "has format 3"),
