@@ -14,6 +14,8 @@ from tests.runtime.cli.commands import Sixfold
 
 from sixfold import credentials
 from sixfold_events.types.iam import IamCallRecorded
+from sixfold_functions.git import catalog
+from sixfold_functions.git.review.entries import PULL_REQUESTS
 
 URL = "http://127.0.0.1:6480"
 
@@ -42,6 +44,7 @@ def test_each_changing_command_leaves_an_audit_record(cloud: Cloud, monkeypatch:
     monkeypatch.delenv("AWS_ACCESS_KEY_ID", raising=False)
     sixfold, name = Sixfold(cloud.system.data_dir), cloud.create_repository({"README.md": "text"})
     commit = cloud.commit(name, "topic", {"new.md": "text"}, start=cloud.tip(name))
+    number = str(len(cloud.loop.call(catalog.STORE.read, cloud.system.process)[PULL_REQUESTS]) + 1)
     cases = [
         ("git create draft --branch trunk --fast-forward-only", "CreateRepository", {"defaultBranchName": "trunk"}),
         ("git rename draft notes", "UpdateRepositoryName", {"newName": "notes"}),
@@ -51,9 +54,9 @@ def test_each_changing_command_leaves_an_audit_record(cloud: Cloud, monkeypatch:
         (f"git protect {name} main", "PutProtection", {"pattern": "refs/heads/main"}),
         (f"git unprotect {name} main", "DeleteProtection", {"pattern": "refs/heads/main"}),
         (f"git status {name} {commit} --set success", "PostCommitStatus", {"commitId": commit}),
-        (f"pr create --repo {name} --from topic", "CreatePullRequest", {"pullRequestId": "1"}),
-        (f"pr comment 1 --repo {name} -m why", "PostCommentForPullRequest", {"pullRequestId": "1"}),
-        (f"pr merge 1 --repo {name}", "MergePullRequestByThreeWay", {"pullRequestId": "1"}),
+        (f"pr create --repo {name} --from topic", "CreatePullRequest", {"pullRequestId": number}),
+        (f"pr comment {number} --repo {name} -m why", "PostCommentForPullRequest", {"pullRequestId": number}),
+        (f"pr merge {number} --repo {name}", "MergePullRequestByThreeWay", {"pullRequestId": number}),
         (f"git default-branch {name} topic", "UpdateDefaultBranch", {"defaultBranchName": "topic"}),
     ]
     for line, action, parameters in cases:
@@ -63,6 +66,23 @@ def test_each_changing_command_leaves_an_audit_record(cloud: Cloud, monkeypatch:
         records = cloud.events(IamCallRecorded)[count:]
         assert [(record.action, record.error_code) for record in records] == [(action, "")], line
         assert parameters.items() <= records[0].parameters.items(), line
+
+
+def test_a_pull_request_is_shown_with_its_text_escaped(cloud: Cloud, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID", raising=False)
+    sixfold, name = Sixfold(cloud.system.data_dir), cloud.create_repository({"README.md": "text"})
+    cloud.commit(name, "topic", {"new.md": "added\n"}, start=cloud.tip(name))
+    with structlog.testing.capture_logs():
+        pull = sixfold.json("pr", "create", "--repo", name, "--from", "topic", "--title", "[/x]")
+        selector = (pull["pullRequestId"], "--repo", name)
+        sixfold.run_ok("pr", "comment", *selector, "-m", "[/y]", "--file", "new.md", "--line", "1")
+        sixfold.run_ok("git", "protect", name, "main", "--check", "ci")
+        details = sixfold.run_ok("pr", "show", *selector)
+        assert all(text in details for text in ("[/x] (topic into main)", "new.md:1", "[/y]", "check ci", "missing"))
+        assert "[/x]" in sixfold.run_ok("pr", "list", "--repo", name)
+        assert "+added\n" in sixfold.json("pr", "diff", *selector)["patch"]
+        assert sixfold.run("pr", "checks", *selector).returncode == 1
+        assert sixfold.run_ok("pr", "close", *selector) == f"Closed #{selector[0]} [/x] (topic into main)\n"
 
 
 def test_a_commit_subject_cannot_control_the_terminal(sixfold: Sixfold) -> None:
