@@ -23,6 +23,7 @@ from sixfold.clock import SystemClock
 from sixfold.errors import SixfoldError
 from sixfold.gateway.app import create_app
 from sixfold.testing import Harness
+from sixfold_events import Event
 from sixfold_events.types.git import NO_COMMIT, CommitStatusPosted, GitPushed, PullRequestChanged
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_events.types.pipeline import RemoteChanged
@@ -84,7 +85,8 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
     await git("init", "--bare", "--initial-branch=main", origin)
     await git("push", "origin", "main", cwd=await git.create_working_copy("work", origin))
     (tmp_path / "data").mkdir()
-    topics, events = (catalog.STORE.topic, git_catalog.STORE.topic), (*MIRROR.reads, *REPORT.reads, IamCallRecorded)
+    topics = (catalog.STORE.topic, git_catalog.STORE.topic)
+    events: list[type[Event]] = [*MIRROR.reads, *REPORT.reads, IamCallRecorded]
     harness = Harness(MIRROR, REPORT, data_dir=tmp_path / "data", clock=SystemClock(), events=events, topics=topics)
     with providers.serve_provider(tmp_path) as provider:
         async with harness:
