@@ -53,6 +53,15 @@ def test_a_capability_names_those_whose_clients_it_calls() -> None:
     assert {name: needs for name, needs in declared.items() if needs} == called
 
 
+def test_no_command_writes_a_catalog() -> None:
+    """A command calls an operation of the API, which checks, locks and audits the change."""
+    write = re.compile(r"\b(?:\w*catalog|STORE)\.(?:write|lock)\b|catalog import .*\b(?:write|lock|STORE)\b")
+    commands = [path for path in SOURCES if "cli" in path.relative_to(ROOT).with_suffix("").parts]
+    products = [path for path in commands if not path.is_relative_to(ROOT / "tests")]
+    assert products
+    assert [path for path in products if write.search(path.read_text())] == []
+
+
 def test_a_test_is_left_out_by_one_function_alone() -> None:
     """`conftest.missing` fails where CI=true; any other skip would let the checks pass without a test."""
     skip = re.compile(r"\b(?:pytest|mark|unittest|self)\.(?:skip|skipif|skipTest|importorskip)\b(?!\.)|import .*\bskip")

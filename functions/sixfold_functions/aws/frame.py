@@ -12,7 +12,7 @@ import os
 import pwd
 import uuid
 from collections.abc import AsyncIterator, Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 import msgspec
@@ -45,8 +45,6 @@ class Api(Generic[D, R]):
     """The service's botocore name, for example `codedeploy`."""
     addresses: tuple[Address, ...]
     operations: Mapping[str, Operation[R]]
-    local_operations: Mapping[str, Operation[R]] = field(default_factory=dict)
-    """Operations that AWS's API lacks. Only a command can call them. They have only `local_parameters`."""
     store: Store[D]
     request_type: Callable[[ApiContext[D], Call, D], R]
     source: str
@@ -57,13 +55,6 @@ class Api(Generic[D, R]):
     """Returns a context manager that turns the service's own exceptions into AwsError."""
     allows_large_bodies: bool = False
     """Whether calls contain files."""
-
-    def resolve(self, name: str) -> tuple[Operation[R], OperationModel]:
-        """Returns an operation and its model. The model of a local operation has no parameters and no errors."""
-        service_model = service.load_model(self.name)
-        if name in self.local_operations:
-            return self.local_operations[name], OperationModel({"name": name}, service_model)
-        return self.operations[name], service_model.operation_model(name)
 
 
 class CallRejectedError(errors.UsageError):
@@ -98,7 +89,8 @@ async def call(process: Process, api: Api[D, R], operation: str, /, **parameters
     name of the operating system's user in `localOperator`. Raises CallRejectedError, or SixfoldError if the call
     cannot be recorded or stored.
     """
-    declaration, model = api.resolve(operation)
+    declaration = api.operations[operation]
+    model = service.load_model(api.name).operation_model(operation)
     parameters = {name: value for name, value in parameters.items() if value is not None}
     local_parameters = {name: parameters.pop(name) for name in declaration.local_parameters if name in parameters}
     context = ApiContext(process, api.store, iam.CallRecorder(process, api.source), None)
@@ -118,22 +110,30 @@ async def call_local(
 ) -> T:
     """Calls an operation that AWS's API lacks. It is locked and audited like one that `call` runs.
 
-    Raises UsageError if the call is rejected, or SixfoldError if it fails.
+    The audit record has the parameters in camel case, like AWS's. Raises UsageError if the call is rejected,
+    or SixfoldError if it fails.
     """
     context = ApiContext(process, api.store, iam.CallRecorder(process, api.source), None)
     await context.recorder.create_topic()
-    audited = {name: value for name, value in parameters.items() if name not in operation.secrets}
+    audited = {_to_camel_case(name): value for name, value in parameters.items() if name not in operation.secrets}
     local_call = _build_local_call(api.name, operation.name, msgspec.to_builtins(audited))
+    model = OperationModel({"name": operation.name}, service.load_model(api.name))  # it has no errors of its own
     try:
         async with _open_request(api, context, local_call, operation.access) as request:
             try:
-                return await operation.run(request, *args, **parameters)
+                with api.translate_errors(model):
+                    return await operation.run(request, *args, **parameters)
             except errors.SixfoldError as error:
                 code = "InvalidInputException" if isinstance(error, errors.UsageError) else "InternalFailure"
                 await request.record(AwsError(code, str(error)))
                 raise
     except AwsError as error:
         raise _command_error(api.name, error) from error
+
+
+def _to_camel_case(name: str) -> str:
+    first, *others = name.split("_")
+    return first + "".join(word.title() for word in others)
 
 
 def _build_local_call(service_name: str, operation: str, parameters: Mapping[str, Any]) -> Call:
@@ -157,11 +157,11 @@ def _command_error(service_name: str, error: AwsError) -> errors.SixfoldError:
 
 async def _handle(api: Api[D, R], context: ApiContext[D], api_call: Call) -> Result:
     """Runs one call. Raises AwsError."""
-    operation, model = api.resolve(api_call.operation)
-    is_local = api_call.operation in api.local_operations
+    operation = api.operations[api_call.operation]
+    model = service.load_model(api.name).operation_model(api_call.operation)
     # An unknown caller is rejected before the parameters are checked.
     iam.get_caller_session(api_call, int(context.process.clock.now()))
-    if api.validate is not None and not is_local:
+    if api.validate is not None:
         aws_parameters = {
             name: value for name, value in api_call.parameters.items() if name not in operation.local_parameters
         }
@@ -169,7 +169,7 @@ async def _handle(api: Api[D, R], context: ApiContext[D], api_call: Call) -> Res
     async with _open_request(api, context, api_call, operation.access, operation.catalog_age_s_max) as request:
         with api.translate_errors(model):
             result = await operation.run(request)
-    return result if is_local else validation.filter_output(model.output_shape, result)
+    return validation.filter_output(model.output_shape, result)
 
 
 @contextlib.asynccontextmanager

@@ -6,19 +6,21 @@ import asyncio
 import io
 import os
 import shlex
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from unittest import mock
 
 import pytest
+import pytest_asyncio
 import typer
-from tests.functions.deploy.local_system import System, hooks, write_files
+from tests.functions.deploy.local_system import System, hooks, running_system, write_files
 from tests.runtime.cli.commands import Sixfold
 
 from sixfold.files import system_file
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.deploy import catalog, client
 from sixfold_functions.deploy.cli import main
+from sixfold_functions.iam.capability import capability as iam
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -59,6 +61,13 @@ CHANGING = [
     ("balancer reload", "web", "ReloadLoadBalancer", False),
     ("balancer delete", "web", "DeleteLoadBalancer", False),
 ]
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def system(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[System]:
+    """A system that also serves IAM's API, with which the instance profile is created."""
+    async with running_system(tmp_path_factory.mktemp("audit") / "data", iam) as running:
+        yield running
 
 
 def list_commands(app: typer.Typer, prefix: str = "") -> Iterator[str]:

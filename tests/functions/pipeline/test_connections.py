@@ -27,10 +27,12 @@ from sixfold_events import Event
 from sixfold_events.types.git import NO_COMMIT, CommitStatusPosted, GitPushed, PullRequestChanged
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_events.types.pipeline import RemoteChanged
+from sixfold_functions.aws import frame
 from sixfold_functions.git import catalog as git_catalog
 from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.pipeline import catalog, handlers, triggers
-from sixfold_functions.pipeline.cli.api import call_api
+from sixfold_functions.pipeline.api import connections
+from sixfold_functions.pipeline.api.service import CODEPIPELINE
 
 MIRROR, REPORT = (
     dataclasses.replace(handler, retry=Retry(attempts_max=4, backoff_s=0.01))
@@ -52,12 +54,11 @@ class Site:
 
     async def connect(self, kind: str = "github", remote: str = REMOTE, token: str = TOKEN, **more: Any) -> None:
         self.kind = kind
-        parameters = {"provider": kind, "remote": remote, "accessToken": token, "url": self.provider.url, **more}
-        response = await call_api(self.harness.process, "PutConnection", **parameters)
-        self.secret = response["webhookSecret"]
+        parameters = {"provider": kind, "remote": remote, "token": token, "url": self.provider.url, **more}
+        _, self.secret = await frame.call_local(self.harness.process, CODEPIPELINE, connections.put, **parameters)
 
     async def disconnect(self, name: str) -> None:
-        await call_api(self.harness.process, "DeleteConnection", name=name)
+        await frame.call_local(self.harness.process, CODEPIPELINE, connections.delete, name=name)
 
     async def commit(self, text: str, ref: str) -> str:
         commit = await self.git.commit(self.directory, "file", text)
@@ -249,7 +250,7 @@ async def test_a_connection_that_cannot_work_or_would_overwrite_something_is_rej
         ({"token": "wrong"}, "rejected the token"),
         ({"token": "two\nlines"}, "expected one access token"),
         ({"url": "http://example.org"}, "--url: expected https"),
-        ({"apiUrl": "https://ada:secret@example.org"}, "--api-url: expected https"),
+        ({"api_url": "https://ada:secret@example.org"}, "--api-url: expected https"),
         ({"kind": "bitbucket", "forks": True}, "leave out --forks"),
         ({"name": "third"}, "already connected as 'second'"),
     ]

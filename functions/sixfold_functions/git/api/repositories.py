@@ -16,7 +16,7 @@ from sixfold.gateway.aws.account import ACCOUNT, REGION
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.publisher import Publisher
 from sixfold_events.types.git import GitPushed
-from sixfold_functions.aws.operation import Access, Operation, Result
+from sixfold_functions.aws.operation import Access, Operation, Result, local_operation
 from sixfold_functions.aws.tags import ErrorTemplate, TagRules
 from sixfold_functions.git import access, catalog, client, triggers
 from sixfold_functions.git.api.request import (
@@ -193,19 +193,22 @@ async def _delete(request: CodeCommitRequest) -> Result:
     return {"repositoryId": repository.id}
 
 
-async def _archive(request: CodeCommitRequest) -> Result:
+@local_operation("ArchiveRepository", Access.WRITE)
+async def archive(request: CodeCommitRequest, *, repository_name: str) -> None:
+    """Makes a repository read-only, and waits for the pushes that are still running."""
     async with catalog.STORE.lock(request.process):
-        repository = await request.require_repository()
+        repository = await request.require_repository(repository_name)
         await request.change_settings(repository, replace(repository.settings, archived=True))
     # Getting this lock waits for the pushes that are still running. Other calls may use the catalog meanwhile.
     async with request.repositories.lock_for_writing(repository.name, exclusive=True):
-        return {}
+        pass
 
 
-async def _unarchive(request: CodeCommitRequest) -> Result:
-    repository = await request.require_repository()
+@local_operation("UnarchiveRepository", Access.LOCKED_WRITE)
+async def unarchive(request: CodeCommitRequest, *, repository_name: str) -> None:
+    """Allows changes to an archived repository again."""
+    repository = await request.require_repository(repository_name)
     await request.change_settings(repository, replace(repository.settings, archived=False))
-    return {}
 
 
 # Tags.
@@ -362,8 +365,4 @@ OPERATIONS: Mapping[str, Operation[CodeCommitRequest]] = {
     "UpdateRepositoryDescription": Operation(_update_description, Access.LOCKED_WRITE),
     "UpdateRepositoryEncryptionKey": Operation(_set_key, Access.LOCKED_WRITE),
     "UpdateRepositoryName": Operation(_rename, Access.LOCKED_WRITE),
-}
-LOCAL_OPERATIONS: Mapping[str, Operation[CodeCommitRequest]] = {
-    "ArchiveRepository": Operation(_archive, Access.WRITE, local_parameters=("repositoryName",)),
-    "UnarchiveRepository": Operation(_unarchive, Access.LOCKED_WRITE, local_parameters=("repositoryName",)),
 }

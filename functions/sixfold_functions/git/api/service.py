@@ -141,7 +141,6 @@ CODECOMMIT = frame.Api(
     name="codecommit",
     addresses=(Address("json", "CodeCommit_20150413"),),
     operations=_OPERATIONS,
-    local_operations=repositories.LOCAL_OPERATIONS,
     store=catalog.STORE,
     request_type=CodeCommitRequest,
     source=SOURCE,

@@ -305,7 +305,10 @@ async def archive(process: Process, name: NameArgument) -> Result:
 
     Example:  sixfold git archive web
     """
-    await _call_api(process, "ArchiveRepository", repositoryName=name)
+    from sixfold_functions.aws import frame
+    from sixfold_functions.git.api import repositories, service
+
+    await frame.call_local(process, service.CODECOMMIT, repositories.archive, repository_name=name)
     return Result({"name": name, "archived": True}, f"Repository {name} is read-only")
 
 
@@ -315,7 +318,10 @@ async def unarchive(process: Process, name: NameArgument) -> Result:
 
     Example:  sixfold git unarchive web
     """
-    await _call_api(process, "UnarchiveRepository", repositoryName=name)
+    from sixfold_functions.aws import frame
+    from sixfold_functions.git.api import repositories, service
+
+    await frame.call_local(process, service.CODECOMMIT, repositories.unarchive, repository_name=name)
     return Result({"name": name, "archived": False}, f"Repository {name} accepts changes")
 
 

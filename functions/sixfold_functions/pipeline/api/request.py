@@ -36,9 +36,6 @@ _UNRECORDED = frozenset(
         "continuationToken",
         "nonce",
         "clientToken",
-        "accessToken",
-        "url",
-        "apiUrl",
     }
 )
 

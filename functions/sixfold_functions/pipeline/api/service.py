@@ -16,7 +16,7 @@ from sixfold.gateway.aws.validation import Violation
 from sixfold_functions.aws import frame
 from sixfold_functions.aws.operation import Operation
 from sixfold_functions.pipeline import catalog, client
-from sixfold_functions.pipeline.api import action_types, connections, executions, jobs, pipelines, state, tags, webhooks
+from sixfold_functions.pipeline.api import action_types, executions, jobs, pipelines, state, tags, webhooks
 from sixfold_functions.pipeline.api.request import SOURCE, CodePipelineRequest
 
 _OPERATIONS: Mapping[str, Operation[CodePipelineRequest]] = {
@@ -66,7 +66,6 @@ CODEPIPELINE = frame.Api(
     name="codepipeline",
     addresses=(Address("json", "CodePipeline_20150709"),),
     operations=_OPERATIONS,
-    local_operations=connections.LOCAL_OPERATIONS,
     store=catalog.STORE,
     request_type=CodePipelineRequest,
     source=SOURCE,

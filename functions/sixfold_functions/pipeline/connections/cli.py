@@ -6,7 +6,6 @@ Add the Typer `app` to its parent without a name, so that these are direct subco
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -18,7 +17,6 @@ from sixfold.errors import UsageError
 from sixfold.files import system_file
 from sixfold.process import Process
 from sixfold.waits import Wait
-from sixfold_functions.pipeline.cli.api import call_api
 
 if TYPE_CHECKING:
     from sixfold_functions.pipeline.catalog import Connection
@@ -69,25 +67,28 @@ def connect(
 
     Example:  sixfold pipeline connect github team/web --token-file token.txt
     """
+    from sixfold_functions.aws import frame
+    from sixfold_functions.pipeline.api import connections, service
+
     token = _read_token(token_file)  # before the event loop starts, so that Ctrl-C ends the read
 
-    async def fetch() -> Mapping[str, Any]:
+    async def fetch() -> tuple[Connection, str]:
         async with base.process(ctx) as process:
             with Wait(f"fetching {remote}"):
-                return await call_api(
+                return await frame.call_local(
                     process,
-                    "PutConnection",
+                    service.CODEPIPELINE,
+                    connections.put,
                     provider=provider.value,
                     remote=remote,
-                    accessToken=token,
+                    token=token,
                     name=name,
                     url=url,
-                    apiUrl=api_url,
+                    api_url=api_url,
                     forks=forks,
                 )
 
-    response = base.run(fetch())
-    link, webhook_secret = response["connection"], response["webhookSecret"]
+    link, webhook_secret = base.run(fetch())
     description = {**_describe(base.settings(ctx).data_dir, link), "webhook_secret": webhook_secret}
     view = styled(
         "Connected {} as repository [bold]{}[/bold]. In its settings, add this webhook:\n"
@@ -104,8 +105,8 @@ def connect(
     return Result(description, view)
 
 
-@command(app)
-async def connections(process: Process) -> Result:
+@command(app, "connections")
+async def list_connections(process: Process) -> Result:
     """List the connected repositories.
 
     Example:  sixfold pipeline connections
@@ -133,8 +134,10 @@ async def disconnect(
 
     Example:  sixfold pipeline disconnect web
     """
-    response = await call_api(process, "DeleteConnection", name=repository)
-    link: Connection = response["connection"]
+    from sixfold_functions.aws import frame
+    from sixfold_functions.pipeline.api import connections, service
+
+    link = await frame.call_local(process, service.CODEPIPELINE, connections.delete, name=repository)
     view = styled(
         "Disconnected [bold]{}[/bold]; also delete the webhook and the token of {}", link.repository, link.remote
     )
