@@ -19,7 +19,7 @@ import contextlib
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 
 import msgspec
 
@@ -32,9 +32,14 @@ from sixfold_events import Event
 
 T = TypeVar("T", bound=msgspec.Struct)
 
-Document = dict[str, Any]  # UNTYPED
-Change = tuple[str, str, Any]  # UNTYPED: becomes a class; create it only with `Kind.put` and `Kind.delete`
-"""Kind, key and new value of an entry. None deletes it."""
+
+class Change(NamedTuple):
+    """A change of one entry. Create it with `Kind.put` or `Kind.delete`."""
+
+    kind: str
+    key: str
+    entry: msgspec.Struct | None
+    """The new entry; None deletes it."""
 
 
 @dataclass(frozen=True)
@@ -49,11 +54,11 @@ class Kind(Generic[T]):
 
     def put(self, key: str, entry: T) -> Change:
         """Returns the change that adds or replaces an entry."""
-        return (self.name, key, entry)
+        return Change(self.name, key, entry)
 
     def delete(self, key: str) -> Change:
         """Returns the change that deletes an entry."""
-        return (self.name, key, None)
+        return Change(self.name, key, None)
 
 
 class Entries:
@@ -69,19 +74,23 @@ class Entries:
     def __getitem__(self, kind: Kind[T]) -> Mapping[str, T]:
         return self._entries[kind.name]
 
+    def get_previous(self, change: Change) -> msgspec.Struct | None:
+        """Returns the entry that `change` would replace or delete; None if there is none."""
+        return self._entries[change.kind].get(change.key)
+
     def apply(self, event: Event) -> None:
         """Adds, replaces or deletes the entry that `event` describes. Raises ValueError if it is invalid."""
         path, text = getattr(event, "entry", ""), getattr(event, "document", "")
-        if not path:
-            return
         kind, _, key = path.partition("/")
+        if kind not in self._structs:
+            return  # another event type, or a kind of a later version
         try:
-            entry = msgspec.json.decode(text, type=self._structs.get(kind, Any)) if text else None
-            self.index(kind, key, self._entries[kind].get(key), entry)
-        except (msgspec.DecodeError, KeyError, TypeError) as error:  # UNTYPED: KeyError and TypeError
+            entry = msgspec.json.decode(text, type=self._structs[kind]) if text else None
+        except msgspec.DecodeError as error:
             raise ValueError(f"the entry {path} is invalid: {error}") from error
+        self.index(kind, key, self._entries[kind].get(key), entry)
         self._entries[kind].pop(key, None)
-        if entry:
+        if entry is not None:
             self._entries[kind][key] = entry
 
     def is_applied(self, change: Change) -> bool:
@@ -95,26 +104,19 @@ class Entries:
         `before` is None for a new entry, and `after` for a deleted one. Use `isinstance` to tell the kinds apart.
         """
 
-    def all(self, kind: str) -> Mapping[str, Document]:  # UNTYPED
-        """Returns the documents of a kind, by key."""
-        return self._entries[kind]
-
-
-Documents = Entries  # UNTYPED
-
 
 D = TypeVar("D", bound=Entries)
 
 
 class Store(Generic[D]):
-    """Reads and writes a catalog: JSON documents by kind and key, stored in a compacted topic.
+    """Reads and writes a catalog: typed entries by kind and key, stored in a compacted topic.
 
     The topic's event class must have the text fields `entry` (the record key), `document` and `previous`.
     """
 
-    def __init__(self, event: type[Event], documents: Callable[[], D]) -> None:
+    def __init__(self, event: type[Event], entries: Callable[[], D]) -> None:
         self._event = event
-        self._documents = documents
+        self._create_entries = entries
         # One partition, so that all readers see the changes in the same order.
         self.topic = TopicSpec(name=event.__event__.topic, partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None)
 
@@ -122,22 +124,22 @@ class Store(Generic[D]):
         bus, name = process.require_bus(), self.topic.name
         if name not in await bus.topics():
             await bus.create_topics([self.topic])
-        documents = self._documents()
+        entries = self._create_entries()
         return _OpenCatalog(
-            documents, process.topic_view(name, documents.apply), FileLock(process.data_dir / f"{name}.lock")
+            entries, process.topic_view(name, entries.apply), FileLock(process.data_dir / f"{name}.lock")
         )
 
     async def read(self, process: Process, *, age_s_max: float = 0.0) -> D:
-        """Returns the catalog's documents. The data is at most `age_s_max` seconds old. Raises BusError."""
+        """Returns the catalog's entries. The data is at most `age_s_max` seconds old. Raises BusError."""
         catalog = await process.resources.get(self._open)
         await catalog.view.catch_up(age_s_max=age_s_max)
-        return catalog.documents
+        return catalog.entries
 
     @contextlib.asynccontextmanager
     async def lock(self, process: Process) -> AsyncIterator[D]:
-        """Locks the catalog during the `async with` block, and yields its current documents.
+        """Locks the catalog during the `async with` block, and yields its current entries.
 
-        Use it to read and then change documents without overwriting another change. The lock is shared by all processes
+        Use it to read and then change entries without overwriting another change. The lock is shared by all processes
         with the same data directory. Do not nest these blocks.
         """
         async with (await process.resources.get(self._open)).lock.hold(process.clock):
@@ -147,27 +149,27 @@ class Store(Generic[D]):
         """Publishes `changes`, and waits until they are durable and visible to `read`. Raises BusError."""
         if not changes:
             return
-        documents = await self.read(process)
-        events = [self.to_event((kind, key, new), documents.all(kind).get(key)) for kind, key, new in changes]
+        entries = await self.read(process)
+        events = [self.to_event(change, entries.get_previous(change)) for change in changes]
         source = "/" + self.topic.name.replace(".", "/")
         await Publisher(process.require_bus(), source=source, clock=process.clock).publish(*events)
         await self.read(process)
 
-    def to_event(self, change: Change, previous: object = None) -> Event:
+    def to_event(self, change: Change, previous: msgspec.Struct | None = None) -> Event:
         """Returns the event that stores `change`, without publishing it.
 
-        `previous` is the document before the change.
+        `previous` is the entry before the change.
         """
-        kind, key, document = change
-        fields = {"entry": f"{kind}/{key}", "document": _encode(document), "previous": _encode(previous)}
+        kind, key, entry = change
+        fields = {"entry": f"{kind}/{key}", "document": _encode(entry), "previous": _encode(previous)}
         return self._event(**fields)
 
 
 class _OpenCatalog(Generic[D]):
-    """One process's copy of a catalog: the documents, the topic reader that keeps them current, and the lock."""
+    """One process's copy of a catalog: the entries, the topic reader that keeps them current, and the lock."""
 
-    def __init__(self, documents: D, view: TopicView, lock: FileLock) -> None:
-        self.documents = documents
+    def __init__(self, entries: D, view: TopicView, lock: FileLock) -> None:
+        self.entries = entries
         self.view = view
         self.lock = lock
 
@@ -175,5 +177,5 @@ class _OpenCatalog(Generic[D]):
         await self.view.close()
 
 
-def _encode(document: object) -> str:
-    return "" if document is None else msgspec.json.encode(document).decode()
+def _encode(entry: msgspec.Struct | None) -> str:
+    return "" if entry is None else msgspec.json.encode(entry).decode()

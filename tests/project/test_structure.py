@@ -44,6 +44,7 @@ def test_a_capability_names_those_whose_clients_it_calls() -> None:
             importer, target = module.split(".")[1:2], imported.split(".")[1:]
             if target[1:] == ["client"] and importer != target[:1]:
                 called[importer[0]].add(target[0])
+    del called["aws"]  # shared code, not a capability
     called["pipeline"].remove("deploy")  # it only reads topics of `deploy`, and builds work without agents
     declared = {
         installed_capability.name: set(installed_capability.needs)

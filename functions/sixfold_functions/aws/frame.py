@@ -25,13 +25,13 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Address, Call, Service
 from sixfold.process import Process
 from sixfold_functions.aws.operation import Access, ApiContext, ApiRequest, LocalOperation, Operation, Result
-from sixfold_functions.catalog import Documents, Store
+from sixfold_functions.catalog import Entries, Store
 from sixfold_functions.iam import client as iam
 
 if TYPE_CHECKING:
     from sixfold.gateway import Gateway
 
-D = TypeVar("D", bound=Documents)
+D = TypeVar("D", bound=Entries)
 R = TypeVar("R", bound=ApiRequest[Any])
 P = ParamSpec("P")
 T = TypeVar("T")

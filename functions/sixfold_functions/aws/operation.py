@@ -12,13 +12,13 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call
 from sixfold.process import Process
 from sixfold_functions.aws import paging
-from sixfold_functions.catalog import Change, Documents, Store
+from sixfold_functions.catalog import Change, Entries, Store
 from sixfold_functions.iam import client as iam
 
 if TYPE_CHECKING:
     from sixfold.gateway import Gateway
 
-D = TypeVar("D", bound=Documents)
+D = TypeVar("D", bound=Entries)
 R = TypeVar("R")
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import io
 import os
 import shlex
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
-from unittest import mock
 
 import pytest
 import pytest_asyncio
@@ -93,8 +91,7 @@ async def test_every_changing_command_leaves_one_audit_record_without_secrets(sy
         newest = (await client.read_history(system.process)).newest_first()[0].deployment_id
         line = f"deploy {command} {arguments}".format(revision=revision, deployment=newest, ended="ended")
         earlier = await system.events(IamCallRecorded)
-        with mock.patch("sys.stdin", io.StringIO("secret")):
-            completed = await asyncio.to_thread(sixfold.run, *shlex.split(line))
+        completed = await asyncio.to_thread(sixfold.run, *shlex.split(line), text="secret")
         assert (completed.returncode == 0) == is_accepted, (line, completed.stderr)
         records = [record for record in await system.events(IamCallRecorded) if record not in earlier]
         assert [(record.action, not record.error_code) for record in records] == [(action, is_accepted)], line

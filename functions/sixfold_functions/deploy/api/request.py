@@ -99,9 +99,9 @@ class Request(ApiRequest[Catalog]):
         return [group for group in self.catalog.groups.values() if group.application_id == application.id]
 
     async def commit(self, *changes: catalog.Change, **details: str) -> None:
-        """Checks the sizes of the documents, and then records the call and stores `changes`."""
-        for _, _, document in changes:
-            to_json(document)
+        """Checks the sizes of the entries, and then records the call and stores `changes`."""
+        for change in changes:
+            to_json(change.entry)
         await super().commit(*changes, **details)
 
     # Lists.
