@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import json
-
+import msgspec
 import pytest
 from tests.functions.pipeline.local_system import World, role
 
 from sixfold.testing import Harness
-from sixfold_events.types.deploy import DeployCatalogChanged, DeploymentRequested
+from sixfold_events.types.deploy import DeploymentRequested
 from sixfold_events.types.iam import RoleDefined
+from sixfold_functions.deploy import catalog as deploy_catalog
 
 OPERATOR, ANN = "operator:bootstrap", "user:ann"
 BUILD = """\
@@ -56,11 +56,12 @@ async def test_a_pipeline_deploys_what_its_role_may(
 @pytest.mark.parametrize(("env", "allowed"), [("test", True), ("prod", False)])
 async def test_a_policy_can_name_the_tags_of_the_group(harness: Harness, world: World, env: str, allowed: bool) -> None:
     condition = {"StringNotEquals": {"aws:ResourceTag/env": "prod"}}
-    group = {"applicationId": "1", "deploymentGroupName": "production", "tags": [{"Key": "env", "Value": env}]}
+    application = deploy_catalog.new_application("web", "1", 0)
+    group = msgspec.structs.replace(deploy_catalog.new_group("1", "production", "2"), tags={"env": env})
     await harness.publish(
         role("deployer", {**DEPLOY, "Condition": condition}),
-        DeployCatalogChanged(entry="application/1", document='{"applicationName": "web", "applicationId": "1"}'),
-        DeployCatalogChanged(entry="group/2", document=json.dumps(group)),
+        deploy_catalog.STORE.to_event(deploy_catalog.APPLICATIONS.put("1", application)),
+        deploy_catalog.STORE.to_event(deploy_catalog.GROUPS.put("2", group)),
     )
     await world.run(f"role: deployer\n{BUILD}", pusher=ANN)
     assert len(await harness.emitted(DeploymentRequested)) == allowed

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import datetime
 import io
-import json
 import tarfile
 
 import pytest
@@ -12,9 +11,11 @@ from tests.functions.pipeline.local_system import World
 
 from sixfold.bus import NewRecord
 from sixfold.testing import Harness
-from sixfold_events.types.deploy import DeployCatalogChanged, DeploymentFinished, DeploymentRequested
+from sixfold_events.types.deploy import DeploymentFinished, DeploymentRequested
 from sixfold_events.types.git import NO_COMMIT, GitPushed, PullRequestChanged
 from sixfold_events.types.pipeline import ActionReported, PipelineDefined, PipelineSignalled
+from sixfold_functions.deploy import catalog as deploy_catalog
+from sixfold_functions.deploy.entries import Alarm
 from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.pipeline import client, handlers, tasks, triggers
 
@@ -149,8 +150,8 @@ async def test_rules_pass_or_fail_with_their_reason(harness: Harness, world: Wor
         "Commands, commands: ['test -f pipeline.yaml', 'exit 3']": "exit code 3",
     }
     for name, state in (("calm", "OK"), ("errors", "ALARM")):
-        document = json.dumps({"AlarmName": name, "StateValue": state, "StateReason": "reason"})
-        await harness.publish(DeployCatalogChanged(entry=f"alarm/{name}", document=document))
+        alarm = Alarm(name=name, state=state, reason="reason", state_time=0)
+        await harness.publish(deploy_catalog.STORE.to_event(deploy_catalog.ALARMS.put(name, alarm)))
     check = "{name: check, category: Approval}"
     stages = [
         f"- {{name: s{number}, actions: [{check}], before_entry: {{result: SKIP, rules: [{{provider: {rule}}}]}}}}"
