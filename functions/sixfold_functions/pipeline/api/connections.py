@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-
 from sixfold_functions.aws.operation import Access, local_operation
 from sixfold_functions.pipeline.api.request import CodePipelineRequest
 from sixfold_functions.pipeline.catalog import Connection, Provider
