@@ -101,12 +101,15 @@ class Result:
     """A failure that is reported after the output. It sets the exit code if `exit_code` is 0."""
 
     def print(self, *, as_json: bool) -> None:
-        """Prints the data or the view to standard output."""
-        if as_json:
-            output.print_json(self.data)
-            return
-        for view in self.view if isinstance(self.view, list) else [self.view]:
-            _print_view(view)
+        """Prints the data or the view to standard output. Exits with 141 if the reader has closed the pipe."""
+        try:
+            if as_json:
+                output.print_json(self.data)
+            else:
+                for view in self.view if isinstance(self.view, list) else [self.view]:
+                    _print_view(view)
+        except BrokenPipeError:  # Typer would exit with 1
+            output.exit_on_broken_pipe()
 
 
 def _print_view(view: View) -> None:

@@ -302,6 +302,16 @@ def test_a_closed_pipe_ends_a_command_without_an_error(sixfold: Sixfold) -> None
             assert tail.wait(timeout=30) == 141
 
 
+@pytest.mark.parametrize("options", [[], ["--json"]])
+def test_a_result_that_meets_a_closed_pipe_ends_with_141(sixfold: Sixfold, options: list[str]) -> None:
+    read_fd, write_fd = os.pipe()
+    os.close(read_fd)
+    command = [*sixfold.command, "event", "sample", "git.pushed", *options]
+    with os.fdopen(write_fd, "wb") as pipe:
+        result = subprocess.run(command, stdout=pipe, stderr=subprocess.PIPE, env=sixfold.environment, check=False)
+    assert (result.returncode, result.stderr) == (141, b"")
+
+
 def test_an_option_has_priority_over_its_variable(sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch) -> None:
     other = sixfold.data_dir.with_name("from-environment")
     monkeypatch.setenv("SIXFOLD_DATA_DIR", str(other))
