@@ -20,6 +20,7 @@ from sixfold import clock as clocks
 from sixfold import errors, publisher, topics
 from sixfold.bus import reader
 from sixfold.bus.base import LATEST, Bus, BusError, NewRecord, Position, Record, TopicPartition
+from sixfold.pending_replies import PendingReplies
 from sixfold_events import Event, Tombstone, cloudevents
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.system import RequestFailed
@@ -95,7 +96,7 @@ class Client:
         self._registry = registry
         self._clock = clock or clocks.SystemClock()
         self._partition = (rng or random.SystemRandom()).randrange(topics.REPLIES.partitions)
-        self._pending: dict[str, asyncio.Future[Record]] = {}
+        self._pending = PendingReplies[Record]()
         self._read_task: asyncio.Task[None] | None = None
         self._encryptor = encryptor
         self._schemas = schemas
@@ -118,8 +119,7 @@ class Client:
             self._read_task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await self._read_task
-        for future in self._pending.values():
-            future.cancel()
+        self._pending.cancel_all()
 
     async def publish(self, *events: Event | Tombstone, headers: publisher.Headers | None = None) -> list[Position]:
         """Publishes `events` without waiting for a reply. Returns their positions once they are stored."""
@@ -134,30 +134,20 @@ class Client:
         record = await self._publisher.record(event)
         identifier = cloudevents.parse_attributes(record.headers).id
         headers = [*record.headers, (HEADER, b"%d" % self._partition)]
-        future: asyncio.Future[Record]
-        future = self._pending[identifier] = asyncio.get_running_loop().create_future()
+        request = NewRecord(
+            topic=record.topic, value=record.value, key=record.key, headers=headers, timestamp_ms=record.timestamp_ms
+        )
         try:
-            async with asyncio.timeout(timeout_s):
-                await self._bus.publish(
-                    [
-                        NewRecord(
-                            topic=record.topic,
-                            value=record.value,
-                            key=record.key,
-                            headers=headers,
-                            timestamp_ms=record.timestamp_ms,
-                        )
-                    ]
-                )
-                reply = await self._decode(await future)
+            with self._pending.expect(identifier) as future:
+                async with asyncio.timeout(timeout_s):
+                    await self._bus.publish([request])
+                    reply = await self._decode(await future)
         except TimeoutError:
             raise RequestTimeoutError(
                 f"no reply to {event.__event__.type} within {timeout_s:g} s; check that a function with "
                 f"replies= for it is running (`sixfold status`; `sixfold up` needs --app for it). The request may still "
                 f"be handled (event {identifier})"
             ) from None
-        finally:
-            self._pending.pop(identifier, None)
         if isinstance(reply, RequestFailed):
             raise RequestFailedError(f"{reply.function} failed: {reply.error_type}: {reply.message}")
         return reply if self._encryptor is None else await self._encryptor.decrypt(reply)
@@ -188,10 +178,7 @@ class Client:
                 await self._clock.sleep(RETRY_DELAY_S)
 
     def _on_reply(self, record: Record) -> None:
-        future = self._pending.get(cloudevents.parse_attributes(record.headers).causation_id)
-        if future is None or future.done():
-            return
-        future.set_result(record)
+        self._pending.resolve(cloudevents.parse_attributes(record.headers).causation_id, record)
 
     async def _decode(self, record: Record) -> Event:
         def decode() -> Event:

@@ -24,6 +24,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import LATEST, Bus, BusError, Consumer, TopicPartition
+from sixfold.pending_replies import PendingReplies
 from sixfold.publisher import Publisher
 from sixfold.waits import Wait
 from sixfold_events import DecodeError
@@ -67,7 +68,7 @@ class KeyRequestClient:
         self._timeout_s = timeout_s
         self._publisher = Publisher(bus, source="/kms/client", clock=clock)
         self._registry = TypeRegistry([KeyReplied])
-        self._waiting: dict[bytes, asyncio.Queue[KeyReplied]] = {}
+        self._pending = PendingReplies[KeyReplied]()
         self._positions: dict[TopicPartition, int] = {}
         self._consumer_exits = contextlib.AsyncExitStack()
         self._exits = contextlib.AsyncExitStack()
@@ -93,32 +94,31 @@ class KeyRequestClient:
         `secret` is the secret key of the session that signed the request. An unsigned error is only used if no signed
         reply arrives.
         """
-        replies: asyncio.Queue[KeyReplied] = asyncio.Queue()
-        key = request.request_id.encode()
-        self._waiting[key] = replies
+        unsigned_error: asyncio.Future[KeyReplied] = asyncio.get_running_loop().create_future()
         deadline_s = self._clock.monotonic() + self._timeout_s
-        unsigned_reply: KeyReplied | None = None
-        try:
+
+        def accept(reply: KeyReplied) -> bool:
+            try:
+                signed_requests.check_reply(secret, request, reply)
+            except signed_requests.InvalidReplyError:
+                if reply.error_code and not unsigned_error.done():
+                    unsigned_error.set_result(reply)
+                return False
+            return True
+
+        def remaining_s() -> float:
+            return max(0.0, deadline_s - self._clock.monotonic())
+
+        with self._pending.expect(request.request_id, accept=accept) as signed_reply:
             await self._publisher.publish(request)
-            while True:
-                try:
-                    with Wait(f"waiting for the reply of KMS to {request.operation}", needs="functions"):
-                        async with asyncio.timeout(max(0.0, deadline_s - self._clock.monotonic())):
-                            reply = await replies.get()
-                except TimeoutError:
-                    break
-                try:
-                    signed_requests.check_reply(secret, request, reply)
-                except signed_requests.InvalidReplyError:
-                    if unsigned_reply is None and reply.error_code:
-                        unsigned_reply = reply
-                        deadline_s = min(deadline_s, self._clock.monotonic() + SIGNED_REPLY_WAIT_S)
-                    continue
-                return _raise_for_error(reply)
-        finally:
-            del self._waiting[key]
-        if unsigned_reply is not None:
-            return _raise_for_error(unsigned_reply)
+            replies = (signed_reply, unsigned_error)
+            with Wait(f"waiting for the reply of KMS to {request.operation}", needs="functions"):
+                await asyncio.wait(replies, timeout=remaining_s(), return_when=asyncio.FIRST_COMPLETED)
+                if unsigned_error.done() and not signed_reply.done():
+                    await asyncio.wait([signed_reply], timeout=min(remaining_s(), SIGNED_REPLY_WAIT_S))
+        for future in replies:
+            if future.done():
+                return _raise_for_error(future.result())
         raise ReplyTimeoutError(
             f"{request.operation}: no reply within {self._timeout_s:g} s; check with `sixfold status` that `kms.serve` is running"
         )
@@ -149,12 +149,12 @@ class KeyRequestClient:
             for partition, records in fetched.items():
                 for record in records:
                     self._positions[partition] = record.offset + 1
-                    replies = self._waiting.get(record.key or b"")
-                    if replies is not None:
+                    request_id = (record.key or b"").decode(errors="replace")
+                    if request_id in self._pending:
                         with contextlib.suppress(DecodeError):
                             reply = self._registry.decode(record.value, record.headers)
                             assert isinstance(reply, KeyReplied)
-                            replies.put_nowait(reply)
+                            self._pending.resolve(request_id, reply)
 
 
 def _raise_for_error(reply: KeyReplied) -> KeyReplied:

@@ -10,6 +10,7 @@ For the backup of a whole system there are `back_up_volumes`, `list_volume_backu
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import shutil
 import uuid
 from collections.abc import Sequence
@@ -21,6 +22,7 @@ from sixfold import clock as clocks
 from sixfold import publisher
 from sixfold.bus.base import LATEST, Bus, Consumer, Record, TopicPartition
 from sixfold.errors import UsageError
+from sixfold.pending_replies import PendingReplies
 from sixfold.waits import Wait
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import (
@@ -159,11 +161,11 @@ class VolumeClient:
         self._topics = placement.topics(volume)
         self._durable = TopicPartition(self._topics.durable, 0)
         self._node_client = NodeClient(bus, registry=registry, clock=self._clock, volume=volume)
-        self._pending_appends: dict[str, asyncio.Future[AppendResult]] = {}
+        self._pending_appends = PendingReplies[AppendResult]()
         self._listener: asyncio.Task[None] | None = None
         self._announced: VolumeDurableAdvanced | None = None
         self._membership_view = discovery.MembershipView(registry, volume)
-        self._pending_changes: dict[str, asyncio.Future[Membership]] = {}
+        self._pending_changes = PendingReplies[Membership]()
 
     @property
     def membership(self) -> Membership:
@@ -231,13 +233,13 @@ class VolumeClient:
         if not isinstance(event, VolumeMembersAnnounced):
             return
         self._node_client.set_membership(self.membership)
-        future = self._pending_changes.get(event.request_id)
-        if future is None or future.done():
-            return
         if event.rejection:
-            future.set_exception(errors.RequestRejectedError(f"volume {self.volume}: {event.rejection}"))
-        else:
-            future.set_result(from_event(event.membership))
+            self._pending_changes.fail(event.request_id, self._rejected_error(event.rejection))
+        elif event.request_id in self._pending_changes:
+            self._pending_changes.resolve(event.request_id, from_event(event.membership))
+
+    def _rejected_error(self, rejection: str) -> errors.RequestRejectedError:
+        return errors.RequestRejectedError(f"volume {self.volume}: {rejection}")
 
     def _on_record(self, record: Record) -> None:
         if record.topic == self._topics.membership:
@@ -253,13 +255,10 @@ class VolumeClient:
             self._announced = event
         results = zip(event.request_ids, event.first_lsns, event.last_lsns, event.errors, strict=True)
         for request_id, first_lsn, last_lsn, rejection in results:
-            future = self._pending_appends.get(request_id)
-            if future is None or future.done():
-                continue
             if rejection:
-                future.set_exception(errors.RequestRejectedError(f"volume {self.volume}: {rejection}"))
+                self._pending_appends.fail(request_id, self._rejected_error(rejection))
             else:
-                future.set_result(AppendResult(first_lsn, last_lsn))
+                self._pending_appends.resolve(request_id, AppendResult(first_lsn, last_lsn))
 
     async def append(self, records: Sequence[bytes], *, timeout_s: float = 10.0) -> AppendResult:
         """Appends `records` as one unit. Returns once they are durable: stored by four nodes.
@@ -281,19 +280,13 @@ class VolumeClient:
             records=list(records),
             expires_at_ms=clocks.now_ms(self._clock) + int(timeout_s * 1000),
         )
-        future: asyncio.Future[AppendResult] = asyncio.get_running_loop().create_future()
-        self._pending_appends[request.request_id] = future
         record = publisher.create_record(
             request, source="/volumes/client", clock=self._clock, partition=0, topic=self._topics.append
         )
-        try:
+        with contextlib.suppress(TimeoutError), self._pending_appends.expect(request.request_id) as result:
             async with asyncio.timeout(timeout_s):
                 await self._bus.publish([record])
-                return await future
-        except TimeoutError:
-            pass
-        finally:
-            self._pending_appends.pop(request.request_id, None)
+                return await result
         raise await self._append_timeout_error(timeout_s)
 
     async def _append_timeout_error(self, timeout_s: float) -> errors.QuorumLostError:
@@ -322,13 +315,14 @@ class VolumeClient:
             undo=undo,
             expires_at_ms=clocks.now_ms(self._clock) + int(timeout_s * 1000),
         )
-        future: asyncio.Future[Membership] = asyncio.get_running_loop().create_future()
-        self._pending_changes[request.request_id] = future
         record = publisher.create_record(
             request, source="/volumes/client", clock=self._clock, partition=0, topic=self._topics.membership
         )
         try:
-            with Wait(f"waiting for the writer of volume {self.volume}"):
+            with (
+                Wait(f"waiting for the writer of volume {self.volume}"),
+                self._pending_changes.expect(request.request_id) as future,
+            ):
                 async with asyncio.timeout(timeout_s):
                     await self._bus.publish([record])
                     return await future
@@ -337,8 +331,6 @@ class VolumeClient:
                 f"volume {self.volume}: no writer replied within {timeout_s:g} s; check that one is running "
                 "(volume.writer in `sixfold status`), and see the current state with: sixfold volume status"
             ) from None
-        finally:
-            self._pending_changes.pop(request.request_id, None)
 
     async def status(self, *, timeout_s: float = 1.0) -> VolumeState:
         """Asks all storage nodes for their state.

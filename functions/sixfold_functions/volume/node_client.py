@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, Protocol, Self
 from sixfold import clock as clocks
 from sixfold import errors, publisher
 from sixfold.bus.base import LATEST, Bus, BusError, TopicPartition
+from sixfold.pending_replies import PendingReplies
 from sixfold_events import avro
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import (
@@ -66,7 +67,7 @@ class NodeClient:
         self._reply_partition = reply_partition
         self._results = TopicPartition(self._topics.node_replies, 0)
         self._consumer = bus.assign([self._results], start=LATEST)
-        self._pending: dict[str, asyncio.Future[NodeReply]] = {}
+        self._pending = PendingReplies[NodeReply]()
         self._task: asyncio.Task[None] | None = None
         self.set_membership(INITIAL)
 
@@ -102,9 +103,7 @@ class NodeClient:
 
     def on_reply(self, reply: NodeReply) -> None:
         """Passes a reply to the request that waits for it. Ignores replies to other clients."""
-        future = self._pending.pop(reply.request_id, None)
-        if future is not None and not future.done():
-            future.set_result(reply)
+        self._pending.resolve(reply.request_id, reply)
 
     async def request(
         self,
@@ -164,23 +163,19 @@ class NodeClient:
             raise NodeUnavailableError(
                 f"volume {self.volume} has no node {request.node}; expected one of {member_names}"
             )
-        future: asyncio.Future[NodeReply] = asyncio.get_running_loop().create_future()
-        self._pending[request.request_id] = future
         record = publisher.create_record(
             request, source="/volumes/reader", clock=self._clock, partition=partition, topic=self._topics.node_requests
         )
         try:
-            async with asyncio.timeout(timeout_s):
-                await self._bus.publish([record])
-                reply = await future
+            with self._pending.expect(request.request_id) as reply:
+                async with asyncio.timeout(timeout_s):
+                    await self._bus.publish([record])
+                    return await reply
         except TimeoutError:
             raise NodeUnavailableError(
                 f"node {request.node} of volume {self.volume} did not respond within {timeout_s:g} s; start "
                 f"it with: {placement.start_command(self.volume, request.node)}"
             ) from None
-        finally:
-            self._pending.pop(request.request_id, None)
-        return reply
 
     async def request_all(
         self, nodes: Iterable[str] | None = None, *, timeout_s: float = 1.0
