@@ -24,7 +24,6 @@ from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 import msgspec
 
 from sixfold.bus import Cleanup, TopicSpec
-from sixfold.bus.reader import TopicView
 from sixfold.files.lock import FileLock
 from sixfold.process import Process
 from sixfold.publisher import Publisher
@@ -120,20 +119,18 @@ class Store(Generic[D]):
         # One partition, so that all readers see the changes in the same order.
         self.topic = TopicSpec(name=event.__event__.topic, partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None)
 
-    async def _open(self, process: Process) -> _OpenCatalog[D]:
-        bus, name = process.require_bus(), self.topic.name
-        if name not in await bus.topics():
+    async def _create_topic(self, process: Process) -> None:
+        bus = process.require_bus()
+        if self.topic.name not in await bus.topics():
             await bus.create_topics([self.topic])
-        entries = self._create_entries()
-        return _OpenCatalog(
-            entries, process.topic_view(name, entries.apply), FileLock(process.data_dir / f"{name}.lock")
-        )
+
+    def _create_lock(self, process: Process) -> FileLock:
+        return FileLock(process.data_dir / f"{self.topic.name}.lock")
 
     async def read(self, process: Process, *, age_s_max: float = 0.0) -> D:
         """Returns the catalog's entries. The data is at most `age_s_max` seconds old. Raises BusError."""
-        catalog = await process.resources.get(self._open)
-        await catalog.view.catch_up(age_s_max=age_s_max)
-        return catalog.entries
+        await process.resources.get(self._create_topic)  # once per process
+        return await process.view(self.topic.name, self._create_entries, age_s_max=age_s_max)
 
     @contextlib.asynccontextmanager
     async def lock(self, process: Process) -> AsyncIterator[D]:
@@ -142,7 +139,8 @@ class Store(Generic[D]):
         Use it to read and then change entries without overwriting another change. The lock is shared by all processes
         with the same data directory. Do not nest these blocks.
         """
-        async with (await process.resources.get(self._open)).lock.hold(process.clock):
+        lock = await process.resources.get(self._create_lock)
+        async with lock.hold(process.clock):
             yield await self.read(process)
 
     async def write(self, process: Process, *changes: Change) -> None:
@@ -163,18 +161,6 @@ class Store(Generic[D]):
         kind, key, entry = change
         fields = {"entry": f"{kind}/{key}", "document": _encode(entry), "previous": _encode(previous)}
         return self._event(**fields)
-
-
-class _OpenCatalog(Generic[D]):
-    """One process's copy of a catalog: the entries, the topic reader that keeps them current, and the lock."""
-
-    def __init__(self, entries: D, view: TopicView, lock: FileLock) -> None:
-        self.entries = entries
-        self.view = view
-        self.lock = lock
-
-    async def close(self) -> None:
-        await self.view.close()
 
 
 def _encode(entry: msgspec.Struct | None) -> str:

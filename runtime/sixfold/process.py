@@ -12,7 +12,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar, overload
+from typing import Any, Protocol, TypeVar, overload
 
 from sixfold import clock as clocks
 from sixfold.backoff import Backoff
@@ -36,7 +36,15 @@ def tune_gc() -> None:
     gc.set_threshold(10_000, 20, 50)
 
 
+class ViewState(Protocol):
+    """State in memory that is built from the events of a topic. See `Process.view`."""
+
+    def apply(self, event: Event, /) -> None:
+        """Updates the state with the next event. Raises ValueError to have the event logged and skipped."""
+
+
 T = TypeVar("T")
+S = TypeVar("S", bound=ViewState)
 
 
 REPLACED_CODE = 80
@@ -91,8 +99,19 @@ class Process:
         """The system's object store, shared by all its processes."""
         return DirectoryObjects(self.data_dir / "artifacts")
 
+    async def view(self, topic: str, state_type: Callable[[], S], *, age_s_max: float = 0.0) -> S:
+        """Returns a `state_type()` to which all events of `topic` were applied. The topic has one partition.
+
+        The process keeps this object. A later call applies the new events to it, unless it was updated less than
+        `age_s_max` seconds ago. Raises BusError.
+        """
+        views = await self.resources.get(_Views)
+        state, reader = views.open(topic, state_type)
+        await reader.catch_up(age_s_max=age_s_max)
+        return state
+
     def topic_view(self, topic: str, apply: Callable[[Event], None]) -> TopicView:
-        """Creates a reader that follows the compacted `topic` from its start, and calls `apply` for each event."""
+        """Creates a reader of `topic` that the caller updates and closes. For state that the process shares, use `view`."""
         return TopicView(self.require_bus(), self.registry, self.clock, topic, apply)
 
     async def unless_stopped(self, work: Coroutine[Any, Any, T]) -> T | None:
@@ -110,6 +129,25 @@ class Process:
         """Returns the open bus. Only for processes that have one."""
         assert self.bus is not None, f"{self.name} has no bus"
         return self.bus
+
+
+class _Views:
+    """The states of `Process.view`, each with its reader."""
+
+    def __init__(self, process: Process) -> None:
+        self._process = process
+        self._views: dict[tuple[str, object], tuple[Any, TopicView]] = {}
+
+    def open(self, topic: str, state_type: Callable[[], S]) -> tuple[S, TopicView]:
+        key = (topic, state_type)
+        if key not in self._views:
+            state = state_type()
+            self._views[key] = (state, self._process.topic_view(topic, state.apply))
+        return self._views[key]
+
+    async def close(self) -> None:
+        for _, reader in self._views.values():
+            await reader.close()
 
 
 async def run_with_restarts(

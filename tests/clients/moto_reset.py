@@ -18,7 +18,7 @@ from sixfold import capability, publisher
 from sixfold.gateway import Gateway, Route
 from sixfold.process import Process
 from sixfold_events import Event
-from sixfold_functions.iam.directory import Directory, open_directory
+from sixfold_functions.iam.directory import Directory, read_directory
 from sixfold_functions.kms.call import Call, Outcome
 from sixfold_functions.kms.client import KeyRequestClient
 from sixfold_functions.kms.engine import open_engine
@@ -62,11 +62,10 @@ def _delete_all_keys(call: Call) -> Outcome:
 
 
 async def _delete_identities(process: Process) -> None:
-    view = await process.resources.get(open_directory)
-    if deleted := _deletions(await view.current()):
+    if deleted := _deletions(await read_directory(process)):
         publishing = publisher.Publisher(process.require_bus(), source="/moto", clock=process.clock)
         await publishing.publish(*deleted)
-        await view.current()
+        await read_directory(process)
 
 
 def _deletions(directory: Directory) -> list[Event]:

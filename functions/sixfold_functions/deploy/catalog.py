@@ -7,9 +7,7 @@ from __future__ import annotations
 
 import re
 
-from sixfold.bus import Bus
-from sixfold.bus.reader import TopicView
-from sixfold.clock import SystemClock
+from sixfold.bus import Bus, reader
 from sixfold.errors import UsageError
 from sixfold.gateway.aws import account
 from sixfold_events.type_registry import TypeRegistry
@@ -151,9 +149,5 @@ read, lock, write = STORE.read, STORE.lock, STORE.write
 async def snapshot(bus: Bus, registry: TypeRegistry) -> Catalog:
     """Reads the catalog once, for a caller without a Process. The topic must exist. Raises BusError."""
     catalog = Catalog()
-    view = TopicView(bus, registry, SystemClock(), "deploy.catalog", catalog.apply)
-    try:
-        await view.catch_up()
-    finally:
-        await view.close()
+    await reader.read_once(bus, registry, "deploy.catalog", catalog.apply)
     return catalog

@@ -43,13 +43,13 @@ class NotAcceptedError(SixfoldError):
 class History:
     """Keeps the latest state of each recent deployment in memory."""
 
-    def __init__(self, process: Process) -> None:
+    def __init__(self) -> None:
         self.deployments: dict[str, DeploymentChanged] = {}
         """By id."""
         self._groups: dict[str, dict[str, DeploymentChanged]] = {}
-        self.view = process.topic_view("deploy.status", self._apply)
 
-    def _apply(self, event: Event) -> None:
+    def apply(self, event: Event) -> None:
+        """Stores the state in an event of the topic `deploy.status`."""
         if not isinstance(event, DeploymentChanged):
             return
         self.deployments[event.deployment_id] = event
@@ -72,21 +72,15 @@ class History:
             raise UsageError(f"there is no deployment {deployment_id!r}; list them with `sixfold deploy list`")
         return self.deployments[deployment_id]
 
-    async def close(self) -> None:
-        """Stops reading the topic with the deployments' events."""
-        await self.view.close()
 
-
-async def _open_history(process: Process) -> History:
+async def _create_topics(process: Process) -> None:
     await topics.ensure(process.require_bus())
-    return History(process)
 
 
 async def read_history(process: Process) -> History:
     """Returns the up-to-date history of all deployments. Raises BusError."""
-    history = await process.resources.get(_open_history)
-    await history.view.catch_up()
-    return history
+    await process.resources.get(_create_topics)  # once per process
+    return await process.view("deploy.status", History)
 
 
 async def create(process: Process, request: DeploymentRequested, *, source: str) -> DeploymentChanged:

@@ -78,8 +78,7 @@ class GitPermissions:
         session = None if principal is None else principal.session
         if not isinstance(session, iam.Session):
             return principal is not None and principal.kind == "operator"
-        directory_cache = await self._process.resources.get(iam.open_directory)
-        directory = await directory_cache.current(age_s_max=iam.FRESH_S)
+        directory = await iam.read_directory(self._process, age_s_max=iam.FRESH_S)
         tags = await catalog.read_tag_keys(self._process, repository, age_s_max=iam.FRESH_S)
         now_s = self._process.clock.now()
         permits = functools.partial(iam.permits, directory, session, action, arn(repository), now_s=now_s)

@@ -16,7 +16,7 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold_events.types.iam import InstanceProfileAssociated, IssuerRegistered
 from sixfold_functions.iam import api_call, directory
-from sixfold_functions.iam.directory import Directory, Role, open_directory, profile_arn
+from sixfold_functions.iam.directory import Directory, Role, profile_arn, read_directory
 from sixfold_functions.iam.topics import topics
 
 # The operator writes directly to `iam.directory`. On the embedded bus, only the owner of the data directory can do that;
@@ -103,13 +103,13 @@ async def list_instance_profiles(process: Process) -> dict[str, str]:
 
 async def has_profile(process: Process, instance: str) -> bool:
     """Returns whether an instance currently has a profile."""
-    return instance in (await (await process.resources.get(open_directory)).current()).instances
+    return instance in (await read_directory(process)).instances
 
 
 async def _load_directory(process: Process) -> Directory:
     """Returns IAM's current users, roles and policies. Creates IAM's topics first if they do not exist."""
     await process.require_bus().create_topics(topics)
-    return await (await process.resources.get(open_directory)).current()
+    return await read_directory(process)
 
 
 def get_instance_role(directory: Directory, instance: str) -> Role:

@@ -28,7 +28,7 @@ from sixfold_events import Event
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.iam import authorization, topics
 from sixfold_functions.iam.authorization import permits, session_arn
-from sixfold_functions.iam.directory import FRESH_S, Directory, open_directory
+from sixfold_functions.iam.directory import FRESH_S, Directory, read_directory
 from sixfold_functions.iam.sts import sessions
 from sixfold_functions.iam.sts.sessions import ROOT
 
@@ -295,8 +295,7 @@ class ApiCall:
 
     async def directory(self, age_s_max: float = 0.0) -> Directory:
         """Returns IAM's users, roles and policies."""
-        directory_view = await self.process.resources.get(open_directory)
-        return await directory_view.current(age_s_max=age_s_max)
+        return await read_directory(self.process, age_s_max=age_s_max)
 
     def is_recorded(self, member: str) -> bool:
         """Returns whether the parameter `member` is written to the audit trail.

@@ -20,7 +20,7 @@ from sixfold.publisher import Publisher
 from sixfold.sigv4 import SignatureError
 from sixfold_events.types.iam import AccessKeyUsed
 from sixfold_functions.iam.api_call import OPERATOR_SESSION_S
-from sixfold_functions.iam.directory import FRESH_S, open_directory
+from sixfold_functions.iam.directory import FRESH_S, open_directory, read_directory
 from sixfold_functions.iam.sts import sessions
 from sixfold_functions.root_key.root_key import RootKeyError
 from sixfold_functions.root_key.vault import open_vault
@@ -139,10 +139,9 @@ class AccessKeyResolver:
     async def _resolve_user_key(self, access_key: str) -> tuple[str, Principal] | None:
         if not access_key.startswith(sessions.USER_KEY_PREFIX):
             return None
-        directory_view = await self._process.resources.get(open_directory)
         now_s = int(self._process.clock.now())
         for age_s_max in (FRESH_S, 0.0):
-            directory = await directory_view.current(age_s_max=age_s_max)
+            directory = await read_directory(self._process, age_s_max=age_s_max)
             key = directory.keys.get(access_key)
             user = directory.users.get(key.user) if key is not None and key.active else None
             if user is not None:

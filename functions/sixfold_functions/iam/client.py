@@ -35,6 +35,7 @@ from sixfold_functions.iam.directory import (
     InvalidEntryError,
     Role,
     open_directory,
+    read_directory,
     role_arn,
 )
 from sixfold_functions.iam.explain import Explanation, build_session, explain
@@ -96,6 +97,7 @@ __all__ = [
     "operator_credentials",
     "permits",
     "principal_context",
+    "read_directory",
     "register_issuer",
     "role_arn",
     "session_arn",

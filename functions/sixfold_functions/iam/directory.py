@@ -469,3 +469,9 @@ class DirectoryView:
 def open_directory(process: Process) -> DirectoryView:
     """Creates this process's view of IAM's users, roles and policies. Pass this function to `process.resources.get`."""
     return DirectoryView(process)
+
+
+async def read_directory(process: Process, *, age_s_max: float = 0.0) -> Directory:
+    """Returns the IAM users, roles and policies, at most `age_s_max` seconds old. Raises BusError."""
+    directory_view = await process.resources.get(open_directory)
+    return await directory_view.current(age_s_max=age_s_max)

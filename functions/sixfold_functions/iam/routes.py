@@ -28,7 +28,7 @@ from sixfold_functions.iam.api.instance_profiles import PASSED_TO
 from sixfold_functions.iam.api.service import IamService
 from sixfold_functions.iam.api_call import ApiCall, CallRecorder, Tags
 from sixfold_functions.iam.authentication import AccessKeyResolver, AccessKeyUsage, get_session_keys
-from sixfold_functions.iam.directory import open_directory
+from sixfold_functions.iam.directory import read_directory
 from sixfold_functions.iam.sts import assume_role, sessions
 from sixfold_functions.iam.sts.service import INTERNAL_FAILURE, StsService
 
@@ -128,7 +128,7 @@ class InstanceCredentialsService:
         )
         try:
             keys, now_s = await get_session_keys(self._process), self._process.clock.now()
-            directory = await (await self._process.resources.get(open_directory)).current()
+            directory = await read_directory(self._process)
             role = admin.get_instance_role(directory, instance)
             record = replace(record, resource=role.arn)
             request = assume_role.AssumeRoleRequest(role.arn, instance, min(role.session_s_max, SESSION_S_MAX))

@@ -6,7 +6,6 @@ import re
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-from sixfold import clock as clocks
 from sixfold import errors, publisher
 from sixfold.bus import reader
 from sixfold.bus.base import LATEST, Bus, BusUnavailableError, Cleanup, TopicPartition, TopicSpec
@@ -64,12 +63,7 @@ async def load_definitions(bus: Bus, registry: TypeRegistry, *, deleted: bool = 
             databases[event.name] = event
 
     await bus.create_topics([DATABASES])
-    if (await bus.offsets(TopicPartition(DATABASES.name, 0))).end:
-        view = reader.TopicView(bus, registry, clocks.SystemClock(), DATABASES.name, apply)
-        try:
-            await view.catch_up()
-        finally:
-            await view.close()
+    await reader.read_once(bus, registry, DATABASES.name, apply)
     return {name: database for name, database in sorted(databases.items()) if deleted or not database.deleted}
 
 
@@ -163,10 +157,5 @@ async def load_last_check(process: Process, volume: str) -> DatabaseBackupChecke
             checks[event.volume] = event
 
     await bus.create_topics([BACKUPS])
-    if (await bus.offsets(TopicPartition(BACKUPS.name, 0))).end:
-        view = process.topic_view(BACKUPS.name, apply)
-        try:
-            await view.catch_up()
-        finally:
-            await view.close()
+    await reader.read_once(bus, process.registry, BACKUPS.name, apply)
     return checks.get(volume)

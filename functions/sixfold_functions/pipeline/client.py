@@ -43,16 +43,16 @@ class ReplyTimeoutError(SixfoldError):
 class History:
     """The current state of all pipelines and of their recent executions."""
 
-    def __init__(self, process: Process) -> None:
+    def __init__(self) -> None:
         self._pipelines: dict[str, Pipeline] = {}
         self._executions: dict[str, dict[str, str]] = {}
         """Executions as JSON, by pipeline and id.
 
         JSON needs a tenth of the memory of objects, and most are never read.
         """
-        self.view = process.topic_view("pipeline.status", self._apply)
 
-    def _apply(self, event: Event) -> None:
+    def apply(self, event: Event) -> None:
+        """Stores the state in an event of the topic `pipeline.status`."""
         if not isinstance(event, PipelineStatusChanged):
             return
         name, _, execution = event.entry.partition("/")
@@ -122,21 +122,15 @@ class History:
         ]
         return (msgspec.json.decode(document, type=Execution) for document in documents)
 
-    async def close(self) -> None:
-        """Stops reading the topic."""
-        await self.view.close()
 
-
-async def _open_history(process: Process) -> History:
+async def _create_topics(process: Process) -> None:
     await topics.ensure(process.require_bus())
-    return History(process)
 
 
 async def history(process: Process, *, age_s_max: float = 0.0) -> History:
     """Returns the history of pipeline executions, at most `age_s_max` seconds out of date. Raises BusError."""
-    cached_history = await process.resources.get(_open_history)
-    await cached_history.view.catch_up(age_s_max=age_s_max)
-    return cached_history
+    await process.resources.get(_create_topics)  # once per process
+    return await process.view("pipeline.status", History, age_s_max=age_s_max)
 
 
 class _Requests:

@@ -32,7 +32,7 @@ async def assume_role(process: Process, work: Work) -> iam.Session | None:
     """
     if not work.role_arn:
         return None
-    directory, now_s = await (await process.resources.get(iam.open_directory)).current(), process.clock.now()
+    directory, now_s = await iam.read_directory(process), process.clock.now()
     name = work.role_arn.rpartition("/")[2]
     ref = work.concurrency_group or (work.origin.ref if work.origin else "")
 
@@ -63,7 +63,7 @@ async def require(
             f"{resource} with `sixfold role create NAME --for-pipeline {work.pipeline} --policy FILE`, and add "
             "`role: NAME` to pipeline.yaml"
         )
-    directory = await (await process.resources.get(iam.open_directory)).current(age_s_max=iam.FRESH_S)
+    directory = await iam.read_directory(process, age_s_max=iam.FRESH_S)
     if not iam.permits(directory, session, action, resource, context or {}, process.clock.now()).allowed:
         name = work.role_arn.rpartition("/")[2]
         raise DeniedError(

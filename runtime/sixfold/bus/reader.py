@@ -94,6 +94,36 @@ async def follow(consumer: Consumer) -> AsyncGenerator[list[Record], None]:
             yield records
 
 
+async def read_once(bus: Bus, registry: TypeRegistry, topic: str, apply: Callable[[Event], None]) -> None:
+    """Passes the events of `topic` to `apply`, from its start to its current end. The topic has one partition.
+
+    Logs and skips invalid records. Raises BusError.
+    """
+    partition = TopicPartition(topic, 0)
+    ends = await end_offsets(bus, [partition])
+    if not ends[partition]:
+        return
+    async with bus.assign([partition], start=EARLIEST) as consumer:
+        async for records in read_to_end(consumer, ends):
+            for record in records:
+                _apply_record(registry, record, apply)
+
+
+def _apply_record(registry: TypeRegistry, record: Record, apply: Callable[[Event], None]) -> None:
+    if record.value is None:
+        return
+    try:
+        apply(registry.decode(record.value, record.headers))
+    except (DecodeError, ValueError) as error:
+        structlog.get_logger().error(
+            "skipped an invalid record of a compacted topic",
+            action="follower.skipped",
+            topic=record.topic,
+            offset=record.offset,
+            reason=str(error),
+        )
+
+
 class TopicView:
     """Passes every event of `topic` to `apply` once.
 
@@ -143,22 +173,8 @@ class TopicView:
             until = await end_offsets(self._bus, [self._partition])
             async for records in read_to_end(self._consumer, until, stalled_s=self._stalled_s):
                 for record in records:
-                    self._apply_record(record)
+                    _apply_record(self._registry, record, self._apply)
             self._updated_s = started_s
-
-    def _apply_record(self, record: Record) -> None:
-        if record.value is None:
-            return
-        try:
-            self._apply(self._registry.decode(record.value, record.headers))
-        except (DecodeError, ValueError) as error:
-            structlog.get_logger().error(
-                "skipped an invalid record of a compacted topic",
-                action="follower.skipped",
-                topic=record.topic,
-                offset=record.offset,
-                reason=str(error),
-            )
 
     async def close(self) -> None:
         """Closes the consumer."""

@@ -320,12 +320,8 @@ async def _read_halted(event_bus: bus.Bus) -> dict[str, str]:
         assert isinstance(event, ProcessMetricsReported)
         reports[event.process] = event
 
-    view = reader.TopicView(event_bus, TypeRegistry([ProcessMetricsReported]), clock, topics.REPORTS.name, add)
-    try:
-        with contextlib.suppress(bus.UnknownTopicError):
-            await view.catch_up()
-    finally:
-        await view.close()
+    with contextlib.suppress(bus.UnknownTopicError):
+        await reader.read_once(event_bus, TypeRegistry([ProcessMetricsReported]), topics.REPORTS.name, add)
     recent = [report for report in reports.values() if clocks.now_ms(clock) - report.reported_at_ms < REPORT_AGE_MS_MAX]
     recent.sort(key=lambda report: report.reported_at_ms)
     last = {function.function: function.halted for report in recent for function in report.functions}

@@ -178,11 +178,7 @@ async def read_latest_reports(process: Process) -> dict[str, FunctionReport]:
         newest[event.process] = event
 
     registry = TypeRegistry([ProcessMetricsReported])  # takes long to import what it needs
-    view = reader.TopicView(bus, registry, process.clock, topic, add)
-    try:
-        await view.catch_up()
-    finally:
-        await view.close()
+    await reader.read_once(bus, registry, topic, add)
     since_ms = clocks.now_ms(process.clock) - LOST_AFTER_S * 1000
     live_reports = [report for report in newest.values() if not report.stopped and report.reported_at_ms >= since_ms]
     return {function.function: function for report in live_reports for function in report.functions}

@@ -10,18 +10,17 @@ from msgspec.structs import replace
 from tests.functions.kms.local_system import System
 
 from sixfold.publisher import Publisher
-from sixfold_functions.iam.directory import open_directory
+from sixfold_functions.iam.directory import read_directory
 
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def system(system: System) -> AsyncIterator[System]:
     """With an issuer; users, groups, roles and policies of a test are gone after it."""
     yield system
-    directory_view = await system.process.resources.get(open_directory)
-    directory = await directory_view.current()
+    directory = await read_directory(system.process)
     events: list[Any] = [*directory.keys.values(), *directory.profiles.values()]
     for entities in (directory.users, directory.groups, directory.roles, directory.managed):
         events += [entity.event for entity in entities.values()]
     deletions = (replace(event, deleted=True) for event in events)
     await Publisher(system.bus, source="/tests", clock=system.clock).publish(*deletions)
-    await directory_view.current()
+    await read_directory(system.process)

@@ -20,7 +20,7 @@ from sixfold.cli.main import app
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.iam import client as iam
 from sixfold_functions.iam import development_issuer
-from sixfold_functions.iam.directory import open_directory
+from sixfold_functions.iam.directory import read_directory
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 SESSION = botocore.session.Session()
@@ -129,7 +129,7 @@ async def test_a_role_for_a_pipeline_is_that_pipelines_alone(system: System, tmp
     assert "expected * or SERVICE:OPERATION" in wrong.stderr
     assert await run_json(system, "role", "list") == []
     await run_json(system, "role", "create", "ship", "--for-pipeline", "web")
-    directory = await (await system.process.resources.get(open_directory)).current()
+    directory = await read_directory(system.process)
     assert iam.session_for_pipeline(directory, "ship", "web", system.clock.now()).role == "ship"
     with pytest.raises(AwsError):
         iam.session_for_pipeline(directory, "ship", "payroll", system.clock.now())
@@ -145,7 +145,7 @@ async def test_an_issuer_is_registered_by_its_url(system: System, tmp_path: Path
     keys.write_text(development_issuer.create(tmp_path, "elsewhere"))
     await run_json(system, "issuer", "create", url, "--audience", "sixfold", "--jwks", str(keys), "--once")
     await run_json(system, "issuer", "create", url, "--audience", "sixfold", "--jwks", str(keys))
-    directory = await (await system.process.resources.get(open_directory)).current()  # the list may lag behind --jwks
+    directory = await read_directory(system.process)  # the list may lag behind --jwks
     [row] = [issuer for issuer in await run_json(system, "issuer", "list") if issuer["Url"] == url]
     assert (row["ClientIDList"], len(directory.issuers[url].keys.keys)) == (["sixfold"], 1)
     assert (await run_json(system, "issuer", "show", url))["Tags"] == [{"Key": "sixfold:once", "Value": "true"}]

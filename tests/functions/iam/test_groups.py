@@ -11,7 +11,7 @@ from tests.functions.iam.principals import call, rejected
 from tests.functions.kms.local_system import System
 
 from sixfold_functions.iam.api import groups, operation, users
-from sixfold_functions.iam.directory import Directory, open_directory
+from sixfold_functions.iam.directory import Directory, read_directory
 from sixfold_functions.iam.explain import build_session
 
 KEYS = {"Effect": "Allow", "Action": "kms:*", "Resource": "*"}
@@ -126,7 +126,7 @@ async def test_interrupted_rename_keeps_keys_in_their_groups_and_can_be_repeated
     iam, key = await principals.operator(system), (await principals.create_user(system, "alice"))["AccessKeyId"]
     await call(iam.create_group, GroupName="g")
     await call(iam.add_user_to_group, GroupName="g", UserName="alice")
-    stored = await (await system.process.resources.get(open_directory)).current()
+    stored = await read_directory(system.process)
     directory = Directory(users=dict(stored.users), groups=dict(stored.groups), keys=dict(stored.keys))
     names = {"UserName": "alice", "NewUserName": "bob", "GroupName": "g", "NewGroupName": "h"}
     request = operation.OperationRequest(

@@ -35,7 +35,13 @@ from sixfold_events.types.kms import AuditRecordAppended
 from sixfold_functions.iam import development_issuer
 from sixfold_functions.iam.api import operation
 from sixfold_functions.iam.capability import capability as identity_capability
-from sixfold_functions.iam.client import Credentials, assume_role, open_directory, operator_credentials, register_issuer
+from sixfold_functions.iam.client import (
+    Credentials,
+    assume_role,
+    operator_credentials,
+    read_directory,
+    register_issuer,
+)
 from sixfold_functions.kms.audit import entries
 from sixfold_functions.kms.capability import capability as kms_capability
 from sixfold_functions.kms.client import KmsClient
@@ -108,7 +114,7 @@ class System:
             "Action": "sts:AssumeRoleWithWebIdentity",
             "Condition": {"StringLike": {f"{issuer.removeprefix('https://')}:sub": "*@example.com"}},
         }
-        older = (await (await self.process.resources.get(open_directory)).current()).roles.get(name)
+        older = (await read_directory(self.process)).roles.get(name)
         event = RoleDefined(
             entry=f"role/{name}",
             name=name,

@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 import pickle
 from typing import Any
-from unittest import mock
 
 import msgspec
 import pytest
@@ -280,10 +279,10 @@ def test_a_commit_message_becomes_neither_a_command_of_an_inline_buildspec_nor_t
 
 
 def test_a_rollback_goes_back_from_the_last_execution_that_did_not_skip_the_stage() -> None:
-    line, history = PipelineDriver(SKIP), client.History(mock.Mock())
+    line, history = PipelineDriver(SKIP), client.History()
     line.do("push; 1 make; 1 check; 1 ship; push; 2 make; 2 check; 2 ship; push dev; 3 make; 3 check Failed")
     for entry, state in {"web": line.machine.pipeline, **{f"web/{line[n].id}": line[n] for n in (1, 2, 3)}}.items():
-        history._apply(PipelineStatusChanged(entry=entry, document=msgspec.json.encode(state).decode()))
+        history.apply(PipelineStatusChanged(entry=entry, document=msgspec.json.encode(state).decode()))
     assert list(filter(history.rollback_filter("web", "deploy"), history.executions("web"))) == [line[1]]
 
 

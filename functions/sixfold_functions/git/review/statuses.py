@@ -48,22 +48,10 @@ class Statuses:
         return self._commits.get((repository, commit), {})
 
 
-class _StatusView:
-    """One process's copy of the commit statuses, with the topic reader that keeps it up to date."""
-
-    def __init__(self, process: Process) -> None:
-        self.statuses = Statuses()
-        self.view = process.topic_view(TOPIC.name, self.statuses.apply)
-
-    async def close(self) -> None:
-        await self.view.close()
-
-
 async def read(process: Process, repository: str, commit: str) -> Mapping[str, CommitStatusPosted]:
     """Returns the current statuses of a commit, by the name of their check. Raises BusError."""
-    status_view = await process.resources.get(_StatusView)
-    await status_view.view.catch_up()
-    return status_view.statuses.for_commit(repository, commit)
+    statuses = await process.view(TOPIC.name, Statuses)
+    return statuses.for_commit(repository, commit)
 
 
 def combined_state(statuses: Iterable[CommitStatusPosted]) -> str:

@@ -49,7 +49,7 @@ def read_announcement(data_dir: Path) -> dict[str, str]:
 
 async def read_iam_directory(process: Process) -> iam.Directory:
     """Returns IAM's current users and keys, so that a deleted SSH key is rejected at once. Raises BusError."""
-    return await (await process.resources.get(iam.open_directory)).current()
+    return await iam.read_directory(process)
 
 
 async def find_key_owner(process: Process, key_id: str) -> Principal | None:

@@ -73,7 +73,7 @@ class SshListener:
 
         Raises SixfoldError if the server cannot start.
         """
-        directory = await (await self._process.resources.get(iam.open_directory)).current()
+        directory = await iam.read_directory(self._process)
         await self._start_for_keys(directory)
         return ssh_access.read_announcement(self._process.data_dir) if iam.has_ssh_keys(directory) else None
 

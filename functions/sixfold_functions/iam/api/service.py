@@ -25,7 +25,7 @@ from sixfold_functions.iam.api import groups, instance_profiles, oidc_providers,
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
 from sixfold_functions.iam.api_call import CallRecorder, get_caller_session
 from sixfold_functions.iam.authentication import get_session_keys
-from sixfold_functions.iam.directory import FRESH_S, Directory, open_directory
+from sixfold_functions.iam.directory import FRESH_S, Directory, read_directory
 from sixfold_functions.iam.sts import sessions
 from sixfold_functions.iam.sts.service import INTERNAL_FAILURE
 
@@ -80,7 +80,6 @@ class IamService:
                     "InvalidAction", f"Only the home zone changes users, roles and policies; call {zones.home_url()}"
                 )
             keys = await get_session_keys(self._process)
-            directory_view = await self._process.resources.get(open_directory)
 
             def decide(directory: Directory) -> OperationResult:
                 request = OperationRequest(
@@ -96,9 +95,9 @@ class IamService:
                 return operation.run(request)
 
             try:
-                result = decide(await directory_view.current(age_s_max=0.0 if operation.changes else FRESH_S))
+                result = decide(await read_directory(self._process, age_s_max=0.0 if operation.changes else FRESH_S))
             except AwsError:
-                result = decide(await directory_view.current())
+                result = decide(await read_directory(self._process))
         except AwsError as rejection:
             await self._recorder.record_call(call, session, rejection=rejection, **audit_fields)
             raise
@@ -113,7 +112,7 @@ class IamService:
         except BusError as error:
             raise AwsError("ServiceUnavailable", "The change could not be stored; try again") from error
         if result.changes:
-            await directory_view.current()
+            await read_directory(self._process)
         return result.result
 
     def _authorize(self, call: Call, request: OperationRequest, operation: Operation) -> None:

@@ -26,7 +26,7 @@ from sixfold_events.types.iam import IamCallRecorded, TokenUsed
 from sixfold_functions.iam import authorization
 from sixfold_functions.iam.api_call import OPERATOR_SESSION_S, CallRecorder, RejectedCallLog, get_caller_session
 from sixfold_functions.iam.authentication import get_session_keys
-from sixfold_functions.iam.directory import ACCOUNT, FRESH_S, Directory, open_directory
+from sixfold_functions.iam.directory import ACCOUNT, FRESH_S, Directory, read_directory
 from sixfold_functions.iam.sts import assume_role, oidc, sessions
 from sixfold_functions.iam.sts.assume_role import AssumedRole, assume_with_web_identity, parse_web_identity_call
 from sixfold_functions.iam.sts.jwks_fetcher import open_fetcher
@@ -191,12 +191,11 @@ class StsService:
         """
         resource = str(call.parameters.get("RoleArn", authorization.session_arn(session)))
         try:
-            directory_view = await self._process.resources.get(open_directory)
             keys, new_id = await self._keys(), sessions.access_key_id(self._entropy)
             try:
-                new_session = decide(await directory_view.current(age_s_max=FRESH_S), new_id)
+                new_session = decide(await read_directory(self._process, age_s_max=FRESH_S), new_id)
             except AwsError:
-                new_session = decide(await directory_view.current(), new_id)
+                new_session = decide(await read_directory(self._process), new_id)
             credentials = sessions.mint(keys, new_session, self._entropy)
         except AwsError as rejection:
             await self._recorder.record_call(call, session, rejection=rejection, resource=resource)
@@ -284,7 +283,6 @@ class StsService:
 
     async def _assume(self, call: Call) -> AssumedRole:
         request = parse_web_identity_call(call.parameters, call.source_ip, call.region, by_tls=call.is_tls)
-        directory_view = await self._process.resources.get(open_directory)
         fetcher = await self._process.resources.get(open_fetcher)
         await self._keys()
         new_id = sessions.access_key_id(self._entropy)
@@ -294,10 +292,10 @@ class StsService:
             return assume_with_web_identity(directory, issuers, request, new_id, self._process.clock.now())
 
         try:
-            return await decide(await directory_view.current(age_s_max=FRESH_S))
+            return await decide(await read_directory(self._process, age_s_max=FRESH_S))
         except AwsError:
             # Retry with the latest data: the issuer or the role may be new.
-            return await decide(await directory_view.current())
+            return await decide(await read_directory(self._process))
 
     async def _keys(self) -> sessions.SessionKeys:
         return await get_session_keys(self._process)

@@ -14,6 +14,7 @@ from rich import progress
 
 from sixfold import clock as clocks
 from sixfold import errors
+from sixfold.bus import reader
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, Verbatim, command
 from sixfold.waits import Wait
@@ -352,11 +353,7 @@ async def read_trail(ctx: typer.Context) -> Trail:
         await process.require_bus().create_topics(topics)
         # Read the checkpoints first: the entries that they include are then certainly in the other topic.
         for topic in (CHECKPOINTS_TOPIC, AUDIT_TOPIC):
-            follower = process.topic_view(topic, on_event)
-            try:
-                await follower.catch_up()
-            finally:
-                await follower.close()
+            await reader.read_once(process.require_bus(), process.registry, topic, on_event)
     return trail
 
 

@@ -226,14 +226,8 @@ def _read_token(path: Path) -> str:
 
 
 async def _load_key_store(process: Process) -> key_store.KeyStore:
-    store = key_store.KeyStore()
     await process.require_bus().create_topics(topics)
-    follower = process.topic_view("kms.keys", store.apply)
-    try:
-        await follower.catch_up()
-    finally:
-        await follower.close()
-    return store
+    return await process.view("kms.keys", key_store.KeyStore)
 
 
 def _parse_context(pairs: list[str] | None) -> dict[str, str]:

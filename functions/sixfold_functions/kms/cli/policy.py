@@ -209,14 +209,8 @@ async def explain(
     """
     session_policies = () if session_policy is None else (_read_policy(session_policy),)
     await process.require_bus().create_topics(topics)
-    store = key_store.KeyStore()
-    follower = process.topic_view("kms.keys", store.apply)
-    directory_view = await process.resources.get(identity.open_directory)
-    directory = await directory_view.current()
-    try:
-        await follower.catch_up()
-    finally:
-        await follower.close()
+    directory = await identity.read_directory(process)
+    store = await process.view("kms.keys", key_store.KeyStore)
     now_s = process.clock.now()
     try:
         session = identity.build_session(
