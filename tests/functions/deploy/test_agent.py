@@ -427,7 +427,12 @@ async def test_the_agent_waits_with_a_small_part_of_the_standard_library_and_the
         "sixfold",
         "sixfold_functions",
     }
-    assert {name for name in loaded if name.startswith("sixfold.")} == {"sixfold.errors", "sixfold.sigv4"}
+    assert {name for name in loaded if name.startswith("sixfold.")} == {
+        "sixfold.backoff",
+        "sixfold.errors",
+        "sixfold.platform",
+        "sixfold.sigv4",
+    }
 
 
 async def test_a_blocked_agent_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

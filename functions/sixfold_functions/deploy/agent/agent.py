@@ -18,13 +18,17 @@ import fcntl
 import json
 import os
 import queue
+import random
 import subprocess
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
 from typing import Any, Protocol
 
+from sixfold import platform
+from sixfold.backoff import EQUAL_JITTER, Backoff
 from sixfold_functions.deploy.agent.gateway_client import Connection, GatewayError, RejectedError, UnreachableError
 from sixfold_functions.deploy.agent.settings import Settings
 
@@ -123,13 +127,9 @@ def _write_journal(path: str, document: Document) -> None:
     with open(os.open(f"{path}.new", os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
         file.write(json.dumps(document).encode())
         file.flush()
-        os.fsync(file.fileno())
+        platform.sync_file(file.fileno())
     os.replace(f"{path}.new", path)
-    directory = os.open(os.path.dirname(path), os.O_RDONLY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
+    platform.sync_path(Path(path).parent)
 
 
 # The main process.
@@ -137,7 +137,7 @@ def _write_journal(path: str, document: Document) -> None:
 LONG_POLL_S = 25.0
 REPORTS_MAX = 32
 """The gateway's limits for a long poll and for the reports in one request; see `messages.py`."""
-BACKOFF_S, BACKOFF_S_MAX = 0.2, 10.0
+BACKOFF_S, BACKOFF_S_MAX = 0.4, 10.0
 """First and longest wait before a request is repeated. CodeDeploy's agent waits up to 90 s."""
 STOP_TIMEOUT_S = 7.0
 """How long a stopping agent waits for its running command. It is a little more than `hook_script.KILL_AFTER_S`."""
@@ -157,8 +157,7 @@ class Log(Protocol):
 
 def backoff_s(failures: int) -> float:
     """Returns the seconds to wait after consecutive failures. The time is random, so agents do not retry together."""
-    longest_s = min(BACKOFF_S * 2.0 ** min(failures, 16), BACKOFF_S_MAX)
-    return longest_s * (256 + os.urandom(1)[0]) / 512
+    return Backoff(BACKOFF_S, BACKOFF_S_MAX, rng=random.SystemRandom(), jitter=EQUAL_JITTER).delay_s(failures)
 
 
 def _now_ms() -> int:
