@@ -9,22 +9,24 @@ from __future__ import annotations
 import sys
 import types
 from collections.abc import Callable
+from typing import Any
 
 from sixfold.cli.main import main
 from sixfold_functions.volume.writer import append_requests, takeover
-from sixfold_functions.volume.writer.state import WriterState
+from sixfold_functions.volume.writer.announcer import RequestResult
 
 FORGOTTEN = 100
 
 
 def forget_requests() -> None:
     """A writer does not know of its predecessor's last requests, nor that their time is over: it appends them again."""
-    succeed = takeover.announce_recovered_results
+    recover_results = takeover.recover_results
 
-    async def forget_recent(writer: WriterState) -> int:
-        return max(await succeed(writer) - FORGOTTEN, 0)
+    async def forget_recent(*arguments: Any, **options: Any) -> tuple[list[RequestResult], int]:
+        results, offset = await recover_results(*arguments, **options)
+        return results, max(offset - FORGOTTEN, 0)
 
-    takeover.announce_recovered_results = forget_recent
+    takeover.recover_results = forget_recent
     vars(append_requests)["clocks"] = types.SimpleNamespace(now_ms=lambda clock: 0)
 
 

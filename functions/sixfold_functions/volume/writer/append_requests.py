@@ -60,13 +60,13 @@ class AppendRequests:
             )
             request = None
         if isinstance(request, VolumeAppendRequested) and request.volume == writer.volume:
-            rejection = writer.rejection_reason(request.records)
+            rejection = writer.settings.limits.rejection_reason(request.records)
             if request.expires_at_ms and clocks.now_ms(writer.clock) > request.expires_at_ms:
                 rejection = "the request reached the writer after its deadline; nothing was written"
             if rejection:
                 writer.announcer.add([announcer.RequestResult(request.request_id, 0, 0, rejection)])
             else:
-                await writer.wait_for_capacity()
+                await writer.queue.wait_for_capacity()
                 origin = sequencer.AppendRequestRef(request.request_id, record.offset)
-                writer.offer(sequencer.Append(request.records, None, origin))
+                writer.queue.offer(sequencer.Append(request.records, None, origin))
         writer.replied_offset = record.offset + 1

@@ -13,59 +13,80 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold import publisher
-from sixfold.bus.base import BusError
+from sixfold.bus.base import Bus, BusError
+from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeMembersAnnounced, VolumeNodeAcknowledged, VolumeReplaceRequested
 from sixfold_functions.volume import discovery, node_client, topics
-from sixfold_functions.volume.protocol import reconfiguration
+from sixfold_functions.volume.protocol import placement, reconfiguration
 from sixfold_functions.volume.protocol.membership import Membership, MembershipError, from_event, to_event
 from sixfold_functions.volume.protocol.reconfiguration import MembershipNotifier
-from sixfold_functions.volume.protocol.recovery import RecoveryState
-from sixfold_functions.volume.writer.state import WriterState
+from sixfold_functions.volume.protocol.recovery import Recovery, RecoveryState
+from sixfold_functions.volume.protocol.tracker import QuorumTracker
+from sixfold_functions.volume.writer.append_queue import ChangeSignal
+from sixfold_functions.volume.writer.redo_sender import RedoSender
 
 
 class MembershipManager:
     """The part of the writer that replaces storage nodes and tells all nodes who the volume's members are."""
 
-    def __init__(self, writer: WriterState, advance: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        bus: Bus,
+        *,
+        registry: TypeRegistry,
+        volume: str,
+        source: str,
+        clock: clocks.Clock,
+        recovery: Recovery,
+        tracker: QuorumTracker,
+        redo: RedoSender,
+        client: node_client.NodeClient,
+        changed: ChangeSignal,
+        replacement_wait_s: float,
+        on_membership: Callable[[Membership], None],
+        on_advance: Callable[[], None],
+    ) -> None:
         """Creates the manager of a writer's membership (its set of storage nodes).
 
-        The callback `advance` is called if a change of the membership increases the durable LSN.
+        `on_membership` makes all parts of the writer use a membership, including `recovery` and `tracker`.
+        `on_advance` is called if a change of the membership increases the durable LSN.
         """
-        self._writer = writer
-        self._advance = advance
+        self._topics = placement.topics(volume)
+        self._bus = bus
+        self._registry = registry
+        self._volume = volume
+        self._source = source
+        self._clock = clock
+        self._recovery = recovery
+        self._tracker = tracker
+        self._redo = redo
+        self._client = client
+        self._changed = changed
+        self._replacement_wait_s = replacement_wait_s
+        self._on_membership = on_membership
+        self._on_advance = on_advance
         self._notifier = MembershipNotifier()
-        self._view = discovery.MembershipView(writer.registry, writer.volume)
+        self._view = discovery.MembershipView(self._registry, self._volume)
         self._read_from = 0
         self._due = asyncio.Event()
         self._awaited: tuple[str, float] = "", 0.0
         """A new node that has not sent an acknowledgement yet, and the time since when the writer waits for it."""
-        self._log = structlog.get_logger().bind(volume=writer.volume)
+        self._log = structlog.get_logger().bind(volume=self._volume)
 
     @property
     def _current(self) -> Membership:
-        return self._writer.recovery.membership
+        return self._recovery.membership
 
     async def load(self) -> None:
         """Loads the last announced membership, and the newest epoch in the nodes' acknowledgements."""
-        writer = self._writer
-        self._view, self._read_from = await discovery.load(writer.bus, writer.registry, writer.volume)
+        self._view, self._read_from = await discovery.load(self._bus, self._registry, self._volume)
         hint = self._view.membership
-        await discovery.add_partitions(writer.bus, writer.volume, hint)
-        writer.recovery.membership = hint
-        self._set_membership(hint)
-        for record in await topics.last_records(writer.bus, writer.topics.acks, 2 * len(hint.placements)):
-            event = topics.try_decode(writer.registry, record)
+        await discovery.add_partitions(self._bus, self._volume, hint)
+        self._on_membership(hint)
+        for record in await topics.last_records(self._bus, self._topics.acks, 2 * len(hint.placements)):
+            event = topics.try_decode(self._registry, record)
             if isinstance(event, VolumeNodeAcknowledged):
-                writer.recovery.newest_seen = max(writer.recovery.newest_seen, event.epoch)
-
-    def _set_membership(self, membership: Membership) -> None:
-        """Uses `membership` in all parts of the writer from now on."""
-        writer = self._writer
-        writer.recovery.membership = membership
-        writer.tracker.set_membership(membership)
-        writer.sender.set_membership(membership)
-        writer.client.set_membership(membership)
-        writer.repairer.plan.retain_nodes(membership.members)
+                self._recovery.newest_seen = max(self._recovery.newest_seen, event.epoch)
 
     # -- takeover --------------------------------------------------------------------------------------------------
 
@@ -75,18 +96,17 @@ class MembershipManager:
         Returns True if a newer list was fetched. In that case, the caller must also start this writer's epoch on the
         nodes in the new list.
         """
-        writer = self._writer
-        for node in writer.recovery.nodes_with_newer_membership():
+        for node in self._recovery.nodes_with_newer_membership():
             try:
-                event = (await writer.client.request(node)).membership
+                event = (await self._client.request(node)).membership
             except (node_client.NodeUnavailableError, node_client.CorruptLogError, BusError):
                 event = None
             if event is None:
-                writer.recovery.reports.pop(node, None)  # it will report again, or other nodes are enough
+                self._recovery.reports.pop(node, None)  # it will report again, or other nodes are enough
                 continue
             membership = from_event(event)
-            await discovery.add_partitions(writer.bus, writer.volume, membership)
-            if writer.recovery.update_membership(membership, writer.clock.monotonic()):
+            await discovery.add_partitions(self._bus, self._volume, membership)
+            if self._recovery.update_membership(membership, self._clock.monotonic()):
                 self._log.info(
                     "newer membership found on a node",
                     action="volume.members.updated",
@@ -94,13 +114,13 @@ class MembershipManager:
                     version=membership.version,
                     members=membership.members,
                 )
-                self._set_membership(membership)
+                self._on_membership(membership)
                 return True
         return False
 
     def adopt(self) -> None:
         """Gives the list of storage nodes this writer's epoch. If the list has ever changed, sends it to all nodes."""
-        self._set_membership(self._current.with_epoch(self._writer.recovery.epoch))
+        self._on_membership(self._current.with_epoch(self._recovery.epoch))
         if self._current.version:
             self._notify(reconfiguration.nodes_to_notify(self._current))
 
@@ -112,11 +132,11 @@ class MembershipManager:
 
     def check(self, now: float) -> None:
         """Sends the current membership to nodes that do not have it. Call it regularly."""
-        self._notify(self._notifier.due(self._writer.tracker, now))
+        self._notify(self._notifier.due(self._tracker, now))
 
     def _notify(self, nodes: list[str]) -> None:
         if nodes:
-            self._writer.redo.send(to_event(self._current, self._writer.volume), *nodes)
+            self._redo.send(to_event(self._current, self._volume), *nodes)
 
     async def run(self) -> None:
         """Adds and removes the volume's storage nodes on request, until this task is cancelled.
@@ -130,7 +150,7 @@ class MembershipManager:
             if self._current.is_committed and self._current.change is None:
                 await self._due.wait()
             else:
-                await self._writer.changed.next()
+                await self._changed.next()
             self._due.clear()
 
     async def _advance_change(self) -> None:
@@ -139,7 +159,7 @@ class MembershipManager:
         Once a write quorum has stored the new list of member nodes, that list is marked as committed, and the previous
         list no longer counts. Once the new node has caught up, the old node is removed.
         """
-        while (successor := reconfiguration.next_membership(self._writer.tracker)) is not None:
+        while (successor := reconfiguration.next_membership(self._tracker)) is not None:
             if successor.is_committed:
                 self._activate(successor)
                 await self._announce(successor)
@@ -151,14 +171,14 @@ class MembershipManager:
 
         Other nodes can then be replaced again.
         """
-        writer, change = self._writer, self._current.change
-        if change is None or not self._current.is_committed or change[1] in writer.tracker.acks:
+        change = self._current.change
+        if change is None or not self._current.is_committed or change[1] in self._tracker.acks:
             self._awaited = "", 0.0
             return
-        now = writer.clock.monotonic()
+        now = self._clock.monotonic()
         if self._awaited[0] != change[1]:
             self._awaited = change[1], now
-        elif now - self._awaited[1] >= writer.settings.replacement_wait_s:
+        elif now - self._awaited[1] >= self._replacement_wait_s:
             self._log.warning(
                 "replacement undone because the new node did not start",
                 action="volume.members.aborted",
@@ -173,17 +193,17 @@ class MembershipManager:
         Because of this order, a later writer can find every node that has received records.
         """
         before = self._current
-        await discovery.add_partitions(self._writer.bus, self._writer.volume, membership)
+        await discovery.add_partitions(self._bus, self._volume, membership)
         await self._announce(membership, request_id)
-        if self._current is before and self._writer.recovery.state is RecoveryState.ESTABLISHED:
+        if self._current is before and self._recovery.state is RecoveryState.ESTABLISHED:
             self._activate(membership)
 
     def _activate(self, membership: Membership) -> None:
         recipients = list(dict.fromkeys((*self._current.members, *reconfiguration.nodes_to_notify(membership))))
-        for node, ack in self._writer.tracker.acks.items():
+        for node, ack in self._tracker.acks.items():
             if node not in membership.members:
                 self._notifier.on_non_member_ack(ack)
-        self._set_membership(membership)
+        self._on_membership(membership)
         self._log.info(
             "membership changed" if not membership.is_committed else "membership change committed",
             action="volume.members.changed",
@@ -192,24 +212,24 @@ class MembershipManager:
             committed=membership.is_committed,
         )
         self._notify(recipients)
-        if self._writer.tracker.advance():
-            self._advance()
+        if self._tracker.advance():
+            self._on_advance()
 
     # -- requests and announcements --------------------------------------------------------------------------------
 
     async def follow(self) -> None:
         """Reads requests to replace nodes, until cancelled. Call it once the writer has taken over."""
-        topic_partition = discovery.partition(self._writer.volume)
-        async with self._writer.bus.assign([topic_partition]) as consumer:
+        topic_partition = discovery.partition(self._volume)
+        async with self._bus.assign([topic_partition]) as consumer:
             await consumer.seek(topic_partition, self._read_from)
-            async for records in topics.follow(consumer, self._writer.clock):
+            async for records in topics.follow(consumer, self._clock):
                 for record in records:
                     self._view.on_record(record)
                 self._due.set()
 
     async def _serve(self) -> None:
         for request in list(self._view.requests.values()):
-            if request.expires_at_ms and clocks.now_ms(self._writer.clock) > request.expires_at_ms:
+            if request.expires_at_ms and clocks.now_ms(self._clock) > request.expires_at_ms:
                 self._view.requests.pop(request.request_id, None)
                 continue
             try:
@@ -236,23 +256,22 @@ class MembershipManager:
         return current.undo_replacement()
 
     async def _announce(self, membership: Membership, request_id: str = "", *, rejection: str = "") -> None:
-        writer = self._writer
         self._view.requests.pop(request_id, None)
         event = VolumeMembersAnnounced(
-            volume=writer.volume,
-            membership=to_event(membership, writer.volume),
+            volume=self._volume,
+            membership=to_event(membership, self._volume),
             request_id=request_id,
             rejection=rejection,
         )
         record = publisher.create_record(
-            event, source=writer.source, clock=writer.clock, partition=0, topic=writer.topics.membership
+            event, source=self._source, clock=self._clock, partition=0, topic=self._topics.membership
         )
         while True:
             try:
-                await writer.bus.publish([record])
+                await self._bus.publish([record])
                 return
             except BusError as error:
                 self._log.warning(
                     "cannot publish the membership; retrying", action="volume.members.unannounced", error=str(error)
                 )
-                await writer.clock.sleep(topics.BUS_RETRY_S)
+                await self._clock.sleep(topics.BUS_RETRY_S)

@@ -2,46 +2,165 @@
 
 from __future__ import annotations
 
+import random
+from dataclasses import dataclass
+
 import structlog
 
+from sixfold import clock as clocks
 from sixfold.backoff import FULL_JITTER, Backoff
+from sixfold.bus.base import Bus
+from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeDurableAdvanced, VolumeEpochStarted, VolumeRedoBatch
 from sixfold_functions.volume import node_client, topics
+from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.protocol.epoch import format_epoch
-from sixfold_functions.volume.protocol.recovery import RecoveryState
+from sixfold_functions.volume.protocol.recovery import Recovery, RecoveryState, StartPoint
+from sixfold_functions.volume.protocol.sequencer import Sequencer
+from sixfold_functions.volume.protocol.tracker import QuorumTracker
 from sixfold_functions.volume.writer import announcer
+from sixfold_functions.volume.writer.append_queue import ChangeSignal, Waiter
 from sixfold_functions.volume.writer.membership import MembershipManager
-from sixfold_functions.volume.writer.state import WriterState
+from sixfold_functions.volume.writer.redo_sender import RedoSender
+from sixfold_functions.volume.writer.repair import GapRepair
 
-# Append results that became durable under an earlier writer but were not announced.
+BACKOFF_S = 0.2
+"""Maximum random delay after another writer has interrupted the takeover. It doubles with each interruption: only a
+delay that is longer than the other writer's takeover lets that writer finish."""
+BACKOFF_MAX_S = 30.0
+BUMP_RETRY_S = 10.0
+"""Interval at which the start of the new epoch is sent again, because a broker may lose its last records. Reading it
+twice changes nothing."""
+STUCK_S = 10.0
+"""Time without progress after which the recovery starts again with the available nodes. The node from which the missing
+records come may be lost."""
+STUCK_MAX_S = 60.0
+
+
+@dataclass(frozen=True, kw_only=True)
+class Takeover:
+    """Fences the earlier writers of a volume, and waits until a write quorum has the records that they left."""
+
+    volume: str
+    writer_name: str
+    clock: clocks.Clock
+    rng: random.Random
+    recovery: Recovery
+    tracker: QuorumTracker
+    sequencer: Sequencer[Waiter]
+    redo: RedoSender
+    members: MembershipManager
+    changed: ChangeSignal
+    ahead_records_max: int
+
+    async def run(self) -> None:
+        """Makes this process the writer of the volume. After the call, the writer can assign LSNs to new records."""
+        stuck_timeouts = Backoff(STUCK_S, STUCK_MAX_S)
+        backoff = Backoff(BACKOFF_S, BACKOFF_MAX_S, rng=self.rng, jitter=FULL_JITTER)
+        while True:
+            if await self._start_epoch():
+                self._truncate()
+                if await self._wait_for_catch_up(stuck_timeouts.next_delay_s()):
+                    break
+            if self.recovery.state is RecoveryState.IDLE:
+                await self.clock.sleep(backoff.next_delay_s())
+        self._establish()
+
+    async def _start_epoch(self) -> bool:
+        """Starts a new epoch, which stops older writers, and waits for the storage nodes to report their state.
+
+        Returns False if a node reports a newer epoch. The caller can then try again.
+        """
+        recovery, log = self.recovery, structlog.get_logger().bind(volume=self.volume)
+        epoch = recovery.start()
+        self.tracker.start_epoch(epoch)
+        bump = VolumeEpochStarted(volume=self.volume, epoch=epoch, writer=self.writer_name)
+        self.redo.send(bump)
+        bumped_at = self.clock.monotonic()
+        log.info("taking the volume over", action="volume.takeover.started", epoch=format_epoch(epoch))
+        while recovery.state in (RecoveryState.BUMPING, RecoveryState.COLLECTING_STATUS):
+            await self.changed.next()
+            if await self.members.fetch_newer() or self.clock.monotonic() - bumped_at > BUMP_RETRY_S:
+                bumped_at = self.clock.monotonic()
+                self.redo.send(bump)
+        return recovery.state is RecoveryState.TRUNCATING
+
+    def _truncate(self) -> None:
+        """Tells all nodes where the new epoch begins, so that they drop later records. Also sends them the membership."""
+        self.redo.send(self.redo.build_truncation(self.ahead_records_max))
+        self.recovery.on_truncation_sent()
+        self.members.adopt()
+
+    def _establish(self) -> None:
+        """Completes a new writer's takeover of the volume. From then on, appends get LSNs.
+
+        Call it once a write quorum has all the records that the writer took over.
+        """
+        recovery = self.recovery
+        epoch_start = recovery.epoch_start
+        assert epoch_start is not None
+        self.sequencer.start(recovery.epoch, epoch_start.durable_lsn, epoch_start.last_epoch, recovery.clock_ms())
+        recovery.on_write_quorum()
+        structlog.get_logger().bind(volume=self.volume).info(
+            "the writer has taken over the volume",
+            action="volume.takeover.done",
+            epoch=format_epoch(recovery.epoch),
+            durable_lsn=epoch_start.durable_lsn,
+            source=epoch_start.source.node,
+        )
+
+    async def _wait_for_catch_up(self, stuck_s: float) -> bool:
+        """Waits until a write quorum has all records that this writer takes over from earlier writers.
+
+        Returns False after `stuck_s` without progress, or if a newer writer takes over.
+        """
+        last_progress, since = -1, self.clock.monotonic()
+        while self.recovery.state is RecoveryState.CATCHING_UP:
+            if self.tracker.is_established():
+                return True
+            progress = sum(ack.complete_lsn + ack.missing_first_lsn for ack in self.tracker.acks.values())
+            if progress != last_progress:
+                last_progress, since = progress, self.clock.monotonic()
+            elif self.clock.monotonic() - since > stuck_s:
+                return False
+            await self.changed.next()
+        return False
+
 
 RESCAN_LSNS = 10_000
 """If no earlier announcement exists any more, the results of append requests are announced again for this number of
 latest records."""
 
 
-async def announce_recovered_results(writer: WriterState) -> int:
-    """Publishes the results of append requests that an earlier writer stored but did not reply to.
+async def recover_results(
+    bus: Bus,
+    epoch_start: StartPoint,
+    *,
+    registry: TypeRegistry,
+    volume: str,
+    repairer: GapRepair,
+    changed: ChangeSignal,
+) -> tuple[list[announcer.RequestResult], int]:
+    """Returns the results of append requests that an earlier writer stored but did not announce.
 
-    Returns the offset at which to continue reading requests from the topic `volume.append`.
+    Also returns the offset at which to continue reading requests from the topic `volume.append`.
     """
-    assert writer.recovery.epoch_start is not None
-    source, last_lsn = writer.recovery.epoch_start.source, writer.recovery.epoch_start.durable_lsn
+    source, last_lsn = epoch_start.source, epoch_start.durable_lsn
     announced_lsn, announced_offset = max(0, last_lsn - RESCAN_LSNS), 0
-    for record in await topics.last_records(writer.bus, writer.topics.durable, 1):
-        event = topics.try_decode(writer.registry, record)
+    for record in await topics.last_records(bus, placement.topics(volume).durable, 1):
+        event = topics.try_decode(registry, record)
         if isinstance(event, VolumeDurableAdvanced):
             announced_lsn, announced_offset = event.durable_lsn, event.append_offset
     results: list[announcer.RequestResult] = []
     lsn = announced_lsn + 1
     while lsn <= last_lsn:
         try:
-            batches = await read(writer, lsn, last_lsn)
+            batches = await _read_batches(repairer, lsn, last_lsn)
         except node_client.CompactedError as error:
             lsn = error.compacted_lsn + 1  # these records were deleted, so their results are not announced
             continue
         if not batches:
-            await writer.changed.next()
+            await changed.next()
         for batch in batches:
             lsn = batch.first_lsn + len(batch.payloads)
             results.extend(_extract_results(batch, announced_offset))
@@ -49,23 +168,22 @@ async def announce_recovered_results(writer: WriterState) -> int:
         structlog.get_logger().info(
             "announcing append results of an earlier writer",
             action="volume.results.recovered",
-            volume=writer.volume,
+            volume=volume,
             count=len(results),
         )
-        writer.announcer.add(results)
-    return max(announced_offset, source.append_offset)
+    return results, max(announced_offset, source.append_offset)
 
 
-async def read(writer: WriterState, first_lsn: int, last_lsn: int) -> list[VolumeRedoBatch]:
+async def _read_batches(repairer: GapRepair, first_lsn: int, last_lsn: int) -> list[VolumeRedoBatch]:
     """Reads batches from `first_lsn` to `last_lsn` from a storage node that is in the writer's epoch.
 
     Returns as many as fit into one reply, or an empty list if no node replies. If all available nodes have deleted the
     records, raises the CompactedError of the node that has deleted the fewest.
     """
     compacted: node_client.CompactedError | None = None
-    for source in writer.repairer.sources(first_lsn, exclude=""):
+    for source in repairer.sources(first_lsn, exclude=""):
         try:
-            return await writer.repairer.read(source, first_lsn, last_lsn)
+            return await repairer.read(source, first_lsn, last_lsn)
         except node_client.CompactedError as error:
             compacted = error if compacted is None or error.compacted_lsn < compacted.compacted_lsn else compacted
         except (node_client.NodeUnavailableError, node_client.CorruptLogError):
@@ -82,94 +200,3 @@ def _extract_results(batch: VolumeRedoBatch, announced_offset: int) -> list[anno
         for request_id, last_lsn, size, offset in ends
         if offset >= announced_offset
     ]
-
-
-BACKOFF_S = 0.2
-"""Maximum random delay after another writer has interrupted the takeover. It doubles with each interruption: only a
-delay that is longer than the other writer's takeover lets that writer finish."""
-BACKOFF_MAX_S = 30.0
-BUMP_RETRY_S = 10.0
-"""Interval at which the start of the new epoch is sent again, because a broker may lose its last records. Reading it
-twice changes nothing."""
-STUCK_S = 10.0
-"""Time without progress after which the recovery starts again with the available nodes. The node from which the missing
-records come may be lost."""
-STUCK_MAX_S = 60.0
-
-
-async def recover(writer: WriterState, members: MembershipManager) -> None:
-    """Makes this process the writer of the volume. After the call, the writer can assign LSNs to new records."""
-    stuck_timeouts = Backoff(STUCK_S, STUCK_MAX_S)
-    backoff = Backoff(BACKOFF_S, BACKOFF_MAX_S, rng=writer.rng, jitter=FULL_JITTER)
-    while True:
-        if await start_epoch(writer, members):
-            truncate(writer, members)
-            if await wait_for_catch_up(writer, stuck_timeouts.next_delay_s()):
-                break
-        if writer.recovery.state is RecoveryState.IDLE:
-            await writer.clock.sleep(backoff.next_delay_s())
-    establish(writer)
-
-
-async def start_epoch(writer: WriterState, members: MembershipManager, newest_known: int = 0) -> bool:
-    """Starts a new epoch, which stops older writers, and waits for the storage nodes to report their state.
-
-    Returns False if a node reports a newer epoch. The caller can then try again.
-    """
-    recovery, log = writer.recovery, structlog.get_logger().bind(volume=writer.volume)
-    epoch = recovery.start(newest_known)
-    writer.tracker.start_epoch(epoch)
-    bump = VolumeEpochStarted(volume=writer.volume, epoch=epoch, writer=writer.name)
-    writer.redo.send(bump)
-    bumped_at = writer.clock.monotonic()
-    log.info("taking the volume over", action="volume.takeover.started", epoch=format_epoch(epoch))
-    while recovery.state in (RecoveryState.BUMPING, RecoveryState.COLLECTING_STATUS):
-        await writer.changed.next()
-        if await members.fetch_newer() or writer.clock.monotonic() - bumped_at > BUMP_RETRY_S:
-            bumped_at = writer.clock.monotonic()
-            writer.redo.send(bump)
-    return recovery.state is RecoveryState.TRUNCATING
-
-
-def truncate(writer: WriterState, members: MembershipManager) -> None:
-    """Tells all nodes where the new epoch begins, so that they drop later records. Also sends them the membership."""
-    writer.redo.send(writer.redo.build_truncation(writer.settings.limits.ahead_records_max))
-    writer.recovery.on_truncation_sent()
-    members.adopt()
-
-
-def establish(writer: WriterState) -> None:
-    """Completes a new writer's takeover of the volume. From then on, appends get LSNs.
-
-    Call it once a write quorum has all the records that the writer took over.
-    """
-    recovery = writer.recovery
-    epoch_start = recovery.epoch_start
-    assert epoch_start is not None
-    writer.sequencer.start(recovery.epoch, epoch_start.durable_lsn, epoch_start.last_epoch, recovery.clock_ms())
-    recovery.on_write_quorum()
-    structlog.get_logger().bind(volume=writer.volume).info(
-        "the writer has taken over the volume",
-        action="volume.takeover.done",
-        epoch=format_epoch(recovery.epoch),
-        durable_lsn=epoch_start.durable_lsn,
-        source=epoch_start.source.node,
-    )
-
-
-async def wait_for_catch_up(writer: WriterState, stuck_s: float) -> bool:
-    """Waits until a write quorum has all records that this writer takes over from earlier writers.
-
-    Returns False after `stuck_s` without progress, or if a newer writer takes over.
-    """
-    last_progress, since = -1, writer.clock.monotonic()
-    while writer.recovery.state is RecoveryState.CATCHING_UP:
-        if writer.tracker.is_established():
-            return True
-        progress = sum(ack.complete_lsn + ack.missing_first_lsn for ack in writer.tracker.acks.values())
-        if progress != last_progress:
-            last_progress, since = progress, writer.clock.monotonic()
-        elif writer.clock.monotonic() - since > stuck_s:
-            return False
-        await writer.changed.next()
-    return False

@@ -13,7 +13,9 @@ import asyncio
 import contextlib
 import functools
 import random
-from collections.abc import Callable
+from collections.abc import Coroutine, Sequence
+from types import TracebackType
+from typing import Any, Self
 
 from sixfold import clock as clocks
 from sixfold.bus.base import Bus, TopicPartition
@@ -22,8 +24,9 @@ from sixfold_events.types.volume import VolumeNodeAcknowledged
 from sixfold_functions.volume import errors, node_client, topics
 from sixfold_functions.volume.protocol import placement, recovery, redo_codec
 from sixfold_functions.volume.protocol.epoch import TAG_BITS
+from sixfold_functions.volume.protocol.membership import Membership
 from sixfold_functions.volume.protocol.tracker import QuorumTracker
-from sixfold_functions.volume.settings import IDLE_TICK_S, TICK_S, AppendResult, WriterSettings
+from sixfold_functions.volume.settings import IDLE_TICK_S, TICK_S, AppendResult, WriterSettings, writer_settings
 from sixfold_functions.volume.writer import (
     announcer,
     append_queue,
@@ -33,47 +36,6 @@ from sixfold_functions.volume.writer import (
     retention,
     takeover,
 )
-from sixfold_functions.volume.writer.membership import MembershipManager
-from sixfold_functions.volume.writer.state import WriterState
-
-# Regular tasks of a writer: detects stalls, repairs gaps, and sends the durable LSN if no batch has carried it.
-
-
-async def tick(writer: WriterState, members: MembershipManager, pump: Callable[[], None]) -> None:
-    """Runs the writer's periodic work until cancelled: stall detection, repair of gaps, and heartbeats.
-
-    `pump` is called to send waiting appends.
-    """
-    dropped_seen, idle = 0, False
-    while True:
-        if idle:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(IDLE_TICK_S):
-                    await writer.changed.next()  # a node acknowledges the next batch
-        else:
-            await writer.clock.sleep(TICK_S)
-        idle = False
-        now, dropped = writer.clock.monotonic(), writer.sender.dropped
-        writer.recovery.on_time(now)
-        writer.sender.check()
-        writer.announcer.check()
-        if writer.recovery.state in (recovery.RecoveryState.CATCHING_UP, recovery.RecoveryState.ESTABLISHED):
-            writer.repairer.check()
-            members.check(now)
-        if writer.recovery.state is recovery.RecoveryState.ESTABLISHED:
-            if now - writer.redo.sent_at >= TICK_S:
-                pump()  # the previous batch takes long or was lost
-            # After a pause, nodes must learn that the last records are durable, and where they may have gaps. Readers
-            # must learn that there are no new records.
-            quiet_s = now - writer.redo.sent_at
-            has_update = writer.redo.announced_lsn < writer.sequencer.durable_lsn or dropped != dropped_seen
-            pause_s = writer.settings.heartbeat_s if writer.sequencer.last_lsn else writer.settings.empty_heartbeat_s
-            if quiet_s >= (writer.settings.idle_s if has_update else pause_s):
-                dropped_seen = dropped
-                writer.redo.send(writer.redo.build_heartbeat())
-            idle = not has_update and quiet_s >= writer.settings.idle_s and not writer.sequencer.unfinished()
-        writer.changed.set()
-
 
 GATHER_S = 0.01
 """Maximum time for which the writer waits to receive several acknowledgements in one read."""
@@ -81,7 +43,7 @@ _new_tuple = tuple.__new__
 """Creates a NamedTuple in half the time of its own constructor."""
 
 
-class VolumeWriter(append_queue.AppendQueue):
+class VolumeWriter:
     """The writer of a volume. Only one is active at a time.
 
     Use it as an async context manager. Entering takes over the volume.
@@ -98,7 +60,22 @@ class VolumeWriter(append_queue.AppendQueue):
         rng: random.Random | None = None,
         settings: WriterSettings | None = None,
     ) -> None:
-        super().__init__(volume=volume, name=name, clock=clock, settings=settings)
+        self.volume = volume
+        self.name = name
+        self.clock = clock or clocks.SystemClock()
+        self.settings = settings or writer_settings()
+        self.topics = placement.topics(volume)
+        self.queue = append_queue.AppendQueue(
+            self.settings, clock=self.clock, send=self._send_gathered, quorum_lost_error=self._quorum_lost_error
+        )
+        self.sequencer = self.queue.sequencer
+        self.changed = append_queue.ChangeSignal()
+        """Set at each acknowledgement of a storage node, and at each tick of the writer."""
+        self.recovered = asyncio.Event()
+        """Set once this writer has taken over the volume and knows which append requests earlier writers processed."""
+        self.replied_offset = 0
+        """Next offset of `volume.append` to read. All requests before it have been processed."""
+        self._tasks: list[asyncio.Task[None]] = []
         self.bus = bus
         self.registry = registry
         self.rng = rng or random.SystemRandom()
@@ -108,7 +85,7 @@ class VolumeWriter(append_queue.AppendQueue):
         self._acked_at: dict[str, float] = {}
         self.channel = bus.channel(TopicPartition(self.topics.acks, 0))
         self.sender = redo_sender.PartitionSender(self.channel, self.topics.redo, volume.encode(), clock=self.clock)
-        self.sender.on_capacity, self.sender.on_fatal = self._pump, self.fail
+        self.sender.on_capacity, self.sender.on_fatal = self._send_gathered, self.fail
         self.redo = redo_sender.RedoSender(
             self.sender, self.recovery, self.sequencer, volume=volume, source=self.source, clock=self.clock
         )
@@ -134,32 +111,88 @@ class VolumeWriter(append_queue.AppendQueue):
             redo=self.redo,
             limits=self.settings.limits,
         )
-        self.state = WriterState(
-            volume=volume,
-            name=name,
-            source=self.source,
-            topics=self.topics,
-            settings=self.settings,
-            bus=bus,
+        self.members = membership.MembershipManager(
+            bus,
             registry=registry,
+            volume=volume,
+            source=self.source,
             clock=self.clock,
-            rng=self.rng,
             recovery=self.recovery,
             tracker=self.tracker,
-            sequencer=self.sequencer,
-            sender=self.sender,
             redo=self.redo,
             client=self.client,
-            repairer=self.repairer,
-            announcer=self.announcer,
             changed=self.changed,
+            replacement_wait_s=self.settings.replacement_wait_s,
+            on_membership=self._on_membership,
+            on_advance=self.advance,
         )
-        self.members = membership.MembershipManager(self.state, self.advance)
+
+    @property
+    def durable_lsn(self) -> int:
+        """LSN up to which all records are durable."""
+        return self.sequencer.durable_lsn
+
+    @property
+    def failure(self) -> Exception | None:
+        """The error that has stopped this writer; None while it runs."""
+        return self.queue.failure
 
     @property
     def epoch(self) -> int:
         """The number that orders this writer among all writers of the volume. A newer writer has a higher one."""
         return self.recovery.epoch
+
+    def append(self, records: Sequence[bytes], *, timeout_s: float | None = None) -> Coroutine[Any, Any, AppendResult]:
+        """Appends `records` as one unit. Await the result: it arrives once they are durable, fsynced by four nodes.
+
+        Raises VolumeLimitError (nothing was written), or QuorumLostError or StaleWriterError (not acknowledged; the
+        message says whether the records may still become durable).
+        """
+        return self.queue.append(records, timeout_s=timeout_s)
+
+    async def __aenter__(self) -> Self:
+        await self.start()
+        try:
+            async with asyncio.timeout(self.settings.takeover_timeout_s):
+                await self.wait_until_ready()
+        except TimeoutError:
+            await self.close()
+            problem = f"the writer could not take over the volume within {self.settings.takeover_timeout_s:g} s"
+            raise self._quorum_lost_error(problem, since=0.0, outcome="Nothing was changed.") from None
+        except BaseException:
+            await self.close()
+            raise
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.close()
+
+    async def wait_until_ready(self) -> None:
+        """Waits until this writer has taken over the volume. Raises the writer's error if it failed."""
+        while not self._is_established():
+            self.queue.check_failure()
+            await self.wait_change()
+        self.queue.check_failure()
+
+    async def wait_change(self) -> None:
+        """Waits until a storage node sends an acknowledgement, or until the writer's periodic timer fires."""
+        await self.changed.next()
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self.fail(error if isinstance(error, Exception) else errors.VolumeError(repr(error)))
+
+    def start_task(self, task: asyncio.Task[None]) -> None:
+        """Adds a task of this writer. The task ends with the writer, and the writer fails if the task fails."""
+        self._tasks.append(task)
+        task.add_done_callback(self._on_task_done)
+
+    def fail(self, error: Exception) -> None:
+        """Stops the writer with `error`, which all waiting callers receive."""
+        self.queue.fail(error)
+        self.changed.set()
 
     async def start(self) -> None:
         """Starts to take over the volume from earlier writers. To wait until that is done, call `wait_until_ready()`."""
@@ -173,7 +206,7 @@ class VolumeWriter(append_queue.AppendQueue):
         retain = retention.run(apply_rule, lambda: self.read_points.rule, volume=self.volume, clock=self.clock)
         self._tasks = [
             asyncio.create_task(self._listen(), name="volume-acks"),
-            asyncio.create_task(tick(self.state, self.members, self.flush), name="volume-tick"),
+            asyncio.create_task(self._tick(), name="volume-tick"),
             asyncio.create_task(self._take_over(), name="volume-takeover"),
             asyncio.create_task(self._change_members(), name="volume-members"),
             asyncio.create_task(self.read_points.run(), name="volume-read-points"),
@@ -187,11 +220,72 @@ class VolumeWriter(append_queue.AppendQueue):
 
         The results that an earlier writer did not publish are published first.
         """
-        await takeover.recover(self.state, self.members)
+        await takeover.Takeover(
+            volume=self.volume,
+            writer_name=self.name,
+            clock=self.clock,
+            rng=self.rng,
+            recovery=self.recovery,
+            tracker=self.tracker,
+            sequencer=self.sequencer,
+            redo=self.redo,
+            members=self.members,
+            changed=self.changed,
+            ahead_records_max=self.settings.limits.ahead_records_max,
+        ).run()
         self.advance()
-        self.replied_offset = await takeover.announce_recovered_results(self.state)
+        assert self.recovery.epoch_start is not None
+        results, self.replied_offset = await takeover.recover_results(
+            self.bus,
+            self.recovery.epoch_start,
+            registry=self.registry,
+            volume=self.volume,
+            repairer=self.repairer,
+            changed=self.changed,
+        )
+        if results:
+            self.announcer.add(results)
         self.recovered.set()
         await self.announcer.run()
+
+    async def _tick(self) -> None:
+        """Runs the periodic work until cancelled: stall detection, repair of gaps, and heartbeats."""
+        dropped_seen, idle = 0, False
+        while True:
+            if idle:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(IDLE_TICK_S):
+                        await self.changed.next()  # a node acknowledges the next batch
+            else:
+                await self.clock.sleep(TICK_S)
+            idle = False
+            now, dropped = self.clock.monotonic(), self.sender.dropped
+            self.recovery.on_time(now)
+            self.sender.check()
+            self.announcer.check()
+            if self.recovery.state in (recovery.RecoveryState.CATCHING_UP, recovery.RecoveryState.ESTABLISHED):
+                self.repairer.check()
+                self.members.check(now)
+            if self.recovery.state is recovery.RecoveryState.ESTABLISHED:
+                if now - self.redo.sent_at >= TICK_S:
+                    self.flush()  # the previous batch takes long or was lost
+                # After a pause, nodes must learn that the last records are durable, and where they may have gaps. Readers
+                # must learn that there are no new records.
+                quiet_s = now - self.redo.sent_at
+                has_update = self.redo.announced_lsn < self.sequencer.durable_lsn or dropped != dropped_seen
+                pause_s = self.settings.heartbeat_s if self.sequencer.last_lsn else self.settings.empty_heartbeat_s
+                if quiet_s >= (self.settings.idle_s if has_update else pause_s):
+                    dropped_seen = dropped
+                    self.redo.send(self.redo.build_heartbeat())
+                idle = not has_update and quiet_s >= self.settings.idle_s and not self.sequencer.unfinished()
+            self.changed.set()
+
+    def _on_membership(self, current: Membership) -> None:
+        self.recovery.membership = current
+        self.tracker.set_membership(current)
+        self.sender.set_membership(current)
+        self.client.set_membership(current)
+        self.repairer.plan.retain_nodes(current.members)
 
     async def _change_members(self) -> None:
         await self.wait_until_ready()
@@ -204,7 +298,10 @@ class VolumeWriter(append_queue.AppendQueue):
             with contextlib.suppress(TimeoutError):  # the bus is unavailable; the next writer announces the rest
                 async with asyncio.timeout(2.0):
                     await self.announcer.flush()
-        await self._stop_tasks()
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        self.queue.close()
         await self.repairer.close()
         await self.sender.close()
         await self.channel.__aexit__(None, None, None)
@@ -225,8 +322,7 @@ class VolumeWriter(append_queue.AppendQueue):
             cause=self.sender.last_error,
         )
 
-    def _pump(self) -> None:
-        self._pumping = False
+    def _send_gathered(self) -> None:
         self.flush(gather=True)
 
     def flush(self, *, gather: bool = False) -> None:
@@ -234,14 +330,14 @@ class VolumeWriter(append_queue.AppendQueue):
 
         If `gather` is true, a batch that is not full waits until the previous batch is durable.
         """
-        if self.recovery.state is not recovery.RecoveryState.ESTABLISHED or self.failure is not None:
+        if self.recovery.state is not recovery.RecoveryState.ESTABLISHED or self.queue.failure is not None:
             return
         while self.sender.has_capacity() and not (gather and self.sequencer.should_linger()):
             batch = self.sequencer.next_batch(clocks.now_ms(self.clock))
             if batch is None:
                 break
             self.redo.send(self.redo.build_batch(batch))
-        self._signal_capacity()
+        self.queue.signal_capacity()
 
     # -- acknowledgements -----------------------------------------------------------------------------------------
 
@@ -297,9 +393,9 @@ class VolumeWriter(append_queue.AppendQueue):
                 self.announcer.add(
                     [announcer.RequestResult(append.request.request_id, append.first_lsn, append.last_lsn)]
                 )
-        self._pump_soon()
+        self.queue.send_soon()
         # After the next batch was sent. It usually carries the durable LSN, and then the announcer needs no timer.
-        self._loop.call_soon(self.announcer.on_durable)
+        self.queue.loop.call_soon(self.announcer.on_durable)
 
     def _announcement_state(self) -> tuple[int, int, int, int]:
         offsets = (append.request.offset for append in self.sequencer.unfinished() if append.request is not None)
