@@ -197,6 +197,7 @@ class BatchContext(Sequence[Context]):
 
     def __init__(self, effects: BatchEffects) -> None:
         self._effects = effects
+        self._contexts: dict[int, Context] = {}
 
     def __len__(self) -> int:
         return len(self._effects)
@@ -212,7 +213,10 @@ class BatchContext(Sequence[Context]):
             return [self[position] for position in range(*index.indices(len(self)))]
         if not -len(self) <= index < len(self):
             raise IndexError(f"the batch has records 0 to {len(self) - 1}, found {index}")
-        return Context(self._effects[index % len(self)])
+        position = index % len(self)
+        if position not in self._contexts:
+            self._contexts[position] = Context(self._effects[position])
+        return self._contexts[position]
 
     def __iter__(self) -> Iterator[Context]:
         return (self[index] for index in range(len(self)))

@@ -9,7 +9,7 @@ import pytest
 from tests.runtime.sample_events import ONE, Order
 from tests.support.waiting import eventually
 
-from sixfold import BatchContext, Context, Retry, TemporaryError, function
+from sixfold import Batch, BatchContext, Context, Retry, TemporaryError, function
 from sixfold.testing import Harness
 
 COMMON_MEMBERS = {"attempt", "clock", "function", "log", "process", "resource"}
@@ -43,3 +43,16 @@ async def test_only_the_attempt_before_the_dead_letter_is_the_last(mode: Literal
         await eventually(lambda: harness.worker(fail).counters.dead_letters, "the record is a dead letter")
         assert len(await harness.dead_letters(fail)) == 1
     assert attempts == [(1, False), (2, False), (3, True)]
+
+
+async def test_a_batch_context_finds_the_index_of_a_record_context() -> None:
+    indexes: list[int] = []
+
+    @function(on=Order, batch=Batch(size=2, window_s=300), retry=Retry(attempts_max=1))
+    async def locate(orders: list[Order], ctx: BatchContext) -> None:
+        indexes.extend(ctx.index(record_ctx) for record_ctx in ctx)
+
+    async with Harness(locate, topics=ONE) as harness:
+        await harness.publish(Order(number=1), Order(number=2))
+        await eventually(lambda: harness.worker(locate).counters.attempts, "the handler was called")
+    assert indexes == [0, 1]
