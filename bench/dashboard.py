@@ -25,7 +25,7 @@ from bench import load, processes
 from sixfold import Context, bus, publisher
 from sixfold import clock as clocks
 from sixfold.files import system_file
-from sixfold.function import AnyFunction, Function
+from sixfold.functions import AnyFunction, Function
 from sixfold.gateway_client import OperatorSignature
 from sixfold.process import Process
 from sixfold.worker import runner

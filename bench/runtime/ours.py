@@ -16,7 +16,7 @@ from bench.runtime.load import REGISTRY, Reading, Transformed, output_topic, rea
 from bench.runtime.tally import OrderedTally, Tally, burn, print_report
 from sixfold import Batch, BatchContext, Context, Publisher, function
 from sixfold.bus import Bus, open_bus
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.telemetry import logs
 from sixfold.worker import runner

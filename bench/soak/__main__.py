@@ -32,7 +32,7 @@ from sixfold import clock as clocks
 from sixfold import publisher
 from sixfold.bus import Bus, TopicPartition, TopicSpec, open_bus, reader
 from sixfold.bus.base import EARLIEST
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.schema_registry import announcements
 from sixfold.worker import dead_letters
 

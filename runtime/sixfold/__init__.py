@@ -6,15 +6,13 @@ Each public name is imported at first use, so that small programs can import a s
 from __future__ import annotations
 
 import importlib
-import sys
-import types
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from sixfold.app import App
     from sixfold.context import BatchContext, Context
     from sixfold.errors import PermanentError, SixfoldError, TemporaryError
-    from sixfold.function import Batch, Breaker, Function, Retry, function
+    from sixfold.functions import Batch, Breaker, Function, Retry, function
     from sixfold.publisher import Publisher
     from sixfold.services import Service, service
     from sixfold.state.windows import Hopping, Session, Sliding, Tumbling
@@ -49,7 +47,7 @@ _EXPORTS = {
     "sixfold.app": ("App",),
     "sixfold.context": ("BatchContext", "Context"),
     "sixfold.errors": ("PermanentError", "SixfoldError", "TemporaryError"),
-    "sixfold.function": ("Batch", "Breaker", "Function", "Retry", "function"),
+    "sixfold.functions": ("Batch", "Breaker", "Function", "Retry", "function"),
     "sixfold.publisher": ("Publisher",),
     "sixfold.services": ("Service", "service"),
     "sixfold.state.windows": ("Hopping", "Session", "Sliding", "Tumbling"),
@@ -68,15 +66,3 @@ def __getattr__(name: str) -> Any:
 
 def __dir__() -> list[str]:
     return sorted({*globals(), *__all__})
-
-
-class _Package(types.ModuleType):
-    """The type of this module. Source: Python's data model, "Customizing module attribute access"."""
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        # Python binds each imported submodule here. The module `function` must not replace the decorator `function`.
-        if not (name in __all__ and isinstance(value, types.ModuleType)):
-            super().__setattr__(name, value)
-
-
-sys.modules[__name__].__class__ = _Package

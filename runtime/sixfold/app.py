@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from sixfold import errors
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold_events import Event
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.system import RequestFailed

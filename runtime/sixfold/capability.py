@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from sixfold import errors, platform
-from sixfold.function import AnyFunction, Function
+from sixfold.functions import AnyFunction, Function
 from sixfold.services import Service
 from sixfold_events import Event
 

@@ -21,7 +21,7 @@ from sixfold.capability import (
 )
 from sixfold.errors import UnknownNameError, unknown_name_error
 from sixfold.files.system_file import DeclaredFunction
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.services import Service
 from sixfold_events import Event
 from sixfold_events.event import get_encrypted_fields

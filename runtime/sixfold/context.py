@@ -17,7 +17,7 @@ from sixfold import clock as clocks
 from sixfold import errors, publisher
 from sixfold.bus.base import Record
 from sixfold.effects import BatchEffects, Effects, EmittedEvent, ScheduledEvent
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.state import windows
 from sixfold.state.table import Table

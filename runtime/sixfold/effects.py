@@ -15,7 +15,7 @@ import msgspec
 from sixfold import clock as clocks
 from sixfold import encryption, publisher, request_reply, topics
 from sixfold.bus.base import NewRecord, Record, Rows, State, TopicPartition
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.state import timers as state_timers
 from sixfold.state.table import Table, TableReader

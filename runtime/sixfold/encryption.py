@@ -27,7 +27,7 @@ from sixfold_events.json_format import EventDataError
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-    from sixfold.function import AnyFunction
+    from sixfold.functions import AnyFunction
     from sixfold.process import Process
 
 E = TypeVar("E", bound=Event)

@@ -12,7 +12,7 @@ import msgspec
 
 from sixfold.bus import validation
 from sixfold.bus.base import Bus, Cleanup, TopicSpec
-from sixfold.function import INTERNAL_TOPIC_SUFFIXES, AnyFunction
+from sixfold.functions import INTERNAL_TOPIC_SUFFIXES, AnyFunction
 from sixfold_events import Event
 from sixfold_events.types.system import ProcessMetricsReported, RequestFailed, ScheduleFired, SchemaAnnounced
 

@@ -17,7 +17,7 @@ from tests.support.waiting import eventually
 from sixfold import Context, PermanentError
 from sixfold.bus.base import Bus, BusUnavailableError, NewRecord, Record
 from sixfold.dashboard import panels
-from sixfold.function import AnyFunction, Function
+from sixfold.functions import AnyFunction, Function
 from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
 

@@ -33,7 +33,7 @@ from sixfold.bus.base import BusError, BusRejectedError, BusUnavailableError, Ne
 from sixfold.bus.partitioner import partition_for
 from sixfold.devtools import kafka_acls
 from sixfold.files import system_file
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.publisher import create_record
 from sixfold_events.type_registry import TypeRegistry
 

@@ -22,7 +22,7 @@ from sixfold.bus.partitioner import partition_for
 from sixfold.catalog import Catalog
 from sixfold.cli import user_code
 from sixfold.errors import DeclarationError
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.state.windows import Tumbling
 from sixfold.testing import Harness
 

@@ -19,7 +19,7 @@ from sixfold import Batch, Context, Event, Retry, TemporaryError, function
 from sixfold.bus import Bus, BusUnavailableError, TopicSpec
 from sixfold.bus.reader import TopicView
 from sixfold.errors import DeclarationError
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.state.windows import Tumbling
 from sixfold.testing import Faults, Harness, UnexpectedDeadLetterError
 

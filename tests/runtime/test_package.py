@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
+import pkgutil
 import types
 
 import sixfold
@@ -15,6 +14,7 @@ def test_every_public_name_can_be_imported() -> None:
         assert not isinstance(getattr(sixfold, name), types.ModuleType), name
 
 
-def test_the_module_function_does_not_hide_the_decorator() -> None:
-    program = "import sixfold.function; from sixfold import function; assert callable(function)"
-    subprocess.run([sys.executable, "-c", program], check=True)
+def test_no_module_has_the_name_of_a_public_object() -> None:
+    """Importing such a module would replace the object, because Python binds it in the package."""
+    modules = {module.name for module in pkgutil.iter_modules(sixfold.__path__)}
+    assert modules.isdisjoint(sixfold.__all__)

@@ -20,7 +20,7 @@ from tests.runtime.sample_events import Bill, Order, batched, billing, create_re
 from tests.support.waiting import deliver
 
 from sixfold import Context, Publisher, function
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.telemetry import tracing
 from sixfold.testing import Harness
 from sixfold_events import cloudevents

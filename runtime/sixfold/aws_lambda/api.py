@@ -20,7 +20,7 @@ from sixfold.aws_lambda import invoke
 from sixfold.aws_lambda.execution_environment import ARN_PREFIX, VERSION, arn
 from sixfold.aws_lambda.handler import MEMORY_MB, LambdaFunction
 from sixfold.bus.base import Cleanup, TopicSpec
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.gateway.aws import rest
 from sixfold.gateway.aws.account import ACCOUNT
 from sixfold.gateway.aws.errors import AwsError

@@ -25,7 +25,7 @@ from sixfold.backoff import Backoff
 from sixfold.bus import reader
 from sixfold.bus.base import EARLIEST, LATEST, BusError, Record, Start, TopicPartition
 from sixfold.files.lock import FileLock
-from sixfold.function import AnyFunction, Batch, Retry
+from sixfold.functions import AnyFunction, Batch, Retry
 from sixfold.gateway.aws import rest
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call, Service

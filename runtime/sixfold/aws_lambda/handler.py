@@ -23,7 +23,7 @@ import msgspec
 from sixfold import errors, filters
 from sixfold.aws_lambda.execution_environment import Configuration, HandlerReference, find_handler_reference
 from sixfold.bus.base import EARLIEST, Record, Start
-from sixfold.function import (
+from sixfold.functions import (
     Batch,
     Function,
     FunctionDefinitionError,

@@ -26,7 +26,7 @@ from sixfold.aws_lambda.execution_environment import VERSION, HandlerError, open
 from sixfold.aws_lambda.handler import LambdaFunction
 from sixfold.context import Context
 from sixfold.devtools import invoke
-from sixfold.function import AnyFunction, Function, Retry, function
+from sixfold.functions import AnyFunction, Function, Retry, function
 from sixfold.process import Process
 from sixfold.publisher import EventTooLargeError
 from sixfold.worker import retry

@@ -25,7 +25,7 @@ from sixfold.catalog import Catalog
 from sixfold.cli import liveness, output, progress, user_code
 from sixfold.errors import UsageError
 from sixfold.files import system_file
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.telemetry import logs, tracing
 from sixfold.waits import Wait

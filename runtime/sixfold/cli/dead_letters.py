@@ -15,7 +15,7 @@ from sixfold.bus import reader
 from sixfold.cli import base, completion, output, schema
 from sixfold.cli.command import Markup, Result, command, styled
 from sixfold.errors import UsageError
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.waits import Wait
 from sixfold.worker import dead_letters

@@ -19,7 +19,7 @@ from sixfold.cli import base, completion, topics, user_code
 from sixfold.cli.command import Result, command
 from sixfold.devtools import invoke as local_invoke
 from sixfold.errors import UsageError
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.telemetry import logs
 from sixfold.waits import Wait

@@ -26,7 +26,7 @@ from sixfold.devtools import replay as local_replay
 from sixfold.devtools.replay import Difference
 from sixfold.devtools.shadow import Report, Shadow, default_run_id
 from sixfold.errors import UsageError, unknown_name_error
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.waits import Wait
 

@@ -24,7 +24,7 @@ from sixfold import capability, extras, platform
 from sixfold.catalog import Catalog, load_catalog
 from sixfold.cli import base, output, progress, user_code
 from sixfold.errors import UsageError, unknown_name_error
-from sixfold.function import AnyFunction, Retry
+from sixfold.functions import AnyFunction, Retry
 from sixfold.process import Process as HostProcess
 from sixfold.services import Service
 from sixfold.supervisor import entrypoint, formats, function_processes, plan, supervisor_channel

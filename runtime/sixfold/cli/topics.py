@@ -23,7 +23,7 @@ from sixfold.catalog import Catalog
 from sixfold.cli import base, completion, functions, output
 from sixfold.cli.command import Result, command
 from sixfold.errors import SixfoldError, UsageError, unknown_name_error
-from sixfold.function import INTERNAL_TOPIC_SUFFIXES
+from sixfold.functions import INTERNAL_TOPIC_SUFFIXES
 from sixfold.process import Process
 from sixfold.topics import TopicPlan, TopicStep
 from sixfold.waits import Wait

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from sixfold import capability, errors, tracebacks
 from sixfold.app import App
 from sixfold.catalog import Catalog
-from sixfold.function import AnyFunction, Function
+from sixfold.functions import AnyFunction, Function
 
 if TYPE_CHECKING:
     from sixfold.aws_lambda.execution_environment import HandlerReference

@@ -36,7 +36,7 @@ from sixfold.dashboard.blocks import (
     link,
 )
 from sixfold.dashboard.panel import Panel, View
-from sixfold.function import TIMERS_TABLE, AnyFunction
+from sixfold.functions import TIMERS_TABLE, AnyFunction
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.dashboard_routes import DashboardContext
 from sixfold.gateway.function_status import FunctionStatus

@@ -16,7 +16,7 @@ from sixfold.bus.base import BusRejectedError, Offsets, Record, TopicPartition, 
 from sixfold.cli import output
 from sixfold.dashboard.blocks import Chart, Code, Table, Time
 from sixfold.files.lock import FileLock
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.supervisor import control

@@ -13,7 +13,7 @@ import msgspec
 
 from sixfold.bus.base import TopicSpec
 from sixfold.bus.kafka import topic_config
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.schema_registry.settings import Identifier, RegistrySettings, SubjectStrategy
 from sixfold_events import Event, avro, cloudevents
 

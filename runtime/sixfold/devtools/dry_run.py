@@ -22,7 +22,7 @@ from sixfold import encryption, errors
 from sixfold.bus.base import NewRecord, Record, State, TopicPartition
 from sixfold.context import BatchContext, Context
 from sixfold.effects import BatchEffects, Effects
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.state import timers

@@ -21,7 +21,7 @@ from sixfold import encryption, errors, publisher
 from sixfold.bus import partitioner
 from sixfold.bus.base import NewRecord, Record, TopicPartition
 from sixfold.devtools import dry_run
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.state.table import TableReader

@@ -17,7 +17,7 @@ import msgspec
 
 from sixfold import encryption
 from sixfold.bus.kafka.state import changelog
-from sixfold.function import NAMED_TIMERS_TABLE, SEEN_TABLE, AnyFunction
+from sixfold.functions import NAMED_TIMERS_TABLE, SEEN_TABLE, AnyFunction
 from sixfold.schema_registry.announcements import filter_user_types
 from sixfold.state import timers
 from sixfold.topics import REPLIES, REPORTS, SCHEMAS, TICKS

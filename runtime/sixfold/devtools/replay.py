@@ -27,7 +27,7 @@ import msgspec
 from sixfold import encryption, errors
 from sixfold.bus.base import EARLIEST, NewRecord, Record, State
 from sixfold.devtools import dry_run, recording
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.state import timers
 from sixfold_events import DecodeError, cloudevents

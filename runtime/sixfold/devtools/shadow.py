@@ -25,7 +25,7 @@ from sixfold import clock as clocks
 from sixfold.bus.base import Consumer, Position, Record, TopicPartition
 from sixfold.devtools import dry_run, recording
 from sixfold.devtools.replay import Difference, comparable_fields
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.state import timers
 from sixfold.worker import dead_letters

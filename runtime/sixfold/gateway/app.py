@@ -19,7 +19,7 @@ from sixfold import capability, errors
 from sixfold.capability import Capability
 from sixfold.catalog import Catalog
 from sixfold.credentials import Verifier
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.gateway import dashboard_routes, events_api, monitoring_api, problems
 from sixfold.gateway.auth import Authentication
 from sixfold.gateway.aws import endpoint

@@ -11,7 +11,7 @@ from starlette.responses import Response
 from starlette.types import Scope
 
 from sixfold.credentials import Principal
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.telemetry import metrics
 

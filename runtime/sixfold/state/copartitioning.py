@@ -23,7 +23,7 @@ from typing import Any
 from sixfold import errors, topics
 from sixfold.bus.base import Bus, BusError, Record, State, TopicSpec
 from sixfold.bus.partitioner import partition_for
-from sixfold.function import NAMED_TIMERS_TABLE, AnyFunction
+from sixfold.functions import NAMED_TIMERS_TABLE, AnyFunction
 from sixfold.state import timers
 from sixfold_events import Event
 

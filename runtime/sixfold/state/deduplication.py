@@ -19,7 +19,7 @@ from collections.abc import Iterable
 
 from sixfold import errors
 from sixfold.bus.base import BusError, Record, Rows
-from sixfold.function import SEEN_TABLE
+from sixfold.functions import SEEN_TABLE
 from sixfold.state.table import TableReader
 from sixfold_events import cloudevents
 

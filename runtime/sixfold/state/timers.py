@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Mapping
 import msgspec
 
 from sixfold.bus.base import Header, NewRecord, Rows, State
-from sixfold.function import TIMERS_TABLE
+from sixfold.functions import TIMERS_TABLE
 
 TABLE = TIMERS_TABLE
 NAMED_PREFIX = "named/"

@@ -16,7 +16,7 @@ from sixfold import extras, services
 from sixfold.capability import Capability, load_functions, load_services, resolve
 from sixfold.catalog import Catalog
 from sixfold.errors import UsageError
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.services import Service
 from sixfold.supervisor import spawn

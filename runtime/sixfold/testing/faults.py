@@ -25,7 +25,7 @@ from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import Bus, BusError, Consumer, NewRecord, Position, Record, TopicPartition
 from sixfold.context import BatchContext, Context
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.worker.settings import WorkerSettings
 from sixfold.worker.worker import Worker

@@ -35,7 +35,7 @@ from sixfold import clock as clocks
 from sixfold import encryption, errors, publisher
 from sixfold.bus import open_bus, reader
 from sixfold.bus.base import NewRecord, Position, Record, TopicPartition, TopicSpec, UnknownTopicError
-from sixfold.function import INTERNAL_TOPIC_SUFFIXES, NAMED_TIMERS_TABLE, SEEN_TABLE, TIMERS_TABLE, AnyFunction
+from sixfold.functions import INTERNAL_TOPIC_SUFFIXES, NAMED_TIMERS_TABLE, SEEN_TABLE, TIMERS_TABLE, AnyFunction
 from sixfold.process import Process
 from sixfold.schema_registry import announcements, resolver
 from sixfold.testing.faults import Chaos, Faults, InjectedCrashError

@@ -28,7 +28,7 @@ import msgspec
 
 from sixfold import filters
 from sixfold.bus.base import Record
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold_events import DecodeError, Event, Tombstone, avro, cloudevents, json_format, protobuf_format
 from sixfold_events.type_registry import TypeRegistry

@@ -30,7 +30,7 @@ from sixfold import errors, platform
 from sixfold.bus.base import Record, TopicPartition
 from sixfold.context import BatchContext, Context
 from sixfold.effects import BatchEffects, Effects, EmittedEvent, ScheduledEvent
-from sixfold.function import AnyFunction, Function
+from sixfold.functions import AnyFunction, Function
 from sixfold.process import Process
 from sixfold.worker.partition import Partition
 from sixfold_events import Event

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from sixfold import errors
 from sixfold.bus import offset_metadata, validation
 from sixfold.bus.base import ROW_BYTES_MAX, Cleanup, NewRecord, Record, Rows, State, TopicPartition, TopicSpec
-from sixfold.function import SEEN_TABLE, AnyFunction
+from sixfold.functions import SEEN_TABLE, AnyFunction
 from sixfold.state import timers
 from sixfold.state.copartitioning import Copartitioning
 from sixfold.state.row_cache import Tables

@@ -20,7 +20,7 @@ from sixfold import encryption, errors, request_reply, tracebacks
 from sixfold.bus import base, validation
 from sixfold.bus.base import ROW_BYTES_MAX, NewRecord, Record
 from sixfold.effects import Effects
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.state import timers
 from sixfold.state.journal import Journal

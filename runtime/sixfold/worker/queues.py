@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from sixfold import clock as clocks
 from sixfold.bus.base import Record
-from sixfold.function import Batch, Ordering
+from sixfold.functions import Batch, Ordering
 from sixfold.worker.partition import Partition, PartitionState, backlog_size_bytes
 
 QUEUES_PER_SLOT = 16

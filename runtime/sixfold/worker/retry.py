@@ -18,7 +18,7 @@ from typing import NamedTuple
 from sixfold import errors
 from sixfold.backoff import Backoff
 from sixfold.bus.base import NewRecord, Record
-from sixfold.function import AnyFunction, Breaker, Retry
+from sixfold.functions import AnyFunction, Breaker, Retry
 from sixfold.state import timers
 from sixfold_events import DecodeError
 

@@ -22,7 +22,7 @@ from sixfold import clock as clocks
 from sixfold import errors, publisher, topics, tracebacks, zones
 from sixfold.backoff import Backoff
 from sixfold.bus.base import Bus, BusError, TopicSpec
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.process import REPLACED_CODE, Process, tune_gc
 from sixfold.schema_registry.resolver import open_schemas
 from sixfold.state import journal

@@ -12,7 +12,7 @@ from sixfold import errors
 from sixfold.backoff import Backoff
 
 if TYPE_CHECKING:
-    from sixfold.function import Batch
+    from sixfold.functions import Batch
 
 STOP_VARIABLE = "SIXFOLD_STOP_TIMEOUT"
 """Seconds that running handlers may take to finish when a process stops, or when another one takes over their partitions;

@@ -10,7 +10,7 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import publisher, schedule, topics
 from sixfold.bus.base import NewRecord, TopicPartition
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.state import timers
 from sixfold.telemetry.metrics import Counters
 from sixfold.worker.committer import Committer

@@ -24,7 +24,7 @@ from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import supports_static_membership
 from sixfold.bus.base import BusUnavailableError, FencedError, Record, TopicPartition
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.state.copartitioning import Copartitioning, CopartitioningError
 from sixfold.state.deduplication import Deduplicator

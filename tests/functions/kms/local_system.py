@@ -24,7 +24,7 @@ from sixfold.bus import reader
 from sixfold.bus.base import Bus, Record, TopicPartition, TopicSpec
 from sixfold.capability import Capability, load_functions
 from sixfold.catalog import LAMBDA, Catalog
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.gateway.app import create_app
 from sixfold.process import Process
 from sixfold.publisher import Publisher

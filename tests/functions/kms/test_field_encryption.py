@@ -22,7 +22,7 @@ from sixfold.bus.base import Record
 from sixfold.cli import user_code
 from sixfold.errors import DeclarationError
 from sixfold.files import system_file
-from sixfold.function import Batch
+from sixfold.functions import Batch
 from sixfold.process import Process
 from sixfold.testing.harness import LocalKeys
 from sixfold.worker import runner

@@ -14,7 +14,7 @@ from tests.functions.git.git_client import Git
 from sixfold import credentials
 from sixfold.capability import discover, load_events
 from sixfold.clock import SystemClock
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.testing import Harness
 from sixfold_events.types.iam import RoleDefined
 from sixfold_functions.git import catalog

@@ -23,7 +23,7 @@ from sixfold.aws_lambda import LambdaFunction, bootstrap, handler, invoke, lambd
 from sixfold.bus import NewRecord, Record, TopicSpec
 from sixfold.cli import user_code
 from sixfold.errors import DeclarationError
-from sixfold.function import FunctionDefinitionError
+from sixfold.functions import FunctionDefinitionError
 from sixfold.process import Process
 from sixfold.testing import Harness
 from sixfold.worker.dead_letters import DeadLetter

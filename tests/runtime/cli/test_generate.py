@@ -20,7 +20,7 @@ from sixfold.bus.base import TopicPartition, TopicSpec
 from sixfold.bus.kafka import transactions
 from sixfold.bus.kafka.state import changelog
 from sixfold.devtools import asyncapi, kafka_acls
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.schema_registry.settings import Identifier, RegistrySettings, SubjectStrategy
 from sixfold_events import Event
 from sixfold_events.types.git import GitPushed

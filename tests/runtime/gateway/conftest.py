@@ -17,7 +17,7 @@ import pytest_asyncio
 from sixfold import bus, credentials
 from sixfold import clock as clocks
 from sixfold.catalog import load_catalog
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.gateway import server
 from sixfold.process import Process
 from sixfold.supervisor import entrypoint, listener

@@ -22,7 +22,7 @@ from sixfold import clock as clocks
 from sixfold.bus import open_bus
 from sixfold.bus.base import Bus, NewRecord
 from sixfold.devtools import invoke
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.schema_registry import announcements, resolver
 from sixfold.testing import Harness

@@ -17,7 +17,7 @@ from sixfold.bus import offset_metadata
 from sixfold.bus.base import NewRecord, Record, TopicPartition
 from sixfold.context import UndeclaredEmitError, UndeclaredTableError
 from sixfold.errors import UsageError
-from sixfold.function import Breaker, Ordering
+from sixfold.functions import Breaker, Ordering
 from sixfold.worker import retry
 from sixfold.worker.partition import OffsetTracker, Partition, PartitionState
 from sixfold.worker.queues import QueuedRecord, QueueSet, RecordQueue

@@ -33,7 +33,7 @@ from sixfold.bus import BusRejectedError, Cleanup, NewRecord, TopicPartition, To
 from sixfold.bus.base import Header, Record
 from sixfold.clock import SystemClock
 from sixfold.errors import DeclarationError
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.testing import LIMITS, Harness, ManualClock
 from sixfold.worker.dead_letters import DeadLetters
 

@@ -31,7 +31,7 @@ from sixfold import clock as clocks
 from sixfold.bus import NewRecord, TopicSpec
 from sixfold.bus.base import Bus, TopicPartition
 from sixfold.context import UndeclaredEmitError
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.telemetry import metrics
 from sixfold.telemetry.metrics import INTERVAL_S

@@ -30,7 +30,7 @@ from tests.support.wrapped import WrappedBus
 
 from sixfold import Batch, Breaker, Context, Retry, TemporaryError, errors, function
 from sixfold.bus import BusUnavailableError, DiskFullError, FencedError, TopicPartition, TopicSpec, UnknownTopicError
-from sixfold.function import AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.testing import LIMITS, Harness, ManualClock
 from sixfold.worker import runner, settings
 from sixfold.worker.worker import STUCK_CHECKS, Worker
